@@ -1,4 +1,6 @@
-"""laila: Python processes as peers, each of which works on the other's memory over an authenticated link.
+"""laila: Python processes as peers that read and write each other's memory over authenticated links.
+
+Wrap a value in an entry, `memorize` it in a pool, and `remember` it by its id or nickname:
 
     >>> import laila
     >>> entry = laila.constant({"message": "hello"}, nickname="greeting")
@@ -7,7 +9,9 @@
     >>> laila.remember(nickname="greeting").data
     {'message': 'hello'}
 
-See also docs/index.md, docs/library/guide.md, and `laila --help`.
+To work on another process's memory, call `laila.listen` there and `laila.add_peer` here, and pass `policy=`.
+
+See docs/index.md and `laila --help` for more.
 """
 
 from __future__ import annotations
@@ -47,7 +51,7 @@ _UNSUPPORTED = (
     "set_default_directory",
     "TaskForce",
 )
-"""Names of the public LAILA library whose errors say what to do instead."""
+"""Names of the public LAILA library that laila does not have. Their errors say what to use instead."""
 _SUBMODULES = (
     "artifacts",
     "codec",
@@ -149,7 +153,7 @@ class _Laila(ModuleType):
 
     @property
     def active_policy(self) -> MemoryApi:
-        """The policy or peer that the verbs work on."""
+        """The policy or peer that `memorize`, `remember` and the other verbs work on. It can be assigned."""
         active: MemoryApi = _policy().get()
         return active
 
@@ -168,7 +172,7 @@ class _Laila(ModuleType):
     communication = property(
         lambda _: _policy().local().communication, doc="The policy's listeners and links."
     )
-    peers = property(lambda _: _policy().get() and _policy().local().peers, doc="Other nodes by id.")
+    peers = property(lambda _: _policy().get() and _policy().local().peers, doc="The peers, by id.")
 
 
 class _PublicModules:

@@ -1,7 +1,7 @@
 """The pools under the names of the public LAILA library. docs/library/coming-from-laila.md has the table.
 
-For a kind that laila does not have, a pool of this machine is made in its place, with a warning. A kind in another
-service raises BadConfig, which names the pool that does the job.
+For a local kind of pool that laila does not have, an equivalent one is substituted with a warning. A kind that needs
+an unsupported service raises BadConfig, which names the pool to use instead.
 """
 
 from __future__ import annotations

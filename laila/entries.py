@@ -1,8 +1,8 @@
-"""Entries: a payload with an id. Pools keep an entry's record, and links carry it.
+"""Entries: a payload with an id. Pools store an entry's record, and links carry it.
 
-An entry encodes its data when it is made. Later changes to the original object, or to an object that `data` returned,
-do not change the entry. A record is the codec's encoding of `[kind, nickname, evolution, data]`; a variable with a
-history has its timestamp before the data.
+An entry encodes its data when it is created. Later changes to the original object, or to an object that `data`
+returned, do not affect it. A record is the codec's encoding of `[kind, nickname, evolution, data]`; a variable with a
+history also has a timestamp before the data.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class RecordHeader(NamedTuple):
 
 
 class _Fields:
-    """An entry while it is made. Setting its fields takes a fifth of the time of `object.__setattr__` on an entry."""
+    """An entry under construction. Setting its fields is five times as fast as `object.__setattr__` on an entry."""
 
     __slots__ = (
         "_created",
@@ -93,9 +93,24 @@ class _Fields:
 
 
 class Entry(_Fields, Wrapper):
-    """A payload, its id, and for a variable how often it has evolved. Made by `constant` and `variable`.
+    """An immutable snapshot of a value, with an id under which pools store it.
 
-    Nothing in an entry can be assigned, except the `data` of a variable.
+    Entries come from `laila.constant`, `laila.variable` and `laila.remember`. Only the `data` of a variable can be
+    assigned.
+
+    Example:
+        >>> import laila
+        >>> entry = laila.constant([1, 2], nickname="pair")
+        >>> entry.data.append(3)  # changes a copy
+        >>> entry.data
+        [1, 2]
+
+    Attributes:
+        global_id: The id. It is derived from the nickname if there is one, and random otherwise.
+        nickname: The nickname, or None.
+        kind: Whether the entry is a constant or a variable.
+        evolution: The version number of a variable, counted from 0.
+        locally_modified: Whether `data` has been assigned since this object was last passed to `memorize`.
     """
 
     __slots__ = ()
@@ -103,14 +118,14 @@ class Entry(_Fields, Wrapper):
     _unlisted = "content_reference from_record record"
 
     def __init__(self, *args: object, **kwargs: object) -> None:
-        raise TypeError("entries are made by laila.constant(data), laila.variable(data) and remember")
+        raise TypeError("entries are created by laila.constant(data), laila.variable(data) and remember")
 
     @staticmethod
     def _make(header: list[Any], data: Any, global_id: str | None, copy: bool = True) -> Entry:
-        """Encode `data` behind the fields of a `RecordHeader`."""
+        """Encode `data` after the fields of a `RecordHeader`."""
         nickname = header[1]
         if nickname is not None and (not isinstance(nickname, str) or not nickname):
-            raise BadValue(f"a nickname is a text with at least one character, not {nickname!r}")
+            raise BadValue(f"a nickname must be a non-empty string, not {nickname!r}")
         try:
             encoded = codec.encode([*header, data])
         except UnsupportedType as error:
@@ -158,15 +173,15 @@ class Entry(_Fields, Wrapper):
 
     @staticmethod
     def from_record(reference: str, record: Encoded) -> Entry:
-        """The entry in a record that was found under this id or nickname. Its payload is not decoded yet.
+        """Return the entry for a record that was found under this id or nickname, without decoding its payload.
 
-        Raises Corrupt, and as `require_content`. The buffers must not be written to afterwards.
+        The record's buffers must not be modified afterwards. Raises Corrupt, and the errors of `require_content`.
         """
         header = record_header(record)
         name, selector = split_reference(reference)
         if selector == INDEX:
             raise BadValue(
-                f"{reference} lists versions and is no entry; name those: pool.index.candidates(id)"
+                f"{reference} is an index of versions, not an entry; list them with pool.index.candidates(id)"
             )
         if selector:
             require_content(reference, record)
@@ -175,9 +190,10 @@ class Entry(_Fields, Wrapper):
 
     @property
     def data(self) -> Any:
-        """The payload: a fresh copy each time, but arrays are read-only views of the entry's own memory.
+        """The payload. Each access returns a fresh copy, except that arrays are read-only views of the entry.
 
-        Assigning it makes a variable its own next version. Further assignments before `memorize` replace that version.
+        Assigning it advances a variable to its next version. Further assignments before `memorize` replace that
+        version.
         """
         if self._data is not _MISSING:
             return self._data
@@ -194,7 +210,7 @@ class Entry(_Fields, Wrapper):
 
     @property
     def uuid(self) -> str:
-        """The `global_id`, under its other name in the public library."""
+        """The public library's name for `global_id`."""
         return self.global_id
 
     @property
@@ -204,30 +220,30 @@ class Entry(_Fields, Wrapper):
 
     @property
     def creation_timestamp(self) -> str | None:
-        """When this version was made, such as "2026-01-31T12:00:00.123+00:00".
+        """When this version was created, such as "2026-01-31T12:00:00.123+00:00".
 
-        Only a variable with a history stores it. Other entries have None after they were remembered.
+        It is stored only for a variable with a history. For other remembered entries it is None.
         """
         return _timestamp(self._created) if isinstance(self._created, float) else self._created
 
     @property
     def reference(self) -> str:
-        """The text for `remember` that names exactly this version: `ID@evolution=N` with a history, else the id."""
+        """The string with which `remember` fetches this version: `ID@evolution=N` with a history, else the id."""
         return (
             f"{self.global_id}{EVOLUTION}{self.evolution}" if type(self._created) is str else self.global_id
         )
 
     def content_reference(self) -> str:
-        """Return the text for `remember` by which a manifest names this entry: its id and the digest of its record.
+        """Return the string by which a manifest refers to this entry: its id and the digest of its record.
 
-        The id of a constant without a nickname is not used again, so the digest only verifies it. Other ids may get
-        other content, so a pool keeps a copy of the entry under this text.
+        The id of a constant without a nickname is never reused, so the digest only verifies it. Other ids can be
+        overwritten, so a pool keeps a copy of the entry under this string.
         """
         unique = self.kind is Kind.CONSTANT and self.nickname is None and is_random_id(self.global_id)
         return f"{self.global_id}{DIGEST if unique else COPY}{record_digest(self.record)}"
 
     def evolve(self, data: Any) -> Entry:
-        """The next version of a variable: the same id, `evolution` one higher. Raises Immutable for a constant."""
+        """Return the next version of a variable, with the same id. Raises Immutable for a constant."""
         return self._next(data, self.evolution + 1)
 
     def _next(self, data: Any, evolution: int) -> Entry:
@@ -273,14 +289,14 @@ class Entry(_Fields, Wrapper):
 
 
 class _WithoutPayload(Entry):
-    """A remembered entry whose memory the future's `data` has handed out. All but its payload can be read."""
+    """A remembered entry whose buffers the future's `data` has given away. Everything but its payload is readable."""
 
     __slots__ = ()
 
     @property
     def record(self) -> Encoded:  # type: ignore[override]  # an entry's record cannot be assigned either
         raise BadValue(
-            "the future's `.data` has handed out this large value, which its holder may have changed since; use that "
+            "the future's `.data` has already returned this large value, which may have been modified since; use that "
             "value, call `.wait()` or `.result` before `.data`, or remember the entry again"
         )
 
@@ -303,12 +319,26 @@ def entry_without_payload(reference: str, head: bytes) -> Entry:
 def constant(
     data: Any, *, nickname: str | None = None, global_id: str | None = None, copy: bool = True
 ) -> Entry:
-    """An entry whose payload never changes.
+    """Create an entry whose payload never changes.
 
-    With a nickname, the id is derived from it and is the same in every process; else the id is random.
-    `copy=False` uses the numpy array itself instead of a copy. The array becomes read-only, and the program must not
-    write to its memory through a view that was made before.
-    Raises: UnsupportedType for a value that the codec does not know, LimitExceeded for one that is too large.
+    Example:
+        >>> import laila
+        >>> entry = laila.constant({"rate": 0.01}, nickname="settings")
+        >>> laila.memorize(entry).data == entry.global_id
+        True
+
+    Args:
+        data: The value. It is encoded immediately, so later changes to it do not affect the entry.
+        nickname: A name from which the id is derived, so that it is the same in every process.
+        global_id: An explicit id. Without this and without a nickname, the id is random.
+        copy: If false, use a numpy array's memory instead of copying it. The array becomes read-only, and you must not
+            write to it through a view that was created earlier.
+
+    Raises:
+        UnsupportedType: The value contains a type that cannot be encoded; see `laila.register`.
+        LimitExceeded: The value is too large or too deeply nested.
+        BadValue: The nickname or the id is invalid, or `copy=False` was given for anything but an array that owns its
+            memory.
     """
     return Entry._make(["constant", nickname, 0], data, global_id, copy)
 
@@ -322,13 +352,32 @@ def variable(
     constitution: None = None,
     manifest: None = None,
 ) -> Entry:
-    """An entry that can change: assign its `data`, or get its next version from `evolve`.
+    """Create an entry that can change: assign its `data`, or get its next version from `evolve`.
 
-    `remember` gives the version that was memorized last. With `history`, a pool also keeps every memorized version
-    until the variable is forgotten: `remember(nickname=…, evolution=2)`. Each `memorize` then sends and writes the
-    payload twice. Other arguments and errors as for `constant`.
+    `remember` returns the version that was memorized last.
 
-    `constitution` and `manifest` of the public library raise BadValue, because laila runs no code from a pool.
+    Example:
+        >>> import laila
+        >>> step = laila.variable(1, nickname="step")
+        >>> _ = laila.memorize(step).wait()
+        >>> step.data = 2
+        >>> _ = laila.memorize(step).wait()
+        >>> laila.remember("step").data, laila.remember("step", evolution=0).data
+        (2, 1)
+
+    Args:
+        data: The first value.
+        nickname: A name from which the id is derived, so that it is the same in every process.
+        global_id: An explicit id. Without this and without a nickname, the id is random.
+        history: Whether pools keep every memorized version until the variable is forgotten. Each `memorize` then sends
+            and writes the payload twice.
+        constitution: Not supported, because laila never runs code from a pool.
+        manifest: Not supported, for the same reason.
+
+    Raises:
+        UnsupportedType: The value contains a type that cannot be encoded; see `laila.register`.
+        LimitExceeded: The value is too large or too deeply nested.
+        BadValue: There is no first value, an argument is invalid, or an unsupported one was given.
     """
     if constitution is not None or manifest is not None:
         raise BadValue(NO_CODE)
@@ -348,7 +397,9 @@ def _timestamp(seconds: float) -> str:
 
 def _checked_id(global_id: object, nickname: str | None) -> str:
     if not isinstance(global_id, str) or not global_id or split_reference(global_id)[1]:
-        raise BadValue(f"{global_id!r} cannot be a global_id: it is a text that selects no version")
+        raise BadValue(
+            f"{global_id!r} cannot be a global_id: it must be a non-empty string without a version"
+        )
     if without_scope(global_id) == nickname != resolve_global_id(global_id):
         raise BadValue(
             f"{nickname!r} cannot be both the id and the nickname of an entry; give only the nickname"
@@ -396,11 +447,11 @@ def record_digest(record: Encoded) -> str:
 
 
 def require_content(reference: str, record: Encoded) -> None:
-    """Raise EntryNotFound if the reference has a digest, and the record that was found for it has another one."""
+    """Raise EntryNotFound if the reference contains a digest that the record does not match."""
     name, selector = split_reference(reference)
     if selector.startswith((DIGEST, COPY)) and selector.partition("=")[2] != record_digest(record):
         raise EntryNotFound(
-            f"the entry {name} has other content than the manifest names; look for the manifest in another pool",
+            f"the entry {name} does not match the manifest's digest; look for the manifest in another pool",
             missing=(reference,),
         )
 

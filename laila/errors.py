@@ -1,27 +1,27 @@
-"""Every error laila raises, as one tree.
+"""The exceptions that laila raises.
 
 LailaError
-├── BadValue (also ValueError)          the caller's value cannot be used
-│   ├── UnsupportedType (also TypeError)    no codec for a type; says where it is in the value
+├── BadValue (also ValueError)          an argument is invalid
+│   ├── UnsupportedType (also TypeError)    a type cannot be encoded; says where it is in the value
 │   ├── Immutable (also AttributeError)     a constant, or a field of an entry, cannot change
-│   ├── LimitExceeded                   a named limit was crossed
+│   ├── LimitExceeded                   a named limit was exceeded
 │   ├── WeakSecret                      a secret that could be guessed
 │   ├── BadName                         an invalid name for an artifact, agent, task or lock
-│   ├── AlreadyPublished (also FileExistsError)  a write-once item exists already
-│   └── BadConfig                       a configuration that cannot be run
-├── Corrupt                             bytes that cannot be decoded as their format
+│   ├── AlreadyPublished (also FileExistsError)  a write-once item already exists
+│   └── BadConfig                       the configuration is invalid
+├── Corrupt                             stored or received bytes cannot be decoded
 ├── ArtifactError                       an artifact that must not be used, or cannot be written
-│   ├── NotAnArtifact                       these bytes are no MAIF file
-│   ├── UnsupportedVersion                  a MAIF file of a version that is not 2.1
+│   ├── NotAnArtifact                       the data is not a MAIF file
+│   ├── UnsupportedVersion                  a MAIF file of a version other than 2.1
 │   ├── ArtifactCorrupt (also Corrupt)      damaged; says what is wrong and where
-│   ├── Unsigned                            undamaged, but not signed
+│   ├── Unsigned                            intact, but not signed
 │   ├── UntrustedSigner                     a valid signature by a key that this reader does not trust
 │   └── RolledBack                          older than what this reader has seen under the name
 ├── LockError                           an operation on a lock failed
-│   ├── LockTimeout (also TimeoutError)     another holder kept it; says which
-│   ├── LockLost                            not held any more: the work that it guarded must stop
-│   ├── LockReentered                       the holder asked for it again, which would wait for ever
-│   └── LockUnavailable                     the lock service, or the volume, cannot lock now
+│   ├── LockTimeout (also TimeoutError)     the lock stayed held; says by whom
+│   ├── LockLost                            no longer held: the work that it protected must stop
+│   ├── LockReentered                       the holder tried to acquire it again, which would deadlock
+│   └── LockUnavailable                     the lock service or the volume is unavailable
 ├── NotFound (also LookupError)
 │   ├── EntryNotFound (also KeyError, and RuntimeError as in the public library)
 │   ├── UnknownPool (also KeyError)
@@ -37,23 +37,23 @@ LailaError
 ├── LinkError (also ConnectionError)
 │   ├── Unreachable                     no answer at that address
 │   ├── PeerLost                        the link was lost; says whether the request may have run
-│   ├── ProtocolError                   the other side broke the protocol
+│   ├── ProtocolError                   the other side violated the protocol
 │   ├── VersionMismatch                 no protocol version in common
 │   ├── DuplicateNode                   another live node has the same identity
 │   └── SelfPeer                        a node was asked to peer with itself
 ├── ReplicaError                        an operation on replicas failed, or is not allowed
 │   ├── QuorumLost                          too few replicas answered; says which, why, and what may have been stored
 │   ├── MixedReplicas                       a replica of another store, or one that is not a member
-│   ├── MembershipStale                     the request used an older membership; has the newer one
-│   └── MembershipBusy                      another change of the members came first, or is under way
+│   ├── MembershipStale                     the request used an outdated membership; carries the new one
+│   └── MembershipBusy                      another membership change won, or is in progress
 ├── DeadlineExceeded (also TimeoutError)
 ├── Busy                                a queue is full; try again later
 ├── Closed                              this policy, peer or connection was closed
 ├── RemoteError                         the other node failed in a way that has no class here
-└── LabError                            the lab, or the engine it drives, could not do its work
+└── LabError                            the lab, or the engine it drives, failed
 
-`retryable` says whether the same call may succeed later. Errors cross the wire as class name and fields, and are raised
-as the same class on the other side.
+`retryable` tells whether the same call may succeed later. An error on a peer is sent as its class name and fields, and
+is raised as the same class in the caller.
 """
 
 from __future__ import annotations
@@ -71,7 +71,20 @@ if "_MODULE_OF" not in vars(sys.modules["laila"]):
 
 
 class LailaError(Exception):
-    """Root of the tree. `str(error)` is one sentence that says what happened and what to do."""
+    """The base class of all of laila's errors. `str(error)` says what happened and what to do about it.
+
+    Example:
+        >>> import laila
+        >>> try:
+        ...     laila.remember(nickname="missing").wait()
+        ... except laila.LailaError as error:
+        ...     print(type(error).__name__, error.retryable)
+        EntryNotFound False
+
+    Attributes:
+        message: The same as `str(error)`.
+        retryable: Whether the same call may succeed later.
+    """
 
     retryable: ClassVar[bool] = False
 
@@ -83,17 +96,17 @@ class LailaError(Exception):
         return self.message
 
     def fields(self) -> dict[str, Any]:
-        """Arguments that rebuild this error elsewhere: `type(e)(**e.fields())`."""
+        """Return the keyword arguments that rebuild this error: `type(e)(**e.fields())`."""
         kept = {name: value for name, value in vars(self).items() if not name.startswith("_")}
         return {name: list(value) if isinstance(value, tuple) else value for name, value in kept.items()}
 
 
 class BadValue(LailaError, ValueError):
-    """The caller's value cannot be used."""
+    """An argument is invalid."""
 
 
 class UnsupportedType(BadValue, TypeError):
-    """No codec for a type. `path` is where in the value it sits, such as `value["a"][3]`."""
+    """A type cannot be encoded. `path` locates it within the value, such as `value["a"][3]`."""
 
     def __init__(self, message: str, *, path: str = "value", type_name: str = "") -> None:
         super().__init__(message)
@@ -116,7 +129,7 @@ class LimitExceeded(BadValue):
 
 
 class WeakSecret(BadValue):
-    """A secret that an observer of one handshake could guess."""
+    """The secret is weak enough to be guessed offline by anyone who observes a handshake."""
 
 
 class BadName(BadValue):
@@ -124,19 +137,19 @@ class BadName(BadValue):
 
 
 class AlreadyPublished(BadValue, FileExistsError):
-    """A write-once item exists already, with other content."""
+    """A write-once item already exists, with different content."""
 
 
 class BadConfig(BadValue):
-    """A configuration that cannot be run."""
+    """The configuration is invalid."""
 
 
 class Corrupt(LailaError):
-    """Bytes that cannot be decoded as their format."""
+    """Stored or received bytes cannot be decoded."""
 
 
 class ArtifactError(LailaError):
-    """An artifact that must not be used, or cannot be written. `path` is where it was, empty when it has none."""
+    """An artifact must not be used, or cannot be written. `path` is its location, or "" if it has none."""
 
     def __init__(self, message: str, *, path: str = "") -> None:
         super().__init__(message)
@@ -144,15 +157,15 @@ class ArtifactError(LailaError):
 
 
 class NotAnArtifact(ArtifactError):
-    """These bytes are no MAIF file."""
+    """The data is not a MAIF file."""
 
 
 class UnsupportedVersion(ArtifactError):
-    """A MAIF file of a version that is not 2.1."""
+    """The MAIF file has a version other than 2.1."""
 
 
 class ArtifactCorrupt(ArtifactError, Corrupt):
-    """A damaged artifact. `findings`: a line for each thing that is wrong (the first few), with its offset."""
+    """The artifact is damaged. `findings` lists the first few problems, each with its offset."""
 
     def __init__(self, message: str, *, path: str = "", findings: tuple[str, ...] = ()) -> None:
         super().__init__(message, path=path)
@@ -160,7 +173,7 @@ class ArtifactCorrupt(ArtifactError, Corrupt):
 
 
 class Unsigned(ArtifactError):
-    """An undamaged artifact without a signature."""
+    """The artifact is intact, but has no signature."""
 
 
 class UntrustedSigner(ArtifactError):
@@ -172,15 +185,15 @@ class UntrustedSigner(ArtifactError):
 
 
 class RolledBack(ArtifactError):
-    """An artifact that is older than a version that this reader has seen under the same name."""
+    """The artifact is older than a version that this reader has already seen under the same name."""
 
 
 class NotFound(LailaError, LookupError):
-    """The requested thing does not exist."""
+    """The requested object does not exist."""
 
 
 class EntryNotFound(NotFound, KeyError, RuntimeError):
-    """No entry has this id; `missing` lists the ids (the first few), `pool` is where they were sought."""
+    """No entry has this id. `missing` lists the first few missing ids, and `pool` is the pool that was searched."""
 
     def __init__(self, message: str, *, missing: tuple[str, ...] = (), pool: str = "") -> None:
         super().__init__(message)
@@ -213,7 +226,7 @@ class AccessDenied(Denied):
 
 
 class AuthenticationFailed(Denied):
-    """No shared secret, or an invalid certificate."""
+    """The nodes do not share a secret, or a certificate is invalid."""
 
 
 class StorageError(LailaError, OSError):
@@ -233,7 +246,7 @@ class PoolClosed(StorageError):
 
 
 class UnsafeVolume(StorageError):
-    """A volume on which locks do not exclude each other; the message says which lock service to use instead."""
+    """Locks on this volume do not provide mutual exclusion. The message says which lock service to use instead."""
 
     retryable = False
 
@@ -243,7 +256,7 @@ class LockError(LailaError):
 
 
 class LockTimeout(LockError, TimeoutError):
-    """Another holder kept the lock all the time; `holder` says which one, if known."""
+    """The lock was not acquired before the timeout. `holder` identifies who holds it, if that is known."""
 
     retryable = True
 
@@ -253,15 +266,15 @@ class LockTimeout(LockError, TimeoutError):
 
 
 class LockLost(LockError):
-    """The lock is not held any more, or another holder has it: the work that it guarded must stop."""
+    """The lock is no longer held, and may have another holder. The work that it protected must stop."""
 
 
 class LockReentered(LockError):
-    """The holder asked for its own lock again, which would wait for ever."""
+    """The holder tried to acquire its own lock again, which would deadlock."""
 
 
 class LockUnavailable(LockError):
-    """The lock service, or the volume, cannot lock now."""
+    """The lock service or the volume is unavailable."""
 
     retryable = True
 
@@ -273,11 +286,11 @@ class LinkError(LailaError, ConnectionError):
 
 
 class Unreachable(LinkError):
-    """No answer at that address, or its name does not resolve."""
+    """Nothing answers at the address, or its host name does not resolve."""
 
 
 class PeerLost(LinkError):
-    """The link was lost. `executed` is "no" when the request cannot have run, else "maybe"."""
+    """The link was lost. `executed` is "no" if the request cannot have run, and "maybe" otherwise."""
 
     def __init__(self, message: str, *, executed: str = "maybe") -> None:
         super().__init__(message)
@@ -285,13 +298,13 @@ class PeerLost(LinkError):
 
 
 class ProtocolError(LinkError):
-    """The other side broke the protocol."""
+    """The other side violated the protocol."""
 
     retryable = False
 
 
 class VersionMismatch(LinkError):
-    """No protocol version in common."""
+    """The two nodes have no protocol version in common."""
 
     retryable = False
 
@@ -313,10 +326,14 @@ class ReplicaError(LailaError):
 
 
 class QuorumLost(ReplicaError):
-    """Too few replicas answered. It is unknown whether a write took place.
+    """Too few replicas answered. A write may or may not have taken effect.
 
-    `stored` are the replicas that have it, `maybe` those that may have it. `reasons` says for each replica why it does
-    not count. `unreachable` are the replicas without a connection, if a quorum is possible when they come back.
+    Attributes:
+        needed: The size of the quorum.
+        stored: The replicas that stored the write.
+        maybe: The replicas that may have stored it.
+        reasons: For each replica that does not count, the reason.
+        unreachable: The disconnected replicas, if their return would make a quorum possible.
     """
 
     retryable = True
@@ -340,11 +357,11 @@ class QuorumLost(ReplicaError):
 
 
 class MixedReplicas(ReplicaError):
-    """A replica of another store, or one that is not a member."""
+    """A replica belongs to another store, or is not a member of this one."""
 
 
 class MembershipStale(ReplicaError):
-    """The other side knows a newer membership: `number`, and `document`, its signed artifact (bytes)."""
+    """The other side knows a newer membership. `number` is its number, and `document` its signed artifact, as bytes."""
 
     retryable = True
 
@@ -355,19 +372,19 @@ class MembershipStale(ReplicaError):
 
 
 class MembershipBusy(ReplicaError):
-    """Another change of the members came first, or is under way."""
+    """Another membership change won, or is still in progress."""
 
     retryable = True
 
 
 class DeadlineExceeded(LailaError, TimeoutError):
-    """The operation took longer than allowed; the message says what it waited for."""
+    """The operation timed out. The message says what it was waiting for."""
 
     retryable = True
 
 
 class Busy(LailaError):
-    """A queue is full."""
+    """A queue is full. Try again later."""
 
     retryable = True
 
@@ -385,7 +402,7 @@ class RemoteError(LailaError):
 
 
 class LabError(LailaError):
-    """The lab could not do its work: an engine, a program beside a node, or a run that cannot be judged."""
+    """The lab failed: an engine or a helper process did not work, or a run cannot be judged."""
 
 
 def __dir__() -> list[str]:

@@ -1,8 +1,8 @@
-"""Futures, which verbs return at once. Wait for one, or `await` it. laila keeps no future that the caller has dropped.
+"""Futures, which the verbs return immediately. Wait for one, or `await` it. laila keeps no reference to dropped ones.
 
-A future whose answer comes over a link has that link as its *driver*: the waiting thread reads the socket itself,
+When a future's answer arrives over a link, that link is its *driver*: the waiting thread reads the socket itself,
 because a switch to another thread costs more than the whole round trip. Other waiting threads block on an event, which
-is made when the first one blocks.
+is created when the first of them blocks.
 """
 
 from __future__ import annotations
@@ -40,10 +40,22 @@ class _Body(Protocol):
 
 
 class Future(Waitable):
-    """The answer to one call. `len()` is the number of entries that it is about.
+    """The eventual result of one call, such as `memorize` or `remember`.
 
-    It works with `await` in asyncio, trio and anyio, with `asyncio.create_task`, and with `wait` and `as_completed` of
-    `concurrent.futures`. A call cannot be cancelled: it goes on when a task that awaits it is cancelled.
+    Read `data` or call `wait` to block until it is done. A future also works with `await` in asyncio, trio and anyio,
+    with `asyncio.create_task`, and with `wait` and `as_completed` of `concurrent.futures`. Cancelling a task that
+    awaits it does not cancel the call. `len()` is the number of entries in the call.
+
+    Example:
+        >>> import laila
+        >>> future = laila.memorize(laila.constant(42))
+        >>> entry_id = future.wait(timeout=5)
+        >>> laila.remember(entry_id).data
+        42
+
+    Args:
+        what: The name of the call, for messages.
+        count: The number of entries in the call.
     """
 
     _unlisted = "block count driver follow reject resolve"
@@ -64,7 +76,7 @@ class Future(Waitable):
     )
 
     done: bool
-    """Whether the call has ended, with or without an error."""
+    """Whether the call has finished, with or without an error."""
     _body: tuple[int, weakref.ref[_Body]]
     """The size of the call's large body, and the body. Only `follow` sets it."""
 
@@ -89,16 +101,20 @@ class Future(Waitable):
     # ---- for the waiting caller ----
 
     def wait(self, timeout: float | None = None) -> Any:
-        """Wait for the end, at most `timeout` seconds, and return `result`.
+        """Wait until the call has finished, and return `result`. Raises the call's error if it failed.
 
-        Raises: DeadlineExceeded when it takes longer (the call itself goes on), else the call's own error.
+        Args:
+            timeout: The maximum time to wait, in seconds. None waits indefinitely.
+
+        Raises:
+            DeadlineExceeded: The timeout expired. The call itself continues.
         """
         self.finish(timeout)
         return self.result
 
     @property
     def data(self) -> Any:
-        """The payload or payloads that were remembered, or the id or ids that were memorized. Waits."""
+        """The remembered payload or payloads, or the memorized id or ids. Blocks until the call has finished."""
         if not self.done:
             self.finish(None)
         if self._error is not None:
@@ -110,14 +126,14 @@ class Future(Waitable):
 
     @property
     def result(self) -> Any:
-        """The entry or entries that were remembered, for other calls the same as `data`. Waits."""
+        """The remembered entry or entries; for other calls, the same as `data`. Blocks until the call has finished."""
         if (error := self.exception) is not None:
             raise error
         return self._to_result(self._value)
 
     @property
     def exception(self) -> BaseException | None:
-        """The error of the call, or None. Waits."""
+        """The call's error, or None. Blocks until the call has finished."""
         self.finish(None)
         self._observed = True
         return self._error
@@ -131,9 +147,9 @@ class Future(Waitable):
 
     @property
     def progress(self) -> Transfer | None:
-        """The bytes of a large entry or answer that have gone over the link, and their total. Does not wait.
+        """The bytes transferred so far and in total, for a large entry or answer. Does not block.
 
-        None for a call that moves no more than 32 KiB, is local or has failed, and before its transfer begins.
+        None if the call is local, has failed, transfers at most 32 KiB, or has not started its transfer yet.
         """
         total, reference = getattr(self, "_body", (0, None))
         if reference is None or self._error is not None:
@@ -142,7 +158,7 @@ class Future(Waitable):
         return Transfer(total - (body.left if body is not None else 0), total)
 
     def finish(self, timeout: float | None) -> None:
-        """Wait for the end without looking at the outcome. Raises DeadlineExceeded."""
+        """Wait until the call has finished, without marking its outcome as observed. Raises DeadlineExceeded."""
         if self.done:
             return
         deadline = None if timeout is None else time.monotonic() + timeout
@@ -156,7 +172,7 @@ class Future(Waitable):
             raise DeadlineExceeded(f"{self.what or 'a call'}: no answer within {timeout} s")
 
     def _wait_until(self, deadline: float | None) -> bool:
-        """Wait for the end or the monotonic deadline; return whether the future is done."""
+        """Wait until the call has finished or the monotonic deadline has passed; return whether it has finished."""
         if (driver := self.driver) is not None:
             driver.drive(self, deadline)
         else:
@@ -172,10 +188,10 @@ class Future(Waitable):
             self._event.wait(None if deadline is None else max(0.0, deadline - time.monotonic()))
 
     def add_done_callback(self, callback: Callable[[Future], object]) -> None:
-        """Call `callback(future)` at the end, at once if it has ended.
+        """Call `callback(future)` when the call finishes, or immediately if it already has.
 
-        It must be quick and must not raise. It must not wait for a call over a link: it may run in the thread that
-        reads the answers.
+        The callback must be quick and must not raise. It may run in the thread that reads a link, so it must not wait
+        for a call over a link.
         """
         if self._callbacks is None:
             self._callbacks = []
@@ -189,7 +205,7 @@ class Future(Waitable):
             (self._callbacks or []).remove(callback)
 
     def detach(self) -> None:
-        """Send what is queued, and leave the reading of the answer to the I/O thread: no thread will wait for it."""
+        """Send what is queued and let the I/O thread read the answer, because no thread will wait for it."""
         driver = self.driver
         if driver is not None:
             driver.drive(self, 0.0)
@@ -222,7 +238,7 @@ class Future(Waitable):
     # ---- for the code that answers ----
 
     def resolve(self, value: Any, callbacks: bool = True) -> None:
-        """Complete the future. Without `callbacks`, the code that answers runs them later."""
+        """Complete the future. If `callbacks` is false, the caller runs them later."""
         self._value = value
         self.done = True
         self.driver = None
@@ -241,7 +257,7 @@ class Future(Waitable):
             self._body = body.left, weakref.ref(body)
 
     def _run_callbacks(self) -> None:
-        # pop is atomic, so each callback runs once even when the end and add_done_callback meet.
+        # pop is atomic, so each callback runs once even when completion races with add_done_callback.
         while self._callbacks:
             try:
                 callback = self._callbacks.pop(0)
@@ -249,7 +265,7 @@ class Future(Waitable):
                 return
             try:
                 callback(self)
-            except Exception as error:  # other answers are being handed out in this thread
+            except Exception as error:  # this thread still has other answers to deliver
                 sys.excepthook(type(error), error, error.__traceback__)
 
     def _to_data(self, value: Any) -> Any:
@@ -260,7 +276,17 @@ class Future(Waitable):
 
 
 class FutureGroup(Sequence[Future], Waitable):
-    """Several futures as one: waits for all, `data` in order, raises the first error in order."""
+    """Several futures that are waited for as one. Results keep their order, and the first error in order is raised.
+
+    Example:
+        >>> import laila
+        >>> ids = laila.FutureGroup(laila.memorize(laila.constant(n)) for n in range(3)).wait(timeout=5)
+        >>> laila.FutureGroup(map(laila.remember, ids)).data
+        [0, 1, 2]
+
+    Args:
+        futures: The futures of the group.
+    """
 
     _joined: Future | None = None
 
@@ -268,12 +294,12 @@ class FutureGroup(Sequence[Future], Waitable):
         self._futures = list(futures)
 
     def wait(self, timeout: float | None = None) -> list[Any]:
-        """Wait for all of them, at most `timeout` seconds in all, and return `result`."""
+        """Wait for all futures, at most `timeout` seconds in total, and return `result`."""
         self.finish(timeout)
         return self.result
 
     def finish(self, timeout: float | None) -> None:
-        """Wait until each has ended, with or without an error. Raises DeadlineExceeded."""
+        """Wait until every future has succeeded or failed. Raises DeadlineExceeded."""
         deadline = None if timeout is None else time.monotonic() + timeout
         if progress.VISIBLE:
             progress.wait(self, self._wait_until, deadline)
@@ -290,7 +316,7 @@ class FutureGroup(Sequence[Future], Waitable):
 
     @property
     def done(self) -> bool:
-        """Whether all have ended. Does not wait."""
+        """Whether all futures have finished. Does not block."""
         return all(future.done for future in self._futures)
 
     @property
@@ -375,7 +401,7 @@ _collector: ContextVar[tuple[list[Future], Any] | None] = ContextVar("laila_guar
 
 
 def collect(future: Future) -> None:
-    """Note a future that a verb has just made, for the guarantee block around it, if any."""
+    """Add a new future to the enclosing guarantee block, if there is one."""
     collector = _collector.get()
     if collector is not None:
         collector[0].append(future)
@@ -384,15 +410,24 @@ def collect(future: Future) -> None:
 def _close() -> FutureGroup:
     collector = _collector.get()
     if collector is None:
-        raise RuntimeError("a guarantee block ended that was not begun in this context")
+        raise RuntimeError("a guarantee block was exited in a context that did not enter it")
     futures, outer = collector
     _collector.set(outer)
     return FutureGroup(futures)
 
 
 class Guarantee:
-    """`with laila.guarantee:` ends when every call that was started inside has ended; raises the first error. `async
-    with laila.guarantee_async:` does the same and does not block the event loop.
+    """A context manager that waits for every call started inside its block, and then raises the first error.
+
+    `async with laila.guarantee_async:` does the same without blocking the event loop. If the block itself raises, the
+    calls are not waited for.
+
+    Example:
+        >>> import laila
+        >>> with laila.guarantee:
+        ...     futures = [laila.memorize(laila.constant(n)) for n in range(3)]
+        >>> all(future.done for future in futures)
+        True
     """
 
     __slots__ = ()

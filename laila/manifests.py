@@ -16,18 +16,33 @@ from laila.pools.manifest_index import list_record
 
 
 class Manifest(Entry):
-    """A constant whose payload, the *blueprint*, is a tree of dicts and lists with the ids of other entries.
+    """A tree of entries that is stored, fetched and removed under one name, such as a checkpoint or a data set.
 
-    `data` is a dict whose leaves are entries or ids; a blueprint that was remembered is one. Without `data` the
-    manifest has only its id. Of a variable with a history it holds only the present version, and never changes which
-    one is the latest. `memorize`, `remember` and `forget` work on all entries in one call, and take `pool=` and
-    `policy=` like the verbs. Iteration gives the ids of the leaves; `len`, `keys` and `[]` are those of the blueprint.
+    A manifest is a constant whose payload, the *blueprint*, is a tree of dicts and lists with the ids of other entries.
+    Its `memorize`, `remember` and `forget` work on all entries in one call, and take `pool=` and `policy=` like the
+    verbs. Iteration yields the ids of the leaves; `len`, `keys` and `[]` apply to the blueprint.
 
-    An entry is named by its id and a digest. So the manifest gives exactly this content or raises EntryNotFound, also
-    after the id was memorized with other content or forgotten. Manifests that have the same entry share its storage.
-    A leaf that is given as a plain id or nickname has no digest, and stands for whatever the pool has under it.
+    Each entry is referenced by its id and a digest, so the manifest returns exactly that content or raises
+    EntryNotFound, even after the id has been overwritten or forgotten. Manifests that contain the same entry share its
+    storage. For a variable with a history, a manifest holds only the current version, and never changes which version
+    is the latest. A leaf given as a plain id or nickname has no digest, and refers to whatever the pool has under it.
 
-    Raises BadValue for another kind of leaf, and for different entries with one id.
+    Example:
+        >>> import laila
+        >>> checkpoint = laila.Manifest({"step": laila.constant(7)}, nickname="checkpoint")
+        >>> _ = checkpoint.memorize().wait()
+        >>> loaded = laila.Manifest(laila.remember("checkpoint").data, nickname="checkpoint")
+        >>> loaded.realized["step"].data
+        7
+
+    Args:
+        data: A dict whose leaves are entries or ids, such as a remembered blueprint. Without it, the manifest has only
+            an id.
+        nickname: A name from which the id is derived, so that it is the same in every process.
+        global_id: An explicit id. Without this and without a nickname, the id is random.
+
+    Raises:
+        BadValue: A leaf is neither an entry nor an id, or two different entries have the same id.
     """
 
     __slots__ = ("_by_id", "_fetched", "_given", "_leaves", "_tree")
@@ -92,8 +107,10 @@ class Manifest(Entry):
 
     @property
     def realized(self) -> dict[Any, Any]:
-        """The tree with entries in place of ids: those of the last `remember`, else those that the manifest was made
-        of; the rest comes from the active policy's default pool. Waits, and raises the errors of `remember`.
+        """The tree with entries in place of ids. Blocks, and raises the errors of `remember`.
+
+        The entries are those that `remember` fetched last. Before that, they are those that the manifest was built
+        from, and any others are read from the active policy's default pool.
         """
         tree = self._require_tree()
         if self._fetched is not None:
@@ -111,7 +128,7 @@ class Manifest(Entry):
         return realized
 
     def memorize(self, **target: Unpack[Target]) -> CallFuture:
-        """Store the entries that the manifest was made of, and the blueprint. `.data` is the manifest's id."""
+        """Store the blueprint and the entries that the manifest was built from. `.data` is the manifest's id."""
         return policy.memorize(self, **target)
 
     def remember(self, *, persist: bool = False, **target: Unpack[Target]) -> CallFuture:
@@ -160,7 +177,7 @@ class Manifest(Entry):
         return list(self._leaves)
 
     def _remembered(self, future: CallFuture) -> None:
-        future.entries = []  # `realized` needs them, also after the caller has read `.data`
+        future.entries = []  # `realized` needs them, even after the caller has read `.data`
         object.__setattr__(self, "_fetched", future)
 
     def _require_tree(self) -> dict[Any, Any]:
@@ -173,7 +190,7 @@ class Manifest(Entry):
 
 
 def _map_leaves(tree: Any, function: Callable[[Any], Any]) -> Any:
-    """A new tree of dicts and lists, with `function` of each leaf."""
+    """Return a new tree of dicts and lists, with `function` applied to each leaf."""
     if isinstance(tree, Mapping):
         return {key: _map_leaves(value, function) for key, value in tree.items()}
     if isinstance(tree, list | tuple):

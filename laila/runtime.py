@@ -1,4 +1,4 @@
-"""The members of a future as functions, as in the public LAILA library."""
+"""A future's attributes as functions, as in the public LAILA library."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ __all__ = ["exception", "result", "status", "wait"]
 
 
 def status(future: Future | FutureGroup) -> Status:
-    """Whether the call is pending, done or failed. Does not wait."""
+    """Return whether the call is pending, done or failed, without waiting."""
     return future.status
 
 
 def result(future: Future | FutureGroup) -> Any:
-    """The entry or entries of the call. Waits, and raises the call's error."""
+    """Wait for the call and return its entry or entries. Raises the call's error."""
     return future.result
 
 
 def exception(future: Future | FutureGroup) -> BaseException | None:
-    """The error of the call, or None. Waits."""
+    """Wait for the call and return its error, or None."""
     return future.exception
 
 

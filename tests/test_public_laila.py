@@ -55,7 +55,7 @@ def test_each_deep_module_has_its_names(name: str) -> None:
         ("laila.data.S3Pool(bucket_name='b', access_key_id='k')", "both"),
         ("laila.data.FilesystemPool(nickname='../x')", "needs a path, or a nickname"),
         ("laila.constant(1, nickname='a', global_id='a')", "only the nickname"),
-        ("laila.constant(1, global_id='a@evolution=1')", "selects no version"),
+        ("laila.constant(1, global_id='a@evolution=1')", "without a version"),
     ],
 )
 def test_a_difference_says_why_and_what_to_do(code: str, message: str) -> None:

@@ -61,11 +61,14 @@ class Encoded(NamedTuple):
 
 
 def encode(value: Any) -> Encoded:
-    """Encode a value. Buffers are views of its large arrays, tensors, bytes and bytearrays, not copies.
+    """Encode a value. The buffers are views of its large arrays, tensors, bytes and bytearrays, not copies.
 
-    Raises UnsupportedType with the path of a value that cannot be encoded, LimitExceeded, and BadValue when an object
-    lacks a field or a registered function fails. Warns once if it copies from a GPU, and once if it leaves out the
-    metadata of a numpy dtype. See also `decode`.
+    It warns once if it copies from a GPU, and once if it drops the metadata of a numpy dtype.
+
+    Raises:
+        UnsupportedType: The value contains a type that cannot be encoded; the error has its path.
+        LimitExceeded: The value is too large or too deeply nested.
+        BadValue: An object is missing a field, or a registered function failed.
     """
     if not _is_plain(value):
         return _encode_tree(value)
@@ -129,7 +132,7 @@ def _encode_tree(value: Any) -> Encoded:
 
 
 def _warn(text: str) -> None:
-    """Warn in the name of the first caller outside laila, so that Python shows the warning once for that line."""
+    """Attribute a warning to the first caller outside laila, so that Python shows it once for that line."""
     level, frame = 1, sys._getframe()
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("laila."):
         level, frame = level + 1, frame.f_back
@@ -137,11 +140,15 @@ def _warn(text: str) -> None:
 
 
 def decode(encoded: Encoded | tuple[bytes, tuple[Buffer, ...]]) -> Any:
-    """Decode a value. Large arrays use the given buffers directly, and are writable if those are. Types that
-    cannot be read-only, such as tensors, copy a read-only buffer.
+    """Decode a value.
 
-    Raises Corrupt for data that `encode` does not write, LimitExceeded, and UnsupportedType for a value whose package
-    is not installed or whose named tuple or model is not known here.
+    Large arrays use the given buffers directly, and are writable if the buffers are. Types that cannot be read-only,
+    such as tensors, copy a read-only buffer.
+
+    Raises:
+        Corrupt: The data is not something that `encode` produces.
+        LimitExceeded: The value is too large or too deeply nested.
+        UnsupportedType: The value needs a package that is not installed, or an unknown named tuple or model.
     """
     head, buffers = encoded
     if type(head) is not bytes:
@@ -181,15 +188,32 @@ def register(
 def register(
     cls: T | None = None, *, name: str | None = None, encode: Convert = None, decode: Convert = None
 ) -> T | Callable[[T], T]:
-    """Register a class, so that its objects can be encoded. Also a decorator, with or without arguments.
+    """Register a class so that its instances can be stored in entries. It also works as a decorator.
 
-    Enums, dataclasses, named tuples and pydantic models need no functions. For other classes, `encode` turns an object
-    into a supported value, and `decode` turns that value into an object. `name` identifies the class in the bytes, by
-    default by module and qualified name; all processes that exchange the class must register it under the same name. A
-    dataclass is rebuilt by calling it with its fields, so its `__post_init__` runs.
+    Enums, dataclasses, named tuples and pydantic models need no functions. A dataclass is rebuilt by calling it with
+    its fields, so its `__post_init__` runs. A class that is defined again, as when a notebook cell runs twice, replaces
+    its earlier definition.
 
-    A class that is defined again, as in a notebook's cell that runs twice, replaces its earlier definition. Raises
-    BadValue when another class has the name, or when this class has another name.
+    Example:
+        >>> import laila
+        >>> from fractions import Fraction
+        >>> _ = laila.register(Fraction, encode=str, decode=Fraction)
+        >>> laila.constant(Fraction(1, 3)).data
+        Fraction(1, 3)
+
+    Args:
+        cls: The class.
+        name: The name that identifies the class in encoded data; by default its module and qualified name. Every
+            process that reads the class must register it under the same name.
+        encode: Converts an instance to a supported value.
+        decode: Converts that value back to an instance.
+
+    Returns:
+        The class, or a decorator if `cls` is omitted.
+
+    Raises:
+        BadValue: The name belongs to another class, the class is registered under another name or is already supported,
+            or it needs `encode` and `decode`.
     """
     if cls is None:
         return lambda decorated: register(decorated, name=name, encode=encode, decode=decode)
@@ -197,7 +221,7 @@ def register(
         raise BadValue(f"register takes a class, not {reprlib.repr(cls)}")
     of_user = type_registry.is_namedtuple(cls) or type_registry.is_model(cls)
     if is_native(cls) or (encode is None and not of_user and adapter.for_type(cls) is not None):
-        raise BadValue(f"{cls.__qualname__} is supported already and cannot be registered")
+        raise BadValue(f"{cls.__qualname__} is already supported and cannot be registered")
     type_registry.add(type_registry.describe(cls, name, encode, decode))
     return cls
 

@@ -111,7 +111,7 @@ def for_type(kind: type) -> Adapter | None:
 def named(name: Any) -> Adapter:
     """The adapter with this name. Raises Corrupt, and UnsupportedType when its package is not installed."""
     if type(name) is not str:
-        raise Corrupt("a type whose name is no text")
+        raise Corrupt("a type whose name is not a string")
     package = name.partition(".")[0]
     adapter = _load(package).get(name) if package in _PACKAGES else None
     if adapter is None:

@@ -1,7 +1,7 @@
 """Arrays: encodes numpy arrays and scalars as a dtype, a shape, an order and bytes. See docs/reference/codec.md.
 
 The bytes are not copied when the array is one block of memory, and a decoded array uses the received bytes directly. A
-dtype has its own description: a short text for plain types, a packed list for structured ones. Both are checked before
+dtype has its own description: a string for plain types, a packed list for structured ones. Both are checked before
 numpy sees them. When encoding, the dtype is rebuilt from its description and compared, so that an unknown dtype is
 refused and never becomes a similar one. `object` has no description: see `adapters.numpy_objects`.
 
@@ -58,7 +58,7 @@ def is_scalar(kind: type) -> bool:
 
 
 def describe_dtype(dtype: Any) -> str | bytes:
-    """Describe a dtype: a text such as `<f8`, or the packed list of a structured one.
+    """Describe a dtype: a string such as `<f8`, or the packed list of a structured one.
 
     Raises UnsupportedType for object, for dtypes of other libraries, and for dtypes that cannot be rebuilt exactly.
     """
@@ -149,7 +149,7 @@ def _build(np: Any, description: Any, nesting: int) -> Any:
     if type(description) is str:
         return _build_plain(np, description)
     if type(description) is not list or not description:
-        raise ValueError("neither a text nor a list")
+        raise ValueError("neither a string nor a list")
     if description[0] == "array":
         _, base, shape = description
         return np.dtype((_build(np, base, nesting + 1), check_shape(shape)))
@@ -167,7 +167,7 @@ def _build_plain(np: Any, text: str) -> Any:
         dtype = dtype.newbyteorder()
     size, _, mantissa = text[2:].partition(":")
     if dtype.itemsize != int(size) or (mantissa and np.finfo(dtype).nmant != int(mantissa)):
-        raise ValueError(f"{name} is another type here than where the array comes from")
+        raise ValueError(f"{name} has a different layout here than on the machine that wrote the array")
     return dtype
 
 
@@ -240,14 +240,14 @@ def writable(array: Any, ndim: int | None, kinds: str = "") -> Any:
     these are given, `ndim` dimensions and a dtype of one of the `kinds`.
     """
     if not is_array(type(array)) or ndim not in (None, array.ndim) or not array.itemsize:
-        raise Corrupt("a part that is no array, or has other dimensions")
+        raise Corrupt("a part that is not an array, or has the wrong number of dimensions")
     if kinds and array.dtype.kind not in kinds:
         raise Corrupt(f"a part with the wrong dtype {str(array.dtype)[:100]}")
     return array if array.flags.writeable and array.flags.aligned else array.copy(order="K")
 
 
 def aligned(buffer: msgpack_head.Buffer, *, write: bool) -> memoryview:
-    """A view of a buffer, or of a copy if its address is no multiple of 16, or if it is read-only and `write`."""
+    """A view of a buffer, or of a copy if its address is not a multiple of 16, or if it is read-only and `write`."""
     view = memoryview(buffer).cast("B")
     np = sys.modules.get("numpy")
     if np is None:  # only Pillow and pyarrow work without it

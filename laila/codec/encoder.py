@@ -273,7 +273,7 @@ def _dataclass(registration: RegisteredClass, encoder: Encoder, value: Any, dept
     try:
         parts = [getattr(value, name) for name in names]
     except AttributeError as error:
-        raise BadValue(f"a {type(value).__qualname__} lacks one of its fields: {error}") from error
+        raise BadValue(f"a {type(value).__qualname__} is missing one of its fields: {error}") from error
     parts = encoder.extend([], parts, inner, lambda index: f".{names[index]}")
     return [
         tags.DATACLASS.packed,

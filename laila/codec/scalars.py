@@ -151,7 +151,7 @@ def _find_zone(key: str) -> tzinfo:
     from zoneinfo import ZoneInfo
 
     if len(key) > 255 or not _ZONE_KEY.fullmatch(key):  # the key is used as a file name
-        raise Corrupt("a time zone key that cannot be one")
+        raise Corrupt("an invalid time zone key")
     try:
         return ZoneInfo(key)
     except (KeyError, ValueError, OSError) as error:
@@ -184,7 +184,7 @@ _UNPACK: dict[int, Callable[[bytes], Any]] = {
 
 
 def find_scalar(kind: type) -> tuple[int, Pack] | None:
-    """The extension code of exactly this type, and how it is packed; None when it is no scalar of this module."""
+    """The extension code of exactly this type, and how it is packed; None if it is not one of these scalars."""
     name = kind.__name__
     if name == "Decimal" and _is_from("decimal", kind):
         return 8, _TABLE[8][1]

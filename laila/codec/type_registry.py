@@ -85,12 +85,12 @@ def describe(cls: type, name: str | None, encode: Convert, decode: Convert) -> R
     if name is None:
         name = _describe(cls)
     if not isinstance(name, str) or not name:
-        raise BadValue("a registered name is a str that is not empty")
+        raise BadValue("a registered name must be a non-empty string")
     if (encode is None) != (decode is None):
         raise BadValue(f"register {_describe(cls)} with both encode= and decode=, or with neither")
     if encode is not None:
         if not callable(encode) or not callable(decode):
-            raise BadValue("encode= and decode= are functions")
+            raise BadValue("encode= and decode= must be functions")
         return RegisteredClass(cls, name, "custom", encode=encode, decode=decode)
     if issubclass(cls, enum.Flag):
         return RegisteredClass(
@@ -120,7 +120,7 @@ def _describe_dataclass(cls: Any, name: str) -> RegisteredClass:
     import inspect
 
     if issubclass(cls, _VALUES):
-        raise BadValue(f"{_describe(cls)} has content beside its fields: give encode= and decode=")
+        raise BadValue(f"{_describe(cls)} has state other than its fields: give encode= and decode=")
     fields = dataclasses.fields(cls)
     taken = {field.name for field in fields if field.init}
     parameters = inspect.signature(cls).parameters.values()
@@ -187,7 +187,7 @@ def class_for_reading(name: str, kind: Kind, fields: dict[Any, Any]) -> type[Any
 
 
 def _imported(name: str) -> type | None:
-    """The class with this name in a module that is imported already. Runs no code, also not that of a lazy module."""
+    """The class with this name in a module that is imported already. Runs no code, not even a lazy module's."""
     where, _, last = name.rpartition(".")
     module = sys.modules.get(where)
     if not issubclass(type(module), ModuleType):

@@ -38,10 +38,10 @@ SYSTEM = Clock()
 
 
 class Pace:
-    """The pauses of repeated work, so that it takes about 1/20 of the time at most.
+    """Spaces out repeated work so that it takes at most about 1/20 of the time.
 
-    The shorter of the last two runs counts: one run that waited 3 s for a link or a busy machine would otherwise stop
-    the work for a minute.
+    The shorter of the last two runs counts. Otherwise a single run that waited 3 s for a link or a busy machine would
+    suspend the work for a minute.
     """
 
     def __init__(self) -> None:
@@ -87,7 +87,7 @@ class RateLimit:
 
     def __init__(self, rate: float | None = None, *, clock: Clock = SYSTEM) -> None:
         if rate is not None and not rate > 0:
-            raise BadConfig(f"a rate is a number above zero, or None for no limit, not {rate!r}")
+            raise BadConfig(f"a rate must be a number above zero, or None for no limit, not {rate!r}")
         self.rate = rate
         self._clock = clock
         self._mutex = threading.Lock()

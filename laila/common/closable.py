@@ -5,7 +5,7 @@ from typing import NoReturn, Self
 
 
 class Closable(ABC):
-    """As a context manager it gives itself, and calls `close` when the block ends."""
+    """A context manager that returns itself, and calls `close` when the block exits."""
 
     @abstractmethod
     def close(self) -> None: ...

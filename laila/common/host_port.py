@@ -1,4 +1,4 @@
-"""Addresses as text: `HOST:PORT`, with an IPv6 address in brackets. No name is resolved here."""
+"""Addresses as strings: `HOST:PORT`, with an IPv6 address in brackets. No name is resolved here."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def split_address(text: str, example: str = "node2:7400", *, any_port: bool = Fa
     if not colon:
         raise BadConfig(f"{text!r} has no port; write it like {example!r}")
     if not port.isascii() or not port.isdigit():
-        raise BadConfig(f"{port!r} is no port number; write it like {example!r}")
+        raise BadConfig(f"{port!r} is not a port number; write it like {example!r}")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     if not host:

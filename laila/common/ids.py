@@ -1,4 +1,4 @@
-"""Ids: random for entries, derived from the text for nicknames, derived from the key for nodes.
+"""Ids: random for entries, derived from the name for nicknames, derived from the key for nodes.
 
 Nicknames use the scheme of the public LAILA library, so that existing data keeps its ids.
 """
@@ -21,14 +21,14 @@ def nickname_id(nickname: str) -> str:
 
 
 def has_name(node_name: str, name: str) -> bool:
-    """Whether a node is called `name`: by that text, or by its id, which the public library assigns to `uuid`."""
+    """Whether a node is called `name`: by that name, or by its id, which the public library assigns to `uuid`."""
     if is_node_id(name):  # a peer chooses its name, and must not get the calls for another node's id
         return False
     return node_name == name or (len(node_name) == 36 and node_name == resolve_global_id(name))
 
 
 def random_id() -> str:
-    """A random UUID of version 4 as text, in half the time of `str(uuid.uuid4())`."""
+    """A random UUID of version 4 as a string, in half the time of `str(uuid.uuid4())`."""
     digits = os.urandom(16).hex()
     variant = _VARIANT[digits[16]]
     return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:]}"
@@ -44,7 +44,7 @@ def node_id(public_key: bytes) -> str:
     return str(uuid.UUID(bytes=bytes(digest)))
 
 
-# ---- references: the texts by which a caller names an entry ----
+# ---- references: the strings by which a caller names an entry ----
 
 EVOLUTION, TIMESTAMP, INDEX = "@evolution=", "@creation_timestamp=", "@index"
 DIGEST, COPY = "@manifest_digest=", "@manifest_copy="
@@ -52,7 +52,7 @@ DIGEST, COPY = "@manifest_digest=", "@manifest_copy="
 MEMBERS, NAMED_VERSION, LOCK = "@manifest_members", "@manifest_version=", "@manifest_lock"
 """The records of pools/manifest_index.py."""
 MAX_NICKNAMES = 10_000
-"""In a larger call every text is an id: the I/O thread resolves nicknames, each in some microseconds."""
+"""In a larger call every string is an id: the I/O thread resolves nicknames, each in some microseconds."""
 _UUID = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _OF_MANIFESTS = (
     rf"manifest_(?:(?:digest|copy)=[0-9a-f]{{32}}|members(?:={_UUID})?|version=[0-9]{{1,18}}|lock)"
@@ -72,9 +72,17 @@ def without_scope(name: str) -> str:
 
 
 def resolve_global_id(reference: str, *, evolution: int | None = None) -> str:
-    """The id for a nickname or an id, with the selected version if there is one: `"f69bf63a-…@evolution=2"`.
+    """Return the id for a nickname or an id, followed by the selected version if there is one.
 
-    The text may have a scope of the public library in front, as in "ENTRY:weights@evolution=2".
+    Example:
+        >>> import laila
+        >>> laila.resolve_global_id("remote-entry", evolution=2)
+        'f69bf63a-dc0f-5a54-a7bc-92438d0f83df@evolution=2'
+
+    Args:
+        reference: A nickname or an id. It may have a scope of the public library and a version, as in
+            "ENTRY:weights@evolution=2".
+        evolution: The version to select, instead of the one in `reference`.
     """
     name, selector = split_reference(reference)
     name = without_scope(name)
@@ -84,12 +92,12 @@ def resolve_global_id(reference: str, *, evolution: int | None = None) -> str:
 
 
 def is_node_id(text: str) -> bool:
-    """Whether a text has the form of a node's id."""
+    """Whether a string has the form of a node's id."""
     return bool(re.fullmatch(_UUID, text)) and text[14] == "8"
 
 
 def is_random_id(text: str) -> bool:
-    """Whether a text has the form of a `random_id`."""
+    """Whether a string has the form of a `random_id`."""
     return bool(re.fullmatch(_UUID, text)) and text[14] == "4"
 
 

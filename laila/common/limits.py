@@ -1,4 +1,4 @@
-"""All limits of a node, by name. A request that exceeds one fails with a clear error; the node continues."""
+"""The limits of a node. A request that exceeds one fails with a clear error, and the node keeps running."""
 
 from __future__ import annotations
 
@@ -43,37 +43,57 @@ def _lines(path: str | Path) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The limits of one node. Times are seconds, sizes are bytes."""
+    """The timeouts and size limits of one node. Pass them to `laila.Policy`.
+
+    Example:
+        >>> import laila
+        >>> with laila.Policy(limits=laila.Limits(request_timeout=10, max_body=2**30)) as policy:
+        ...     policy.limits.request_timeout
+        10
+
+    Args:
+        request_timeout: Seconds after which a request fails if there is no answer, and neither its bytes nor the peer's
+            work have made progress.
+        connect_timeout: Seconds allowed for a new connection, from the first packet to the end of the hello.
+        ping_interval: Seconds of silence on a link after which a ping is sent.
+        dead_after: Seconds of silence after which a peer is considered lost. It must exceed `ping_interval`.
+        reconnect_min: Seconds before the first attempt to redial a lost link. The delay doubles with each failure.
+        reconnect_max: The longest delay between two attempts, in seconds, before jitter.
+        linger: Seconds for which a lost peer that had dialed this node stays listed, so that its proxy works again when
+            it returns.
+        max_requests: The maximum number of requests in flight on one link, in each direction.
+        max_body: The maximum size of one request or answer, in bytes. The default is a quarter of the available memory,
+            but at most 8 GiB.
+        body_budget: Bytes of memory for all bodies that the node receives concurrently; further ones wait. The default
+            is half of the available memory, but at most 16 GiB.
+        max_batch: The maximum number of entries in one call.
+        max_unauthenticated: The maximum number of connections that have not proved the secret yet. Beyond that, an old
+            one is closed to make room for a new one.
+        max_links: The maximum number of links.
+        outbox: Bytes of small frames that may queue for a peer that does not read, before its link is closed.
+        spin: Seconds for which a waiting thread polls before it blocks, as long as polling pays off. 0 disables it.
+        workers: The number of worker threads for pools that block on a disk or a network.
+
+    Raises:
+        BadConfig: A limit is not a positive number, or `dead_after` does not exceed `ping_interval`.
+    """
 
     request_timeout: float = 60.0
-    """A request fails after this time without an answer and without progress of its bytes or of the peer's work."""
     connect_timeout: float = 10.0
-    """Time for a new connection, from the first packet to the end of the hello."""
     ping_interval: float = 2.0
-    """A ping is sent on a link after this time without received bytes."""
     dead_after: float = 6.0
-    """A peer counts as lost after this time without received bytes."""
     reconnect_min: float = 0.1
     reconnect_max: float = 5.0
     linger: float = 60.0
-    """How long a lost peer that had dialed this node stays listed, so that its proxy works again when it returns."""
     max_requests: int = 1024
-    """Requests in flight on one link, each way."""
     max_body: int = field(default_factory=lambda: min(8 * GIB, memory() // 4))
-    """Largest size of one request or answer."""
     body_budget: int = field(default_factory=lambda: min(16 * GIB, memory() // 2))
-    """Memory for all bodies that this node receives at the same time; further ones wait."""
     max_batch: int = 1_000_000
-    """Entries in one call."""
     max_unauthenticated: int = 128
-    """Connections that have not proved the secret yet. When there are more, an old one is closed for a new one."""
     max_links: int = 4096
     outbox: int = 64 * MIB
-    """Small frames that wait for a peer that does not read; above this the link is closed."""
     spin: float = 100e-6
-    """How long a waiting thread polls before it blocks, while polling has been successful; 0 turns it off."""
     workers: int = 8
-    """Worker threads for pools that wait on disks or networks."""
 
     def __post_init__(self) -> None:
         for name in (one.name for one in fields(self)):

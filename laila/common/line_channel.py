@@ -45,7 +45,7 @@ class Program(abc.ABC):
     """A program that was started. One thread reads; the other methods may be called from any thread."""
 
     write_timeout: ClassVar[float] = 10.0
-    """Seconds after which `send` gives up a program that does not read."""
+    """Seconds after which `send` gives up on a program that does not read."""
 
     def __init__(self, end: Callable[[], object] = lambda: None) -> None:
         """`end` kills the program. The default does nothing: an engine cannot end a single program of a container."""
@@ -55,8 +55,8 @@ class Program(abc.ABC):
         """Output that `started` has read too early."""
 
     def read(self) -> tuple[int, bytes]:
-        """STDOUT or STDERR, and the next bytes of it; no bytes when the program has ended. A complaint comes before the
-        output that the program wrote after it. Raises LabError when the connection is lost.
+        """STDOUT or STDERR, and the next bytes of it; no bytes when the program has ended. Stderr is returned before
+        stdout that the program wrote later. Raises LabError when the connection is lost.
         """
         return self.unread.pop(0) if self.unread else self.receive()
 
@@ -94,7 +94,7 @@ class Program(abc.ABC):
 
 
 class LocalProgram(Program):
-    """A program of this machine in its own session. Every wait has a limit, also for a program that reads nothing, and
+    """A program of this machine in its own session. Every wait has a limit, even for a program that reads nothing, or
     for one that ended and left its outputs to a child.
     """
 
@@ -287,8 +287,8 @@ class LineChannel:
 class JsonLineClient:
     """Sends requests as JSON lines, and matches the answers by their `id`. Thread-safe.
 
-    `parse` reads an answer. The first line that is no answer ends the connection; `parse` may raise ProtocolError with
-    its own message for it.
+    `parse` reads an answer. The first line that is not an answer ends the connection; `parse` may raise ProtocolError
+    with its own message for it.
     """
 
     def __init__(self, channel: LineChannel, node: str, parse: Callable[[bytes], Any] = json.loads) -> None:
@@ -319,7 +319,7 @@ class JsonLineClient:
             else:
                 self._waiting[number] = future
         if unsent is not None:
-            self._reader.join(2.0)  # the caller shows the program's last complaint, which may be unread yet
+            self._reader.join(2.0)  # the caller shows the program's last stderr, which may still be unread
             raise unsent
         try:
             return future.result(timeout)
@@ -351,7 +351,7 @@ class JsonLineClient:
         except (LabError, ValueError, AttributeError, RecursionError) as error:
             shown = f", in {line[:200]!r}" if isinstance(error, json.JSONDecodeError) else ""
             why = ProtocolError(
-                f"the program beside the node printed a line that is no answer: {error}{shown}"
+                f"the program beside the node printed a line that is not an answer: {error}{shown}"
             )
         with self._lock:
             self._failure = why

@@ -18,20 +18,20 @@ MAX_BYTES = 120
 escape names.
 """
 _PLAIN = re.compile(rf"[\w@+=,~][\w@+=,~.\-]{{0,{MAX_BYTES - 1}}}(?<!\.)", re.ASCII)
-"""Most valid names."""
+"""A fast path that matches most valid names."""
 _REFUSED = re.compile(r"[/\\\0-\x1f\x7f:*?\"<>|]")
 
 
 def check_name(kind: str, name: object) -> str:
     """Return the name if it is valid. `kind` is the word for messages, such as "artifact".
 
-    Raises BadName: not text, empty, over 120 bytes, begins with `.` or `-`, ends with `.` or white space, holds a
-    slash, a control character or one of `\\ : * ? " < > |`, or is not in Unicode's composed form (NFC).
+    Raises BadName if it is not a string, is empty or longer than 120 bytes, begins with `.` or `-`, ends with `.` or
+    white space, contains a slash, a control character or one of `\\ : * ? " < > |`, or is not in Unicode's NFC form.
     """
     if type(name) is str and _PLAIN.fullmatch(name):
         return name
     if not isinstance(name, str):
-        raise BadName(f"the name of {_an(kind)} is text, not {type(name).__name__}")
+        raise BadName(f"the name of {_an(kind)} must be a string, not {type(name).__name__}")
     problem = _problem(name)
     if problem:
         raise BadName(f"{name[:80]!r} cannot name {_an(kind)}: {problem}")
@@ -67,13 +67,13 @@ def _problem(name: str) -> str:
     try:
         size = len(name.encode())
     except UnicodeEncodeError:
-        return "it holds half a character"
+        return "it contains a lone surrogate"
     if size > MAX_BYTES:
-        return f"it has {size} bytes; at most {MAX_BYTES} fit everywhere"
+        return f"it has {size} bytes; the limit is {MAX_BYTES}"
     if name[0] in ".-" or name[-1] == "." or name != name.strip():
         return "it begins with '.' or '-', or begins or ends with white space or '.'"
     if found := _REFUSED.search(name):
-        return f"it holds {found.group()!r}; use letters, digits, '.', '_' and '-'"
+        return f"it contains {found.group()!r}; use letters, digits, '.', '_' and '-'"
     if unicodedata.normalize("NFC", name) != name:
         return "its letters are decomposed; give it in Unicode's NFC form"
     return ""

@@ -34,7 +34,7 @@ _COMMON_WORDS = re.compile(
 
 
 def new_secret() -> str:
-    """A new random secret of 256 bits: 43 characters that need no quoting in shells, files and addresses."""
+    """Return a new random secret of 256 bits: 43 characters that need no quoting in shells, files or addresses."""
     while True:
         secret = secrets.token_urlsafe(32)
         if weakness(secret) is None and not secret.startswith("-"):
@@ -42,9 +42,7 @@ def new_secret() -> str:
 
 
 def weakness(secret: str) -> str | None:
-    """The reason why this secret could be guessed, or None. An estimate: it finds typical human choices, not every weak
-    secret.
-    """
+    """Return why this secret could be guessed, or None. A heuristic: it catches typical human choices only."""
     if len(secret) < MIN_LENGTH:
         return f"it has {len(secret)} characters; at least {MIN_LENGTH} are needed"
     counts = Counter(secret)
@@ -53,10 +51,10 @@ def weakness(secret: str) -> str | None:
     if bits < MIN_BITS or len(counts) < 8:
         return "it repeats itself"
     if re.search(r"\s", secret):
-        return "it has white space in it, as phrases that people choose have"
+        return "it contains white space, so it looks like a phrase"
     word = _COMMON_WORDS.search(secret)
     if word is not None and total < 64:
-        return "it contains a word that people choose"
+        return "it contains a common password word"
     if total < 64 and not re.search(r"[0-9]", secret):
         return "it has no digit, so it looks like words"
     return None
@@ -75,7 +73,7 @@ def check_secret(secret: object) -> str:
 
 
 def read_secret(path: Path) -> str:
-    """Read the secret, one line, from `path`. Raises BadConfig with half a sentence that says what to do."""
+    """Read the secret, a single line, from `path`. Raises BadConfig, which says what to do."""
     secret = read_optional_secret(path)
     if secret is None:
         raise BadConfig(f"{path} is empty; fill it with `laila secret new > {path}`")
@@ -100,7 +98,7 @@ def is_known(flag: str | None) -> bool:
 
 
 def read_optional_secret(path: Path) -> str | None:
-    """The secret in `path`, or None when the file is empty: it is kept for the next change of the secret."""
+    """Return the secret in `path`, or None if the file is empty, as it is between two rotations."""
     text = read_text(path, "name a file made by `laila secret new > FILE`").strip()
     try:
         return check_secret(text) if text else None
@@ -109,8 +107,9 @@ def read_optional_secret(path: Path) -> str | None:
 
 
 def read_text(path: Path, advice: str, max_bytes: int = MAX_FILE_BYTES) -> str:
-    """The text of a small file, of at most this many bytes. Raises BadConfig, which ends with `advice` and never shows
-    the content: it may be a secret.
+    """Read a text file of at most `max_bytes`.
+
+    Raises BadConfig, whose message ends with `advice` and never shows the content, which may be a secret.
     """
     try:
         with path.open("rb") as file:
@@ -122,7 +121,7 @@ def read_text(path: Path, advice: str, max_bytes: int = MAX_FILE_BYTES) -> str:
     try:
         return content.decode("utf-8")
     except UnicodeDecodeError:
-        raise BadConfig(f"{path} is no text; {advice}") from None
+        raise BadConfig(f"{path} is not a UTF-8 text file; {advice}") from None
 
 
 def exposure(path: Path) -> str | None:

@@ -35,7 +35,11 @@ class Settings(dict[str, Any]):
 
 
 def read_args(source: str | os.PathLike[str]) -> None:
-    """Merge a TOML or JSON file into `laila.args`. Tables become nested attributes. Raises BadConfig."""
+    """Merge a TOML or JSON file into `laila.args`. Tables become nested attributes.
+
+    Raises:
+        BadConfig: The file cannot be read or parsed, or has another suffix than `.toml` or `.json`.
+    """
     path = Path(source)
     if path.suffix not in (".toml", ".json"):
         raise BadConfig(
@@ -47,7 +51,7 @@ def read_args(source: str | os.PathLike[str]) -> None:
     except (OSError, ValueError) as error:
         raise BadConfig(f"{path} cannot be read: {error}") from error
     if not isinstance(values, dict):
-        raise BadConfig(f"{path} must hold names with values, not a {type(values).__name__}")
+        raise BadConfig(f"{path} must contain a mapping of names to values, not a {type(values).__name__}")
     _merge(args, values)
 
 

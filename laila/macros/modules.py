@@ -1,5 +1,6 @@
-"""The deep modules of the public LAILA library that its tutorials import, as names for laila's own classes; and the
-reason for each part of it that laila leaves out.
+"""Aliases for the internal modules of the public LAILA library that its tutorials import.
+
+It also explains, for each part of that library that laila leaves out, what to use instead.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ _UNSUPPORTED = {
 
 
 def unsupported_reason(name: str) -> str:
-    """Why laila has no such name of the public library, and what to do instead; "" if it is none of them."""
+    """Return why laila omits this name of the public library and what to use instead, or "" for any other name."""
     reasons = (
         reason
         for keywords, reason in _UNSUPPORTED.items()
@@ -58,8 +59,9 @@ def unsupported_reason(name: str) -> str:
 
 
 def raise_missing(module: str, name: str) -> NoReturn:
-    """Raise the error for a missing name of a module. It is an ImportError if there is advice to give, because
-    `from … import` replaces the text of an AttributeError.
+    """Raise the error for a name that a module does not have.
+
+    If there is advice to give, it is an ImportError, because `from … import` replaces an AttributeError's message.
     """
     if reason := unsupported_reason(name):
         raise ImportError(f"laila has no {name}{reason}")
@@ -67,7 +69,7 @@ def raise_missing(module: str, name: str) -> NoReturn:
 
 
 class Identifiers:
-    """The functions for ids that the public library has in the base of its classes."""
+    """The id helpers that the public library defines on the base class of its objects."""
 
     generate_uuid_from_nickname = staticmethod(nickname_id)
 
@@ -86,7 +88,7 @@ class _AliasLoader(Loader):
 
 
 def find_spec(name: str) -> ModuleSpec:
-    """The module of this full name, or a package above one. Raises ModuleNotFoundError with advice."""
+    """Return the spec of an alias module, or of a package above one. Raises ModuleNotFoundError with advice."""
     relative = name.removeprefix("laila.")
     if any(f"{known}.".startswith(f"{relative}.") for known in _MODULES):
         return ModuleSpec(name, _AliasLoader(), is_package=True)

@@ -40,10 +40,10 @@ class ComputationalData:
 
 
 def register_cdtype(*types: type) -> Callable[[T], T]:
-    """Register classes, and return a decorator that leaves its wrapper class as it is.
+    """Register classes with the codec, and return a decorator that leaves its wrapper class unchanged.
 
-    A class is stored by the newest transformation whose `forward` has it as the annotation of its argument. Without one
-    it must be a class that `laila.register` takes as it is, such as a dataclass. Raises BadValue.
+    A class is encoded by the newest transformation whose `forward` argument is annotated with that class. Without such
+    a transformation, it must be a class that `laila.register` accepts by itself, such as a dataclass. Raises BadValue.
     """
     for cls in types:
         matching = [one for one in Transformation.REGISTRY.values() if _accepts(one, cls)]

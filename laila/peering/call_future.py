@@ -1,4 +1,4 @@
-"""The future of a call: it reads the answer, and logs a failure that the program never looked at."""
+"""The future of a call. It parses the answer, and logs a failure that the program never observed."""
 
 from __future__ import annotations
 
@@ -37,8 +37,9 @@ _quiet = False
 
 
 def _log_failure(what: str, error: BaseException, others: int = 0) -> None:
-    """Log the failure of a call whose future was never read, and how many `others` failed like it. The same failure is
-    not logged twice in a row.
+    """Log the failure of a call whose future was never read, and how many `others` failed the same way.
+
+    The same failure is not logged twice in a row.
     """
     global _last_logged
     text = f"{type(error).__name__}: {error}"
@@ -57,8 +58,9 @@ _exit_hook_pid = 0
 
 
 def log_unread_failures() -> None:
-    """Log the failures that were never read, one line for each kind of error. For the end of a process: futures that
-    are held until then are deleted too late to log anything.
+    """Log the failures that were never read, one line per kind of error.
+
+    It runs at exit, because futures that are still referenced then are finalized too late to log anything.
     """
     found: dict[type, list[CallFuture]] = {}
     for reference in list(_unread):
@@ -73,7 +75,7 @@ def log_unread_failures() -> None:
 
 @contextlib.contextmanager
 def left_to_parent() -> Iterator[None]:
-    """Log no failure of an earlier call in a forked child, also none of the block: the parent gets the answers."""
+    """In a forked child, suppress the logging of earlier calls, including those that fail inside the block."""
     global _quiet
     _quiet = True
     yield
@@ -261,9 +263,7 @@ def _is_valid_answer(op: Opcode, value: Any, count: int) -> bool:
 
 
 def at_exit(call: Callable[[], object]) -> None:
-    """Run `call` when this process and its threads have ended, also when multiprocessing has forked it. It may be run
-    twice.
-    """
+    """Run `call` once this process's threads have finished, even in a child of multiprocessing. It may run twice."""
     atexit.register(call)
     process = sys.modules.get("multiprocessing.process")
     if process is not None and process.parent_process() is not None:

@@ -52,11 +52,11 @@ from laila.pools.pool_registry import PoolRegistry
 from laila.version import VERSION
 
 _DRAIN_TIMEOUT = 5.0
-"""Seconds without progress after which a program that ends no longer waits for the answers to its calls."""
+"""Seconds without progress after which an exiting process stops waiting for the answers to its calls."""
 _LINGER_TIMEOUT = 2.0
-"""Seconds, within the grace, that peers have to read what the system still buffers for them."""
+"""Seconds, within the grace period, that peers get to read what the kernel still buffers for them."""
 _HANDSHAKE_GRACE = 1.0
-"""Seconds that a connection has to prove the secret; after that it may be closed when there are too many of them."""
+"""Seconds that a connection gets to prove the secret before it may be closed to make room for another."""
 _listening: weakref.WeakValueDictionary[str, Communication] = weakref.WeakValueDictionary()
 """The nodes of this process that have listened, by id."""
 
@@ -71,7 +71,25 @@ def _split_uri(uri: str, example: str, *, any_port: bool = False) -> tuple[str, 
 
 
 class Communication(Completable):
-    """All links of one node. `laila.communication` is that of the active policy."""
+    """The listeners, dialers and links of one node. `laila.communication` is the active policy's.
+
+    `laila.listen` and `laila.add_peer` cover the common cases. Use this object for access rules, services, link events
+    and statistics, and to remove peers.
+
+    Example:
+        >>> import laila
+        >>> with laila.Policy() as policy:
+        ...     policy.communication.access.add("deny * private")
+        ...     policy.communication.links()
+        []
+
+    Attributes:
+        access: The access rules for peers.
+        services: The services that this node offers.
+        events: Link events, to which you can `subscribe`.
+        stats: Counters of requests, bytes and refused connections.
+        peers: The peers, by id.
+    """
 
     _unlisted = (
         "abandon add_link authenticated dialers forget_dialer forked hello_received instance keep lost may_close "
@@ -125,7 +143,7 @@ class Communication(Completable):
 
     @property
     def connections(self) -> list[Listener]:
-        """The addresses on which this node listens."""
+        """The node's listeners."""
         return list(self._listeners)
 
     @property
@@ -158,12 +176,14 @@ class Communication(Completable):
         )
 
     def add_connection(self, protocol: Listener) -> Listener:
-        """Listen on an address. Afterwards `protocol.port` is the bound port.
+        """Start a listener and return it. Afterwards `protocol.port` is the bound port.
 
-        Raises: BadConfig when the address cannot be bound, Unreachable when its name does not resolve.
+        Raises:
+            BadConfig: The address cannot be bound, or the listener was already added.
+            Unreachable: The host name does not resolve.
         """
         if protocol in self._listeners:
-            raise BadConfig(f"{protocol!r} was added already")
+            raise BadConfig(f"{protocol!r} was already added")
         self._listeners[protocol] = Acceptor(
             protocol, self.identity, self.reactor, self._accepted, self._has_room
         )
@@ -186,10 +206,10 @@ class Communication(Completable):
             self.remove_connection(listener)
 
     def add_peer(self, uri: str, secret: str, *, timeout: float | None = None) -> str:
-        """Connect to the node at `tcp://host:port` or `host:port`, as `add_tcpip_peer` does, and return its id.
+        """Connect to the node at `host:port` and return its id. The arguments and errors are those of `laila.add_peer`.
 
-        `tls://`, `ws://` and `wss://` mean the same: a link is always laila's protocol over TLS. `loopback://ID` is a
-        policy of this process that listens. Raises BadConfig for another address, and the errors of `add_tcpip_peer`.
+        The schemes `tcp://`, `tls://`, `ws://` and `wss://` are equivalent: a link always uses laila's protocol over
+        TLS. `loopback://ID` refers to a listening policy in this process.
         """
         if not isinstance(uri, str) or ":" not in uri:  # not shown, because it may be the secret
             raise BadConfig("add_peer takes an address like 'tcp://host:7400', and then the secret")
@@ -200,7 +220,7 @@ class Communication(Completable):
                 other.connections if other else (), key=lambda one: one.peer_secret_key != secret
             )
             if not listeners:
-                raise BadConfig(f"no policy of this process listens as {address}; give it a connection first")
+                raise BadConfig(f"no policy of this process listens as {address}; call its listen() first")
             host, port = listeners[0].host, listeners[0].port
         else:
             host, port = _split_uri(uri, "tcp://host:7400")
@@ -215,12 +235,17 @@ class Communication(Completable):
         also_accept: Sequence[str] = (),
         timeout: float | None = None,
     ) -> str:
-        """Connect to the node at `host:port` and return its id. Both sides list each other when this returns.
+        """Connect to a node and return its id, like `laila.add_peer`. A lost link is redialed until `remove_peer`.
 
-        When the link is lost it is dialed again, until `remove_peer`. `also_accept`: other secrets that the listener
-        may prove instead. To rotate the secret, go three times over all nodes: accept the new secret beside the old
-        one; prove the new one and accept the old one; drop the old one.
-        Raises: Unreachable, AuthenticationFailed, VersionMismatch, SelfPeer, DuplicateNode, DeadlineExceeded.
+        To rotate the secret, make three passes over all nodes: first accept the new secret as well as the old one, then
+        prove the new one and still accept the old one, and finally drop the old one.
+
+        Args:
+            host: The node's host name or IP address.
+            port: The node's port.
+            secret: The shared secret that this node proves.
+            also_accept: Other secrets that the listener may prove instead.
+            timeout: The maximum time to wait, in seconds. The default is `Limits.connect_timeout` plus 2 seconds.
         """
         first = Future(f"peering with {host}:{port}")
         dialer = self.maintain(host, port, secret, also_accept=also_accept, first=first)
@@ -246,8 +271,9 @@ class Communication(Completable):
         also_accept: Sequence[str] = (),
         first: Future | None = None,
     ) -> Dialer:
-        """Keep a link to the node at `host:port`: dial in the background until it answers, and again when the link is
-        lost. `first` gets the id of the peer, or the error of the first attempt, which is then the last one.
+        """Keep a link to `host:port`: dial in the background until the node answers, and again after every loss.
+
+        If `first` is given, it receives the peer's id, or the error of the first attempt, after which dialing stops.
         """
         check_address(host, port)
         context = ContextCache(self.identity, check_secret(secret), tuple(also_accept), server=False)
@@ -267,7 +293,7 @@ class Communication(Completable):
             self._close_link(peer.link)
 
     def links(self) -> list[LinkInfo]:
-        """The state of the link to every known peer."""
+        """Return the state of the link to every known peer."""
         return [peer.info() for peer in list(self.peers.values())]
 
     @property
@@ -275,8 +301,9 @@ class Communication(Completable):
         return list(self._dialers)
 
     def stop(self, grace: float | None = None) -> None:
-        """Close listeners and dialers at once, and links after at most `grace` seconds for calls in flight. With
-        `grace=None`, links are closed when this program's own calls have ended, or made no progress for 5 seconds.
+        """Close listeners and dialers immediately, and links after at most `grace` seconds for calls in flight.
+
+        With `grace=None`, links close once this process's own calls have finished, or made no progress for 5 seconds.
         """
         if grace is None:
             finish_calls(self._links, _DRAIN_TIMEOUT)
@@ -287,7 +314,7 @@ class Communication(Completable):
             self._run(self._stop_connecting)
         end = time.monotonic() + (grace or 0.0)
         while time.monotonic() < end and any(link.parked for link in list(self._links)):
-            time.sleep(0.002)  # a retired link takes no more requests, also none that waited
+            time.sleep(0.002)  # a retired link takes no more requests, not even queued ones
         for link in list(self._links):
             link.retire("closing", "this node is stopping")
         while time.monotonic() < end and any(not link.idle for link in list(self._links)):
@@ -402,7 +429,7 @@ class Communication(Completable):
     def hello_received(self, link: Link, hello: Hello) -> None:
         source = self._links.get(link)
         if isinstance(source, Dialer) and source.closed:
-            raise Closed(f"{link.address}: dialing was given up")
+            raise Closed(f"{link.address}: dialing was cancelled")
         stale = self.peers.admit(link, hello, self.limits.ping_interval)
         if stale is not None:
             stale.fail(PeerLost(f"{stale.where()} was restarted"), "replaced")
@@ -457,8 +484,10 @@ class Communication(Completable):
     # ---- inside ----
 
     def _has_room(self) -> bool:
-        """Whether another connection may be accepted: not when too many connections have not proved the secret yet.
-        Then one of them is closed if it has sent nothing, or had `_HANDSHAKE_GRACE` seconds to prove the secret.
+        """Return whether another connection may be accepted.
+
+        When too many connections are unauthenticated, one is closed to make room, provided that it has sent nothing or
+        has had `_HANDSHAKE_GRACE` seconds to prove the secret.
         """
         waiting = [link for link in self._links if not link.dialed and link.state is not LinkState.OPEN]
         if len(waiting) < self.limits.max_unauthenticated:
@@ -511,5 +540,5 @@ class Communication(Completable):
             return
         done = threading.Event()
         reactor.call_soon(call)
-        reactor.call_soon(done.set)  # the calls run in order, also after one of them raised
+        reactor.call_soon(done.set)  # the calls run in order, even after one of them raised
         done.wait(5.0)

@@ -1,4 +1,4 @@
-"""A dialer keeps one link open that this node dials. It dials again after growing, jittered pauses."""
+"""A dialer keeps one outgoing link open, and redials with exponential backoff and jitter."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _MIN_REDIAL_INTERVAL = 0.1
 _SELF_BACKOFF_FACTOR = 6
 """The longest pause for an address that leads to this node, as a multiple of `reconnect_max`."""
 _DROPPED = {"closed", "broken"}
-"""Reasons for the end of a link that do not show an error of this node."""
+"""Reasons for losing a link that do not indicate a mistake on this node."""
 
 
 class DialerState(Enum):
@@ -74,7 +74,7 @@ class Dialer:
         self.address = format_address(host, port)
         self.state = DialerState.CONNECTING
         self.closed = False
-        """Set for ever by `close`, from any thread; the I/O thread may change `state` at the same moment."""
+        """Set permanently by `close`, from any thread; the I/O thread may change `state` at the same moment."""
         self.last_error: LailaError | None = None
         self.peer_id = ""
         self.attempts = 0
@@ -97,15 +97,15 @@ class Dialer:
         self.closed, self.state = True, DialerState.CLOSED
         link = self.link
         if link is not None and link.state is not LinkState.OPEN:
-            link.refuse(Closed(f"{self.address}: dialing was given up"))
+            link.refuse(Closed(f"{self.address}: dialing was cancelled"))
         first, self._first = self._first, None
         if first is not None:
             first.reject(Closed(f"{self.address}: this node was closed while it was dialing"))
 
     def redial(self) -> bool:
-        """End the pause before the next attempt, because a call needs the link. Return whether an attempt begins.
+        """Cut the backoff short because a call needs the link, and return whether an attempt starts.
 
-        None begins just after a failure, or after one that dialing again does not cure, such as a wrong secret.
+        None starts right after a failure, or after one that a retry cannot fix, such as a wrong secret.
         """
         error = self.last_error
         if self.state is not DialerState.WAITING or error is None or not error.retryable:

@@ -5,7 +5,7 @@ earlier call on one of its entries was sent, and until the answer of every earli
 
 `KeyedExecutor` has the worker threads for pools that wait on disks and networks. Calls of one source on the same key
 run in the order in which they came; all others run in parallel. When no further thread can be started, the existing
-workers run all calls. A call that has to wait for something else than its pool raises Postponed: it is run again in a
+workers run all calls. A call that has to wait for anything but its pool raises Postponed: it is run again in a
 thread that may wait, keeps its place in the order, and blocks no worker.
 
 Group commit: puts that would wait for a worker anyway queue for their pool, and one worker stores them together. Each
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from laila.pools.base import Pool
 
 MAX_GROUP = 2048
-"""Most puts that are committed together."""
+"""The maximum number of puts in one group commit."""
 MAX_GROUPED_BYTES = 65_536
 """Largest record that joins a group; a larger one would delay the others."""
 _NO_THREAD = "can't start new thread"
@@ -46,7 +46,7 @@ class Postponed(BaseException):
 
 
 def may_wait() -> bool:
-    """Whether a call in this thread may wait for something else than its pool; else it raises Postponed."""
+    """Return whether a call in this thread may block on anything but its pool. If not, it raises Postponed."""
     return getattr(_thread, "may_wait", True)
 
 
@@ -219,7 +219,7 @@ class KeyedExecutor:
                 task.call = callbacks  # later calls on the entry wait for them
                 with_callbacks.append(task)
         left = [task for task in ready + with_callbacks if not self._try_submit(partial(self._run, task))]
-        with ExitStack() as stack:  # runs every task, also after a callback raised
+        with ExitStack() as stack:  # runs every task, even after a callback raised
             for task in reversed(left):
                 stack.callback(self._run, task)
 
@@ -341,7 +341,7 @@ class EntryOrder:
                 call.answer.failed(error)
             except BaseException:
                 ready.extend(self._leave(call))
-                self._send(ready)  # a signal must not keep the other calls waiting for ever
+                self._send(ready)  # a signal must not keep the other calls waiting forever
                 raise
             else:
                 if call.large:
@@ -385,7 +385,7 @@ class _OrderedCall(_Ordered):
     def answered(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> None:
         try:
             self.answer.answered(envelope, buffers)
-        finally:  # a signal must not keep the other calls waiting for ever
+        finally:  # a signal must not keep the other calls waiting forever
             self.order.release(self)
 
     def failed(self, error: LailaError) -> None:

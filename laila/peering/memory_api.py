@@ -1,8 +1,7 @@
-"""The verbs memorize, remember, forget, exists and keys, the same for a policy's own memory and for a peer's.
+"""The verbs `memorize`, `remember`, `forget`, `exists` and `keys`, which work alike on local memory and on a peer's.
 
-Result shapes: one positional id, entry or nickname gives a single payload in `.data`. The plural keywords `entry_ids=`
-and `entries=` given a list, and any list, give lists. `remember(entry_ids=x)` gives a list even for one id, as in the
-public library. A batch is one call with one future.
+A single id, entry or nickname gives a single result in `.data`, and a list gives a list. `remember(entry_ids=x)` gives
+a list even for one id, as in the public library. A list of entries is one call with one future.
 """
 
 from __future__ import annotations
@@ -35,13 +34,13 @@ Ids = str | Entry | Iterable[str | Entry]
 Entries = Entry | Iterable[Entry]
 FORKED = (
     "this process was forked, and the memory and the links of laila stay with its parent; "
-    "make a Policy() here, and connect it with laila.add_peer(address, secret)"
+    "create a laila.Policy() here, and connect it with laila.add_peer(address, secret)"
 )
 _CONSTANT = Kind.CONSTANT  # looking up a member of an enum takes as long as a call
 
 
 class TargetAliases(TypedDict, total=False):
-    """The other names of `pool` and `policy` in the public library, and the source of a copy."""
+    """The public library's aliases for `pool` and `policy`, and the source of a copy."""
 
     dst_pool: Pool | str | None
     pool_id: str | None
@@ -60,11 +59,11 @@ class Target(TargetAliases, total=False):
 
 
 class MemoryApi(HtmlRepr, ABC):
-    """The operations on a memory, of this process or of another node.
+    """The operations on a memory, in this process or on another node.
 
-    `pool` is a nickname, an id, or a pool object of this process; by default the pool "alpha". `policy` is a policy or
-    a peer, or its id or name. Their other names are `dst_pool`, `pool_nickname`, `pool_id`, and `dst_policy`,
-    `policy_id`. A wrong argument raises BadValue at once, and a `policy` that is not known raises UnknownPeer.
+    The public library's aliases are accepted too: `dst_pool`, `pool_nickname` and `pool_id` for `pool`, and
+    `dst_policy` and `policy_id` for `policy`. An invalid argument raises BadValue immediately, and an unknown `policy`
+    raises UnknownPeer. All other errors are raised by the future.
     """
 
     def memorize(
@@ -76,12 +75,28 @@ class MemoryApi(HtmlRepr, ABC):
         pool_nickname: str | None = None,
         **others: Unpack[TargetAliases],
     ) -> CallFuture:
-        """Store entries, replacing those with the same ids. `.data` is the id, or the list of ids.
+        """Store entries in a pool, replacing those with the same ids.
 
-        With `src_pool` or `src_policy` it takes ids, and copies these entries from there. The copy passes through this
-        process, and has ended when the call returns; `policy` is then a peer of the source. Of a variable it copies
-        the versions that are named, by default the latest.
-        Raises (from the future): UnknownPool, AccessDenied, StorageError, LimitExceeded, PeerLost, DeadlineExceeded.
+        With `src_pool` or `src_policy`, it takes ids instead and copies those entries from the source; `policy` is then
+        a peer of the source. The copy passes through this process and is complete when the call returns. For a
+        variable, it copies the versions that you name, by default the latest.
+
+        Example:
+            >>> import laila
+            >>> ids = laila.memorize([laila.constant("a"), laila.constant("b")]).wait()
+            >>> laila.remember(ids).data
+            ['a', 'b']
+
+        Args:
+            *args: An entry, or a list of entries.
+            entries: The same, as a keyword argument.
+            pool: The pool's nickname or id, or a local pool object. The default is the pool "alpha".
+            policy: The policy or peer to work on, or its id or name. The default is the active one.
+            pool_nickname: An alias for `pool`.
+
+        Returns:
+            A future whose `.data` is the id, or the list of ids. It may raise UnknownPool, AccessDenied, StorageError,
+            LimitExceeded, PeerLost or DeadlineExceeded.
         """
         node, store = self, pool_nickname
         if pool is not None or policy is not None or others:
@@ -117,13 +132,31 @@ class MemoryApi(HtmlRepr, ABC):
         persist: bool = False,
         **others: Unpack[TargetAliases],
     ) -> CallFuture:
-        """Fetch entries. `.data` is the payload, or the list of payloads; `.wait()` and `await` give the entries.
+        """Fetch entries from a pool.
 
-        A text that is no id counts as a nickname. `evolution` selects a version of a variable, and -1 is the highest
-        one; so do `@evolution=N` and `@creation_timestamp=…` at the end of a text. A manifest stands for its entries.
-        `persist=True` also keeps them in this process' default pool. With `src_pool` or `src_policy` the entries are
-        copied to there, as by `memorize` in the other direction, and `.data` is their ids.
-        Raises (from the future): EntryNotFound, UnknownPool, AccessDenied, Corrupt, PeerLost, DeadlineExceeded.
+        With `src_pool` or `src_policy`, it is the reverse of a copying `memorize`: the entries are copied from `pool`
+        and `policy` to that place, and `.data` is their ids.
+
+        Example:
+            >>> import laila
+            >>> _ = laila.memorize(laila.constant([1, 2], nickname="pair")).wait()
+            >>> laila.remember("pair").data
+            [1, 2]
+
+        Args:
+            *args: An id, nickname or entry, or a list of them. A manifest stands for its entries. A string may end in
+                `@evolution=N` or `@creation_timestamp=…` to select a version of a variable.
+            entry_ids: The same, as a keyword argument. The result is then always a list.
+            nickname: A nickname, or a list of nicknames.
+            evolution: The version of a variable to fetch; -1 is the highest.
+            pool: The pool's nickname or id, or a local pool object. The default is the pool "alpha".
+            policy: The policy or peer to work on, or its id or name. The default is the active one.
+            pool_nickname: An alias for `pool`.
+            persist: Also store the entries in this process's default pool.
+
+        Returns:
+            A future whose `.data` is the payload, or the list of payloads; `.wait()` and `await` give the entries. It
+            may raise EntryNotFound, UnknownPool, AccessDenied, Corrupt, PeerLost or DeadlineExceeded.
         """
         node, store = self, pool_nickname
         if pool is not None or policy is not None or others:
@@ -157,9 +190,19 @@ class MemoryApi(HtmlRepr, ABC):
         missing_ok: bool = False,
         **target: Unpack[Target],
     ) -> CallFuture:
-        """Remove entries: a variable with its history, a manifest with the entries that no other manifest has.
-        `evolution` removes only that version from the history. `.data` is how many were removed. Raises EntryNotFound
-        unless `missing_ok`.
+        """Remove entries: a variable with its history, and a manifest with the entries that no other manifest has.
+
+        Args:
+            *args: An id, nickname or entry, or a list of them.
+            entry_ids: The same, as a keyword argument.
+            nickname: A nickname, or a list of nicknames.
+            evolution: Remove only this version from a variable's history.
+            missing_ok: Ignore entries that do not exist.
+            **target: `pool` and `policy`, as for `remember`.
+
+        Returns:
+            A future whose `.data` is the number of entries removed. If one is missing and `missing_ok` is false, it
+            raises EntryNotFound, and nothing is removed.
         """
         node, store = self._target(target)
         future = _future(FORGET, args, entry_ids, nickname, evolution)
@@ -173,13 +216,21 @@ class MemoryApi(HtmlRepr, ABC):
         evolution: int | None = None,
         **target: Unpack[Target],
     ) -> CallFuture:
-        """Whether entries are there. `.data` is a bool, or a list of bools."""
+        """Check whether entries exist. Entries, `pool` and `policy` are specified as for `remember`.
+
+        Returns:
+            A future whose `.data` is a bool, or a list of bools.
+        """
         node, store = self._target(target)
         future = _future(EXISTS, args, entry_ids, nickname, evolution)
         return node._start(future, store, future.ids)
 
     def keys(self, pool: Pool | str | None = None, **target: Any) -> CallFuture:
-        """All ids in a pool, sorted, in `.data`. Takes `policy` like the other verbs."""
+        """List the ids in a pool. `pool` and `policy` are specified as for `remember`.
+
+        Returns:
+            A future whose `.data` is the sorted list of ids.
+        """
         node, store = self._target({"pool": pool, **target})
         return node._start(CallFuture(KEYS, (), True), store, None)
 
@@ -231,7 +282,7 @@ class MemoryApi(HtmlRepr, ABC):
 
     @abstractmethod
     def _check_pool(self, pool: object) -> None:
-        """Raise BadValue unless calls can work on this object, which is no nickname."""
+        """Raise BadValue unless this object, which is not a nickname, can be used as a pool here."""
 
     @abstractmethod
     def _call(self, future: CallFuture, pool: Any, arguments: Any) -> None:
@@ -324,9 +375,9 @@ def _ids(
     """
     usage = f"{verb} takes an id, entry_ids=… or nickname=…"
     if nickname is not None and (args or entry_ids is not None):
-        raise BadValue(f"{usage}, one of them")
+        raise BadValue(f"{usage}, but only one of them")
     if evolution is not None and type(evolution) is not int:
-        raise BadValue(f"evolution= is the number of a version, not {evolution!r}")
+        raise BadValue(f"evolution= must be a version number, not {evolution!r}")
     given, plural = _one_or_many(args, entry_ids if nickname is None else nickname, usage)
     ids: list[str] = []
     for one in given:
@@ -344,7 +395,7 @@ def _ids(
         elif isinstance(one, Future):
             raise BadValue(f"{verb} takes ids, not a future: the `.data` of a memorize is the id")
         else:
-            raise BadValue(f"{one!r} is no {'id' if nickname is None else 'nickname'}; {usage}")
+            raise BadValue(f"{one!r} is not a valid {'id' if nickname is None else 'nickname'}; {usage}")
     if evolution is not None:
         ids = [f"{split_reference(one)[0]}{EVOLUTION}{evolution}" for one in ids]
     return ids, plural or entry_ids is not None

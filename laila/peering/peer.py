@@ -1,4 +1,4 @@
-"""Peers: proxies for other nodes, with the same verbs as the local memory; the state and the events of their links."""
+"""Peers: proxies for other nodes, with the same verbs as local memory, and the state and events of their links."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class PeerOwner(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class LinkInfo:
-    """The state of the link between this node and one peer. Times are seconds of the epoch, `rtt` is seconds."""
+    """The state of the link to one peer. `since` and `last_contact` are Unix times, and `rtt` is in seconds."""
 
     peer_id: str
     peer_name: str
@@ -85,17 +85,17 @@ Subscriber = Callable[[str, dict[str, Any]], object]
 
 
 class Events:
-    """Calls the subscribers of link events. `subscribe(call)`: `call(kind, fields)` runs in the I/O thread and must be
-    quick.
+    """Delivers link events to subscribers.
 
-    Kinds: link_up, link_lost, refused, dial_failed, crashed. The `reason` of a lost link is one word; "goodbye" means
-    that the other side closed the link in order.
+    The kinds of event are link_up, link_lost, refused, dial_failed and crashed. The `reason` of a lost link is a single
+    word; "goodbye" means that the other side closed it cleanly.
     """
 
     def __init__(self) -> None:
         self._subscribers: list[Subscriber] = []
 
     def subscribe(self, subscriber: Subscriber) -> None:
+        """Call `subscriber(kind, fields)` for every event. It runs in the I/O thread and must be quick."""
         self._subscribers.append(subscriber)
 
     def crashed(self, error: BaseException) -> None:
@@ -168,19 +168,27 @@ class RemoteMemory(MemoryApi):
 
     @property
     def pools(self) -> list[dict[str, Any]]:
-        """The pools of that node: name, kind, durable, and whether this node may read and write them."""
+        """The node's pools: for each, its name, kind and durability, and whether this node may read and write it."""
         return self._query(Opcode.POOLS)  # type: ignore[no-any-return]  # the answer to POOLS, see docs/reference/wire.md
 
     @property
     def peers(self) -> list[dict[str, Any]]:
-        """That node's own peers, as LinkInfo fields."""
+        """The node's own peers, each as a dict of `LinkInfo` fields."""
         return self._query(Opcode.PEERS)  # type: ignore[no-any-return]  # the answer to PEERS, see docs/reference/wire.md
 
     def ask(self, service: str, question: dict[str, Any], *, timeout: float | None = None) -> dict[str, Any]:
-        """Ask a service of that node: send one map of plain values, return the map that it answers.
+        """Call a service of the node and return its answer. An error that the service raises is raised here.
 
-        Raises: UnknownService, AccessDenied, PeerLost, DeadlineExceeded after `timeout` seconds, and the errors of the
-        service.
+        Args:
+            service: The name under which the node offers the service.
+            question: The request, a dict of values that msgpack supports.
+            timeout: The maximum time to wait, in seconds.
+
+        Raises:
+            UnknownService: The node does not offer the service.
+            AccessDenied: The node's access rules forbid the call.
+            PeerLost: The link was lost.
+            DeadlineExceeded: The timeout expired.
         """
         future = self.invoke(service, question)
         try:
@@ -190,17 +198,17 @@ class RemoteMemory(MemoryApi):
         return dict(answer.fields)
 
     def invoke(self, service: str, question: dict[str, Any], buffers: Sequence[Buffer] = ()) -> CallFuture:
-        """Ask a service and return a future of a `ServiceAnswer`. `buffers` are sent without a copy and must not
-        change until the answer is here.
+        """Call a service without waiting, and return a future of its `ServiceAnswer`.
 
-        Raises PeerLost. The future also raises the errors that `ask` lists.
+        `buffers` are sent without copying, and must not change until the answer arrives. Raises PeerLost; the future
+        raises the errors of `ask`.
         """
         future = CallFuture(Opcode.INVOKE, (), True)
         self._call(future, service, question, buffers)
         return future
 
     def ping(self, timeout: float = 5.0) -> float:
-        """Round-trip time of one request in seconds. Raises PeerLost, DeadlineExceeded."""
+        """Return the round-trip time of one request, in seconds. Raises PeerLost or DeadlineExceeded."""
         started = time.perf_counter()
         self._query(Opcode.POOLS, timeout)
         return time.perf_counter() - started
@@ -212,7 +220,24 @@ class RemoteMemory(MemoryApi):
 
 
 class Peer(RemoteMemory):
-    """Another node. The object stays the same while the node is known, also when its link is lost and restored."""
+    """A proxy for another node, with the same verbs as a policy. Get one from `laila.peers`.
+
+    The object remains valid for as long as the node is known, even when its link is lost and restored.
+
+    Example:
+        >>> import laila
+        >>> with laila.Policy() as client, laila.Policy(name="server") as server:
+        ...     listener = server.listen("127.0.0.1:0")
+        ...     peer = client.peers[client.add_peer(listener.address, listener.secret)]
+        ...     entry_id = peer.memorize(laila.constant(42)).wait()
+        ...     peer.name, peer.remember(entry_id).data
+        ('server', 42)
+
+    Attributes:
+        global_id: The node's id, which is derived from its key.
+        name: The name that the node gave itself.
+        address: The remote address of the link.
+    """
 
     _unlisted = "communication instance last_link link link_for_calls lost_at replaced"
 
@@ -235,9 +260,7 @@ class Peer(RemoteMemory):
 
     @property
     def link_for_calls(self) -> Link | None:
-        """The link, but the one before it as long as that has calls in flight: so calls on one entry keep their
-        order.
-        """
+        """The link for new calls. A replaced link is used while it has calls in flight, to keep them in order."""
         if self.replaced is not None and not self.replaced.retire_duplicate():
             return self.replaced
         self.replaced = None
@@ -245,12 +268,13 @@ class Peer(RemoteMemory):
 
     @property
     def last_contact(self) -> float | None:
-        """Time of the last bytes from the peer, seconds of the epoch."""
+        """When bytes last arrived from the peer, as a Unix time."""
         return self.info().last_contact if self.last_link else None
 
     def at(self, peer: str) -> RelayedPeer:
-        """A proxy for a peer of this peer, by id or name; calls are relayed. The target's access rules apply to both
-        this node and the relay.
+        """Return a proxy for a peer of this peer, given by id or name. Its calls are relayed through this peer.
+
+        The target's access rules apply to both this node and the relay.
         """
         if not isinstance(peer, str) or not peer:
             raise BadValue(f"a peer is named by its id or its name, not by {peer!r}")
@@ -291,7 +315,7 @@ class Peer(RemoteMemory):
         return link, None
 
     def _restart_hint(self) -> str:
-        """The advice for a program that was started again with a new identity; else ""."""
+        """Return advice if the node at this address has restarted with a new identity, or else ""."""
         for other in self.communication.peers.values():
             if other.connected and other.address == self.address and other is not self:
                 return (
@@ -365,7 +389,7 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
     def __len__(self) -> int:
         return len(self._peers)
 
-    # Of a copy, because a peer may leave during the caller's loop.
+    # Views of a copy, because a peer may leave during the caller's loop.
     def items(self) -> ItemsView[str, Peer]:
         return self._peers.copy().items()
 
@@ -373,7 +397,7 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
         return self._peers.copy().values()
 
     def named(self, target: str) -> Peer:
-        """A peer by id or name. Raises UnknownPeer, also for a name that several connected peers use."""
+        """Return the peer with this id or name. Raises UnknownPeer if there is none, or if the name is ambiguous."""
         peer = self._peers.get(target)
         if peer is not None:
             return peer
@@ -383,7 +407,7 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
             raise UnknownPeer(f"{len(matches)} peers have the name {target!r}; give the id of one")
         return matches[0] if matches else self[target]
 
-    # ---- coming ----
+    # ---- adding links ----
 
     def admit(self, link: Link, hello: Hello, silent_after: float) -> Link | None:
         """Add the node that sent this hello. Returns the old link if the node was restarted. Raises LinkError to refuse
@@ -440,7 +464,7 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
             return True  # the same side dialed twice: the newer link stays
         return new.dialed == (self._own_id < new.peer_id)
 
-    # ---- going ----
+    # ---- removing links ----
 
     def detach(self, link: Link, *, kept: bool) -> Peer | None:
         """Record a lost link. Returns its peer, or None if the peer has another link. A peer that said goodbye is

@@ -1,12 +1,11 @@
-"""A policy: the memory and the links of one node, whose verbs work on its own memory; the policies of this process; and
-the active one, on which `laila.memorize` and the other verbs work.
+"""Policies. A policy is one node: its pools and its links. `laila.memorize` and the other verbs use the active one.
 
-There are two ways to choose it. `laila.active_policy = policy_or_peer` is for the process. `with
-laila.using(policy_or_peer):` is for this thread or task only, and takes precedence. A node that serves its peers always
-uses its own memory, not the active policy.
+There are two ways to choose the active policy. `laila.active_policy = policy_or_peer` applies to the whole process.
+`with laila.using(policy_or_peer):` applies to the current thread or task only, and takes precedence. A node always
+serves its peers from its own memory, whichever policy is active.
 
 Pools are imported with the first policy, and `Communication` with the first use of a link, so that `import laila` is
-quick and a policy without peers never loads TLS.
+fast and a policy without peers never loads TLS.
 """
 
 from __future__ import annotations
@@ -50,10 +49,30 @@ _ID_FROM_KEY = "a node's id comes from its key, so that no other node can claim 
 
 
 class Policy(MemoryApi, Closable):
-    """A node in this process. The first one becomes the active policy.
+    """A node in this process, with its own identity, pools and peers.
 
-    `name`: the name that peers show in messages. `identity_dir`: the directory of its identity key, which is created at
-    the first start; without it the node has a new identity at each start. `limits`: see `Limits`.
+    Most programs need not create one: laila does so on first use. Create one to give the node a name, a persistent
+    identity or limits, or to run several nodes in one process. The first policy becomes the active one. Close it with
+    `close`, or use it as a context manager.
+
+    Example:
+        >>> import laila
+        >>> with laila.Policy(name="server") as server, laila.Policy() as client:
+        ...     listener = server.listen("127.0.0.1:0")
+        ...     peer_id = client.add_peer(listener.address, listener.secret)
+        ...     entry_id = client.memorize(laila.constant("hello"), policy="server").wait()
+        ...     server.remember(entry_id).data
+        'hello'
+
+    Args:
+        name: The name by which peers refer to this node, in `policy=` and in messages.
+        identity_dir: The directory of the node's identity key, which is created on the first start. Without it, the
+            node has a new id on every start.
+        limits: Timeouts and size limits; see `Limits`.
+
+    Raises:
+        StorageError: `identity_dir` cannot be read or written.
+        BadConfig: The key file in `identity_dir` is invalid.
     """
 
     _unlisted = "abandon executor owns"
@@ -108,7 +127,7 @@ class Policy(MemoryApi, Closable):
 
     @property
     def communication(self) -> Communication:
-        """Listeners, dialers, links."""
+        """The node's listeners, dialers and links."""
         with self._init_lock:
             if self._communication is None:
                 if self._closed:
@@ -138,29 +157,29 @@ class Policy(MemoryApi, Closable):
 
     @property
     def central(self) -> Policy:
-        """The policy itself: the public library has `memory`, `communication` and `command` below this name."""
+        """The policy itself. The public library keeps `memory`, `communication` and `command` under this attribute."""
         return self
 
     @property
     def command(self) -> Command:
-        """The public library's runner of tasks. Here it has only `policy_id`."""
+        """A placeholder for the public library's task runner. It has only `policy_id`."""
         return Command(self)
 
     @property
     def uuid(self) -> str:
-        """The `global_id`. An id cannot be chosen, so an assigned one becomes the `name`, with a warning."""
+        """An alias for `global_id`. Ids cannot be chosen, so assigning one sets `name` instead, with a warning."""
         return self.global_id
 
     @uuid.setter
     def uuid(self, value: str) -> None:
         if self._communication is not None:
-            raise BadValue(f"{_ID_FROM_KEY}; give it a name when you make it: Policy(name=…)")
+            raise BadValue(f"{_ID_FROM_KEY}; name it when you create it: Policy(name=…)")
         warnings.warn(f"{_ID_FROM_KEY}; this value is its name instead, as with Policy(name=…)", stacklevel=2)
         self.name = str(value)
 
     @property
     def future_bank(self) -> dict[int, CallFuture]:
-        """The futures that this process still holds, of all its policies, by `id()`. It searches the whole heap."""
+        """All futures that are still referenced in this process, by `id()`. Slow: it scans the whole heap."""
         import gc
 
         return {id(one): one for one in gc.get_objects() if issubclass(type(one), CallFuture)}
@@ -184,7 +203,7 @@ class Policy(MemoryApi, Closable):
         return self.communication.add_peer(uri, secret, timeout=timeout)
 
     def executor(self) -> KeyedExecutor:
-        """Worker threads for pools that wait for a disk or a network, started at the first use."""
+        """Return the worker threads for pools that block on a disk or a network. They start on first use."""
         with self._init_lock:
             if self._executor is None:
                 from laila.peering.keyed_executor import KeyedExecutor
@@ -193,9 +212,11 @@ class Policy(MemoryApi, Closable):
             return self._executor
 
     def close(self, grace: float | None = None) -> None:
-        """Close links, pools and threads. Waits at most `grace` seconds for calls in flight on links, also those of
-        peers. With `grace=None`, waits at most 5 seconds for this program's own calls. Calls in worker threads are
-        always finished.
+        """Close the node's links, pools and threads. Calls that are running in worker threads always finish.
+
+        Args:
+            grace: How long to wait for calls in flight on links, including those of peers, in seconds. With None, wait
+                only for this process's own calls, until they have made no progress for 5 seconds.
         """
         global _active
         with self._init_lock:
@@ -320,7 +341,7 @@ class _WorkerCalls:
 
 
 class Command:
-    """The place of the public library's runner of tasks."""
+    """A placeholder for the public library's task runner."""
 
     __slots__ = ("_policy",)
 
@@ -347,7 +368,7 @@ _active: MemoryApi | None = None
 """The active policy or peer of the process; None while there is no policy."""
 _using: ContextVar[MemoryApi | None] = ContextVar("laila_active", default=None)
 _reset_reason = ""
-"""The reason why the next verb gets an empty memory, although the program has had one."""
+"""Why the next verb will get an empty memory, although the program had a policy before."""
 _blocks: dict[object, set[threading.Thread]] = {}
 """For each open block of `using`, the threads that are older than it, or were warned."""
 
@@ -388,8 +409,9 @@ def policies() -> list[Policy]:
 
 
 def get(*, setting_up: bool = False) -> MemoryApi:
-    """The active policy. One is created if there is none; after `terminate` or a fork the log says so, unless the
-    caller is `setting_up` pools or links.
+    """Return the active policy, and create one if there is none.
+
+    Creating one after `terminate` or a fork logs a warning, unless the caller is `setting_up` pools or links.
     """
     chosen = _using.get() or _active
     if chosen is not None:
@@ -407,7 +429,7 @@ def _warn(text: str) -> None:
 
 
 def activate_policy(policy: MemoryApi) -> None:
-    """Make a policy or a peer the active one of the process, as `laila.active_policy = policy` does."""
+    """Make a policy or a peer the active one for the whole process, like `laila.active_policy = policy`."""
     global _active
     _active = _validated(policy, "the active policy is")
 
@@ -422,7 +444,17 @@ def _validated(policy: MemoryApi, rule: str) -> MemoryApi:
 
 @contextmanager
 def using(policy: MemoryApi) -> Iterator[MemoryApi]:
-    """Make `policy` the active one in this thread or task, for the block. A new thread does not inherit it."""
+    """Make a policy or a peer the active one in this thread or task, for the duration of a `with` block.
+
+    Threads that start inside the block do not inherit it.
+
+    Example:
+        >>> import laila
+        >>> entry_id = laila.memorize(laila.constant(1)).wait()
+        >>> with laila.Policy() as other, laila.using(other):
+        ...     laila.exists(entry_id).data
+        False
+    """
     token = _using.set(_validated(policy, "using takes"))
     block = object()
     if policy is not _active:
@@ -448,7 +480,7 @@ def _outside_blocks() -> MemoryApi:
 
 
 def local() -> Policy:
-    """The active policy itself if it belongs to this process, else the local policy that the active peer belongs to."""
+    """Return the active policy if it is local, or else the local policy that the active peer belongs to."""
     global _active
     chosen = get(setting_up=True)
     if _is_inherited(chosen):
@@ -502,16 +534,39 @@ def listen(
 
 
 def add_peer(uri: str, secret: str, *, timeout: float | None = None) -> str:
-    """Connect this process's policy to the node at `tcp://host:port`, and return the node's id.
+    """Connect the active policy to a node that is listening. If the link is lost later, it is dialed again.
 
-    Both sides list each other in `peers` when this returns, and a lost link is dialed again. `timeout` is in seconds.
-    Raises: BadConfig, Unreachable, AuthenticationFailed, VersionMismatch, SelfPeer, DuplicateNode, DeadlineExceeded.
+    Example:
+        >>> import laila
+        >>> with laila.Policy() as client, laila.Policy() as server, laila.using(client):
+        ...     listener = server.listen("127.0.0.1:0")
+        ...     peer_id = laila.add_peer(listener.address, listener.secret)
+        ...     laila.keys(policy=peer_id).data
+        []
+
+    Args:
+        uri: The node's address: "host:port", "[::1]:port" or "tcp://host:port".
+        secret: The shared secret.
+        timeout: The maximum time to wait, in seconds. The default is `Limits.connect_timeout` plus 2 seconds.
+
+    Returns:
+        The peer's id. By then, each side lists the other in `peers`.
+
+    Raises:
+        BadConfig: The address is malformed.
+        WeakSecret: The secret is too easy to guess.
+        Unreachable: Nothing answers at the address, or its host name does not resolve.
+        AuthenticationFailed: The node has a different secret, or does not admit this node.
+        VersionMismatch: The two nodes have no protocol version in common.
+        SelfPeer: The address leads to this node.
+        DuplicateNode: Another live node has the same identity.
+        DeadlineExceeded: The timeout expired.
     """
     return local().add_peer(uri, secret, timeout=timeout)
 
 
 class Nodes(Mapping[str, Node]):
-    """Policies or peers by id, as they are at each access."""
+    """A live view of policies or peers, by id."""
 
     def __init__(self, find: Callable[[], dict[str, Node]]) -> None:
         self._find = find
@@ -532,7 +587,7 @@ class Nodes(Mapping[str, Node]):
         return self._find().values()
 
     def __call__(self) -> dict[str, Node]:
-        """A copy that does not change."""
+        """Return a snapshot."""
         return self._find()
 
     def __repr__(self) -> str:
@@ -548,7 +603,11 @@ universe: Nodes[MemoryApi] = Nodes(lambda: {**remote_policies(), **local_policie
 
 
 def terminate(wait: bool = True) -> None:
-    """Close every policy of this process; with `wait`, calls under way get up to ten seconds to end."""
+    """Close every policy of this process.
+
+    Args:
+        wait: Give calls in flight up to 10 seconds to finish.
+    """
     global _reset_reason
     for policy in policies():
         _reset_reason = "laila.terminate() has closed the earlier one; create a laila.Policy() to start again"

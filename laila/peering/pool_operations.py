@@ -27,10 +27,10 @@ class Put(NamedTuple):
 
 
 def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any:
-    """Carry out an operation. `arguments` as `arguments_of` returns them.
+    """Perform an operation, with `arguments` as returned by `arguments_of`.
 
-    A text that is no key of the pool may be a nickname, or select a version. Raises EntryNotFound, which names the
-    missing entries; then `forget` has removed nothing.
+    A string that is not a key of the pool may be a nickname, or select a version. Raises EntryNotFound, which names the
+    missing entries; in that case `forget` has removed nothing.
     """
     if op is REMEMBER:
         if len(arguments) == 1:

@@ -86,7 +86,7 @@ class RequestHandler:
             self._serve(link, request.request_id, call, request.buffers)
 
     def answer_inline(self, link: Multiplexer, op: Opcode, name: str | None, items: list[Any]) -> list[Any]:
-        """Answer the items of a batch from a pool that does not wait, as far as the answers are small and no errors.
+        """Answer the items of a batch from a pool that does not wait, while the answers are small and succeed.
 
         The caller passes the other items to `requested`. So an item that failed here runs again, and gets its error.
         """
@@ -146,7 +146,7 @@ class RequestHandler:
             elif op is INVOKE:
                 work = self._invocation(_caller(link, route), name, arguments, buffers)
                 work = _while_awaited(link, request_id, work)
-                # An error of any kind is sent to the caller, which would wait for ever without it.
+                # An error of any kind is sent to the caller, which would wait forever without it.
                 self.services.executor.submit(
                     partial(self._run, link, request_id, op, work, started, BaseException)
                 )
@@ -243,7 +243,7 @@ class RequestHandler:
 
 
 def _while_awaited(link: Multiplexer, request_id: int, work: Callable[[], Out]) -> Callable[[], Out]:
-    """Return the same work, which reports its progress to the caller, and raises Closed when that has gone."""
+    """Wrap `work` so that it reports its progress to the caller, and raises Closed once the caller has gone."""
     activity = link.activities[request_id] = Activity()
 
     def run() -> Out:
@@ -266,7 +266,7 @@ def _invoked(handler: Handler, caller: Caller, request: dict[str, Any], buffers:
 def _put(
     pool: Pool, arguments: Any, buffers: Sequence[Buffer], run: Callable[[Callable[[], Out]], None]
 ) -> Put | None:
-    """A call of memorize as a part of a group commit; None if it cannot be read. `run` sends the result of a work."""
+    """Return a memorize as part of a group commit, or None if it is malformed. `run` sends a function's result."""
     try:
         (key,), (record,) = arguments_of(MEMORIZE, arguments, buffers)
     except ProtocolError:  # the worker answers with it
@@ -307,12 +307,13 @@ class AnswerBudget:
         self._timeout = limits.request_timeout
         self._used = 0
         self._changed = threading.Condition()
-        """Reentrant, because memory may be freed at any moment, also while it is held."""
+        """Reentrant, because memory may be freed at any moment, even while it is held."""
 
     @contextmanager
     def reading(self) -> Iterator[None]:
-        """Count the large allocations of this thread in the block, and of those that it gives a part of the work to
-        (`buffers.counted`). They raise LimitExceeded and Busy.
+        """Count the large allocations in the block, including those of helper threads (see `buffers.counted`).
+
+        An allocation may raise LimitExceeded or Busy.
         """
         taken, lock = [0, 0], threading.Lock()
         end = time.monotonic() + self._timeout if may_wait() else None

@@ -1,6 +1,6 @@
-"""Access rules for peers, and the named services that a node offers to them beside its memory.
+"""Access rules for peers, and the named services that a node offers in addition to its memory.
 
-Access rules say which pools a peer may read or write. One rule per line; the last rule that matches counts.
+Access rules say which pools a peer may read or write. There is one rule per line, and the last matching rule wins.
 
     allow PEER read,write POOL      allow * read durable
     deny PEER POOL                  deny * private
@@ -28,19 +28,17 @@ from laila.peering.keyed_executor import KeyedExecutor
 from laila.peering.wire.messages import ServiceAnswer
 
 _CACHE_SIZE = 4096
-"""Most access decisions that are kept."""
+"""The maximum number of cached access decisions."""
 WORKERS = 16
 """Threads that answer requests; further requests wait."""
 
 CLOSE_TIMEOUT = 5.0
-"""Seconds that `close` waits for answers, so that a service that hangs on a dead volume does not stop a node from
-closing.
-"""
+"""Seconds that `close` waits for running handlers, so that one that hangs on a dead volume cannot block shutdown."""
 
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """The node that asks. `origin` is the id and name of the node behind a relay; access rules apply to both."""
+    """The calling node. For a relayed call, `origin` is the original caller's id and name; rules apply to both."""
 
     node_id: str
     name: str
@@ -87,7 +85,7 @@ class AccessRules:
         self.add()
 
     def add(self, *lines: str) -> None:
-        """Append rules, at any time. Raises BadConfig, and then adds none of them."""
+        """Append rules, even while the node is running. If one is invalid, raises BadConfig and adds none of them."""
         self.rules += tuple(AccessRule.parse(line) for line in lines)
         # A new cache, because another thread may still decide by the old rules, and remember that.
         self.allowed = lru_cache(_CACHE_SIZE)(self._is_allowed)
@@ -121,16 +119,22 @@ class Services:
         """The threads that answer requests."""
 
     def offer(self, name: str, handler: Handler) -> None:
-        """Offer a service under `name`. An error that `handler` raises is sent to the caller and raised there with the
-        same class.
+        """Offer a service to peers, which call it with `Peer.ask`.
 
-        Raises: BadValue when the name is taken or is no text.
+        Args:
+            name: The name of the service.
+            handler: Called in a worker thread as `handler(caller, request, buffers)`. It returns a dict or a
+                `ServiceAnswer`. A laila error that it raises reaches the caller as the same class, and any other
+                exception as RemoteError.
+
+        Raises:
+            BadValue: The name is taken, or is not a non-empty string.
         """
         if not isinstance(name, str) or not name:
-            raise BadValue(f"a service is named by a text, not by {name!r}")
+            raise BadValue(f"a service name must be a non-empty string, not {name!r}")
         with self._lock:
             if name in self._handlers:
-                raise BadValue(f"service {name!r} is offered already; choose another name")
+                raise BadValue(f"service {name!r} is already offered; choose another name")
             self._handlers[name] = handler
 
     def find(self, name: str | None) -> Handler:

@@ -1,4 +1,4 @@
-"""Pools keep entries: one interface, several stores. Stores on a disk or in a server are imported when first used."""
+"""Pools store entries: one interface with several backends. Disk and server backends are imported on first use."""
 
 from __future__ import annotations
 

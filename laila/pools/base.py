@@ -54,7 +54,7 @@ class PoolCapabilities:
     """The guarantees of a kind of pool."""
 
     durable: bool
-    """An acknowledged write is on disk and survives kill -9 and power loss. False also if that depends on a server's
+    """An acknowledged write is on disk and survives kill -9 and power loss. It is false if that depends on a server's
     settings, as with Redis and S3 (docs/operate/servers.md).
     """
     blocking: bool
@@ -64,7 +64,7 @@ class PoolCapabilities:
 
 
 def check_key(key: str) -> bytes:
-    """Return the key in UTF-8. Raises BadValue for a key that is no text, LimitExceeded beyond MAX_KEY_BYTES."""
+    """Return the key as UTF-8. Raises BadValue if it is not a string, and LimitExceeded if it is too long."""
     if not isinstance(key, str):
         raise BadValue(f"a key must be a str, not {type(key).__name__}")
     try:
@@ -80,7 +80,7 @@ def check_key(key: str) -> bytes:
 
 
 def pool_path(path: str | os.PathLike[str] | None, nickname: str | None, suffix: str = "") -> Path:
-    """The absolute `path`; without one, the place for this nickname in the user's data directory. Raises BadConfig."""
+    """Return `path` made absolute, or else the nickname's path in the user's data directory. Raises BadConfig."""
     if path is not None:
         return Path(path).absolute()
     if not isinstance(nickname, str) or not NAME.fullmatch(nickname):
@@ -94,10 +94,23 @@ def pool_path(path: str | os.PathLike[str] | None, nickname: str | None, suffix:
 
 
 class Pool(HtmlRepr, Closable):
-    """A store of entries by key.
+    """The base class of all pools: a thread-safe store of entries by key.
 
-    `pool[key] = value` stores a value or an Entry, `pool[key]` returns the payload. `get` and `put` transfer encoded
-    records unchanged. Thread-safe. Use it as a context manager or call `close()`.
+    Register a pool with `laila.memory.extend` to use it through the verbs, or use it directly like a dict:
+    `pool[key] = value` stores a value or an `Entry`, and `pool[key]` returns the payload. `get` and `put` transfer
+    encoded records unchanged. Close it with `close`, or use it as a context manager. To write a backend of your own,
+    subclass `KeyValuePool`.
+
+    Example:
+        >>> from laila.pools import MemoryPool
+        >>> with MemoryPool() as cache, MemoryPool() as origin:
+        ...     origin["answer"] = 42
+        ...     cache.upstream = origin
+        ...     cache["answer"]
+        42
+
+    Args:
+        nickname: The name under which `laila.memory.extend` registers the pool by default.
     """
 
     capabilities: ClassVar[PoolCapabilities]
@@ -105,7 +118,7 @@ class Pool(HtmlRepr, Closable):
     """Short name of the store, such as "memory", for configuration and status pages."""
     _unlisted = "commits_groups leave_to_parent put_group"
     commits_groups = False
-    """Whether `put_group` is much faster than as many calls of `put` in several threads."""
+    """Whether `put_group` is much faster than the same number of `put` calls in several threads."""
     _not_durable = "no"
     """What a notebook shows as "durable" when `capabilities.durable` is false."""
     _where = ""
@@ -123,14 +136,17 @@ class Pool(HtmlRepr, Closable):
     # -- read-through ------------------------------------------------------------------------------------
 
     def get(self, key: str) -> Encoded | None:
-        """Return the record of `key`, from here or from upstream (then it is also stored here); None if no pool has it.
+        """Return the record for `key`, or None if no pool has it. A record found upstream is also stored here.
 
-        Raises Corrupt for a damaged record, StorageError if the store cannot be read, PoolClosed.
+        Raises:
+            Corrupt: The record is damaged.
+            StorageError: The backend cannot be read.
+            PoolClosed: The pool was closed.
         """
         return self.get_many((key,))[0]
 
     def get_many(self, keys: Sequence[str]) -> list[Encoded | None]:
-        """Return records in the order of `keys`, None for each that no pool has. One batch per pool of the chain."""
+        """Return the records in the order of `keys`, with None for missing ones. Each pool gets a single batch."""
         records = self._get_many(keys)
         if self._upstream is None or None not in records:
             return records
@@ -163,9 +179,9 @@ class Pool(HtmlRepr, Closable):
 
     @property
     def upstream(self) -> Pool | None:
-        """The pool that is asked for keys that are not here. Assign a pool, or None to remove it.
+        """The pool that is read for keys missing from this one. Assign a pool, or None to remove it.
 
-        Raises BadValue if the chain would lead back to this pool.
+        Raises BadValue if the assignment would create a cycle.
         """
         return self._upstream
 
@@ -177,7 +193,7 @@ class Pool(HtmlRepr, Closable):
             link = pool
             while link is not None:
                 if link is self:
-                    raise BadValue(f"{pool!r} already reads through to {self!r}; the chain would be a circle")
+                    raise BadValue(f"{pool!r} already reads through to {self!r}; the chain would be a cycle")
                 link = link._upstream
             self._upstream = pool
 
@@ -230,7 +246,7 @@ class Pool(HtmlRepr, Closable):
         return len(self.keys())
 
     def keys(self, *, include_index: bool = False) -> list[str]:
-        """Return the ids of the entries here (not upstream), in no order. Changes made meanwhile may or may not appear.
+        """Return the ids of this pool's own entries, in arbitrary order. Concurrent changes may or may not appear.
 
         `include_index` adds the keys of the records that hold the history of variables.
         """
@@ -261,7 +277,7 @@ class Pool(HtmlRepr, Closable):
 
     @property
     def place(self) -> str:
-        """The kind of the pool and the place of its records, equal in every process; its id when they are in memory."""
+        """The pool's kind and location, the same in every process. For a pool in memory, its kind and id."""
         return f"{self.kind}:{self._where.strip() or self.global_id}"
 
     # -- closing -----------------------------------------------------------------------------------------
@@ -271,7 +287,7 @@ class Pool(HtmlRepr, Closable):
         return self._closed
 
     def close(self) -> None:
-        """Release files and connections; every later call raises PoolClosed. May be called again."""
+        """Release files and connections. Later operations raise PoolClosed; closing again does nothing."""
         if not self._closed:
             self._closed = True
             self._close()
@@ -283,14 +299,18 @@ class Pool(HtmlRepr, Closable):
     # -- local operations: what a store implements -------------------------------------------------------
 
     def put(self, key: str, record: Encoded) -> None:
-        """Store or replace one record; when it returns, a durable pool has it on disk.
+        """Store or replace one record. A durable pool has it on disk when this returns.
 
-        Raises BadValue, LimitExceeded, StorageError (the old record is intact), PoolClosed.
+        Raises:
+            BadValue: The key is invalid.
+            LimitExceeded: The key or the record is too large, or the pool is full.
+            StorageError: The backend cannot be written. The old record is intact.
+            PoolClosed: The pool was closed.
         """
         self.put_many([(key, record)])
 
     def put_many(self, items: Sequence[tuple[str, Encoded]]) -> None:
-        """Store several records, all or nothing unless the store says otherwise; of equal keys the last one counts."""
+        """Store several records, atomically unless the backend says otherwise. For duplicate keys, the last wins."""
         self._put_many(items, replace=True)
 
     def put_group(self, items: Sequence[tuple[str, Encoded]]) -> set[str]:
@@ -303,12 +323,12 @@ class Pool(HtmlRepr, Closable):
 
     @abstractmethod
     def swap(self, key: str, before: Encoded | None, after: Encoded) -> bool:
-        """Store `after` if the present record here (not upstream) equals `before`; return whether it did.
+        """Compare and swap: store `after` if this pool's current record equals `before`, and return whether it did.
 
-        `before` is None for no record. The comparison and the change are one atomic step for all users of the store,
-        other processes included, and also against their puts and deletes. Records are equal when their heads and
-        buffers are, byte for byte. Raises the errors of `put`, and Corrupt. When a server does not answer, the
-        StorageError says that the change may have been made.
+        Pass None as `before` to require that there is no record. The operation is atomic for all users of the backend,
+        including other processes, and with respect to their puts and deletes. Records are compared byte for byte.
+        Raises Corrupt and the errors of `put`. If a server does not answer, the StorageError says that the change may
+        have been made.
         """
 
     def delete(self, key: str) -> bool:
@@ -325,14 +345,14 @@ class Pool(HtmlRepr, Closable):
 
     @abstractmethod
     def count(self) -> int:
-        """Return the number of records here, those of histories included."""
+        """Return the number of records in this pool, including those for the history of variables."""
 
     @abstractmethod
     def nbytes(self) -> int:
-        """Return the bytes of the records here: heads and buffers, and the store's own data for them."""
+        """Return the size of this pool's records in bytes, including the backend's overhead for them."""
 
     def probe(self) -> None:
-        """Return if the store can be read; else raise the error."""
+        """Check that the backend can be read, and raise its error if it cannot."""
         self.count()
 
     @abstractmethod
@@ -355,7 +375,7 @@ class Pool(HtmlRepr, Closable):
 
 
 class StoredPool(Pool):
-    """A pool on a disk or in a server. The calls with keys are checked here; the store gets valid keys, in UTF-8."""
+    """A pool on a disk or in a server. Keys are validated here, and passed to the backend as UTF-8."""
 
     def _put_many(self, items: Sequence[tuple[str, Encoded]], *, replace: bool) -> None:
         self._check_open()
@@ -380,7 +400,7 @@ class StoredPool(Pool):
         return self._find(list(map(check_key, keys))) if keys else []
 
     def _decoded(self, keys: Iterable[bytes]) -> Iterator[str]:
-        """Return the keys of the store as texts. Raises Corrupt."""
+        """Decode the backend's keys to strings. Raises Corrupt."""
         try:
             return iter([bytes(key).decode() for key in keys])
         except (TypeError, ValueError) as error:

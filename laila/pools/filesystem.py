@@ -68,15 +68,30 @@ _NO_LOCK_ERRNOS = (errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS)
 
 
 class FilesystemPool(StoredPool):
-    """Entries in the directory `path`, which is created if missing (a read-only one can only be read).
-    Without a path it is `~/.local/share/laila/pools/NICKNAME`, or below `XDG_DATA_HOME`.
+    """A durable pool in a directory, with one file per entry.
 
-    Durable: file and directory are on disk before a put returns. Any number of threads and processes may use the
-    directory at once. `put_many` is not all or nothing. Each entry is replaced atomically, and all are written before
-    the first is replaced, so a full disk changes nothing; but a crash in between may leave some new and some old.
-    `swap` is as safe as flock is on that volume; without flock it raises StorageError.
+    The file and its directory are on disk before a put returns. Any number of threads and processes may share the
+    directory. `put_many` is not atomic as a whole: each entry is replaced atomically, and all are written before the
+    first is replaced, so a full disk changes nothing, but a crash may leave some entries new and some old. `swap` is as
+    safe as flock is on the volume, and raises StorageError where flock is unavailable. `count`, `keys` and `nbytes`
+    (the total size of the files) list the whole directory.
 
-    `count`, `keys` and `nbytes` (here: the sizes of the files) list the whole directory.
+    Example:
+        >>> from laila.pools import FilesystemPool
+        >>> with FilesystemPool("entries") as pool:
+        ...     pool["answer"] = 42
+        >>> with FilesystemPool("entries") as pool:
+        ...     pool["answer"]
+        42
+
+    Args:
+        path: The directory, which is created if it is missing. A read-only one can still be read. The default is
+            `laila/pools/NICKNAME` under `XDG_DATA_HOME` or `~/.local/share`.
+        nickname: The name under which `laila.memory.extend` registers the pool by default.
+
+    Raises:
+        BadConfig: There is neither a path nor a valid nickname.
+        StorageError: The directory cannot be opened, its disk is not mounted, or it has an unknown format.
     """
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)
@@ -177,7 +192,7 @@ class FilesystemPool(StoredPool):
 
     @contextlib.contextmanager
     def _file_system(self, fsyncs: int) -> Iterator[int | None]:
-        """Open the pool's directory for `syncfs.sync`, if that is to replace so many fsyncs; else give None."""
+        """Open the pool's directory for `syncfs.sync` if that should replace this many fsyncs; otherwise yield None."""
         if not (self.commits_groups and syncfs.is_faster(fsyncs)):
             yield None
             return
@@ -269,7 +284,7 @@ class FilesystemPool(StoredPool):
     ) -> bool:
         """Write all files, then place them all, then make the names durable.
 
-        `only_if` is asked while no other writer can change anything; when it is false, so is the result.
+        `only_if` is called while other writers are locked out. Returns false, and changes nothing, if `only_if` does.
         """
         placed: dict[bytes, int] = {}
         self._check_root()
@@ -383,7 +398,7 @@ class FilesystemPool(StoredPool):
         return len(gone)
 
     def _unfinished(self) -> str:
-        """Return a path with which the paths of new files can begin."""
+        """Return a unique path prefix for new temporary files."""
         writer_file = self._writer_file
         if writer_file is None or self._process != os.getpid() or not Path(writer_file.name).exists():
             with self._opening:
@@ -423,7 +438,7 @@ def _lock_within(descriptor: int, kind: int, path: Path) -> None:
         except BlockingIOError:
             if time.monotonic() > until:
                 raise StorageError(
-                    f"cannot write in {path}: others changed it for {_WAIT_SECONDS:g} s (EBUSY)",
+                    f"cannot write in {path}: other writers kept it locked for {_WAIT_SECONDS:g} s (EBUSY)",
                     reason="EBUSY",
                 ) from None
         except OSError as error:

@@ -1,4 +1,4 @@
-"""The base of a user's own pool: a few methods on keys and bytes."""
+"""The base class for custom pools, which need only a few methods on keys and bytes."""
 
 from __future__ import annotations
 
@@ -19,13 +19,31 @@ from laila.pools.record_format import pack, unpack
 
 
 class KeyValuePool(Pool):
-    """A pool in any store of bytes by key. A subclass implements `_read`, `_write`, `_delete` and `_keys`.
+    """A base class for a pool in any key-value store. Implement `_read`, `_write`, `_delete` and `_keys`.
 
-    laila calls them in its worker threads, one call at a time, and reports their errors as StorageError. `swap` is
-    atomic only within this process. A subclass whose store is durable says so in `capabilities`.
+    laila calls these methods in its worker threads, one at a time, and reports their exceptions as StorageError. `swap`
+    is atomic only within this process. If the store is durable, declare that in `capabilities`.
 
-    `settings` set the attributes that the subclass annotates. Defaults may be written with pydantic's `Field` and
-    `PrivateAttr`, as in the public LAILA library. Raises BadConfig for any other setting.
+    Example:
+        >>> from laila.pools import KeyValuePool
+        >>> class DictPool(KeyValuePool):
+        ...     data: dict
+        ...     def _read(self, key): return self.data.get(key)
+        ...     def _write(self, key, value): self.data[key] = value
+        ...     def _delete(self, key): del self.data[key]
+        ...     def _keys(self): return list(self.data)
+        >>> pool = DictPool(data={})
+        >>> pool["answer"] = 42
+        >>> pool["answer"]
+        42
+
+    Args:
+        nickname: The name under which `laila.memory.extend` registers the pool by default.
+        **settings: Values for the attributes that the subclass annotates. Defaults may be declared with pydantic's
+            `Field` and `PrivateAttr`, as in the public LAILA library.
+
+    Raises:
+        BadConfig: A setting is not annotated in the subclass.
     """
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=True, shared=False)

@@ -1,4 +1,4 @@
-"""Stores and removes entries so that every manifest in a pool keeps its own.
+"""Stores and removes entries without breaking the manifests that refer to them.
 
 A manifest names each entry by its id and the digest of its record (`Entry.content_reference`). A pool has these records
 for manifests; `keys` lists none of them:
@@ -48,9 +48,9 @@ if TYPE_CHECKING:
 
 LOCK_KEY = f"laila{LOCK}"
 LEASE = 30.0
-"""Seconds after which a lock that was not renewed counts as left by a dead program."""
+"""Seconds after which a lock that was not renewed is considered abandoned by a dead process."""
 MAX_WAIT = 300.0
-"""Maximum seconds of a wait for programs that keep renewing the lock."""
+"""The maximum time, in seconds, to wait for processes that keep renewing the lock."""
 _POLL = 0.02
 _BATCH = 200
 """Keys that are removed between two renewals of the lock."""
@@ -142,8 +142,8 @@ def _refuse_other_content(pool: Pool, items: Mapping[str, Encoded]) -> None:
     for (marker, key), found in zip(markers.items(), pool._get_many(list(markers)), strict=True):
         if found is not None and _read_list(marker, found) != [record_digest(items[key])]:
             raise Immutable(
-                f"a manifest names the version {key}, so it cannot get other content; forget that manifest first, or "
-                "continue with a variable of another nickname"
+                f"a manifest names the version {key}, so it cannot be overwritten; forget that manifest first, or "
+                "use a variable with another nickname"
             )
 
 
@@ -304,7 +304,7 @@ def _locked(pool: Pool) -> Iterator[Callable[[], None]]:
                 return False
         except (LimitExceeded, StorageError):
             # A full pool must be able to forget, and so must one on an S3 server without compare-and-swap. If the pool
-            # is out of order, the removal raises its error.
+            # is broken, the removal raises its error.
             return True
         token = after
         return True

@@ -36,10 +36,22 @@ def _checked(items: Sequence[tuple[str, Encoded]]) -> dict[str, Encoded]:
 
 
 class MemoryPool(Pool):
-    """Entries in this process's memory; lost when the process ends.
+    """A pool in this process's memory. Its entries are lost when the process exits.
 
-    `max_entries` and `max_bytes` (heads and buffers) limit it: a put beyond a limit raises LimitExceeded and changes
-    nothing; entries are never evicted.
+    Entries are never evicted: a put that would exceed a limit raises LimitExceeded and changes nothing.
+
+    Example:
+        >>> import laila
+        >>> from laila.pools import MemoryPool
+        >>> pool = laila.memory.extend(MemoryPool(nickname="scratch", max_bytes=2**20))
+        >>> entry_id = laila.memorize(laila.constant(42), pool="scratch").wait()
+        >>> pool[entry_id]
+        42
+
+    Args:
+        nickname: The name under which `laila.memory.extend` registers the pool by default.
+        max_entries: The maximum number of records. None means no limit.
+        max_bytes: The maximum total size of the encoded records, in bytes. None means no limit.
     """
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=False, shared=False)
@@ -114,12 +126,12 @@ class MemoryPool(Pool):
         count, nbytes = len(self._records) + entries, self._nbytes + grown
         if self.max_entries is not None and entries > 0 and count > self.max_entries:
             raise LimitExceeded(
-                f"{self!r} is full: {count} entries would cross max_entries={self.max_entries}",
+                f"{self!r} is full: {count} entries would exceed max_entries={self.max_entries}",
                 limit="max_entries", allowed=self.max_entries, got=count,
             )  # fmt: skip
         if self.max_bytes is not None and grown > 0 and nbytes > self.max_bytes:
             raise LimitExceeded(
-                f"{self!r} is full: {nbytes} bytes would cross max_bytes={self.max_bytes}",
+                f"{self!r} is full: {nbytes} bytes would exceed max_bytes={self.max_bytes}",
                 limit="max_bytes", allowed=self.max_bytes, got=nbytes,
             )  # fmt: skip
 

@@ -34,11 +34,12 @@ class PoolRouter(NamedTuple):
 
 
 class PoolRegistry(HtmlRepr):
-    """Pools by nickname. Thread-safe.
+    """The pools of a node, by nickname. `laila.memory` is the active policy's. Thread-safe.
 
-    >>> registry = PoolRegistry()
-    >>> registry.extend(pool=MemoryPool(), pool_nickname="scratch") is registry.pool("scratch")
-    True
+    Example:
+        >>> registry = PoolRegistry()
+        >>> registry.extend(pool=MemoryPool(), pool_nickname="scratch") is registry.pool("scratch")
+        True
     """
 
     _unlisted = "find"
@@ -47,7 +48,7 @@ class PoolRegistry(HtmlRepr):
         self._changing = threading.Lock()
         self._pools: dict[str, Pool] = {ALPHA: MemoryPool()}
         self._owned: dict[Pool, None] = {self.alpha_pool: None}
-        """The pools to close, also those whose nicknames were given to others."""
+        """The pools to close, including those whose nicknames were taken over by others."""
         self._closed = False
 
     def pool(self, nickname: str | None = None) -> Pool:
@@ -70,10 +71,16 @@ class PoolRegistry(HtmlRepr):
     def extend(
         self, pool: Pool, pool_nickname: str | None = None, *, replace: bool = False, own: bool = True
     ) -> Pool:
-        """Add `pool` under a nickname and return it. Without one it gets its own `nickname`, else its id.
+        """Register a pool and return it.
 
-        `close()` closes it too, unless `own` is false (for a pool that several registries share). Raises BadValue if
-        the nickname belongs to another pool and `replace` is false.
+        Args:
+            pool: The pool.
+            pool_nickname: The name to register it under. The default is the pool's own `nickname`, or else its id.
+            replace: Take the nickname over if it belongs to another pool.
+            own: Close the pool when the registry closes. Pass False for a pool that several registries share.
+
+        Raises:
+            BadValue: The nickname is invalid, or belongs to another pool and `replace` is false.
         """
         if not isinstance(pool, Pool):
             raise BadValue(f"pool must be a pool such as MemoryPool(), not {type(pool).__name__}")
@@ -84,7 +91,7 @@ class PoolRegistry(HtmlRepr):
             known = self._pools.get(nickname)
             if known is not None and known is not pool and not replace:
                 raise BadValue(
-                    f"the nickname {nickname!r} already means {known!r}; choose another, or say replace=True"
+                    f"the nickname {nickname!r} already refers to {known!r}; choose another, or pass replace=True"
                 )
             self._pools = {**self._pools, nickname: pool}
             if own:
@@ -107,12 +114,12 @@ class PoolRegistry(HtmlRepr):
 
     @property
     def pools(self) -> Mapping[str, Pool]:
-        """All nicknames and their pools at this moment."""
+        """A snapshot of the pools, by nickname."""
         return MappingProxyType(self._pools)
 
     @property
     def pool_router(self) -> PoolRouter:
-        """The same table in the form of the public library, at this moment."""
+        """A snapshot of the pools, in the public library's format."""
         pools = {**self._pools, "_memory": self._pools.get("_memory", self.alpha_pool)}
         return PoolRouter(
             MappingProxyType({pool.global_id: pool for pool in pools.values()}),
@@ -129,7 +136,7 @@ class PoolRegistry(HtmlRepr):
         self.extend(pool, ALPHA, replace=True)
 
     def close(self) -> None:
-        """Close every owned pool. May be called again. An error of one is raised after all were closed."""
+        """Close every owned pool, even if some raise an error. It is safe to call this again."""
         with self._changing:
             self._closed = True
         with ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""Entries in PostgreSQL, by psycopg: batches all or nothing, committed before a put returns.
+"""Entries in PostgreSQL, through psycopg. Batches are atomic, and committed before a put returns.
 
 Strategy: an entry is one row with the bytes of its file (record_format.py). Bytes after the first CHUNK bytes are in
 rows of `laila_chunks`, since a value in PostgreSQL is limited to 1 GB. A row is found by the hash of its key, because
@@ -96,18 +96,32 @@ Result = TypeVar("Result")
 
 
 class PostgresPool(StoredPool):
-    """Entries at `postgresql://user:password@host:5432/database`, or any other address that libpq accepts.
+    """A durable pool in a PostgreSQL database. It needs `pip install 'laila-kit[postgres]'`.
 
-    Options, also in the address as `?pool=kept`: `pool`, its name in the database, and `timeout` of one statement. The
-    tables `laila_records` and `laila_chunks` are created when they are missing. Connects when first used, and again
-    after a lost connection. With only a nickname it takes `POSTGRES_URL`, else libpq's defaults, such as `PGHOST`.
+    It connects on first use, creates the tables `laila_records` and `laila_chunks` if they are missing, and reconnects
+    after a lost connection. Any number of processes and machines may share it, even through a connection pooler.
+    `put_many` and `delete_many` are one transaction each.
 
-    Durable: `synchronous_commit` is never off for the pool's transactions, so an acknowledged write is in the server's
-    log on its disk. A server with `fsync = off` is refused for writes with StorageError (ENOTSUP). `put_many` and
-    `delete_many` are one transaction. Any number of processes and machines may use the pool at once, also through a
-    pooler; see docs/operate/servers.md.
+    `synchronous_commit` is never off for the pool's transactions, so an acknowledged write is in the server's log on
+    disk. Writes to a server with `fsync = off` are refused with StorageError (ENOTSUP). See docs/operate/servers.md.
 
-    Raises BadConfig for an address that cannot be used, and when psycopg is not installed.
+    Example:
+        >>> from laila.pools import PostgresPool
+        >>> with PostgresPool("postgresql://app@db:5432/app", pool="models") as pool:  # doctest: +SKIP
+        ...     pool["answer"] = 42
+
+    Args:
+        url: `postgresql://user:password@host:5432/database`, or any other address that libpq accepts. Its query may
+            contain `pool` and `timeout`; arguments take precedence. If only a nickname is given, the default is
+            `POSTGRES_URL`, or else libpq's defaults, such as `PGHOST`.
+        nickname: The name under which `laila.memory.extend` registers the pool by default.
+        login: The user and the password, if the address has none.
+        pool: The pool's name in the database. Pools with different names do not see each other's entries. The default
+            is "laila", or the nickname if there is no `url`.
+        timeout: How long a statement may go without an answer or progress, in seconds. The default is 10.
+
+    Raises:
+        BadConfig: The address or an option is invalid, or psycopg is not installed.
     """
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)
@@ -155,8 +169,9 @@ class PostgresPool(StoredPool):
         )
 
     def _write(self, session: PostgresSession, sql: str, row: _Row, *expected: bytes) -> bool:
-        """Run a statement that may write the row, and return whether it did. Then this transaction has locked the row,
-        and writes the chunks after the first one.
+        """Run a statement that may write the row, and return whether it did.
+
+        If it did, this transaction holds the row's lock, and goes on to write the remaining chunks.
         """
         pool, content = self.name, row.content
         values = (pool, row.id, row.key, row.digest, len(content), content[:CHUNK])
@@ -296,7 +311,7 @@ class PostgresPool(StoredPool):
     def _use(
         self, doing: str, operation: Callable[[PostgresSession], Result], *, repeatable: bool = True
     ) -> Result:
-        """Return the result of `operation`, which has a connection for itself. Raises StorageError."""
+        """Run `operation` with a connection of its own, and return its result. Raises StorageError."""
         try:
             return self._sessions.use(operation, repeatable=repeatable)
         except UnsuitableServerError as error:
@@ -331,7 +346,7 @@ def _create_tables(session: PostgresSession) -> None:
 
 
 def _reason(failed: Failed) -> str:
-    """Return an errno name; a failed connection has only a text, no code."""
+    """Return an errno name for the failure. A failed connection has only a message, no SQLSTATE."""
     state, text = failed.sqlstate, str(failed.error)
     if state:
         return _REASONS.get(state) or _CLASSES.get(state[:2]) or f"SQLSTATE {state}"

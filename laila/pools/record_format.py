@@ -77,7 +77,7 @@ def unpack(data: Buffer, key: bytes, path: Path | str) -> Encoded:
     if position > len(view):
         raise Corrupt(f"{path} is damaged: it announces {count} buffers")
     if view[position : position + key_length] != key:
-        raise Corrupt(f"{path} holds another key than its name says; was it renamed by hand?")
+        raise Corrupt(f"{path} holds a key that does not match its name; was it renamed by hand?")
     position += key_length
     head = bytes(view[position : position + head_length])
     position += head_length
@@ -92,7 +92,7 @@ def unpack(data: Buffer, key: bytes, path: Path | str) -> Encoded:
 
 
 def content(path: Path) -> tuple[bytes | memoryview, int]:
-    """Return a file's bytes and its ctime in nanoseconds. Raises OSError, also for a symbolic link."""
+    """Return a file's bytes and its ctime in nanoseconds. Raises OSError, including for a symbolic link."""
     parent, _, name = str(path).rpartition("/")  # much faster than path.parent
     directory = open_directory(parent)
     try:
@@ -133,7 +133,7 @@ def file_name(key: bytes, longest: int = MAX_STEM) -> str:
 
 
 def key_of(path: Path) -> str | None:
-    """Return the key of an entry's file; None for a file that is no entry, or that was removed."""
+    """Return the key of an entry's file; None if the file is not an entry, or was removed."""
     if path.suffix != HASHED_SUFFIX:
         return decode_file_name(path.name)
     try:

@@ -1,4 +1,4 @@
-"""Entries in a Redis server (or Valkey), by redis-py.
+"""Entries in a Redis or Valkey server, through redis-py.
 
 Strategy: a pool is one hash, `laila/pool/<name>`: a field per key, whose value is the bytes of an entry's file
 (record_format.py), with their checksum. One command reads or writes a whole batch; `swap` is a script.
@@ -44,20 +44,32 @@ _REASONS = {
 
 
 class RedisPool(StoredPool):
-    """Entries at `redis://[user:password@]host[:port][/db]`, `rediss://` (TLS) or `unix:///path`; Redis 6 or later.
+    """A pool in a Redis (6 or later) or Valkey server. It needs `pip install 'laila-kit[redis]'`.
 
-    Options, also in the address as `?pool=kept`: `pool`, its name in the server, and `timeout` of one request. The
-    address may contain options of redis-py, such as `ssl_ca_certs`. Connects when first used, and again after a lost
-    connection. With only a nickname it takes `REDIS_URL`, else port 6379 of this machine.
+    It connects on first use, and reconnects after a lost connection. Any number of processes and machines may share it.
+    It is not durable unless the server is configured with `appendonly yes` and `appendfsync always`. `put_many` is
+    atomic for up to 64 MiB; larger batches are sent in parts of that size.
 
-    Not durable: Redis keeps data in memory only, unless it is configured with `appendonly yes` and `appendfsync
-    always`. Any number of processes and machines may use the pool at once. `put_many` is all or nothing for up to 64
-    MiB; larger batches are sent in parts of that size.
+    Every request checks the server. A replica is refused with StorageError (EROFS), and so is a server with `maxmemory`
+    and an `allkeys-*` eviction policy (ENOTSUP). See docs/operate/servers.md.
 
-    A replica is refused with StorageError (EROFS), and so is a server with `maxmemory` and one of the eviction policies
-    `allkeys-*` (ENOTSUP). Both are checked with every request; see docs/operate/servers.md.
+    Example:
+        >>> from laila.pools import RedisPool
+        >>> with RedisPool("redis://cache:6379/0", pool="models") as pool:  # doctest: +SKIP
+        ...     pool["answer"] = 42
 
-    Raises BadConfig for an address that cannot be used, and when redis-py is not installed.
+    Args:
+        url: `redis://[user:password@]host[:port][/db]`, `rediss://…` for TLS, or `unix:///path`. Its query may contain
+            `pool`, `timeout`, and options of redis-py such as `ssl_ca_certs`; arguments take precedence. If only a
+            nickname is given, the default is `REDIS_URL`, or else port 6379 of this machine.
+        nickname: The name under which `laila.memory.extend` registers the pool by default.
+        login: The user and the password, if the address has none.
+        pool: The pool's name in the server. Pools with different names do not see each other's entries. The default is
+            "laila", or the nickname if there is no `url`.
+        timeout: How long a request may go without an answer or progress, in seconds. The default is 10.
+
+    Raises:
+        BadConfig: The address or an option is invalid, or redis-py is not installed.
     """
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=True, shared=True)
@@ -181,7 +193,7 @@ class RedisPool(StoredPool):
             raise self._namespace.error(doing, problem, "ENOTSUP", advice, unknown=unknown)
 
     def _execute(self, doing: str, *commands: Command, repeatable: bool = True) -> RedisReply:
-        """Run the commands, and translate the errors. Not `repeatable`: a change that must not be made twice."""
+        """Run the commands and translate their errors. Pass `repeatable=False` for a change that is not idempotent."""
         import redis
 
         self._check_open()
@@ -194,7 +206,7 @@ class RedisPool(StoredPool):
             failure = self._namespace.error(doing, error, "EACCES")
         except redis.TimeoutError as error:
             failure = self._namespace.error(
-                doing, error, "ETIMEDOUT", "see that it runs", unknown=not repeatable
+                doing, error, "ETIMEDOUT", "check that it is running", unknown=not repeatable
             )
         except (redis.ResponseError, redis.BusyLoadingError) as error:
             code = str(error).partition(" ")[0]
@@ -225,7 +237,7 @@ def _packed(key: bytes, record: Encoded) -> bytes:
     value = b"".join(pack(key, record))
     if len(value) > MAX_VALUE:
         raise LimitExceeded(
-            f"an entry of {len(value)} bytes is longer than a value in Redis may be, {MAX_VALUE}; keep it elsewhere",
+            f"an entry of {len(value)} bytes exceeds Redis's limit of {MAX_VALUE}; store it in another kind of pool",
             limit="redis_value", allowed=MAX_VALUE, got=len(value),
         )  # fmt: skip
     return value

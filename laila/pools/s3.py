@@ -1,4 +1,4 @@
-"""Entries in a bucket of S3, or of a compatible server, by boto3: one object each.
+"""Entries in an S3 bucket or a compatible server, through boto3, with one object per entry.
 
 Strategy: an object contains the bytes of an entry's file (record_format.py) under that file's name, and a digest in its
 metadata. S3 replaces whole objects. `swap` compares the digest, and then puts on the condition that the ETag is still
@@ -56,7 +56,7 @@ MAX_PARALLEL = 8
 EXAMPLE = "s3://bucket/prefix?endpoint=https://s3.example.org&region=us-east-1"
 
 _TRIES = 3
-_ACCESS_ADVICE = "see that bucket, key and rights are right"
+_ACCESS_ADVICE = "check the bucket, the credentials and their permissions"
 _DIGEST = "laila-digest"
 _CHANGED = ("PreconditionFailed", "ConditionalRequestConflict", "412", "409")
 _UNKNOWN = ("NotImplemented", "501")
@@ -83,25 +83,40 @@ class _Conditions:
 
 
 class S3Pool(StoredPool):
-    """Entries at `s3://[key:secret@]bucket[/prefix]`; the bucket must exist.
+    """A pool in an existing bucket of S3 or a compatible server. It needs `pip install 'laila-kit[s3]'`.
 
-    Options in the address: `endpoint`, for servers other than AWS; `region`; `profile`; `pool`, a name that is part of
-    the object names, and `timeout` of one request (the last two also as arguments). Without a key in the address boto3
-    finds one as usual: environment, `~/.aws`, the machine's role. Connects when first used. Instead of an address
-    it takes `bucket_name`, `access_key_id`, `secret_access_key`, `region_name` and `endpoint_url`.
+    It connects on first use. Any number of processes and machines may share it. `put_many` is not atomic. `delete`
+    counts the entries that existed just before the deletion. `count`, `nbytes` and `keys` list the bucket.
 
-    The server must support `If-Match` and `If-None-Match`: one that ignores them would lose changes. The pool tests
-    this before it uses them, for small and large objects, and raises StorageError (ENOTSUP) if they are ignored;
-    docs/operate/servers.md has a table.
+    The server must support `If-Match` and `If-None-Match`, because ignoring them would lose updates. The pool tests
+    this before it relies on them, for both small and large objects, and raises StorageError (ENOTSUP) if they are
+    ignored.
 
-    As durable as the server: AWS answers after it has stored the object, but Garage, SeaweedFS and MinIO lose
-    acknowledged objects in a power cut unless they are configured as docs/operate/servers.md says. The S3 API does
-    not show those settings, so `capabilities.durable` is false.
+    The pool is as durable as the server. AWS answers only after it has stored an object, but Garage, SeaweedFS and
+    MinIO lose acknowledged objects in a power failure unless they are configured as in docs/operate/servers.md. The S3
+    API does not reveal those settings, so `capabilities.durable` is false.
 
-    Any number of processes and machines may use the pool at once. `put_many` is not all or nothing. `delete` counts the
-    entries that existed just before the deletion. `count`, `nbytes` and `keys` list the bucket.
+    Example:
+        >>> from laila.pools import S3Pool
+        >>> with S3Pool("s3://my-bucket/models?region=eu-west-1") as pool:  # doctest: +SKIP
+        ...     pool["answer"] = 42
 
-    Raises BadConfig for an address that cannot be used, and when boto3 is not installed.
+    Args:
+        url: `s3://[key:secret@]bucket[/prefix]`. Its query may contain `endpoint` (for servers other than AWS),
+            `region`, `profile`, `pool` and `timeout`; arguments take precedence over the last two. Without a key, boto3
+            looks for one as usual: in the environment, in `~/.aws`, and in the machine's role.
+        nickname: The name under which `laila.memory.extend` registers the pool by default.
+        login: The access key and its secret, if the address has none.
+        pool: The pool's name, which is part of its object names. The default is "laila".
+        timeout: How long a request may go without an answer or progress, in seconds. The default is 10.
+        bucket_name: The bucket, as an alternative to `url`.
+        access_key_id: The access key, as an alternative to `login`.
+        secret_access_key: The secret for `access_key_id`.
+        region_name: The region, together with `bucket_name`.
+        endpoint_url: The address of a server other than AWS, together with `bucket_name`.
+
+    Raises:
+        BadConfig: The address or an option is invalid, or boto3 is not installed.
     """
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=True, shared=True)
@@ -151,7 +166,7 @@ class S3Pool(StoredPool):
         scheme, _, host = options.extra.get("endpoint", "https://AWS").partition("://")
         if scheme not in ("http", "https") or "@" in host:
             raise BadConfig(
-                "the endpoint of an S3 pool is like https://s3.example.org:9000; the key goes before the bucket"
+                "an S3 endpoint must look like https://s3.example.org:9000; the key goes before the bucket"
             )
         forks.connected.add(self)
         where = f"{host.rstrip('/')}, bucket {self.bucket}"
@@ -366,7 +381,7 @@ class S3Pool(StoredPool):
 
         def put(**condition: str) -> bool:
             with self._translate_errors("swap", changed_is_none=True):
-                # A repeated request would be refused, though the server is right.
+                # A repeated request would be refused, even by a correct server.
                 self._upload(place["Key"], [b"probe"], condition, once=True, large=large)
                 return True
             return False
@@ -392,7 +407,7 @@ class S3Pool(StoredPool):
     # -- the server --------------------------------------------------------------------------------------
 
     def _each(self, operation: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
-        """Return `operation` of each item, run in parallel; the first error is raised when all have ended."""
+        """Run `operation` on the items in parallel. The first error is raised once running calls have finished."""
         if len(items) < 2:
             return [operation(item) for item in items]
         results = in_parallel(
@@ -464,7 +479,7 @@ class S3Pool(StoredPool):
             timed_out = "timed out" in str(error).lower() or "Timeout" in type(error).__name__
             reason = "ETIMEDOUT" if timed_out else system_reason(error)
             failure = self._namespace.error(
-                doing, error, reason, "see that it runs and can be reached", unknown=once
+                doing, error, reason, "check that it is running and reachable", unknown=once
             )
         else:
             return
@@ -504,12 +519,12 @@ def _parts_of(url: str) -> tuple[tuple[str, str] | None, str, str]:
         login = (unquote(parts.username or ""), unquote(parts.password or "")) if parts.username else None
         bucket = parts.netloc.rpartition("@")[2]
     except ValueError:
-        raise BadConfig(f"this is no address of S3; write it as {EXAMPLE}") from None
+        raise BadConfig(f"this is not a valid S3 address; write it as {EXAMPLE}") from None
     if parts.scheme != "s3" or not bucket or parts.query or (login and not all(login)):
-        raise BadConfig(f"this is no address of S3; write it as {EXAMPLE}")
+        raise BadConfig(f"this is not a valid S3 address; write it as {EXAMPLE}")
     prefix = unquote(parts.path).strip("/")
     if len(prefix.encode()) > 128:
-        raise BadConfig("the prefix in the address of an S3 pool has at most 128 bytes; make it shorter")
+        raise BadConfig("the prefix in an S3 address may have at most 128 bytes; shorten it")
     return login, bucket, prefix + "/" if prefix else ""
 
 

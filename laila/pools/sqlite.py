@@ -1,8 +1,8 @@
-"""Entries in one SQLite file: batches all or nothing, on disk before a put returns.
+"""Entries in one SQLite file. Batches are atomic, and on disk before a put returns.
 
 Strategy: a record is one row. Bytes after its first CHUNK bytes are in rows of `chunks`, because SQLite's blobs are
-limited to 1 GB and blobs of 16 MiB are as fast. A checksum over key, lengths and content detects pages whose bytes
-changed, which SQLite does not. Triggers update the totals, so that count and size need no scan.
+limited to 1 GB and blobs of 16 MiB are as fast. A checksum over key, lengths and content detects corrupted pages, which
+SQLite does not. Triggers update the totals, so that count and size need no scan.
 
 sqlite_database.py opens, shares and locks the file, and handles full disks, read-only mounts and forks.
 """
@@ -38,12 +38,29 @@ _Result = TypeVar("_Result")
 
 
 class SqlitePool(StoredPool):
-    """Entries in the SQLite file `path`, created if missing; a file that is not writable can only be read.
-    Without a path it is `~/.local/share/laila/pools/NICKNAME.sqlite`, or below `XDG_DATA_HOME`.
+    """A durable pool in a single SQLite file.
 
-    Durable: a commit is fsynced before a put returns. `put_many` and `delete_many` are one transaction. Any number of
-    threads and processes of one machine may use the file at once. Several machines may not: network file systems do not
-    support SQLite's log. The file keeps the space of deleted entries for new ones.
+    Each commit is fsynced before a put returns, and `put_many` and `delete_many` are one transaction each. Any number
+    of threads and processes on one machine may share the file. Several machines may not, because network file systems
+    do not support SQLite's write-ahead log. The space of deleted entries is reused, but the file does not shrink.
+
+    Example:
+        >>> from laila.pools import SqlitePool
+        >>> with SqlitePool("entries.sqlite") as pool:
+        ...     pool["answer"] = 42
+        ...     pool["answer"]
+        42
+
+    Args:
+        path: The file, which is created if it is missing. A read-only one can still be read. The default is
+            `laila/pools/NICKNAME.sqlite` under `XDG_DATA_HOME` or `~/.local/share`.
+        nickname: The name under which `laila.memory.extend` registers the pool by default.
+
+    Raises:
+        BadConfig: There is neither a path nor a valid nickname.
+        BadValue: The file belongs to another application, or has another schema version.
+        Corrupt: The file is damaged, or is not a SQLite database.
+        StorageError: The file cannot be opened.
     """
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)

@@ -83,8 +83,10 @@ class _Connection(sqlite3.Connection):
     file: tuple[int, int]
 
     def end(self, path: Path) -> None:
-        """Close it. SQLite then deletes the log at `path`, also that of another disk that was mounted there meanwhile:
-        it compares inode numbers only. So a connection is kept for ever when these are equal and the disks are not.
+        """Close the connection, unless that could delete another disk's log.
+
+        On close, SQLite deletes the log at `path`, even if another disk has been mounted there, because it compares
+        only inode numbers. So the connection is leaked when the inode numbers match and the devices do not.
         """
         with contextlib.suppress(OSError):
             now = identity(path)
@@ -128,7 +130,7 @@ class Database:
                 if self._unchanged():
                     raise
             self._reopen()
-        raise StorageError(f"cannot read {self.path}: it changes all the time", reason="EBUSY")
+        raise StorageError(f"cannot read {self.path}: it keeps changing", reason="EBUSY")
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:
@@ -143,7 +145,7 @@ class Database:
         writing = self._writing
         if not writing.acquire(timeout=WAIT_SECONDS):
             raise StorageError(
-                f"cannot write {self.path}: other threads wrote for {WAIT_SECONDS:g} s (EBUSY)",
+                f"cannot write {self.path}: other threads kept it locked for {WAIT_SECONDS:g} s (EBUSY)",
                 reason="EBUSY",
             )
         try:
@@ -257,7 +259,7 @@ class Database:
             if self._log.exists():
                 raise StorageError(
                     f"cannot read {self.path}: its last writes are in {self._log.name}, and only a "
-                    f"process that may write can put them back; open it once where it is writable (EROFS)",
+                    f"process that may write can recover them; open it once where it is writable (EROFS)",
                     reason="EROFS",
                 ) from error
             time.sleep(TIME_STEP)  # so that a later change gets another mtime

@@ -30,11 +30,11 @@ from laila.entries import record_header
 from laila.errors import BadValue, Busy, Corrupt, LimitExceeded
 
 MAX_VERSIONS = 100_000
-"""Most versions that an index may list."""
+"""The maximum number of versions in an index."""
 MAX_ID = 255
-"""Most characters in the id of a variable with a history."""
+"""The maximum number of characters in the id of a variable with a history."""
 _PER_CALL = 2 * MAX_VERSIONS
-"""Most listed versions that one call may work on. For a pool in memory the I/O thread does this work."""
+"""The maximum number of versions that one call may process. For a pool in memory the I/O thread does this work."""
 _CHUNK = 16
 _TRIES = 1000
 Ranges = list[list[int]]
@@ -63,7 +63,7 @@ class VariableIndex:
         self._budget = _PER_CALL
 
     def candidates(self, global_id: str) -> list[str]:
-        """The keys of a variable's stored versions, by rising evolution."""
+        """Return the keys of a variable's stored versions, oldest first."""
         self._budget = _PER_CALL
         return list(self._versions(global_id))[::-1]
 
@@ -75,9 +75,9 @@ class VariableIndex:
     def find(
         self, references: Sequence[str], present: Sequence[bool], *, forgetting: bool = False
     ) -> list[str | None]:
-        """The key for each reference, or None. `present` says which of them are keys themselves.
+        """Return the key for each reference, or None. `present` says which references are keys themselves.
 
-        For `forgetting`, an id counts that has only a history here, and nothing stands in for a manifest's copy.
+        With `forgetting`, an id that has only a history here also counts, and a manifest's copy has no fallback.
         """
         pairs = list(zip(references, present, strict=True))
         missing = [one for one, is_key in pairs if not is_key]
@@ -85,7 +85,7 @@ class VariableIndex:
         return [one if is_key else next(others) for one, is_key in pairs]
 
     def _resolve(self, references: Sequence[str], nicknames: bool, forgetting: bool) -> list[str | None]:
-        """For references that are no keys themselves, the keys that they stand for; None where no record exists."""
+        """Return the keys for references that are not keys themselves, with None where no record exists."""
         choices = [self._candidate_keys(reference, nicknames, forgetting) for reference in references]
         asked = [key for one, keys in zip(references, choices, strict=True) for key in keys if key != one]
         if forgetting:
@@ -114,14 +114,14 @@ class VariableIndex:
         return []
 
     def _records(self, key: str) -> Iterator[Encoded]:
-        """The records of a key along the chain. `get` would leave copies in front, and an index soon is out of date."""
+        """Yield a key's records along the upstream chain. `get` would cache them, and a cached index goes stale."""
         pool: RecordStore | None = self._pool
         while pool is not None:
             yield from filter(None, pool._get_many([key]))
             pool = pool.upstream
 
     def _timestamp(self, key: str) -> str | None:
-        with counted(lambda _: None, lambda _: None):  # the record is no part of an answer
+        with counted(lambda _: None, lambda _: None):  # the record is not part of an answer
             record = next(self._records(key), None)
         return None if record is None else record_header(record).timestamp
 
@@ -156,7 +156,7 @@ class VariableIndex:
                 found.setdefault(global_id, []).append(int(number))
         for global_id, numbers in found.items():
             if not any(self._changed(global_id, numbers, change) for _ in range(_TRIES)):
-                raise Busy(f"too many programs change the variable {global_id} at once; try again")
+                raise Busy(f"too many processes are changing the variable {global_id} at once; try again")
 
     def _changed(self, global_id: str, numbers: list[int], change: Change) -> bool:
         before = self._pool._get_many([global_id + INDEX])[0]

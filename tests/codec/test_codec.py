@@ -283,7 +283,7 @@ def test_a_subclass_of_a_builtin_can_be_registered() -> None:
 
 
 def test_registered_functions_come_before_an_adapter() -> None:
-    with pytest.raises(BadValue, match="supported already"):
+    with pytest.raises(BadValue, match="already supported"):
         codec.register(collections.deque)
     codec.register(collections.deque, encode=list, decode=tuple)
     try:
@@ -399,13 +399,13 @@ def test_what_is_no_class_or_needs_no_codec_is_not_registered() -> None:
         np.float32,
         type(None),
     ):
-        with pytest.raises(BadValue, match="supported already"):
+        with pytest.raises(BadValue, match="already supported"):
             codec.register(cls, encode=str, decode=str)
     with pytest.raises(BadValue, match="takes a class"):
         codec.register(Point(1, 2))  # type: ignore[type-var]  # the mistake under test
     with pytest.raises(BadValue, match="both"):
         codec.register(Money, name="m2", encode=str)
-    with pytest.raises(BadValue, match="not empty"):
+    with pytest.raises(BadValue, match="non-empty"):
         codec.register(Stranger, name="")
     with pytest.raises(BadValue, match="not registered"):
         codec.unregister(Stranger)
@@ -437,7 +437,7 @@ def test_functions_that_fail_say_which() -> None:
 def test_a_field_that_is_not_set_is_refused() -> None:
     value = shape()
     del value.name
-    with pytest.raises(BadValue, match="lacks one of its fields"):
+    with pytest.raises(BadValue, match="is missing one of its fields"):
         encode(value)
 
 

@@ -185,7 +185,7 @@ def test_named_tuples_of_one_name_are_told_apart_by_their_fields() -> None:
 def test_a_named_tuple_with_more_than_its_fields_is_refused() -> None:
     value = Checked(1, 2)
     value.more = 3
-    with pytest.raises(UnsupportedType, match="attributes beside its fields"):
+    with pytest.raises(UnsupportedType, match="attributes other than its fields"):
         encode(value)
 
 

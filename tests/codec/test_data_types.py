@@ -148,7 +148,7 @@ def test_sparse_tensors_come_back(torch: Any) -> None:
     back = decode(encode(repeated))
     assert (back.is_coalesced(), back._values().tolist()) == (False, [1.0, 2.0])
     unsorted = torch.sparse_csr_tensor([0, 2], [1, 0], [1.0, 2.0], check_invariants=False)
-    refused(unsorted, "store its indices and values apart")
+    refused(unsorted, "store its indices and values separately")
     rows = ["sparse_csr", [3, 2], False, np.array([0, 2, 1, 2]), np.array([0, 1])]
     corrupt("not in order", "torch.Tensor", bytes(8), "float32", [2], [0], rows, False, False)
     outside = ["sparse_coo", [3], False, np.array([[3]])]
@@ -587,7 +587,7 @@ def test_xarray_values_come_back_the_same(xr: Any, pd: Any) -> None:
     assert entry.data[0, 0] < 1
     steps = xr.Coordinates.from_xindex(xr.indexes.RangeIndex.arange(0.0, 1.0, 0.5, dim="x"))
     refused(xr.Dataset(coords=steps), r"drop_indexes\(\['x'\]\)")
-    corrupt("no variable", "xarray.Dataset", {"a": range(10**10)}, {}, {}, {}, [])
+    corrupt("not a variable", "xarray.Dataset", {"a": range(10**10)}, {}, {}, {}, [])
 
 
 def test_xarray_indexes_stay_what_they_are(xr: Any, pd: Any) -> None:
@@ -617,7 +617,7 @@ def test_xarray_indexes_stay_what_they_are(xr: Any, pd: Any) -> None:
     bare, huge = {"x": (None, {}, {})}, ("x", pd.RangeIndex(10**15, name="x"))
     assert decode(forged("xarray.Dataset", {}, {}, {}, bare, [huge])).sizes == {"x": 10**15}
     corrupt("do not fit", "xarray.Dataset", {}, {}, {}, bare, [huge, huge])
-    corrupt("no variable", "xarray.Dataset", {}, {}, {}, bare, [])
+    corrupt("not a variable", "xarray.Dataset", {}, {}, {}, bare, [])
     corrupt("no labels", "xarray.Dataset", {}, {}, {}, bare, [("x", range(3))])
 
 

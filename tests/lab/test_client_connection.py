@@ -98,7 +98,7 @@ def test_a_program_that_prints_rubbish_is_given_up(rubbish: bytes) -> None:
     end.says.put(rubbish)
     threads[0].join(60)
     assert found["one"].error == "ClientGone"
-    assert "no answer" in found["one"].message
+    assert "not an answer" in found["one"].message
     made.close()
 
 

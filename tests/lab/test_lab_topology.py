@@ -203,7 +203,7 @@ def test_a_bad_file_is_refused_with_what_is_wrong(text: str, message: str) -> No
 
 def test_a_file_that_is_no_text_is_refused(tmp_path: Path) -> None:
     (tmp_path / "mine.toml").write_bytes('name = "mine"'.encode("utf-16"))
-    with pytest.raises(BadConfig, match="mine.toml is no text; give a topology in TOML"):
+    with pytest.raises(BadConfig, match="mine.toml is not a UTF-8 text file; give a topology in TOML"):
         topologies.load(str(tmp_path / "mine.toml"))
 
 

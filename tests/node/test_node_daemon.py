@@ -48,9 +48,12 @@ WRONG: dict[str, tuple[Make, str]] = {
     ),
     "secret chosen by a person": (
         lambda n: ["--secret-file", str(n.file("s", "correct-horse-battery-staple-42"))],
-        "too weak: it contains a word that people choose; make one with `laila secret new`",
+        "too weak: it contains a common password word; make one with `laila secret new`",
     ),
-    "secret not text": (lambda n: ["--secret-file", str(n.file("s", b"\xff\xfe" * 20))], "is no text"),
+    "secret not text": (
+        lambda n: ["--secret-file", str(n.file("s", b"\xff\xfe" * 20))],
+        "is not a UTF-8 text file",
+    ),
     "secret a huge file": (
         lambda n: ["--secret-file", str(n.file("s", "a" * 9999))],
         "longer than 4096 bytes",

@@ -135,7 +135,11 @@ def test_threads_that_share_a_peer_wait_no_longer_than_they_must(peer: Peer) -> 
     wait_until(lambda: prompt(together()), timeout=120)
 
 
-LARGE = {"an array": np.zeros(1_000_000), "a text": "x" * 40_000, "many entries": ["x" * 500] * 100}
+LARGE = {
+    "an array": np.zeros(1_000_000),
+    "a non-empty string": "x" * 40_000,
+    "many entries": ["x" * 500] * 100,
+}
 """The data of an entry, or of several; all of them are more than one frame holds."""
 
 
@@ -370,7 +374,7 @@ def test_arguments_in_the_wrong_order_show_no_secret() -> None:
         with pytest.raises(BadConfig) as caught:
             policy.communication.add_tcpip_peer("127.0.0.1", SECRET, 7400)  # type: ignore[arg-type]
         assert SECRET not in str(caught.value)
-        with pytest.raises(BadConfig, match="host is a name"):
+        with pytest.raises(BadConfig, match="host must be a name"):
             policy.communication.add_tcpip_peer(123, 7400, SECRET)  # type: ignore[arg-type]
 
 
@@ -461,7 +465,7 @@ def test_wait_after_data_gives_the_entries_and_withholds_only_what_was_handed_ou
     future.data[0][0] = 99
     first, second = future.wait()
     assert (first.global_id, first.nickname, second) == (large.global_id, "large", small)
-    with pytest.raises(BadValue, match="handed out"):
+    with pytest.raises(BadValue, match="already returned"):
         peer.memorize(first, pool_nickname="store").wait()
     first.data = 1
     assert (first.data, first.evolution) == (1, 1)

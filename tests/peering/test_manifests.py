@@ -114,7 +114,7 @@ def test_a_random_id_that_is_used_again_gives_an_error(pool: Pool) -> None:
         lambda: manifest.remember().data,
         lambda: laila.remember(manifest["w"]).data,
     ):
-        with pytest.raises(errors.EntryNotFound, match="other content"):
+        with pytest.raises(errors.EntryNotFound, match="does not match"):
             read()
 
 
@@ -204,7 +204,7 @@ def test_copies_of_manifests_are_independent_too() -> None:
     assert load("a", copy) == {"shared": "shared", "w": "a"}
     laila.memorize(source.keys(), src_pool=source, dst_pool=by_keys).wait()
     assert load("b", by_keys) == {"shared": "shared", "w": "b"}
-    with pytest.raises(errors.EntryNotFound, match="other content"):
+    with pytest.raises(errors.EntryNotFound, match="does not match"):
         load("a", by_keys)
 
 

@@ -295,7 +295,7 @@ def test_a_copy_of_a_variable_has_the_versions_that_are_named(place: tuple[Memor
     for text in ("v", "v@evolution=0"):
         laila.memorize(text, src_pool="store", policy=called).wait()
     assert called.remember(["v", "v@evolution=-2"]).data == ["second", "first"]
-    with pytest.raises(errors.BadValue, match="lists versions"):
+    with pytest.raises(errors.BadValue, match="index of versions"):
         laila.memorize("v@index", src_pool="store", policy=called).wait()
     pool.delete(first.global_id)
     called.forget("v").wait()  # only its history is left

@@ -187,7 +187,7 @@ def test_a_file_under_another_entrys_name_is_corrupt(tmp_path: Path) -> None:
         pool.put("b", record(b"of b"))
         (a,), (b,) = tmp_path.glob("??/a.rec"), tmp_path.glob("??/b.rec")
         b.write_bytes(a.read_bytes())
-        with pytest.raises(errors.Corrupt, match="holds another key"):
+        with pytest.raises(errors.Corrupt, match="does not match its name"):
             pool.get("b")
         assert content(pool.get("a")) == content(record(b"of a"))
 

@@ -89,7 +89,7 @@ def test_what_is_longer_than_a_value_may_be_is_refused(
 ) -> None:
     monkeypatch.setattr(redis_module, "MAX_VALUE", 1000)
     with RedisPool(server.at(pool="long")) as pool:
-        with pytest.raises(errors.LimitExceeded, match="longer than a value in Redis"):
+        with pytest.raises(errors.LimitExceeded, match="exceeds Redis's limit"):
             pool.put_many([("small", record()), ("k", record(bytes(1000)))])
         assert pool.count() == 0
 

@@ -1,6 +1,6 @@
 """Checks the metadata of an Arrow IPC message, so that reading the message needs no more memory than its size allows.
 
-pyarrow believes the sizes in a message: it decompresses to any announced length, and copies a text once for each
+pyarrow trusts the sizes in a message: it decompresses to any announced length, and copies a string once for each
 reference to it. It also gives the parameters of an extension type to the class that any package has registered under
 that name, and some of those unpickle them. It has no option against any of this. The numbers of the fields are those of
 Arrow's Message.fbs and Schema.fbs.
@@ -42,11 +42,11 @@ class _Table:
         return self.place(field) and self.data[self.place(field)]
 
     def table(self, field: int) -> _Table:
-        require(self.place(field), "a message lacks a part")
+        require(self.place(field), "a message is missing a part")
         return _Table(self.data, self.place(field))
 
     def vector(self, field: int, width: int = 1) -> range:
-        """The positions of the items of a vector, or of the bytes of a text."""
+        """The positions of the items of a vector, or of the bytes of a string."""
         at = self.place(field)
         if not at:
             return range(0)
@@ -72,18 +72,18 @@ def count_items(metadata: bytes, body_bytes: int) -> int:
     UnsupportedType for an extension type of another package.
     """
     message = _Table(metadata, 0)
-    require(message.byte(0) == _VERSION_5, "a message has another version than 5")
+    require(message.byte(0) == _VERSION_5, "a message has a version other than 5")
     kind, header = message.byte(1), message.table(2)
     require(not message.vector(4), "a message has metadata of its own")
     if kind == _SCHEMA:
         # pyarrow would swap the bytes of arrays that are not validated yet.
-        require(header.byte(0) == (sys.byteorder == "big"), "it has another byte order than this machine")
+        require(header.byte(0) == (sys.byteorder == "big"), "its byte order differs from this machine's")
         room = len(metadata)
         for size in _sizes(header, 1, 2):
             room -= size
             require(room >= 0, "its schema uses the same bytes several times")
         return 0
-    require(kind in (_DICTIONARY, _BATCH), "a message is no part of a table")
+    require(kind in (_DICTIONARY, _BATCH), "a message is not part of a table")
     if kind == _DICTIONARY:
         require(not header.byte(2), "a dictionary comes in parts")
         header = header.table(1)

@@ -1,6 +1,6 @@
 """Adapters for pyarrow: each value is one stream of Arrow IPC, without compression.
 
-A decoded value lies on the received bytes, because Arrow's arrays are immutable. It is validated in full first: Arrow's
+A decoded value shares the received bytes, because Arrow's arrays are immutable. It is validated in full first: Arrow's
 functions trust every offset.
 """
 

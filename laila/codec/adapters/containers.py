@@ -34,7 +34,7 @@ def _join_deque(items: list[Any], maxlen: int | None) -> deque[Any]:
 
 def _split_named(value: Any) -> tuple[Any, ...]:
     if getattr(value, "__dict__", None):
-        raise refusal(value, "with attributes beside its fields: register it with encode= and decode=")
+        raise refusal(value, "with attributes other than its fields: register it with encode= and decode=")
     fields = dict(zip(value._fields, tuple.__iter__(value), strict=True))
     return type_registry.name_for_writing(type(value), value._fields), fields
 

@@ -1,4 +1,4 @@
-"""Adapters for the arrays and random keys of JAX. A decoded array lies on the reader's default device."""
+"""Adapters for the arrays and random keys of JAX. A decoded array is placed on the reader's default device."""
 
 from __future__ import annotations
 

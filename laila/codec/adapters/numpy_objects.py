@@ -28,7 +28,7 @@ def _split_masked(array: Any) -> tuple[Any, ...]:
 
 
 def _join_masked(data: Any, mask: Any, fill: Any, hard: bool) -> Any:
-    require(type(data) is np.ndarray, "its data is no plain array")
+    require(type(data) is np.ndarray, "its data is not a plain array")
     if mask is not None:
         fits = mask.shape == data.shape and mask.dtype == np.ma.make_mask_descr(data.dtype)
         require(fits, "its mask does not fit its data")

@@ -19,7 +19,7 @@ import pandas as pd
 from laila.codec.adapter import Adapter, require
 from laila.codec.arrays import writable
 
-_SHORT_RANGE = 1024  # labels; so many may have no bytes
+_SHORT_RANGE = 1024  # labels; up to this many need not be backed by bytes
 _Extension = pd.api.extensions.ExtensionArray
 _Values = np.ndarray | _Extension
 _NULLABLE = {

@@ -43,7 +43,9 @@ def _split(value: Any) -> tuple[RawBytes]:
     table = _to_arrow(frame)
     if table is None:
         bad = {one.name: one.dtype for one in frame if _to_arrow(one.to_frame()) is None}
-        raise refusal(value, f"with columns that Arrow cannot hold, {bad}: store the to_list() of each apart")
+        raise refusal(
+            value, f"with columns that Arrow cannot hold, {bad}: store the to_list() of each separately"
+        )
     return split_table(table)
 
 
@@ -54,7 +56,7 @@ def _join(data: memoryview) -> Any:
         # Numbers as names, because polars would rename a column whose name is empty.
         frame = pl.from_arrow(table.rename_columns(list(map(str, range(table.num_columns)))), rechunk=False)
         frame.columns = table.column_names
-    except pl.exceptions.PanicException as error:  # it is no Exception
+    except pl.exceptions.PanicException as error:  # it is not an Exception
         raise ValueError(str(error)) from error
     return frame
 

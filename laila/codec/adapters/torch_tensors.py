@@ -1,7 +1,7 @@
 """Adapters for torch: dense and sparse tensors, parameters, and the small values of a checkpoint.
 
 The bytes of a contiguous tensor are those that safetensors writes for it. They are a view of the tensor, so a state
-dict is not joined to one file first. torch has no read-only tensors, so a tensor never lies on a read-only buffer.
+dict is not joined to one file first. torch has no read-only tensors, so a tensor is never backed by a read-only buffer.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def _split(tensor: Any) -> tuple[Any, ...]:
         _join_sparse(torch.empty((), dtype=values.dtype, device="cpu").expand(values.shape), *sparse)
     except (RuntimeError, ValueError) as error:
         raise refusal(
-            tensor, f"with invalid indices ({error}): store its indices and values apart"
+            tensor, f"with invalid indices ({error}): store its indices and values separately"
         ) from error
     return *_split_dense(values), sparse, *flags
 
@@ -103,9 +103,8 @@ def _join_sparse(values: Any, layout: Any, shape: Any, coalesced: Any, *indices:
     if layout == "sparse_coo":
         require(own[0].numel() or own[0].shape[1] <= max(1, values.numel()), "its items have no bytes")
         return torch.sparse_coo_tensor(*own, values, is_coalesced=coalesced, **options)
-    starts = own[
-        0
-    ]  # torch's check follows them row by row, before it has seen that the later ones are in order
+    # torch's check follows the row starts one by one, before it has seen that the later ones are in order.
+    starts = own[0]
     require(torch.all(starts[..., :-1] <= starts[..., 1:]), "its rows or columns are not in order")
     return torch.sparse_compressed_tensor(*own, values, layout=_COMPRESSED[layout], **options)
 

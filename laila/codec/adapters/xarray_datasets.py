@@ -73,7 +73,9 @@ def _join_coordinates(coordinates: dict[Any, Any], indexes: list[Any]) -> Any:
 
 
 def _require_variables(variables: dict[Any, Any]) -> dict[Any, Any]:
-    require(all(type(one) is xr.Variable for one in variables.values()), "it has a part that is no variable")
+    require(
+        all(type(one) is xr.Variable for one in variables.values()), "it has a part that is not a variable"
+    )
     return variables
 
 

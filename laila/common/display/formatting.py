@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 
 def plain(text: object) -> str:
-    """Make a text of another program safe for a terminal: unprintable characters are shown like `\\x1b`."""
+    """Make text from another program safe for a terminal: unprintable characters are shown like `\\x1b`."""
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in str(text))
 
 

@@ -32,7 +32,7 @@ def card(title: str, facts: Mapping[str, object], tables: Mapping[str, Sequence[
 
 
 def progress_line(label: str, share: float, text: str) -> str:
-    """A bar that is filled to a share from 0 to 1, between two texts."""
+    """A bar that is filled to a share from 0 to 1, between two labels."""
     bar = f'<progress value="{share:.3f}" style="width:16em;vertical-align:middle"></progress>'
     return f'<div style="white-space:pre-wrap">{_text(label)}  {bar}  {_text(text)}</div>'
 

@@ -1,4 +1,4 @@
-"""Sessions with a PostgreSQL server, by psycopg, for locks and pools: requests have a time limit and can be abandoned.
+"""Sessions with a PostgreSQL server, through psycopg, for locks and pools. Requests time out and can be cancelled.
 
 Strategy: psycopg's own `execute` waits without a limit. So statements are sent, and their results awaited, through its
 `pq` layer. A session serves one operation at a time, so there are as many connections as operations that run at once.
@@ -98,7 +98,7 @@ def _parameters(url: str, timeout: float, silence: float) -> dict[str, Any]:
         if not url.strip():
             raise psycopg.ProgrammingError("it is empty")
     except psycopg.Error:
-        raise BadConfig(f"this is no address of PostgreSQL; write it as {EXAMPLE}") from None
+        raise BadConfig(f"this is not a valid PostgreSQL address; write it as {EXAMPLE}") from None
     return {**defaults, **given, "client_encoding": "utf8"}
 
 

@@ -17,7 +17,7 @@ from urllib.parse import quote, unquote_plus, unquote_to_bytes
 
 from laila.errors import BadConfig, LailaError, LockUnavailable
 
-LOGIN_ADVICE = "see that it runs and lets this user in"
+LOGIN_ADVICE = "check that it is running and accepts this user"
 _HIDDEN = "***"
 Raised = TypeVar("Raised", bound=LailaError)
 _HOST = r"(?:\[[^]@/?#]*\]|[^]:@/?#,[]*)(?::\d*)?"
@@ -27,7 +27,7 @@ _MIN_SECONDS = {"ttl": 0.5, "timeout": 0.05}
 
 
 def quoted(url: str) -> str:
-    """The address with each special letter of its user and password written as %XX.
+    """The address with each special character of its user and password written as %XX.
 
     About half of all S3 secrets contain a slash. Unquoted, it would end the host: the beginning of the secret would be
     read as the name of the bucket, and shown in messages. Raises BadConfig when the end of the password is not clear.
@@ -56,7 +56,7 @@ def _login_end(rest: str) -> int:
             return end
         if end or ":" not in place[1] or "[" in place[1]:
             break  # `me:a@b/c@d`: the password is a, or a@b/c
-        # `KEY:7/b@bucket`: this is no port, but the beginning of the secret
+        # `KEY:7/b@bucket`: this is not a port, but the beginning of the secret
     raise BadConfig(
         "it is not clear where the password in this address ends; write @ as %40, : as %3A, / as %2F, ? as %3F, "
         "# as %23 and % as %25 in the user, the password and the path"
@@ -76,12 +76,14 @@ def split(
     "a pool", is for messages. `login`: user and password for an address without them.
     """
     if not isinstance(url, str):
-        raise BadConfig(f"the address of a server is text, not {type(url).__name__}")
+        raise BadConfig(f"a server address must be a string, not {type(url).__name__}")
     url = quoted(url)
     if login is not None:
         scheme, _, rest = url.partition("://")
         if _login_end(rest):
-            raise BadConfig("the address of a server has a user already; give user and password once")
+            raise BadConfig(
+                "the address of a server already has a user; give the user and password only once"
+            )
         url = f"{scheme}://{':'.join(quote(part, safe='') for part in login)}@{rest}"
     before, mark, query = url.partition("?")
     options: dict[str, Any] = {}
@@ -103,7 +105,7 @@ def split(
             or not isinstance(seconds, int | float)
             or not minimum <= seconds <= 86400
         ):
-            raise BadConfig(f"{name} of {owner} is {minimum:g} to 86400 seconds, not {seconds!r}")
+            raise BadConfig(f"{name} of {owner} must be {minimum:g} to 86400 seconds, not {seconds!r}")
     return options, before + (mark + "&".join(kept) if any(kept) else "")
 
 
@@ -132,7 +134,7 @@ class ServerAddress:
         return f"the {self.kind} server at {self.where}"
 
     def hide(self, text: str) -> str:
-        """Remove the password from a text: some servers repeat input that they did not understand."""
+        """Remove the password from a message: some servers repeat input that they did not understand."""
         for secret in filter(None, (self.secret, quote(self.secret, safe=""))):
             text = text.replace(secret, _HIDDEN)
         return text

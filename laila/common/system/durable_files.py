@@ -30,8 +30,8 @@ _DIRECTORY = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW
 _NO_FLUSH = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 """Errors of file systems without F_FULLFSYNC, such as network volumes. There fsync is all that can be done."""
 _DISK_FULL = "free space on it; the files there are unchanged"
-_NOT_ALLOWED = "ask its owner for the right to do that, or run as another user"
-_UNREACHABLE = "the volume was unmounted or its server is away: see to the mount, then try again"
+_NOT_ALLOWED = "ask its owner for permission, or run as another user"
+_UNREACHABLE = "the volume was unmounted or its server is unreachable: check the mount, then try again"
 _ADVICE = {
     errno.ENOSPC: _DISK_FULL,
     errno.EDQUOT: _DISK_FULL,
@@ -46,7 +46,7 @@ _ADVICE = {
     errno.ETIMEDOUT: _UNREACHABLE,
     errno.ENODEV: _UNREACHABLE,
     errno.EBADF: "this mount emulates locks and refuses this one: see `laila volume check`",
-    errno.ENOLCK: "this mount has no locks to give: see `laila volume check`",
+    errno.ENOLCK: "this mount has no locks available: see `laila volume check`",
 }
 
 
@@ -97,7 +97,7 @@ def closing(descriptor: int) -> Iterator[int]:
 
 
 def open_or_create(path: Path | str, flags: int, *, directory: int | None = None) -> int:
-    """Open a file, and create it if it is missing, also when another node creates it at the same moment.
+    """Open a file, and create it if it is missing, even when another node creates it at the same moment.
 
     In that case MooseFS 3.0 returns EEXIST although O_EXCL was not used; a second attempt opens the file.
     """
@@ -342,14 +342,14 @@ def reported(doing: str, passing: tuple[type[Exception], ...] = (LailaError,)) -
 
 
 def reported_unless_missing(doing: str) -> contextlib.AbstractContextManager[None]:
-    """As `reported`, but FileNotFoundError passes."""
+    """Like `reported`, but FileNotFoundError propagates unchanged."""
     return reported(doing, (LailaError, FileNotFoundError))
 
 
 def storage_error(doing: str, error: OSError) -> StorageError:
     """The StorageError with the failed operation, the reason, and what to do."""
     reason = errno.errorcode.get(error.errno or 0, type(error).__name__)
-    advice = _ADVICE.get(error.errno or 0, "see to the volume, then try again")
+    advice = _ADVICE.get(error.errno or 0, "check the volume, then try again")
     return StorageError(f"cannot {doing}: {error.strerror or error} ({reason}); {advice}", reason=reason)
 
 

@@ -27,7 +27,7 @@ def unlocked_in_child(lock: Lock) -> Lock:
 def _after_fork() -> None:
     for lock in () if threads_are_green() else list(_locks):  # greenlets go on in the child
         lock._at_fork_reinit()  # as `logging` and `concurrent.futures` do with theirs
-    with contextlib.ExitStack() as calls:  # makes every call, also after one of them raised
+    with contextlib.ExitStack() as calls:  # makes every call, even after one of them raised
         for owner in list(connected):
             calls.callback(owner.leave_to_parent)
 

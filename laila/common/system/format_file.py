@@ -27,7 +27,7 @@ _UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES, errno.EPER
 
 
 def unknown_format(where: str, stated: bytes, known: str, record: str) -> StorageError:
-    """Return the error for a place that states another format than `known`. `record`: where it states that."""
+    """Return the error for a place that states a format other than `known`, in the file or key `record`."""
     text = stated.decode(errors="replace").strip()
     if not re.fullmatch("[a-z]{1,20} [0-9]{1,9}", text):
         advice = (

@@ -245,7 +245,7 @@ def require_mounted(root: Path, home: Path | None = None) -> None:
     if remembered and _below(mount, remembered):
         raise StorageError(
             f"{root} is empty, and {what} was mounted at {remembered} when a store was last used there: mount it, then "
-            f"try again. If the store is to begin anew without it, remove {record}",
+            f"try again. If the store should start over without it, remove {record}",
             reason="ENODEV",
         )
     for point in fstab_points(FSTAB):

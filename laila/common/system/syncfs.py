@@ -21,7 +21,7 @@ MIN_FSYNCS = 4
 """Fewer fsyncs are not replaced: one sync of the file system took as long as two to three of them."""
 _KERNEL = (5, 17)
 _MEMINFO = Path("/proc/meminfo")
-_KIB_PER_FSYNC = 256  # a disk writes about so much in the time of one fsync
+_KIB_PER_FSYNC = 256  # a disk writes about this much in the time of one fsync
 _MAX_DIRTY_KIB = 256 << 10
 
 
@@ -32,7 +32,7 @@ def is_safe(fstype: str) -> bool:
 
 
 def is_faster(fsyncs: int) -> bool:
-    """Whether `sync` can be called, and probably takes less time now than so many fsyncs."""
+    """Whether `sync` can be called, and probably takes less time now than this many fsyncs."""
     if fsyncs < MIN_FSYNCS or _function() is None:
         return False
     try:

@@ -1,7 +1,7 @@
-"""The defaults: a policy, a pool in memory, a listener over TCP with mutual TLS.
+"""The public LAILA library's names for `laila.Policy`, `laila.pools.MemoryPool` and `laila.Listener`.
 
-The public library has a class for each transport. Those for a link between programs over IP are names for the one
-listener here.
+That library has a class for each transport. Here, all that connect processes over IP are aliases of `Listener`, which
+uses TCP with mutual TLS.
 
 This is a package, because Python prefers a package to the module `defaults.py` that laila-core installs in the same
 place. So `import laila` still reaches the check in `errors` after laila-core has replaced `laila/__init__.py`.

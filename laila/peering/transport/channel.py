@@ -2,7 +2,7 @@
 
 At most one thread at a time has the *reading role*. A thread that waits for an answer takes the role and reads the
 socket itself: it polls briefly without blocking while that has been successful, then blocks. When no thread waits, the
-I/O thread has the role. The reading thread handles all events in order, also those for other callers. A thread that
+I/O thread has the role. The reading thread handles all events in order, even those for other callers. A thread that
 sends a request *claims* the channel: the I/O thread does not watch the socket until the wait that usually follows is
 over, or until its patrol finds that no thread waited.
 
@@ -169,7 +169,7 @@ class Channel(ABC):
 
     @property
     def has_output(self) -> bool:
-        """Whether something is still to be sent, also encrypted bytes that the socket has not taken yet."""
+        """Whether something is still to be sent, including encrypted bytes that the socket has not taken yet."""
         return self.session.has_output or (self._stream is not None and self._stream.has_output)
 
     @property
@@ -207,7 +207,7 @@ class Channel(ABC):
                 self.interrupted(error)
             raise
         finally:
-            # Release the role also after a signal. Releasing an RLock that this thread does not hold only raises
+            # Release the role even after a signal. Releasing an RLock that this thread does not hold only raises
             # RuntimeError.
             try:
                 if leading:
@@ -279,7 +279,7 @@ class Channel(ABC):
         except (OSError, ValueError):  # the socket was closed in the meantime
             pass
 
-    # ---- the reactor's word ----
+    # ---- called by the reactor ----
 
     def ready(self, mask: int) -> None:
         """The I/O thread found the socket readable, writable, or broken."""

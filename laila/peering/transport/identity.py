@@ -59,7 +59,7 @@ class Identity:
                 f"{path} holds no private key; restore it, or remove it to start as a new node"
             ) from error
         if not isinstance(key, Ed25519PrivateKey):
-            raise BadConfig(f"{path} holds a key of another kind than Ed25519")
+            raise BadConfig(f"{path} holds a key that is not an Ed25519 key")
         return cls(key)
 
 

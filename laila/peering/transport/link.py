@@ -199,7 +199,7 @@ class Link(Multiplexer):
             self.close_when_idle()
 
     def _check_liveness(self, now: float) -> None:
-        """Ask a silent peer; take it for dead when it does not answer.
+        """Ping a silent peer, and consider it dead if it does not answer.
 
         Ticks are counted as well as seconds. After a process was stopped for a while, it must first read the bytes that
         came in the meantime; seconds alone would make all its peers look dead.
@@ -214,7 +214,7 @@ class Link(Multiplexer):
             self._ticks += 1
             waited = now - self._pinged_at >= limits.dead_after - limits.ping_interval
             if waited and self._ticks >= _MIN_TICKS:
-                text = f"{self.where()} has been silent for {silence:.1f} s and is taken for dead"
+                text = f"{self.where()} has been silent for {silence:.1f} s and is considered dead"
                 self.fail(PeerLost(text), "silent")
 
     def _confirm_receipt(self) -> None:
@@ -316,5 +316,5 @@ def goodbye_error(event: wire.Goodbye, where: str) -> LailaError:
     if isinstance(kind, type) and issubclass(kind, LinkError | AuthenticationFailed) and kind is not PeerLost:
         return kind(event.text or f"{where} refused the link")
     if event.code == "duplicate":
-        return PeerLost(f"{where} goes on over another link")
+        return PeerLost(f"{where} continues on another link")
     return PeerLost(f"{where} said goodbye: {event.text or event.code}")

@@ -160,9 +160,9 @@ class Multiplexer(Channel):
         return bool(self._order.last)
 
     def unfinished(self, newest: dict[Multiplexer, int]) -> tuple[int, int, int]:
-        """The number of calls without an answer, and two numbers that change while their bytes are sent and arrive.
-        Calls after the first question with the same `newest` do not count, except those that waited for others even
-        then.
+        """Return the number of pending calls, and two counters that change while their bytes are sent and received.
+
+        Calls that started after the first use of this `newest` are not counted, unless they were already queued.
         """
         with self.lock:
             parked = self.parked
@@ -194,9 +194,8 @@ class Multiplexer(Channel):
             if op is not MEMORIZE:
                 return False
             head, buffers = arguments[1][0]
-            if (
-                buffers or len(head) > _ITEM_HEAD or "@" in item
-            ):  # a batch does not list a version in its index
+            # A batch does not add a version to its variable's index.
+            if buffers or len(head) > _ITEM_HEAD or "@" in item:
                 return False
             item, size = (item, head), size + len(head)
         with self.lock:
@@ -263,7 +262,7 @@ class Multiplexer(Channel):
                 time.sleep(0.001)  # the oldest calls are relayed ones, which the I/O thread completes
             deadline = max(deadline, self._progressed_at + timeout)
             if time.monotonic() > deadline:
-                raise DeadlineExceeded(f"{self.where()} had {limit} requests in flight all the time")
+                raise DeadlineExceeded(f"{self.where()} still had {limit} requests in flight at the timeout")
 
     def cancel(self, future: Future) -> None:
         """Give up a call that was sent, so that the other side stops its work and its bytes. The call may have run."""
@@ -325,7 +324,7 @@ class Multiplexer(Channel):
                     call.answered_in_batch(event[1])
                 else:
                     call.failed(
-                        ProtocolError("the other side answered in a batch a request that was in none")
+                        ProtocolError("the other side sent a batch reply to a request that was not batched")
                     )
             elif kind is wire.Reply:
                 entry[0].answered(event.envelope, event.buffers)
@@ -494,9 +493,10 @@ def _track_progress(call: PendingCall, body: wire.OutgoingBody | wire.IncomingBo
 
 
 def finish_calls(links: Iterable[Multiplexer], seconds: float) -> None:
-    """Wait for the answers to this program's calls, so that a program loses no write when it ends: as long as
-    answers come or bodies are sent, and at most `seconds` without either. Later calls of other threads do not
-    count.
+    """Wait for the answers to this process's calls, so that no write is lost when it exits.
+
+    It gives up after `seconds` in which no answer arrived and no body was sent. Calls that other threads start later
+    are not waited for.
     """
     newest: dict[Multiplexer, int] = {}
     before: list[tuple[int, int, int]] = []

@@ -47,7 +47,7 @@ def new_poller() -> EpollPoller | SelectorPoller:
 
 
 class EpollPoller:
-    """An epoll set. A change takes effect at once, also while the I/O thread waits.
+    """An epoll set. A change takes effect at once, even while the I/O thread waits.
 
     `poll` reports `wake_descriptor` after a `wake`, until `clear`.
     """
@@ -156,9 +156,8 @@ class SelectorPoller:
         return broken
 
     def wake(self) -> None:
-        with contextlib.suppress(
-            OSError
-        ):  # a full socket wakes the thread too; a closed one has none to wake
+        # A full socket wakes the thread too, and a closed one has no thread to wake.
+        with contextlib.suppress(OSError):
             self._waker.send(b"!")
 
     def clear(self) -> None:

@@ -246,7 +246,7 @@ def is_literal(host: str) -> bool:
 
 
 def _encoded(host: str) -> str | bytes:
-    """Of a text, Python makes an international name, and imports tables for that in 2 ms."""
+    """Pass an ASCII host as bytes: Python encodes a string with IDNA, whose import takes 2 ms."""
     return host.encode() if host.isascii() else host
 
 
@@ -268,9 +268,9 @@ def start_connect(family: socket.AddressFamily, address: tuple[object, ...]) -> 
 def check_address(host: object, port: object, *, min_port: int = 1) -> None:
     """Check that these are a host and a port. Raises BadConfig."""
     if not isinstance(host, str) or not host:
-        raise BadConfig(f"a host is a name or an address, not {_redacted(host)}")
+        raise BadConfig(f"the host must be a name or an IP address, not {_redacted(host)}")
     if isinstance(port, bool) or not isinstance(port, int) or not min_port <= port <= 65535:
-        raise BadConfig(f"a port is a number from {min_port} to 65535, not {_redacted(port)}")
+        raise BadConfig(f"the port must be a number from {min_port} to 65535, not {_redacted(port)}")
 
 
 def _redacted(value: object) -> str:

@@ -38,8 +38,8 @@ BACKDATE = datetime.timedelta(hours=1)
 _CA_FROM = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
 _CA_UNTIL = datetime.datetime(2120, 1, 1, tzinfo=datetime.UTC)
 _DESCRIPTORS = "/proc/self/fd"
-_SEND_ROUNDS = 32
 _LARGE_RECORD = 16 * 1024
+_SEND_ROUNDS = 32
 """Number of writes to the socket before the thread turns to other work."""
 _CA_NAME = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "laila peers")])
 
@@ -179,7 +179,7 @@ def peer_identity(der: bytes | None) -> str:
         raise AuthenticationFailed("the other side showed no certificate")
     public = x509.load_der_x509_certificate(der).public_key()
     if not isinstance(public, Ed25519PublicKey):
-        raise AuthenticationFailed("the other side's certificate holds a key of another kind than Ed25519")
+        raise AuthenticationFailed("the other side's certificate holds a key that is not an Ed25519 key")
     return node_id(public.public_bytes_raw())
 
 

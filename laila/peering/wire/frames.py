@@ -36,7 +36,7 @@ MAX_CHUNK = 256 * 1024
 CHUNK = 64 * 1024
 """Bytes of the chunks that this side sends. Small frames wait for at most one chunk."""
 LARGE_BODY = 4 * 1024 * 1024
-"""While a body has more bytes left, its chunks have `MAX_CHUNK`. A put of 256 MiB took a sixth less time so."""
+"""While a body has more bytes left, its chunks have `MAX_CHUNK`. That made a put of 256 MiB a sixth faster."""
 MAX_INLINE = 32 * 1024
 """Largest size of envelope and buffers that are sent in one frame; larger ones need credit first."""
 MAX_BUFFERS = 0xFFFF

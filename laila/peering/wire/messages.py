@@ -22,12 +22,12 @@ VERSION_FIRST = VERSION_LAST = 2
 """The protocol versions that this build speaks. Two nodes connect only if their ranges overlap."""
 MAX_BATCH_ITEMS = 4096
 MAX_BATCH_POOL = 255
-"""Most characters of the pool's nickname in a batch: an error for each item may repeat it."""
+"""The maximum length of the pool's nickname in a batch: an error for each item may repeat it."""
 _MAX_TEXT = 4000
 _LARGE_ENVELOPE = 64 * 1024
 MAX_ITEMS = 3_000_100
-"""Most values in one envelope: id, head and count of a million entries. Limits the memory that a short envelope can
-need.
+"""The maximum number of values in one envelope: the id, head and count of a million entries. It bounds the memory
+that a short envelope can need.
 """
 
 
@@ -118,7 +118,7 @@ def unpack_hello(payload: bytes) -> Hello:
         first, last = value["v"]
         numbers = [first, last, value["max_requests"], value["max_body"]]
     except (TypeError, KeyError, ValueError) as error:
-        raise ProtocolError("the other side's hello lacks a field") from error
+        raise ProtocolError("the other side's hello is missing a field") from error
     if not all(type(text) is str for text in strings) or not all(type(n) is int and n >= 0 for n in numbers):
         raise ProtocolError("the other side's hello has a field of the wrong type")
     if not value["max_requests"]:
@@ -144,11 +144,11 @@ def pack_call(op: int, pool: str | None, arguments: Any, route: list[str] | None
     try:
         return pack((op, pool, route, arguments))
     except UnicodeEncodeError as error:
-        raise BadValue(f"an id or a pool's nickname is no valid Unicode: {error.reason}") from None
+        raise BadValue(f"an id or a pool's nickname is not valid Unicode: {error.reason}") from None
 
 
 def unpack_call(envelope: bytes) -> Call:
-    """Read a request. Raises ProtocolError for anything that is no request of this version."""
+    """Read a request. Raises ProtocolError for anything that is not a request of this version."""
     value = unpack(envelope)
     if type(value) is not list or len(value) != 4:
         raise ProtocolError("the other side sent a request that cannot be read")
@@ -157,7 +157,7 @@ def unpack_call(envelope: bytes) -> Call:
     if op is None:
         raise ProtocolError(f"the other side asked for operation {code!r}, which does not exist")
     if pool is not None and type(pool) is not str:
-        raise ProtocolError("the other side named a pool by something that is no text")
+        raise ProtocolError("the other side sent a pool name that is not a string")
     match route:
         case None | ["to", str()] | ["to" | "from", str(), str()]:
             return op, pool, route, arguments
@@ -198,7 +198,7 @@ def pack_item(op: Opcode, pool: str | None, item: Any) -> bytes:
 
 def arguments_of(op: Opcode, arguments: Any, buffers: Sequence[Buffer]) -> Any:
     """The checked arguments of a request. REMEMBER and EXISTS: ids; MEMORIZE: the ids, and as many records; FORGET: the
-    ids, and whether missing ones are no error; INVOKE: the map for the service. Raises ProtocolError.
+    ids, and whether missing ones are ignored; INVOKE: the map for the service. Raises ProtocolError.
     """
     if op is REMEMBER or op is EXISTS:
         return _ids(arguments)
@@ -215,7 +215,7 @@ def arguments_of(op: Opcode, arguments: Any, buffers: Sequence[Buffer]) -> Any:
             raise ProtocolError("the other side sent a forget that cannot be read")
         return _ids(arguments[0]), arguments[1]
     if op is INVOKE and (type(arguments) is not dict or not _STR_ONLY.issuperset(map(type, arguments))):
-        raise ProtocolError("the other side asked a service with something that is no map of named values")
+        raise ProtocolError("the other side sent a service request that is not a map with string keys")
     return arguments if op is INVOKE else None
 
 
@@ -226,7 +226,7 @@ def _ids(arguments: Any) -> list[str]:
                 break
         else:
             return arguments
-    raise ProtocolError("the other side sent ids that are no list of texts")
+    raise ProtocolError("the other side sent ids that are not a list of strings")
 
 
 class ServiceAnswer(NamedTuple):
@@ -280,9 +280,7 @@ _CLASSES = {
 
 
 def pack_error(error: BaseException) -> bytes:
-    """Encode an error: its class and fields. An error that is no LailaError is sent as RemoteError, with its name and
-    text.
-    """
+    """Encode an error as its class and fields. Anything but a LailaError is sent as a RemoteError."""
     if not isinstance(error, LailaError):
         error = RemoteError(f"{type(error).__name__}: {error}", kind=type(error).__name__)
     kept = {}

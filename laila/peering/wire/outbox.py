@@ -49,7 +49,7 @@ _REQUEST, _REPLY = int(FrameKind.REQUEST), int(FrameKind.REPLY)
 _BATCH, _BATCH_REPLY = int(FrameKind.BATCH), int(FrameKind.BATCH_REPLY)
 _LAST_BATCH = MAX_REQUEST_ID - MAX_BATCH_ITEMS
 _ITEM = MAX_INLINE // MAX_BATCH_ITEMS
-"""Bytes that count for each item beside its id and head: more than msgpack needs, and so no batch has too many."""
+"""Bytes that count for each item besides its id and head: more than msgpack needs, so that no batch has too many."""
 _BODY_OF = {FrameKind.REQUEST: FrameKind.REQUEST_BODY, FrameKind.REPLY: FrameKind.REPLY_BODY}
 
 
@@ -202,7 +202,7 @@ class Outbox:
         limit = 2 * self.hello.max_requests
         if kind == _REPLY and len(self.waiting) + len(self.sending) >= limit:
             raise LimitExceeded(
-                f"{limit} large answers or calls wait for you already: take them first",
+                f"{limit} large answers or calls are already waiting for you; receive them first",
                 limit="max_requests",
                 allowed=limit,
                 got=limit + 1,

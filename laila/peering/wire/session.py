@@ -295,7 +295,7 @@ class Session(Outbox):
         if flags == Flag.BODY | Flag.INLINE:
             sizes, envelope, end = parse_table(payload)
             if end + sum(sizes) != len(payload):
-                raise ProtocolError("an inline body does not have the size that it announced")
+                raise ProtocolError("an inline body does not have its announced size")
             buffers = []
             for size in sizes:
                 buffers.append(payload[end : end + size])
@@ -316,7 +316,7 @@ class Session(Outbox):
                 )
             body = IncomingBody(request_id, b"", [table_size], size=table_size + rest, tabled=True)
         else:
-            raise ProtocolError(f"the other side sent flags {flags:#x} that have no meaning")
+            raise ProtocolError(f"the other side sent the invalid flags {flags:#x}")
         if len(self.receiving) >= 2 * self.hello.max_requests:
             raise ProtocolError(
                 f"the other side offers more than {2 * self.hello.max_requests} bodies at once"

@@ -420,7 +420,7 @@ def test_an_answer_that_is_none_is_unknown_and_told(tmp_path: Path) -> None:
         ("if turn > 30 and op == 'read': answer['result'] = {'colour': 'red'}", r"'value'"),
         ("if turn == 30: answer['result'] = 'red'", r"malformed answer"),
         ("if turn == 30: answer['ok'] = 'no'", r"malformed answer"),
-        ("if turn == 30: answer = '[' * 200_000; print(answer); continue", r"a line that is no answer"),
+        ("if turn == 30: answer = '[' * 200_000; print(answer); continue", r"a line that is not an answer"),
         ("answer['clock'] = 5", ""),
         (
             "if turn > 30: sys.stderr.write('zzz\\n'); sys.stderr.flush(); import time; time.sleep(60)",

@@ -1,0 +1,28 @@
+"""The examples in the docstrings of the library's core run, and print what they show."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+MODULES = (
+    "codec common.activity common.ids common.limits entries errors futures manifests peering.communication "
+    "peering.memory_api peering.peer peering.policy peering.transport.tcp pools.base pools.filesystem pools.key_value "
+    "pools.memory pools.postgres pools.redis pools.s3 pools.sqlite"
+)
+PROGRAM = """
+import doctest, importlib, sys
+for name in sys.argv[1:]:
+    result = doctest.testmod(importlib.import_module(f"laila.{name}"))
+    assert result.attempted and not result.failed, name
+"""
+
+
+@pytest.mark.real
+def test_the_examples_run(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", PROGRAM, *MODULES.split()]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=240, cwd=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
