@@ -46,7 +46,7 @@ from laila.peering.transport.identity import Identity
 from laila.peering.transport.link import Link
 from laila.peering.transport.multiplexer import LinkState, finish_calls
 from laila.peering.transport.reactor import Reactor
-from laila.peering.transport.tcp import Acceptor, ContextCache, Listener, check_address
+from laila.peering.transport.tcp import ServerSocket, ContextCache, Listener, check_address
 from laila.peering.wire.messages import Hello
 from laila.pools.pool_registry import PoolRegistry
 from laila.version import VERSION
@@ -132,9 +132,9 @@ class Communication(Completable):
         self._reactor: Reactor | None = None
         self.resolver = ThreadPoolExecutor(4, f"laila-dns-{name}")  # it starts threads at the first use
         self._reactor_lock = new_mutex()
-        self._listeners: dict[Listener, Acceptor] = {}
+        self._listeners: dict[Listener, ServerSocket] = {}
         self._dialers: list[Dialer] = []
-        self._links: dict[Link, Dialer | Acceptor | None] = {}
+        self._links: dict[Link, Dialer | ServerSocket | None] = {}
         self._closed = False
         self.forked = False
         """Whether this is the copy in a forked child."""
@@ -184,7 +184,7 @@ class Communication(Completable):
         """
         if protocol in self._listeners:
             raise BadConfig(f"{protocol!r} was already added")
-        self._listeners[protocol] = Acceptor(
+        self._listeners[protocol] = ServerSocket(
             protocol, self.identity, self.reactor, self._accepted, self._has_room
         )
         protocol._stop = lambda: self._close_listener(protocol)
@@ -375,7 +375,7 @@ class Communication(Completable):
             self._dialers.remove(dialer)
 
     def add_link(
-        self, sock: socket.socket, address: str, context: ContextCache, source: Dialer | Acceptor
+        self, sock: socket.socket, address: str, context: ContextCache, source: Dialer | ServerSocket
     ) -> Link | None:
         """Begin a link over this socket. Return None when this node is closing, and close the socket."""
         try:
@@ -420,7 +420,7 @@ class Communication(Completable):
 
     def authenticated(self, link: Link) -> None:
         source = self._links.get(link)
-        allow = source.protocol.allow if isinstance(source, Acceptor) else None
+        allow = source.protocol.allow if isinstance(source, ServerSocket) else None
         if allow is not None and link.peer_id not in allow:
             raise AuthenticationFailed(
                 f"node {link.peer_id} is not on the list of nodes that are let in here"
@@ -500,7 +500,7 @@ class Communication(Completable):
         chosen.fail(error, "crowded")
         return True
 
-    def _accepted(self, sock: socket.socket, address: str, listener: Acceptor) -> None:
+    def _accepted(self, sock: socket.socket, address: str, listener: ServerSocket) -> None:
         if len(self._links) >= self.limits.max_links:
             self.stats.refused["max_links"] += 1
             sock.close()

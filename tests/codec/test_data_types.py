@@ -399,7 +399,7 @@ def test_frames_that_lie_are_corrupt(pd: Any) -> None:
     corrupt("without bytes", "pandas.DataFrame", [np.zeros((0, 10**10))], huge, one[:0], {}, True)
     corrupt("do not fit", "pandas.Series", np.zeros(1), huge, None, {}, True)
     corrupt("is a range", "pandas.Index", range(10**10), None, None)
-    corrupt("no array", "pandas.Index", np.ndarray((10**10,), "S0", b""), None, None)
+    corrupt("not an array", "pandas.Index", np.ndarray((10**10,), "S0", b""), None, None)
     corrupt("without bytes", "pandas.MultiIndex", [huge], [np.zeros(1, "i1")], [None])
     corrupt("without bytes", "pandas.Categorical", np.zeros(1, "i1"), huge, False)
     corrupt("codes", "pandas.Categorical", np.array([5]), pd.Index([1]), False)

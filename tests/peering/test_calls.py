@@ -36,7 +36,7 @@ from laila.errors import (
 from laila.futures import Future
 from laila.macros.defaults import DefaultPolicy
 from laila.peering.call_future import CallFuture
-from laila.peering.keyed_executor import EntryOrder, PendingCall, _Turn
+from laila.peering.keyed_executor import EntryOrder, PendingCall, _OrderedCall
 from laila.peering.peer import Peer
 from laila.peering.transport import multiplexer
 from laila.peering.transport.reactor import Reactor
@@ -258,7 +258,7 @@ def test_a_fork_while_another_thread_orders_its_calls(peer: Peer) -> None:
     """Its lock stays locked in the child, which must not wait for it."""
     link = peer.link
     assert link is not None
-    large = _Turn((), link._order, CallFuture(Opcode.KEYS, (), True), print, True)
+    large = _OrderedCall((), link._order, CallFuture(Opcode.KEYS, (), True), print, True)
     with link._order._lock:
         link.pending[0] = (large, time.monotonic() + 60)
         pid = os.fork()

@@ -9,7 +9,8 @@ import pytest
 import laila
 from laila.errors import AuthenticationFailed, BadConfig, Unreachable, WeakSecret
 from laila.macros import defaults
-from tests.peering.support import SECRET, until
+from tests.peering.support import SECRET
+from tests.support.waiting import wait_until
 
 
 def has_ipv6() -> bool:
@@ -36,7 +37,7 @@ def test_closing_a_listener_frees_its_port_and_ends_its_links() -> None:
         with server.listen("127.0.0.1:0") as listener:
             peer = client.peers[client.add_peer(listener.address, listener.secret)]
             assert listener.secret not in repr(listener)
-        until(lambda: not peer.connected)
+        wait_until(lambda: not peer.connected)
         assert server.communication.connections == []
         listener.close()
         again = server.listen(listener.address)

@@ -131,7 +131,7 @@ class Listener:
         return f"Listener({self.address})"
 
 
-class Acceptor:
+class ServerSocket:
     """A listening port. It passes connections to `accepted` while `has_room` allows it; others wait in the
     system's queue.
     """
@@ -143,7 +143,7 @@ class Acceptor:
         protocol: Listener,
         identity: Identity,
         reactor: Reactor,
-        accepted: Callable[[socket.socket, str, Acceptor], None],
+        accepted: Callable[[socket.socket, str, ServerSocket], None],
         has_room: Callable[[], bool],
     ) -> None:
         self.protocol = protocol
