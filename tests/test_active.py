@@ -32,10 +32,11 @@ def run(code: str, **environment: str) -> str:
 def test_public_names() -> None:
     """Adding a name is a decision: it is pinned here."""
     assert sorted(laila.__all__) == [
-        "DistributedAgent", "Entry", "Future", "FutureGroup", "LailaError", "Limits", "Manifest", "ReplicatedStore",
-        "SharedArtifactStore", "__version__", "activate_policy", "add_peer", "args", "constant", "exists", "forget",
-        "guarantee", "guarantee_async", "keys", "local_policies", "manifest", "memorize", "new_secret", "read_args",
-        "register", "remember", "remote_policies", "resolve_global_id", "terminate", "universe", "using", "variable",
+        "DistributedAgent", "Entry", "Future", "FutureGroup", "LailaError", "Limits", "Listener", "Manifest", "Policy",
+        "ReplicatedStore", "SharedArtifactStore", "__version__", "activate_policy", "add_peer", "args", "constant",
+        "exists", "forget", "guarantee", "guarantee_async", "keys", "listen", "local_policies", "manifest", "memorize",
+        "new_secret", "read_args", "register", "remember", "remote_policies", "resolve_global_id", "terminate",
+        "universe", "using", "variable",
     ]  # fmt: skip
     for name in [*laila.__all__, "active_policy", "memory", "communication", "peers", "alpha_pool"]:
         assert hasattr(laila, name), name
@@ -136,8 +137,8 @@ def test_it_works_on_a_read_only_file_system() -> None:
 
 def test_closing_another_policy_does_not_make_the_active_one_load_tls() -> None:
     code = (
-        "import sys; from laila.macros.defaults import DefaultPolicy\n"
-        "active, other = DefaultPolicy(), DefaultPolicy()\n"
+        "import sys; from laila import Policy\n"
+        "active, other = Policy(), Policy()\n"
         "other.close(); print('ssl' in sys.modules)"
     )
     assert run(code) == "False"

@@ -46,7 +46,7 @@ from laila.peering.transport.identity import Identity
 from laila.peering.transport.link import Link
 from laila.peering.transport.multiplexer import LinkState, finish_calls
 from laila.peering.transport.reactor import Reactor
-from laila.peering.transport.tcp import ServerSocket, ContextCache, Listener, check_address
+from laila.peering.transport.tcp import ContextCache, Listener, ServerSocket, check_address
 from laila.peering.wire.messages import Hello
 from laila.pools.pool_registry import PoolRegistry
 from laila.version import VERSION

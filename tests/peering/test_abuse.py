@@ -399,8 +399,8 @@ def test_large_answers_wait_for_room_and_large_batches_are_refused(tmp_path: Pat
         peer = a.peers[a.communication.add_tcpip_peer("127.0.0.1", at_b.port, SECRET)]
         assert b.communication._server is not None
         budget, maximum = b.communication._server.answers, [0]
-        note = budget._note
-        budget._note = lambda area: (note(area), maximum.append(budget._used))  # type: ignore[assignment]
+        note = budget._track
+        budget._track = lambda area: (note(area), maximum.append(budget._used))  # type: ignore[assignment]
         answers = [peer.remember(nickname=name, pool_nickname="kept") for name in names]
         assert all(len(answer.wait(60).data) == 3 * MIB for answer in answers)
         # The budget admits two reads at once. Each counts twice for a moment: 4 MiB reserved, and 3 MiB allocated.

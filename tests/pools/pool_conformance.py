@@ -355,11 +355,11 @@ class PoolConformance:
         pool.upstream = None
         assert content(pool.get("k")) == content(record(b"written meanwhile"))
 
-    def test_a_chain_that_would_be_a_circle_is_refused(self, pool: Pool) -> None:
+    def test_a_chain_that_would_be_a_cycle_is_refused(self, pool: Pool) -> None:
         second, third = MemoryPool(), MemoryPool()
         pool << second << third
         for last in (pool, second, third):
-            with pytest.raises(errors.BadValue, match="circle"):
+            with pytest.raises(errors.BadValue, match="cycle"):
                 third << pool if last is third else last << last
         assert third.upstream is None
         pool.upstream = None

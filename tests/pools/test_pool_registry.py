@@ -37,7 +37,7 @@ def test_a_nickname_that_means_another_pool_is_refused_unless_replaced() -> None
     router, first, second = PoolRegistry(), MemoryPool(), MemoryPool()
     router.extend(first, "p")
     router.extend(first, "p")
-    with pytest.raises(errors.BadValue, match=r"'p' already means .*replace=True"):
+    with pytest.raises(errors.BadValue, match=r"'p' already refers to .*replace=True"):
         router.extend(second, "p")
     assert router.pool("p") is first
     router.extend(second, "p", replace=True)
