@@ -66,9 +66,9 @@ def _texts(value: object, what: str) -> list[str]:
 def _asked(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Find out from the services whether they are laila's nodes, and add the nodes if the table lists none."""
     if fields.get("attach"):
-        from laila.lab.drivers.compose.project import services_running  # it loads the docker driver
+        from laila.lab.drivers.compose.services import running_services  # it loads the docker driver
 
-        services = services_running(fields["attach"])
+        services = running_services(fields["attach"])
     else:
         services = compose_file.read(fields["compose"], fields["profiles"])["services"]
     ours = {name: one for name, one in services.items() if compose_file.MARK in one["environment"]}

@@ -34,7 +34,9 @@ def _options(driver: Driver, node: str, kind: str, variant: str, timeout: float)
     if kind == "memory":
         return {"connect": driver.inside(node).peer, "nodes": ",".join(topology.names), "own": node}
     if kind == "files":
-        return {"directory": driver.volume_path(node, variant) if variant else driver.state_path(node)}
+        return {
+            "directory": driver.files.volume_path(node, variant) if variant else driver.files.state_path(node)
+        }
     if kind == "replicas":
         return _replica_options(driver, node, variant, timeout)
     shared = topology.common_volume
@@ -42,7 +44,7 @@ def _options(driver: Driver, node: str, kind: str, variant: str, timeout: float)
         raise BadConfig(
             f"a {kind!r} client needs a shared volume, and the nodes of {topology.name!r} have none"
         )
-    directory = f"{driver.volume_path(node, shared.name)}/{TRIAL_DIRECTORY}"
+    directory = f"{driver.files.volume_path(node, shared.name)}/{TRIAL_DIRECTORY}"
     if kind == "locks":
         return {"service": f"{directory}/locks", "values": f"{directory}/values"}
     return {"directory": f"{directory}/{kind}"}
@@ -51,7 +53,7 @@ def _options(driver: Driver, node: str, kind: str, variant: str, timeout: float)
 def _replica_options(driver: Driver, node: str, links: str, timeout: float) -> Mapping[str, str]:
     topology = driver.topology
     addresses = {
-        name: driver.inside(name).peer if name == node else driver.door(name, seen_from=node)
+        name: driver.inside(name).peer if name == node else driver.peer_address(name, seen_from=node)
         for name in topology.names
     }
     spec = topology.node(node).replica(STORE)
@@ -61,6 +63,6 @@ def _replica_options(driver: Driver, node: str, links: str, timeout: float) -> M
         "nodes": ",".join(f"{name}={address}" for name, address in addresses.items()),
         "replicas": ",".join(f"laila://{name}/{STORE}" for name in topology.names),
         "patience": f"{timeout:g}",
-        "directory": spec.path.format(state=driver.state_path(node)),
+        "directory": spec.path.format(state=driver.files.state_path(node)),
         **({"links": links, "background": "no"} if links else {}),
     }

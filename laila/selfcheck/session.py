@@ -188,7 +188,7 @@ class LailaSession(Session):
 
     def _link_error(self, node: str, peer: str) -> str:
         """Return the node's last logged error about its link to the peer as the end of a sentence, or ''."""
-        address = self.driver.door(peer, seen_from=node)
+        address = self.driver.peer_address(peer, seen_from=node)
         for line in reversed(self.driver.logs(node).decode("utf-8", "replace").splitlines()):
             try:
                 record = json.loads(line)

@@ -12,7 +12,7 @@ from typing import Any
 from laila import topologies
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab.drivers import Choice
-from laila.lab.drivers.base import Driver
+from laila.lab.drivers.base import Driver, record
 from laila.lab.report.result import RunResult
 from laila.lab.report.run_folder import REPORT
 from laila.lab.run.client import Client, ObjectClient, describe_error
@@ -115,10 +115,10 @@ class Lab:
         """
         import laila.lab.drivers.compose.attached as adopted
 
-        topology, found = adopted.shape(containers)
-        options = RunOptions(seed, out, driver=Choice(adopted.NAME, "containers of a test"))
+        topology, found = adopted.topology_of(containers)
+        options = RunOptions(seed, out, driver=Choice(adopted.ADOPTED, "containers of a test"))
         with cls._starting(topology, options, report=False) as lab:
-            lab.driver.note(containers=found)
+            record(lab.driver, containers=found)
             lab.core.adopt()
         return lab
 

@@ -15,8 +15,8 @@ from tests.support.lab_home import lab_home  # noqa: F401  an autouse fixture
 
 
 def _need(image: str) -> None:
-    why_not = docker_engine.hindrance(image)
-    if why_not is not None:
+    why_not = docker_engine.unavailable_reason(image)
+    if why_not:
         if os.environ.get("CI"):
             pytest.fail(f"container tests must run in CI, but {why_not}")
         pytest.skip(why_not)

@@ -17,7 +17,8 @@ import pytest
 
 from laila.errors import LabError
 from laila.lab import drivers, faults, run_registry
-from laila.lab.drivers.base import Driver, FaultCapability
+from laila.lab.drivers.base import Driver, unsupported_reason
+from laila.lab.drivers.capabilities import Disks
 from laila.lab.drivers.linux import disks
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import FaultContext, NotHealed
@@ -34,7 +35,9 @@ from tests.support.waiting import wait_until
 pytestmark = [
     pytest.mark.container,
     pytest.mark.usefixtures("engine"),
-    pytest.mark.skipif(bool(disks.hindrance()) and not os.environ.get("CI"), reason=disks.hindrance()),
+    pytest.mark.skipif(
+        bool(disks.unavailable_reason()) and not os.environ.get("CI"), reason=disks.unavailable_reason()
+    ),
 ]
 SMALL = VolumeSpec("small", "/mnt/small", size_mib=4)
 
@@ -103,11 +106,11 @@ class TestDiskFaultsOfContainers(FaultConformance):
             assert (b"kept" in seen) == (kind == "read-only")
 
     def test_the_disk_is_the_nodes_own_and_of_that_size(self, driver: Driver) -> None:
-        assert driver.disks.holds("node1", driver.outside("node1"))
-        assert not driver.disks.holds("node2", driver.outside("node1"))
+        assert driver.require(Disks).devices.holds("node1", driver.require(Disks).host_path("node1"))
+        assert not driver.require(Disks).devices.holds("node2", driver.require(Disks).host_path("node1"))
         owner = driver.exec("node1", ["stat", "-c", "%u:%g %a", "/var/lib/laila"]).stdout.strip()
         assert owner == b"10001:0 770"
-        assert (24 << 20) < os.statvfs(driver.outside("node1")).f_blocks * 4096 < (32 << 20)
+        assert (24 << 20) < os.statvfs(driver.require(Disks).host_path("node1")).f_blocks * 4096 < (32 << 20)
 
 
 def made(shape: Topology) -> Driver:
@@ -125,13 +128,13 @@ def test_without_disks_state_is_in_memory_that_outlives_a_killed_node(engine: An
     try:
         with driver:
             driver.prepare()
-            assert "File exists" in driver.lever(FaultCapability.DISK)
+            assert "File exists" in unsupported_reason(driver, Disks)
             driver.start("node1")
             wait_until(lambda: is_ready(driver, "node1"), "node1 to be healthy", 90)
-            driver.write("node1", "kept", b"here")
+            driver.files.write("node1", "kept", b"here")
             driver.kill("node1")
             driver.start("node1")
-            assert driver.read("node1", "kept") == b"here"
+            assert driver.files.read("node1", "kept") == b"here"
             wait_until(lambda: is_ready(driver, "node1"), "node1 to be healthy", 90)
             with broken(driver, "disk-full@node1") as proof:
                 assert "ENOSPC" in proof

@@ -34,8 +34,8 @@ pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 @pytest.fixture(params=NAMES)
 def image(request: pytest.FixtureRequest, engine: Any) -> Any:
     name = f"laila-{request.param}:{TAG}"
-    why_not = docker_engine.hindrance(name)
-    if why_not is not None:
+    why_not = docker_engine.unavailable_reason(name)
+    if why_not:
         (pytest.fail if os.environ.get("CI") else pytest.skip)(why_not)
     return engine.images.get(name)
 

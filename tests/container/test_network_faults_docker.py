@@ -10,10 +10,11 @@ import pytest
 from laila.errors import BadConfig, LabError
 from laila.lab import faults, run_registry
 from laila.lab.client_connection import AgentClient
-from laila.lab.drivers.base import Driver, FaultCapability
+from laila.lab.drivers.base import Driver, unsupported_reason
+from laila.lab.drivers.capabilities import Agents, Mounts, Packets
 from laila.lab.drivers.docker import fault_agents
 from laila.lab.drivers.docker.engine import RUN_LABEL
-from laila.lab.drivers.docker.fault_agents import AGENT_LABEL, CHOICE
+from laila.lab.drivers.docker.fault_agents import AGENT_LABEL, MODE_VARIABLE
 from laila.lab.faults import fault_journal, healing
 from laila.lab.run import persistent_labs
 from tests.support import fault_holder
@@ -96,26 +97,26 @@ class TestNetworkFaultsOfContainers(FaultConformance):
             agent.must("filter", fault="stays", rules=["-s 192.0.2.1 -j DROP"])
             agent.must("detach", seconds=600)
             agent.close()
-            assert [one for one in second.remains() if one.startswith("fault agent")]
+            assert [one for one in second.leftovers() if one.startswith("fault agent")]
             assert second.remove() == []
-            assert second.remains() == []
+            assert second.leftovers() == []
 
     def test_without_rights_or_image_it_says_what_to_do(
         self, driver: Driver, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setenv(CHOICE, "side")
+        monkeypatch.setenv(MODE_VARIABLE, "side")
         monkeypatch.setattr(fault_agents, "IMAGE", "laila-faults:none")
         with persistent_labs.attached(run_registry.load(driver.run.run_id)) as other:
-            why = other.lever(FaultCapability.PACKETS)
+            why = unsupported_reason(other, Packets)
             assert why.endswith("the engine has no image laila-faults:none; build it with tools/image faults")
             assert faults.KINDS["partition"].hindrance(other) == why
-            assert "only root beside the engine" in other.lever(FaultCapability.MOUNTS)
+            assert "only root on the engine's machine" in unsupported_reason(other, Mounts)
             with pytest.raises(LabError, match="build it with tools/image faults"):
                 other.agent("node1")
-        monkeypatch.setenv(CHOICE, "nowhere")
+        monkeypatch.setenv(MODE_VARIABLE, "nowhere")
         with persistent_labs.attached(run_registry.load(driver.run.run_id)) as other:
             with pytest.raises(BadConfig, match="must be auto, host or side, not 'nowhere'"):
-                other.lever(FaultCapability.PACKETS)
+                unsupported_reason(other, Packets)
 
 
 @pytest.mark.usefixtures("faults_image")
@@ -133,7 +134,7 @@ class TestBySideContainers(FaultConformance):
     @classmethod
     def _aside(cls) -> Iterator[None]:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setenv(CHOICE, "side")
+            patch.setenv(MODE_VARIABLE, "side")
             yield
 
     def sides(self, driver: Driver, engine: Any) -> list[Any]:
@@ -152,15 +153,15 @@ class TestBySideContainers(FaultConformance):
             side.kill()
 
     def test_they_have_the_network_and_nothing_else(self, driver: Driver, engine: Any) -> None:
-        AgentClient(driver.agent("node1"), "node1").close()
+        AgentClient(driver.require(Agents).open("node1"), "node1").close()
         (side,) = [one for one in self.sides(driver, engine) if one.name.endswith("node1")]
         host = side.attrs["HostConfig"]
         given = sorted(name.removeprefix("CAP_") for name in host["CapAdd"])
         assert (host["CapDrop"], given) == (["ALL"], ["NET_ADMIN", "NET_RAW"])
         assert host["Privileged"] is False
-        assert driver.lever(FaultCapability.PACKETS) == ""
-        assert "only root beside the engine can mount" in driver.lever(FaultCapability.MOUNTS)
-        agent = AgentClient(driver.agent("node1"), "node1")
+        assert unsupported_reason(driver, Packets) == ""
+        assert "only root on the engine's machine can mount" in unsupported_reason(driver, Mounts)
+        agent = AgentClient(driver.require(Agents).open("node1"), "node1")
         with pytest.raises(LabError, match="not in the node's files"):
             agent.must("cover", fault="x", path="/var/lib/laila")
         agent.close()

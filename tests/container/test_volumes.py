@@ -15,6 +15,7 @@ from volume_nodes import Cluster, cluster
 
 import laila
 from laila.lab.drivers.base import NodeState
+from laila.lab.drivers.capabilities import Pausing
 from laila.lab.topology import NETWORK_KINDS
 from laila.selfcheck.topologies import shared_volume
 from laila.volumecheck.verdict import BAD, SAFE, UNSAFE, VolumeVerdict
@@ -90,7 +91,7 @@ def test_glusterfs_with_its_caches_locks_and_shows_stale_bytes(nodes: Cluster) -
 @on("glusterfs")
 def test_nodes_check_their_volume_by_peering(nodes: Cluster) -> None:
     """From inside, as an operator does it: every node offers the volumes that it mounts."""
-    others = ",".join(nodes.driver.door(name) for name in nodes.names[1:])
+    others = ",".join(nodes.driver.peer_address(name) for name in nodes.names[1:])
     words = ["laila", "volume", "check", nodes.path, "--with", others, "--time", "4", "--json"]
     done = nodes.driver.exec("node1", words, timeout=300)
     assert done.code == 0, (done.stdout + done.stderr).decode()
@@ -146,9 +147,9 @@ def test_a_node_is_paused_while_its_programs_wait_for_the_volume(nodes: Cluster)
     writing = f"while :; do echo x > {nodes.path}/paused; done"
     for _ in range(3):
         channel = nodes.driver.open("node2", ["sh", "-c", writing])
-        nodes.driver.pause("node2")
+        nodes.driver.require(Pausing).pause("node2")
         assert nodes.driver.state("node2") is NodeState.PAUSED
-        nodes.driver.resume("node2")
+        nodes.driver.require(Pausing).resume("node2")
         channel.close(0.1)
     nodes.driver.kill("node2")  # and with it what still writes
     nodes.start("node2")

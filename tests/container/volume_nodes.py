@@ -33,7 +33,7 @@ class DriverNode(NodeLink):
 
     def __init__(self, driver: Driver, name: str) -> None:
         self.name = name
-        self.path = driver.volume_path(name, VOLUME)
+        self.path = driver.files.volume_path(name, VOLUME)
         self._number = 0
         self._channel = driver.open(name, PROBE)
         self._answers: queue.Queue[bytes | None] = queue.Queue()
@@ -75,7 +75,7 @@ class Cluster:
 
     def __init__(self, driver: Driver, kind: str) -> None:
         self.driver, self.kind, self.names = driver, kind, driver.topology.names
-        self.path = driver.volume_path(self.names[0], VOLUME)
+        self.path = driver.files.volume_path(self.names[0], VOLUME)
 
     def start(self, *names: str) -> None:
         """Start them at once, and wait until each is healthy."""

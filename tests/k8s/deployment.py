@@ -86,20 +86,20 @@ class Deployment:
 
     def __enter__(self) -> Deployment:
         body = {"metadata": {"name": self.namespace, "labels": RESTRICTED}}
-        self.cluster.ask("make a namespace", self.cluster.core.create_namespace, body)
+        self.cluster.request("make a namespace", self.cluster.core.create_namespace, body)
         if not self.cluster.default_class():
             self._make_volumes()
         return self
 
     def __exit__(self, *exc: object) -> None:
         core = self.cluster.core
-        self.cluster.ask(
+        self.cluster.request(
             "delete", self.cluster.apps.delete_collection_namespaced_stateful_set, self.namespace
         )
-        self.cluster.ask(
+        self.cluster.request(
             "delete", core.delete_collection_namespaced_pod, self.namespace, grace_period_seconds=0
         )
-        self.cluster.ask("delete", core.delete_namespace, self.namespace)
+        self.cluster.request("delete", core.delete_namespace, self.namespace)
         self.until(
             lambda: self.cluster.find("find", core.read_namespace, self.namespace) is None, "the end", 120
         )
@@ -126,7 +126,7 @@ class Deployment:
                 "claimRef": claim,
             }
             body = {"metadata": {"name": name}, "spec": spec}
-            self.cluster.ask("make a volume", self.cluster.core.create_persistent_volume, body)
+            self.cluster.request("make a volume", self.cluster.core.create_persistent_volume, body)
             self._volumes.append(name)
 
     def directory(self, number: int) -> Path | None:
@@ -176,7 +176,7 @@ class Deployment:
 
     def nodes(self) -> Any:
         read = self.cluster.apps.read_namespaced_stateful_set
-        return self.cluster.ask("find the nodes", read, "laila", self.namespace)
+        return self.cluster.request("find the nodes", read, "laila", self.namespace)
 
     def rolled_out(self) -> bool:
         """As `kubectl rollout status` sees it."""
@@ -195,7 +195,9 @@ class Deployment:
 
     def told(self) -> str:
         """All pods in a few words."""
-        listed = self.cluster.ask("list pods", self.cluster.core.list_namespaced_pod, self.namespace).items
+        listed = self.cluster.request(
+            "list pods", self.cluster.core.list_namespaced_pod, self.namespace
+        ).items
         return "; ".join(f"{one.metadata.name}: {objects.progress(one)}" for one in listed)
 
     def log(self, name: str, *, previous: bool = False) -> str:
@@ -254,14 +256,14 @@ class Deployment:
     def delete_pod(self, name: str, **more: Any) -> str:
         """The uid of the pod that was deleted."""
         uid = str(self.pod(name).metadata.uid)  # type: ignore[union-attr]
-        self.cluster.ask("delete", self.cluster.core.delete_namespaced_pod, name, self.namespace, **more)
+        self.cluster.request("delete", self.cluster.core.delete_namespaced_pod, name, self.namespace, **more)
         return uid
 
     def evict(self, name: str) -> int:
         """0 when it is evicted, else the API server's status."""
         body = {"metadata": {"name": name}}
         try:
-            self.cluster.ask(
+            self.cluster.request(
                 "evict", self.cluster.core.create_namespaced_pod_eviction, name, self.namespace, body
             )
         except LabError as error:
@@ -284,7 +286,7 @@ class Deployment:
         if (pod := self.pod(CLIENT)) is not None:
             if pod.spec.node_name != machine:
                 return
-            self.cluster.ask("delete", self.cluster.core.delete_namespaced_pod, CLIENT, self.namespace)
+            self.cluster.request("delete", self.cluster.core.delete_namespaced_pod, CLIENT, self.namespace)
             self.until(lambda: self.pod(CLIENT) is None, "the client to go", 60)
         self.start_client(avoid=machine)
 
@@ -330,8 +332,8 @@ class Deployment:
                 ],
             },
         }
-        self.cluster.ask("make a client", self.cluster.core.create_namespaced_pod, self.namespace, body)
-        self.until(lambda: objects.runs(self.pod(CLIENT), CLIENT), "the client", 120)
+        self.cluster.request("make a client", self.cluster.core.create_namespaced_pod, self.namespace, body)
+        self.until(lambda: objects.is_running(self.pod(CLIENT), CLIENT), "the client", 120)
 
     @contextmanager
     def load(self, least: int = 20) -> Iterator[Load]:

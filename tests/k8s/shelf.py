@@ -37,7 +37,7 @@ def shelf(cluster: Cluster, count: int, *, default: bool = False, shared: bool =
         "provisioner": "kubernetes.io/no-provisioner",
         "volumeBindingMode": "Immediate",
     }
-    cluster.ask("make a storage class", cluster.storage.create_storage_class, body)
+    cluster.request("make a storage class", cluster.storage.create_storage_class, body)
     try:
         for number in range(count):
             place = Path(root) / f"{name}-{number}"
@@ -51,7 +51,7 @@ def shelf(cluster: Cluster, count: int, *, default: bool = False, shared: bool =
                 "storageClassName": name,
             }
             volume = {"metadata": {"name": place.name}, "spec": spec}
-            cluster.ask("make a volume", cluster.core.create_persistent_volume, volume)
+            cluster.request("make a volume", cluster.core.create_persistent_volume, volume)
             made.append(place.name)
         yield name
     finally:

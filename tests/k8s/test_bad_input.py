@@ -59,7 +59,7 @@ def test_two_secrets_on_two_pods(deployment: Deployment) -> None:
         deployment.wait_linked(THREE)
     other = {"metadata": {"name": "another"}, "stringData": {"secret": new_secret(), "also-accept": ""}}
     core = deployment.cluster.core
-    deployment.cluster.ask("make a secret", core.create_namespaced_secret, deployment.namespace, other)
+    deployment.cluster.request("make a secret", core.create_namespaced_secret, deployment.namespace, other)
 
     def partly(thing: dict[str, Any]) -> None:
         thing["spec"]["updateStrategy"] = {"type": "RollingUpdate", "rollingUpdate": {"partition": 2}}
@@ -77,7 +77,7 @@ def test_two_secrets_on_two_pods(deployment: Deployment) -> None:
     )
     deployment.until(lambda: deployment.sees("laila-0") == ["laila-1"], "laila-0 to see laila-1 alone", 60)
     deployment.until(lambda: "secret" in deployment.log("laila-2"), "a word about the secret", 60)
-    deployment.until(lambda: objects.runs(deployment.pod("laila-2"), "node"), "laila-2 to run", 30)
+    deployment.until(lambda: objects.is_running(deployment.pod("laila-2"), "node"), "laila-2 to run", 30)
     assert deployment.sees("laila-2") == []
     reason = not_ready(deployment, "laila-2")
     assert "does not share this secret; give both nodes the same secret file" in reason
@@ -89,7 +89,7 @@ def test_a_clock_that_is_hours_off(deployment: Deployment) -> None:
     packed = {"clockshift.so": base64.b64encode(clock_shift.library()).decode()}
     core = deployment.cluster.core
     body = {"metadata": {"name": "clock"}, "binaryData": packed}
-    deployment.cluster.ask("make a map", core.create_namespaced_config_map, deployment.namespace, body)
+    deployment.cluster.request("make a map", core.create_namespaced_config_map, deployment.namespace, body)
     shift = "/var/lib/laila/clock-shift"
 
     def bent(thing: dict[str, Any]) -> None:

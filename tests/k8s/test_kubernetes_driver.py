@@ -8,7 +8,8 @@ from typing import ClassVar
 import pytest
 
 from laila.lab import run_registry
-from laila.lab.drivers.base import Driver, FaultCapability, NodeState
+from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
+from laila.lab.drivers.capabilities import Packets, Pods
 from laila.lab.drivers.kubernetes import objects
 from laila.lab.drivers.kubernetes.driver import KubernetesDriver
 from laila.lab.process_id import ProcessId
@@ -28,15 +29,15 @@ class TestKubernetesDriver(DriverConformance):
             other.start("node1")
             level = other.cluster.core.read_namespace(other.namespace).metadata.labels
             assert level["pod-security.kubernetes.io/enforce"] == "restricted"
-        assert driver.lever(FaultCapability.PACKETS) == ""
+        assert unsupported_reason(driver, Packets) == ""
 
     def test_a_rollout_restart_brings_another_pod(self, driver: Driver, node: str) -> None:
         assert isinstance(driver, KubernetesDriver)
-        before, words = driver.ips(node), driver.logs(node).count(b'"ready"')
-        driver.placement.roll(node)
+        before, words = driver.require(Packets).ips(node), driver.logs(node).count(b'"ready"')
+        driver.require(Pods).roll(node)
         driver.start(node)
         self.healthy(driver, node)
-        assert driver.ips(node) != before
+        assert driver.require(Packets).ips(node) != before
         assert driver.logs(node).count(b'"ready"') == words + 1, "what the first pod wrote is kept"
 
 
@@ -60,6 +61,6 @@ def test_what_a_dead_controller_left_is_collected(with_record: bool) -> None:
         driver.cluster.core.patch_namespace(driver.namespace, note)
         gone.forget()
     assert [(one.run_id, one.left) for one in persistent_labs.collect()] == [(run.run_id, ())]
-    assert driver.remains() == []
+    assert driver.leftovers() == []
     assert driver.state("node1") is NodeState.ABSENT
     driver.close()

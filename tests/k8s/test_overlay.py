@@ -79,13 +79,13 @@ def test_evictions_heed_the_budget(nodes: Deployment) -> None:
 
 def test_a_drained_machine(nodes: Deployment) -> None:
     core = nodes.cluster.core
-    machines = [one.metadata.name for one in nodes.cluster.ask("list machines", core.list_node).items]
+    machines = [one.metadata.name for one in nodes.cluster.request("list machines", core.list_node).items]
     if len(machines) < 2:
         pytest.skip(f"this cluster has one machine, {machines[0]}")
     machine = nodes.pod("laila-0").spec.node_name  # type: ignore[union-attr]
     here = [name for name in THREE if nodes.pod(name).spec.node_name == machine]  # type: ignore[union-attr]
     nodes.start_client_elsewhere(machine)
-    nodes.cluster.ask("cordon", core.patch_node, machine, {"spec": {"unschedulable": True}})
+    nodes.cluster.request("cordon", core.patch_node, machine, {"spec": {"unschedulable": True}})
     try:
         with nodes.load():
             for name in here:
@@ -95,7 +95,7 @@ def test_a_drained_machine(nodes: Deployment) -> None:
         assert all(nodes.pod(name).spec.node_name != machine for name in THREE)  # type: ignore[union-attr]
         nodes.wait_linked(THREE)
     finally:
-        nodes.cluster.ask("uncordon", core.patch_node, machine, {"spec": {"unschedulable": False}})
+        nodes.cluster.request("uncordon", core.patch_node, machine, {"spec": {"unschedulable": False}})
 
 
 def test_three_nodes_five_nodes_three_nodes(nodes: Deployment) -> None:

@@ -16,6 +16,7 @@ from shelf import shelf
 from laila.common.line_channel import run_to_end
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.drivers.capabilities import Pods
 from laila.lab.drivers.kubernetes import objects
 from laila.lab.drivers.kubernetes.cluster import Cluster, PodProgram
 from laila.lab.drivers.kubernetes.driver import KubernetesDriver
@@ -81,7 +82,7 @@ class TestFaultsOfPods(FaultConformance):
         for name in driver.topology.names:
             pod = driver.cluster.core.read_namespaced_pod(objects.pod_name(name), driver.namespace)
             for one in pod.spec.ephemeral_containers or ():
-                if objects.runs(pod, one.name):
+                if objects.is_running(pod, one.name):
                     words = ["python3", "-c", KILL_AGENTS]
                     where = (driver.namespace, pod.metadata.name, one.name)
                     program = PodProgram(driver.cluster, where, words, stdin=False)
@@ -89,7 +90,7 @@ class TestFaultsOfPods(FaultConformance):
 
     def test_a_machine_that_somebody_else_closed_is_left_alone(self, driver: Driver) -> None:
         assert isinstance(driver, KubernetesDriver)
-        placed = driver.placement.pod("node1")
+        placed = driver.require(Pods).pod("node1")
         assert placed is not None
         patch = partial(driver.cluster.core.patch_node, placed.machine)
         patch({"spec": {"unschedulable": True}})
@@ -100,13 +101,13 @@ class TestFaultsOfPods(FaultConformance):
                 ):
                     fault_journal.inject(fault)
             assert driver.cluster.core.read_node(placed.machine).spec.unschedulable
-            assert driver.placement.pod("node1") == placed
+            assert driver.require(Pods).pod("node1") == placed
         finally:
             patch({"spec": {"unschedulable": False}})
 
     def test_who_finds_no_other_machine_waits_and_the_rest_stays(self, driver: Driver) -> None:
         assert isinstance(driver, KubernetesDriver)
-        before = {name: driver.placement.pod(name) for name in driver.topology.names}
+        before = {name: driver.require(Pods).pod(name) for name in driver.topology.names}
         where = Counter(pod.machine for pod in before.values() if pod is not None)
         full = where.most_common(1)[0][0]
         first, *rest = [name for name, pod in before.items() if pod is not None and pod.machine == full]
@@ -119,7 +120,7 @@ class TestFaultsOfPods(FaultConformance):
                 entry = fault_journal.inject(fault)
                 assert f"{first} ran in pod {before[first]}, now in " in (proof := fault.prove())
                 assert "on no machine" in proof
-                assert {name: driver.placement.pod(name) for name in rest} == {
+                assert {name: driver.require(Pods).pod(name) for name in rest} == {
                     name: before[name] for name in rest
                 }
                 assert driver.state(first) is NodeState.EXITED

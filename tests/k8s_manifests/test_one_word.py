@@ -7,7 +7,7 @@ import pytest
 from policies import config_of
 from rendering import ROOT, Manifests, quantity
 
-from laila.lab.drivers.docker.driver import NODE_UID
+from laila.lab.drivers.docker.run_engine import NODE_UID
 from laila.lab.topology import Topology
 from laila.selfcheck.topologies import replicated, shared_volume
 

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -17,7 +18,9 @@ from laila.errors import BadConfig, LabError
 from laila.lab import client_connection, drivers, faults, workloads
 from laila.lab.client_connection import Outcome, RemoteClient
 from laila.lab.drivers.base import Driver, NodeState
-from laila.lab.drivers.compose.driver import FILES_DIR, ComposeDriver, read_files
+from laila.lab.drivers.capabilities import Clients, Pausing
+from laila.lab.drivers.compose.clients import FILES_DIR, ContainerClients, read_files
+from laila.lab.drivers.compose.driver import ComposeDriver
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.schedule import FaultSpec
@@ -84,14 +87,14 @@ def elsewhere(driver: Driver, **changes: object) -> Driver:
 def client(request: pytest.FixtureRequest, driver: Driver) -> Iterator[RemoteClient]:
     """The client on this machine, and in the server's container, into which it is copied."""
     if request.param == HERE:
-        opened = RemoteClient(driver.open_client(REDIS), REDIS)
+        opened = RemoteClient(driver.require(Clients).open(REDIS), REDIS)
         yield opened
         opened.close()
         return
     beside = elsewhere(
         driver, where=BESIDE, argv=("python3", "{files}/client.py", "{address}"), files=("client.py",)
     )
-    opened = RemoteClient(beside.open_client(REDIS), REDIS)
+    opened = RemoteClient(beside.require(Clients).open(REDIS), REDIS)
     yield opened
     opened.close()
     beside.close()
@@ -145,33 +148,33 @@ def test_what_was_acknowledged_outlives_a_kill(driver: Driver, client: RemoteCli
     outcome = ask(client, "read", "kept")
     assert (outcome.error, told("read", outcome)[0]) == ("ClientGone", "unknown")
     with pytest.raises(LabError, match="cannot start a client of redis: it is exited, not running"):
-        driver.open_client(REDIS)
+        driver.require(Clients).open(REDIS)
     driver.start(REDIS)
     driver.wait_ready(REDIS)
-    again = RemoteClient(driver.open_client(REDIS), REDIS)
+    again = RemoteClient(driver.require(Clients).open(REDIS), REDIS)
     assert told("read", ask(again, "read", "kept")) == ("ok", 7)
     again.close()
 
 
 def test_a_restart_keeps_it_too(driver: Driver) -> None:
-    client = RemoteClient(driver.open_client(REDIS), REDIS)
+    client = RemoteClient(driver.require(Clients).open(REDIS), REDIS)
     assert ask(client, "write", "again", 8).ok
     driver.stop(REDIS)
     driver.start(REDIS)
     driver.wait_ready(REDIS)
     client.close()
-    client = RemoteClient(driver.open_client(REDIS), REDIS)
+    client = RemoteClient(driver.require(Clients).open(REDIS), REDIS)
     assert told("read", ask(client, "read", "again")) == ("ok", 8)
     client.close()
 
 
 def test_of_what_a_paused_server_was_asked_nobody_knows(driver: Driver) -> None:
-    client = RemoteClient(driver.open_client(REDIS), REDIS)
+    client = RemoteClient(driver.require(Clients).open(REDIS), REDIS)
     assert ask(client, "write", "paused", 1).ok
-    driver.pause(REDIS)
+    driver.require(Pausing).pause(REDIS)
     outcome = ask(client, "write", "paused", 2, timeout=0.5)
     assert (outcome.executed, told("write", outcome)) == ("maybe", ("unknown", None))
-    driver.resume(REDIS)
+    driver.require(Pausing).resume(REDIS)
     value = told("read", ask(client, "read", "paused"))
     assert value in (("ok", 1), ("ok", 2))
     client.close()
@@ -180,7 +183,7 @@ def test_of_what_a_paused_server_was_asked_nobody_knows(driver: Driver) -> None:
 @pytest.mark.parametrize("spec", ["pause", "power-loss", "disk-full", "clock"])
 def test_faults_bite_and_heal_and_lose_nothing(driver: Driver, spec: str) -> None:
     """Its state lies on a disk that can lose power, its programs are started with clocks that can be bent."""
-    client = RemoteClient(driver.open_client(REDIS), REDIS)
+    client = RemoteClient(driver.require(Clients).open(REDIS), REDIS)
     assert ask(client, "write", spec, "acknowledged").ok
     rng = random.Random(7)  # noqa: S311  repeatable on purpose
     context = FaultContext(driver, (REDIS,), rng, wait_ready=driver.wait_ready)
@@ -196,7 +199,7 @@ def test_faults_bite_and_heal_and_lose_nothing(driver: Driver, spec: str) -> Non
         fault_journal.heal(fault, entry)
     fault.prove_healed()
     driver.wait_ready(REDIS)
-    again = RemoteClient(driver.open_client(REDIS), REDIS)
+    again = RemoteClient(driver.require(Clients).open(REDIS), REDIS)
     assert told("read", ask(again, "read", spec)) == ("ok", "acknowledged")
     for one in (client, again, *context.agents.values()):
         one.close()
@@ -215,7 +218,7 @@ def test_a_client_is_told_where_its_node_is(driver: Driver, tmp_path: Path) -> N
         (BESIDE, "127.0.0.1:6379", FILES_DIR),
     ]:
         other = elsewhere(driver, where=where, argv=argv, directory=str(tmp_path))
-        channel = other.open_client(REDIS, 3)
+        channel = other.require(Clients).open(REDIS, 3)
         assert json.loads(next(iter(channel.lines()))) == [
             ["redis", "3", address, files, "{x} {}"],
             "redis",
@@ -227,7 +230,7 @@ def test_a_client_is_told_where_its_node_is(driver: Driver, tmp_path: Path) -> N
 
 def test_a_client_on_this_machine_runs_beside_the_topology_file(driver: Driver, tmp_path: Path) -> None:
     other = elsewhere(driver, argv=("pwd",), directory=str(tmp_path))
-    channel = other.open_client(REDIS)
+    channel = other.require(Clients).open(REDIS)
     assert list(channel.lines()) == [str(tmp_path).encode()]
     channel.close()
     other.close()
@@ -236,7 +239,7 @@ def test_a_client_on_this_machine_runs_beside_the_topology_file(driver: Driver, 
 def test_clients_end_with_the_run(driver: Driver) -> None:
     other = elsewhere(driver, argv=("sleep", "100"))
     assert isinstance(other, ComposeDriver)
-    channel = other.open_client(REDIS)
+    channel = other.require(Clients).open(REDIS)
     ended = threading.Thread(target=lambda: list(channel.lines()))
     ended.start()
     other.local.end_all()
@@ -251,9 +254,9 @@ def test_a_program_that_is_not_there(driver: Driver) -> None:
         other = elsewhere(driver, where=where, argv=("no-such",))
         if where == HERE:
             with pytest.raises(LabError, match=words):
-                other.open_client(REDIS)
+                other.require(Clients).open(REDIS)
         else:
-            channel = other.open_client(REDIS)
+            channel = other.require(Clients).open(REDIS)
             said = b"".join(channel.lines()) + channel.stderr().encode()
             assert b"no-such" in said
             channel.close()
@@ -265,7 +268,7 @@ def test_a_file_that_is_not_there(driver: Driver) -> None:
     with pytest.raises(
         BadConfig, match=f"the client's file {FOREIGN}/no-such.py cannot be read: No such file"
     ):
-        other.open_client(REDIS)
+        other.require(Clients).open(REDIS)
     other.close()
 
 
@@ -277,20 +280,20 @@ def test_laila_is_not_looked_for(driver: Driver) -> None:
     with pytest.raises(BadConfig, match="redis is not a laila node"):
         driver.inside(REDIS)
     assert b"LAILA_NAME" not in driver.exec(REDIS, ["env"]).stdout
-    assert driver.door(REDIS) == "redis:6379"
+    assert driver.peer_address(REDIS) == "redis:6379"
     assert driver.describe()["image"] == "laila-lab-redis:dev"
 
 
 def test_files_of_its_state_keep_their_owner(driver: Driver) -> None:
     """They are read and written below the only volume that it mounts."""
-    assert driver.state_path(REDIS) == "/data"
+    assert driver.files.state_path(REDIS) == "/data"
     owner = ["sh", "-c", "echo old > /data/x; chown 42:43 /data/x; chmod 640 /data/x"]
     assert driver.exec(REDIS, owner).code == 0
-    driver.write(REDIS, "x", b"new")
-    driver.write(REDIS, "y", b"other")
+    driver.files.write(REDIS, "x", b"new")
+    driver.files.write(REDIS, "y", b"other")
     shown = driver.exec(REDIS, ["stat", "-c", "%n %u %g %a", "/data/x", "/data/y"]).stdout.decode()
     assert shown == "/data/x 42 43 640\n/data/y 0 0 644\n"
-    assert (driver.read(REDIS, "x"), driver.read(REDIS, "y")) == (b"new", b"other")
+    assert (driver.files.read(REDIS, "x"), driver.files.read(REDIS, "y")) == (b"new", b"other")
 
 
 @pytest.mark.parametrize(
@@ -311,7 +314,7 @@ def test_a_client_that_is_none_says_nothing(
     """One that dies, prints rubbish, or hangs: nobody knows what it did, and the run goes on."""
     monkeypatch.setattr(client_connection, "MARGIN", 0.3)
     other = elsewhere(driver, argv=("python3", "-c", program))
-    client = RemoteClient(other.open_client(REDIS), REDIS)
+    client = RemoteClient(other.require(Clients).open(REDIS), REDIS)
     outcome = ask(client, "read", "x", timeout=60.0 if error != "NoAnswer" else 0.2)
     assert (outcome.error, told("read", outcome)[0]) == (error, "unknown")
     if "no such server" in program:
@@ -335,10 +338,10 @@ def test_the_page_names_every_operation_and_workload() -> None:
 
 def test_only_a_topology_with_a_client_has_one() -> None:
     class Fake:
-        topology = replicated()
+        driver = SimpleNamespace(topology=replicated())
 
     with pytest.raises(BadConfig, match=r"the topology 'replicated' has no \[client\]"):
-        Driver.open_client(Fake(), "node1")  # type: ignore[arg-type]  # it only has a topology
+        ContainerClients(Fake(), None).open("node1")  # type: ignore[arg-type]  # it only has a topology
 
 
 def test_two_files_of_one_name(tmp_path: Path) -> None:

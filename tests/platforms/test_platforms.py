@@ -83,7 +83,9 @@ def mac() -> Iterator[Mac]:
 def desktop(mac: Mac) -> Mac:
     """The same with an engine where Docker Desktop has it: a socket in the home, named by a docker context."""
     socket = EngineEndpoint.current().socket
-    if why := engine.hindrance(replicated().image, fault_agents.IMAGE) or (not socket and "no local engine"):
+    if why := engine.unavailable_reason(replicated().image, fault_agents.IMAGE) or (
+        not socket and "no local engine"
+    ):
         (pytest.fail if os.environ.get("CI") else pytest.skip)(why)
     docker = mac.home / ".docker"
     meta = docker / "contexts/meta" / hashlib.sha256(b"desktop-linux").hexdigest()

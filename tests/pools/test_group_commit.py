@@ -31,7 +31,7 @@ from laila.pools import FilesystemPool, filesystem
 COUNT = 100
 KEYS = [f"key{number}" for number in range(COUNT)]
 needs_disks = pytest.mark.skipif(
-    bool(disks.hindrance()) and not os.environ.get("CI"), reason=disks.hindrance()
+    bool(disks.unavailable_reason()) and not os.environ.get("CI"), reason=disks.unavailable_reason()
 )
 
 
@@ -325,7 +325,7 @@ def test_groups_are_committed_when_the_program_ends(
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[tuple[Path, Callable[[], None], Callable[[], None]]]:
     """The place of a pool on a disk of its own, and the functions that cut its power and that mount it again."""
-    made, place = disks.Disks(tmp_path / "disks", 32), tmp_path / "disk"
+    made, place = disks.LoopDisks(tmp_path / "disks", 32), tmp_path / "disk"
     place.mkdir()
     assert made.place({"disk": place})["kind"] == disks.EXT4
     yield (

@@ -17,20 +17,22 @@ from laila.pools import FilesystemPool
 MIB = 1 << 20
 pytestmark = [
     pytest.mark.real,
-    pytest.mark.skipif(bool(disks.hindrance()) and not os.environ.get("CI"), reason=disks.hindrance()),
+    pytest.mark.skipif(
+        bool(disks.unavailable_reason()) and not os.environ.get("CI"), reason=disks.unavailable_reason()
+    ),
 ]
 
 
 @pytest.fixture
-def disk(tmp_path: Path) -> Iterator[tuple[disks.Disks, Path]]:
-    made, place = disks.Disks(tmp_path / "disks", 64), tmp_path / "disk"
+def disk(tmp_path: Path) -> Iterator[tuple[disks.LoopDisks, Path]]:
+    made, place = disks.LoopDisks(tmp_path / "disks", 64), tmp_path / "disk"
     place.mkdir()
     assert made.place({"disk": place})["kind"] == disks.EXT4
     yield made, place
     assert made.remove() == []
 
 
-def lose_the_end(made: disks.Disks, place: Path) -> None:
+def lose_the_end(made: disks.LoopDisks, place: Path) -> None:
     """Of the disk: what lies there cannot be read any more."""
     made.unmount("disk")
     made.mount("disk", place)  # so that nothing of it is in memory
@@ -38,7 +40,7 @@ def lose_the_end(made: disks.Disks, place: Path) -> None:
     os.truncate(image, 24 * MIB)
 
 
-def test_entries_and_artifacts_on_a_disk_that_loses_blocks(disk: tuple[disks.Disks, Path]) -> None:
+def test_entries_and_artifacts_on_a_disk_that_loses_blocks(disk: tuple[disks.LoopDisks, Path]) -> None:
     made, place = disk
     artifact = create_maif("doc")
     artifact.add_binary(os.urandom(20 * MIB))

@@ -295,7 +295,7 @@ def test_keep_leaves_the_nodes_until_they_are_taken_down(tmp_path: Path) -> None
     ("words", "message"),
     [
         (["check", "nope", "--driver", "process"], "there are replicated, shared-volume"),
-        (["check", "replicated", "--driver", "magic"], "there are auto, docker, process"),
+        (["check", "replicated", "--driver", "magic"], "choose from auto, docker, process"),
         (["check", "replicated", "--driver", "process", "--nodes", "1"], "2 to 32"),
         (
             ["check", "replicated", "--driver", "process", "--out", "/proc/nowhere"],

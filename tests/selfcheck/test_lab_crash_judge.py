@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from laila.errors import LabError
 from laila.lab.checkers.operations import FAIL, OK, Op
 from laila.lab.client_connection import Outcome
+from laila.lab.drivers.capabilities import Unsupported
 from laila.lab.run.steps import CheckFailed
 from laila.selfcheck.steps.crashes import Load, Moments, _judge_executed, find_fault
 
@@ -64,7 +66,7 @@ def judge_executed(there: bool, no_pause: str = "", **calls: Outcome) -> None:
             raise CheckFailed(findings[0])
 
     context: Any = SimpleNamespace(must=lambda *words, **more: {"exists": [there]}, fail_on=fail_on)
-    context.driver = SimpleNamespace(lever=lambda capability: no_pause)
+    context.driver = Mock(require=Mock(side_effect=Unsupported(no_pause) if no_pause else None))
     _judge_executed(context, Load(context, unsent=["id"]), "victim", calls)
 
 

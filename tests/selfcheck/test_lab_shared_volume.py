@@ -21,6 +21,7 @@ from laila.lab.report.result import RunResult, RunVerdict
 from laila.lab.run import trial_steps as trials
 from laila.lab.run.plan import Plan
 from laila.lab.run.steps import Step
+from laila.lab.topology import VolumeSpec
 from laila.selfcheck.commands import TRIAL_DIRECTORY
 from laila.selfcheck.steps import ON_THE_VOLUME, READY, volume
 from laila.selfcheck.system import NETWORK_VOLUME_TRIAL, READ_ONLY, SMALL
@@ -126,8 +127,8 @@ def test_a_node_that_is_wrong_is_caught(
 class Apart(ProcessDriver):
     """A volume that is none: every node has a directory of its own under the same name."""
 
-    def volume_path(self, name: str, volume: str) -> str:
-        place = Path(super().volume_path(name, volume)) / f"of-{name}"
+    def _volume_path(self, name: str, volume: VolumeSpec) -> str:
+        place = Path(super()._volume_path(name, volume)) / f"of-{name}"
         place.mkdir(exist_ok=True)
         return str(place)
 
@@ -135,8 +136,8 @@ class Apart(ProcessDriver):
 class LocksApart(ProcessDriver):
     """One volume but for the lock files, which every node has for itself, as with a lock that is local to a client."""
 
-    def volume_path(self, name: str, volume: str) -> str:
-        whole = Path(super().volume_path(name, volume))
+    def _volume_path(self, name: str, volume: VolumeSpec) -> str:
+        whole = Path(super()._volume_path(name, volume))
         place, common = whole / f"of-{name}", whole / "common"
         for directory in (place / TRIAL_DIRECTORY / "locks", common):
             directory.mkdir(parents=True, exist_ok=True)

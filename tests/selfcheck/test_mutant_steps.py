@@ -6,9 +6,11 @@ import re
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
+from laila.lab.drivers import capabilities
 from laila.lab.drivers.linux import clock_shift
 from laila.lab.report.result import RunResult, RunVerdict
 from laila.lab.run.steps import SkipStep
@@ -46,7 +48,7 @@ TOGETHER = (
 
 def run_steps(topology: Topology, keys: set[str], out: Path, **changes: float) -> RunResult:
     """Run these steps of the standard check."""
-    if "alive" in keys and (why := clock_shift.missing()):
+    if "alive" in keys and (why := clock_shift.unavailable_reason()):
         pytest.skip(why)
     steps = [step for step in check_steps(topology) if step.key in ("start", "links", *keys)]
     thresholds = replace(QUICK, load_for=0.0, **changes)
@@ -81,7 +83,7 @@ def test_correct_stores_and_agents_on_a_volume_pass(tmp_path: Path) -> None:
 
 def test_without_clocks_that_can_be_shifted_the_step_is_skipped() -> None:
     context = SimpleNamespace(
-        need_safe=lambda: None, driver=SimpleNamespace(lever=lambda lever: "no compiler")
+        need_safe=lambda: None, driver=Mock(require=Mock(side_effect=capabilities.Unsupported("no compiler")))
     )
     with pytest.raises(SkipStep, match="no compiler"):
         agents.clocks_do_not_count(context)  # type: ignore[arg-type]  # all that it asks for

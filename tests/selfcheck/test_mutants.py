@@ -77,7 +77,9 @@ def test_a_broken_node_is_caught_by_the_standard_check(
 
 
 @pytest.mark.long
-@pytest.mark.skipif(bool(disks.hindrance()) and not os.environ.get("CI"), reason=disks.hindrance())
+@pytest.mark.skipif(
+    bool(disks.unavailable_reason()) and not os.environ.get("CI"), reason=disks.unavailable_reason()
+)
 def test_nodes_that_acknowledge_before_they_fsync_are_caught_by_a_power_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

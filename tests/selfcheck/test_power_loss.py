@@ -17,6 +17,7 @@ import pytest
 from laila.lab import drivers, faults, run_registry
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import Driver
+from laila.lab.drivers.capabilities import Disks
 from laila.lab.drivers.linux import disks
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import FaultContext
@@ -34,7 +35,9 @@ EACH = 6
 
 pytestmark = [
     pytest.mark.real,
-    pytest.mark.skipif(bool(disks.hindrance()) and not os.environ.get("CI"), reason=disks.hindrance()),
+    pytest.mark.skipif(
+        bool(disks.unavailable_reason()) and not os.environ.get("CI"), reason=disks.unavailable_reason()
+    ),
 ]
 
 
@@ -54,7 +57,7 @@ def three_nodes(shape: Topology | None = None) -> Iterator[FaultContext]:
             driver.start(name)
         for name in shape.names:
             context.wait_ready(name)
-            subprocess.run(["sync", "-f", driver.state_path(name)], check=True)
+            subprocess.run(["sync", "-f", driver.files.state_path(name)], check=True)
         yield context
         assert driver.remove() == []
 
@@ -158,7 +161,7 @@ def test_versions_that_are_only_in_the_log_survive_it(
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     with three_nodes() as context:
         acknowledged = write(context.driver)
-        states = [Path(context.driver.state_path(name)) for name in context.driver.topology.names]
+        states = [Path(context.driver.files.state_path(name)) for name in context.driver.topology.names]
         assert sum(any(state.glob("replica/.laila/log/*")) for state in states) >= 2
         lose_power(context)
         assert lost(context.driver, acknowledged) == []
@@ -192,7 +195,7 @@ def test_a_shared_volume_loses_power_with_all_who_mount_it() -> None:
             assert read["print"] == made["print"]
         writer.close()
         reader.close()
-        alone = [one.why for one in driver.storage(["node1"])]
+        alone = [one.why for one in driver.require(Disks).storage(["node1"])]
         assert alone == ["", "is also mounted by node2, node3, whose power stays on"]
         assert "on 4 disks (node1, node2, node3, volume.shared)" in lose_power(context)
         for name in driver.topology.names:
@@ -205,5 +208,5 @@ def test_a_shared_volume_loses_power_with_all_who_mount_it() -> None:
 
 def beside(driver: Driver, name: str) -> RemoteClient:
     """A worker beside a node, on the shared volume."""
-    volume = driver.volume_path(name, "shared")
+    volume = driver.files.volume_path(name, "shared")
     return driver.client(name, argv=["laila", "lab", "worker", "--volume", volume])

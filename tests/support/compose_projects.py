@@ -35,7 +35,7 @@ REDIS_IMAGE = "laila-lab-redis:dev"
 
 def need_engine(image: str = IMAGE) -> None:
     """Skip, in CI fail, where no engine has this image or there is no compose."""
-    why = engine.hindrance(image) or compose_file.hindrance()
+    why = engine.unavailable_reason(image) or compose_file.unavailable_reason()
     if why:
         if os.environ.get("CI"):
             pytest.fail(f"container tests must run in CI, but {why}")

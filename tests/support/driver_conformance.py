@@ -18,7 +18,8 @@ import pytest
 from laila.errors import BadConfig, DeadlineExceeded, LabError
 from laila.lab import drivers, run_registry
 from laila.lab.client_connection import RemoteClient
-from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
+from laila.lab.drivers.capabilities import Pausing, Pods
 from laila.lab.process_id import ProcessId
 from laila.lab.run import persistent_labs
 from laila.selfcheck.topologies import replicated
@@ -72,7 +73,7 @@ class DriverConformance:
     def healthy(self, driver: Driver, name: str) -> str:
         state = driver.state(name)
         if state is NodeState.PAUSED:
-            driver.resume(name)
+            driver.require(Pausing).resume(name)
         elif state is not NodeState.RUNNING:
             driver.start(name)
 
@@ -88,7 +89,7 @@ class DriverConformance:
     def test_a_node_that_was_never_started_is_absent(self, driver: Driver) -> None:
         assert driver.state("stranger") is NodeState.ABSENT
         assert driver.logs("stranger") == b""
-        for act in (driver.kill, driver.stop, driver.pause, driver.resume):
+        for act in (driver.kill, driver.stop, driver.require(Pausing).pause, driver.require(Pausing).resume):
             with pytest.raises(LabError, match="stranger"):
                 act("stranger")
         with pytest.raises(LabError, match="it is absent, not running"):
@@ -102,7 +103,7 @@ class DriverConformance:
             driver.logs,
             driver.address,
             driver.inside,
-            driver.door,
+            driver.peer_address,
         ):
             with pytest.raises(BadConfig, match="it has node1, node2"):
                 act("nope")
@@ -124,7 +125,7 @@ class DriverConformance:
 
     def test_a_program_that_does_not_end_is_given_up(self, driver: Driver, node: str) -> None:
         started = time.monotonic()
-        with pytest.raises(DeadlineExceeded, match=r"waited 0.5 s for `sleep 90` beside node1"):
+        with pytest.raises(DeadlineExceeded, match=r"waited 0.5 s for `sleep 90` on node1"):
             driver.exec(node, ["sleep", "90"], timeout=0.5)
         assert time.monotonic() - started < 60
 
@@ -164,7 +165,7 @@ class DriverConformance:
     def test_a_killed_node_keeps_its_state_and_takes_programs_with_it(
         self, driver: Driver, node: str
     ) -> None:
-        driver.write(node, "kept", b"bytes\0of it")
+        driver.files.write(node, "kept", b"bytes\0of it")
         identity = self.identity(driver, node)
         channel = driver.open(node, ["sh", "-c", "while read line; do echo $line; done"])
         ended = threading.Thread(target=lambda: list(channel.lines()))
@@ -175,14 +176,15 @@ class DriverConformance:
         assert not ended.is_alive()
         channel.close()
         assert (
-            driver.exec_at_state(node, ["cat", f"{driver.state_path(node)}/kept"]).stdout == b"bytes\0of it"
+            driver.files.exec_offline(node, ["cat", f"{driver.files.state_path(node)}/kept"]).stdout
+            == b"bytes\0of it"
         )
         self.healthy(driver, node)
-        assert driver.read(node, "kept") == b"bytes\0of it"
+        assert driver.files.read(node, "kept") == b"bytes\0of it"
         assert self.identity(driver, node) == identity
 
     def test_a_stopped_node_ends_by_itself(self, driver: Driver, node: str) -> None:
-        reached = not driver.capabilities.pods and driver.reach(node, 7400)
+        reached = unsupported_reason(driver, Pods) and driver.reach(node, 7400)
         assert driver.stop(node, grace=15) == 0
         assert driver.state(node) is NodeState.EXITED
         if reached:
@@ -202,7 +204,7 @@ class DriverConformance:
     def test_a_paused_node_does_nothing_until_it_is_resumed(self, driver: Driver, node: str) -> None:
         client = driver.client(node)
         assert client.call("hello", timeout=30).ok
-        driver.pause(node)
+        driver.require(Pausing).pause(node)
         assert driver.state(node) is NodeState.PAUSED
         with pytest.raises(LabError, match="it is paused, not running"):
             driver.exec(node, ["true"])
@@ -211,15 +213,15 @@ class DriverConformance:
         asking.start()
         asking.join(0.5)
         assert asking.is_alive()
-        driver.resume(node)
+        driver.require(Pausing).resume(node)
         asking.join(60)
         assert found[0].ok
         assert driver.state(node) is NodeState.RUNNING
         client.close()
 
     def test_a_paused_node_can_be_killed(self, driver: Driver, node: str) -> None:
-        driver.pause(node)
-        reached = not driver.capabilities.pods and driver.reach(node, 7400)
+        driver.require(Pausing).pause(node)
+        reached = unsupported_reason(driver, Pods) and driver.reach(node, 7400)
         driver.kill(node)
         assert driver.state(node) is NodeState.EXITED
         if reached:
@@ -233,25 +235,25 @@ class DriverConformance:
         self, driver: Driver, node: str, path: str
     ) -> None:
         with pytest.raises(LabError, match="not inside the state directory"):
-            driver.write(node, path, b"")
+            driver.files.write(node, path, b"")
         with pytest.raises(LabError, match="not inside the state directory"):
-            driver.read(node, path)
+            driver.files.read(node, path)
 
     def test_a_file_that_is_not_there_is_an_error(self, driver: Driver, node: str) -> None:
         with pytest.raises(LabError, match="missing"):
-            driver.read(node, "missing")
+            driver.files.read(node, "missing")
 
     def test_a_directory_is_not_read_as_its_first_file(self, driver: Driver, node: str) -> None:
-        assert driver.exec(node, ["mkdir", "-p", f"{driver.state_path(node)}/folder"]).code == 0
-        driver.write(node, "folder/file", b"inside")
+        assert driver.exec(node, ["mkdir", "-p", f"{driver.files.state_path(node)}/folder"]).code == 0
+        driver.files.write(node, "folder/file", b"inside")
         with pytest.raises(LabError, match="folder"):
-            driver.read(node, "folder")
+            driver.files.read(node, "folder")
 
     def test_programs_beside_a_node_find_its_state_where_the_driver_says(
         self, driver: Driver, node: str
     ) -> None:
-        driver.write(node, "found", b"here")
-        assert driver.exec(node, ["cat", f"{driver.state_path(node)}/found"]).stdout == b"here"
+        driver.files.write(node, "found", b"here")
+        assert driver.exec(node, ["cat", f"{driver.files.state_path(node)}/found"]).stdout == b"here"
 
     def test_the_secret_is_a_file_and_nowhere_else(self, driver: Driver, node: str) -> None:
         secret = driver.exec(node, ["cat", driver.inside(node).secret_file]).stdout.strip()
@@ -260,7 +262,7 @@ class DriverConformance:
         assert secret not in driver.logs(node)
         assert secret not in json.dumps(driver.describe()).encode()
 
-    def test_nodes_reach_each_other_at_their_doors(self, driver: Driver, node: str) -> None:
+    def test_nodes_reach_each_other_at_their_peer_addresses(self, driver: Driver, node: str) -> None:
         other = self.healthy(driver, "node2")
         client = driver.client(node)
         wait_until(lambda: [item["peer_name"] for item in self.up(client)] == [other], "node1 to list node2")
@@ -280,11 +282,11 @@ class DriverConformance:
             second.prepare()
             second.start("node1")
             channel = second.open("node1", ["sleep", "30"])
-            assert len(second.remains()) > 3
-            before = driver.remains()
+            assert len(second.leftovers()) > 3
+            before = driver.leftovers()
             assert second.remove() == []
-            assert second.remains() == []
-            assert driver.remains() == before
+            assert second.leftovers() == []
+            assert driver.leftovers() == before
             assert driver.state(node) is NodeState.RUNNING
             assert second.remove() == [], "removing twice is removing once"
             channel.close(0.1)

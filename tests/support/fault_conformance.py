@@ -30,7 +30,8 @@ from typing import ClassVar
 import pytest
 
 from laila.lab import drivers, faults, run_registry
-from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
+from laila.lab.drivers.capabilities import Pausing, Restarts
 from laila.lab.faults import fault_journal, healing
 from laila.lab.faults.base import Fault, FaultHadNoEffect, NotHealed
 from laila.lab.faults.schedule import FaultSpec
@@ -131,11 +132,13 @@ class FaultConformance:
         context = fault_holder.context_of(driver, SEED)
         for name in driver.topology.names:
             if (state := driver.state(name)) is NodeState.PAUSED:
-                driver.resume(name)
+                driver.require(Pausing).resume(name)
             elif state is not NodeState.RUNNING:
                 driver.start(name)
         for name in driver.topology.names:
-            if (life := driver.started_at(name) or str(driver.main_pid(name))) != self.answered.get(name):
+            supervised = unsupported_reason(driver, Restarts)
+            life = str(driver.main_pid(name)) if supervised else driver.require(Restarts).started_at(name)
+            if life != self.answered.get(name):
                 context.wait_ready(name)
                 self.answered[name] = life
 

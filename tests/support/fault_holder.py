@@ -17,7 +17,8 @@ from collections.abc import Callable, Iterator, Mapping
 from laila.cli.status import get
 from laila.errors import LailaError
 from laila.lab import faults, run_registry
-from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.drivers.base import Driver, NodeState, require_state, unsupported_reason
+from laila.lab.drivers.capabilities import Pods
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import Fault, FaultContext
 from laila.lab.faults.schedule import FaultSpec
@@ -47,10 +48,10 @@ def is_ready(driver: Driver, node: str) -> bool:
 
     A blank replica is enough: these labs save nothing, and it is not ready while another fault keeps a peer down.
     """
-    if driver.capabilities.pods:  # this machine may not reach them
+    if not unsupported_reason(driver, Pods):  # this machine may not reach them
         health = driver.exec(node, ["laila", "health"])
         return health.code == 0 or BLANK in health.stderr
-    driver.need(node, NodeState.RUNNING, "wait for")
+    require_state(driver, node, NodeState.RUNNING, "wait for")
     address = driver.address(node)
     try:
         answer = get(ListenAddress(address.host, address.status_port), "/readyz", timeout=5)

@@ -15,6 +15,7 @@ from contextlib import contextmanager
 
 from laila.lab import run_registry
 from laila.lab.drivers.base import Driver
+from laila.lab.drivers.capabilities import Packets
 from laila.lab.faults import fault_journal
 from tests.support.fault_conformance import kill_agents_of
 from tests.support.labs import lab
@@ -43,7 +44,7 @@ program()
 
 def silent(driver: Driver, name: str, other: str, port: int = 7400) -> bool:
     """Whether nothing comes back when `name` dials `other`, as a program beside it sees it."""
-    told = driver.exec(name, ["python3", "-c", DIAL, driver.ips(other)[0], str(port)])
+    told = driver.exec(name, ["python3", "-c", DIAL, driver.require(Packets).ips(other)[0], str(port)])
     assert told.code == 0, told.stderr
     return told.stdout == b"silence\n"
 

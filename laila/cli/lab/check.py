@@ -45,7 +45,7 @@ def check(options: argparse.Namespace) -> int:
         command=_command(options, choice.name, seed),
     )
     with closing(_display(options, "check", topology, choice, f", seed {seed}")) as display:
-        if missing := drivers.capabilities(choice.name).lines():
+        if missing := drivers.limitations(choice.name):
             display.print(f"not checked by the {choice.name} driver: {'; '.join(missing)}")
         with interruptible(), Lab(topology, run_options, display) as lab:
             result = lab.run(plan, last=True)

@@ -21,7 +21,8 @@ from typing import Any, ClassVar, Generic, TypeVar
 
 from laila.errors import BadConfig, LabError
 from laila.lab.client_connection import AgentClient
-from laila.lab.drivers.base import Driver, FaultCapability, NodeState
+from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
+from laila.lab.drivers.capabilities import Agents, Capability
 from laila.lab.faults.schedule import ALL, MOST, TIMING, FaultSpec
 from laila.lab.remote.supervisor import until
 
@@ -135,7 +136,7 @@ class FaultContext:
             if node in self.agents and self.agents[node].stale:
                 self.agents.pop(node).close(1.0)
             if node not in self.agents:
-                self.agents[node] = AgentClient(self.driver.agent(node), node)
+                self.agents[node] = AgentClient(self.driver.require(Agents).open(node), node)
             return self.agents[node]
 
     def close_agents(self) -> None:
@@ -151,10 +152,10 @@ def undo_by_agents(driver: Driver, op: str, requests: Mapping[str, Mapping[str, 
     """
 
     def one(node: str) -> None:
-        with closing(AgentClient(driver.agent(node), node)) as agent:
+        with closing(AgentClient(driver.require(Agents).open(node), node)) as agent:
             agent.must(op, timeout=30, **requests[node])
 
-    at_once([node for node in requests if driver.reached(node)], one)
+    at_once([node for node in requests if driver.require(Agents).can_reach(node)], one)
 
 
 def at_once(keys: Iterable[K], task: Callable[[K], T]) -> dict[K, T]:
@@ -234,7 +235,7 @@ class Fault(abc.ABC):
     """A node that is down or paused meets the fault only when it runs again."""
     masked_by: ClassVar[tuple[str, ...]] = ()
     """The kinds of faults during which this one cannot be measured at the same node."""
-    capability: ClassVar[FaultCapability | None] = None
+    capability: ClassVar[type[Capability] | None] = None
     """The capability that the driver needs."""
     nodes: tuple[str, ...]
     """The nodes that the fault affects. Subclasses set it when they are created."""
@@ -269,7 +270,7 @@ class Fault(abc.ABC):
         """Why this driver cannot inject the fault on this machine, and what to do about it; empty when it can. The
         options of `spec` may make a difference.
         """
-        return "" if cls.capability is None else driver.lever(cls.capability)
+        return "" if cls.capability is None else unsupported_reason(driver, cls.capability)
 
     @abc.abstractmethod
     def inject(self) -> None:

@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from laila.errors import LabError
-from laila.lab.drivers.base import Driver, FaultCapability
+from laila.lab.drivers.base import Driver
+from laila.lab.drivers.capabilities import Clocks
 from laila.lab.drivers.linux import clock_shift
 from laila.lab.faults.base import (
     FaultHadNoEffect,
@@ -76,14 +77,16 @@ class ClockSkew(NodeFault, kind="clock"):
     ppm = Option(
         0.0, "by how many parts per million it runs fast from then on; negative: slow", " ppm", -1e6, 1e6
     )
-    capability = FaultCapability.CLOCK
+    capability = Clocks
 
     def _measure_before(self, name: str) -> ClockReading:
         return ClockReading.of(self.driver, name)
 
     def _inject_into(self, name: str) -> None:
         """Shift the clock from the time that it showed."""
-        self.driver.set_clock(name, clock_shift.pack(self.seconds, self.ppm, self._before[name].wall))
+        self.driver.require(Clocks).shift(
+            name, clock_shift.pack(self.seconds, self.ppm, self._before[name].wall)
+        )
 
     def _proof(self, name: str) -> str:
         """Check that the wall clock moved as asked, the monotonic clock did not, and the node's programs see it."""
@@ -134,4 +137,4 @@ class ClockSkew(NodeFault, kind="clock"):
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
         for name in facts.get("nodes", ()):
-            driver.set_clock(name, clock_shift.pack())
+            driver.require(Clocks).shift(name, clock_shift.pack())

@@ -18,7 +18,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from laila.errors import BadConfig
-from laila.lab.drivers.base import Driver, FaultCapability, NodeState
+from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
+from laila.lab.drivers.capabilities import Pausing
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option
 from laila.lab.faults.probes import ask
 from laila.lab.faults.schedule import FaultSpec
@@ -221,15 +222,15 @@ class Damage(NodeFault):
         """
 
         def caught() -> list[str]:
-            if not (found := self._measure_before(name)) or self.driver.lever(FaultCapability.PAUSE):
+            if not (found := self._measure_before(name)) or unsupported_reason(self.driver, Pausing):
                 return found
-            self.driver.pause(name)
+            self.driver.require(Pausing).pause(name)
             found = []
             try:
                 found = self._measure_before(name)
             finally:
                 if not found:
-                    self.driver.resume(name)
+                    self.driver.require(Pausing).resume(name)
             return found
 
         return until(caught, self.context.proof_timeout, every=0.1)
@@ -359,10 +360,10 @@ class Rollback(Damage, kind="rollback"):
 
 def resume_if_paused(driver: Driver, node: str) -> None:
     if driver.state(node) is NodeState.PAUSED:
-        driver.resume(node)
+        driver.require(Pausing).resume(node)
 
 
 def _ask(driver: Driver, node: str, script: str, *words: str) -> list[str]:
     """Run a script in the state directory of a node, running or not, and return its lines. Raises LabError."""
-    place = driver.state_path(node)
+    place = driver.files.state_path(node)
     return ask(driver, node, "work on files", _BEGIN + script, place, *words, at_state=True)

@@ -19,7 +19,8 @@ from typing import Any, ClassVar
 
 from laila.errors import BadConfig, LabError
 from laila.lab.client_connection import AgentClient
-from laila.lab.drivers.base import Driver, FaultCapability, NodeState
+from laila.lab.drivers.base import NO_RESOURCE_LIMITS, Driver, NodeState, unsupported_reason
+from laila.lab.drivers.capabilities import Agents, Disks, DiskThrottling, Mounts
 from laila.lab.drivers.linux import disks, volume_mounts
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option, undo_by_agents
 from laila.lab.faults.probes import ask, free_kib, fsync_seconds, reason, shell, written
@@ -56,7 +57,11 @@ class _WriteFault(NodeFault):
 
     def _place(self, name: str) -> str:
         """The directory, as programs beside the node see it."""
-        return self.driver.volume_path(name, self.volume) if self.volume else self.driver.state_path(name)
+        return (
+            self.driver.files.volume_path(name, self.volume)
+            if self.volume
+            else self.driver.files.state_path(name)
+        )
 
     def _write(self, name: str) -> str:
         """Write beside the node. Returns the error, such as ENOSPC; empty on success."""
@@ -91,10 +96,10 @@ class DiskFull(_WriteFault, kind="disk-full"):
             mounting = tuple(name for name in context.names if _mounts(driver, name, self.volume))
             named = [name for name in self.nodes if name in mounting]
             if not mounting or (spec.groups and not named):
-                driver.volume(self.nodes[0], self.volume)  # raises, and lists the volumes of the node
+                driver.files.volume(self.nodes[0], self.volume)  # raises, and lists the volumes of the node
             self._fillers, self.nodes = (*named, *mounting)[:1], mounting
         self._size = _of_volume(driver, self._fillers[0], self.volume) if self.volume else _of_disks(driver)
-        if not disks.awaited(driver.run, driver.topology):  # unknown until the run has made its disks
+        if not disks.pending(driver.run, driver.topology):  # unknown until the run has made its disks
             self._need_own()
         self._ballast: dict[str, str] = {}
 
@@ -103,7 +108,7 @@ class DiskFull(_WriteFault, kind="disk-full"):
         """See Fault.hindrance. With `really=1` the fault is possible everywhere."""
         if (spec and spec.options.get("really") == "1") or _of_disks(driver) or _some_volume(driver):
             return ""
-        return _TOO_LARGE if disks.limited(driver.run) else driver.lever(FaultCapability.DISK)
+        return _TOO_LARGE if disks.limited(driver.run) else unsupported_reason(driver, Disks)
 
     def inject(self) -> None:
         self._need_own()
@@ -153,8 +158,8 @@ class DiskFull(_WriteFault, kind="disk-full"):
             ]
             if near:
                 ask(driver, near[0], f"remove the ballast {path}", 'rm -f "$1"', path)
-            elif not volume and state(name) is NodeState.EXITED and not driver.lever(FaultCapability.DISK):
-                with driver.disks.opened(name) as place:
+            elif not volume and state(name) is NodeState.EXITED and not unsupported_reason(driver, Disks):
+                with driver.require(Disks).devices.opened(name) as place:
                     (place / path.rpartition("/")[2]).unlink(missing_ok=True)
             else:
                 raise LabError(
@@ -166,10 +171,10 @@ class DiskFull(_WriteFault, kind="disk-full"):
         if self._size or self.really:
             return
         if self.volume:
-            why = self.driver.hindrance(self.volume) or "give it size_mib"
+            why = self.driver.files.volume_caveat(self.volume) or "give it size_mib"
             foreign = f"the volume {self.volume!r} has no limited size ({why})"
         else:
-            why = self.driver.lever(FaultCapability.DISK)
+            why = unsupported_reason(self.driver, Disks)
             foreign = f"the state of {self._fillers[0]} is on no disk of its own ({why})"
         raise BadConfig(
             f"{self.spec}: {foreign}; the lab fills only disks that it made, unless you set really=1"
@@ -194,14 +199,14 @@ def _of_disks(driver: Driver) -> int:
     size, limit = driver.topology.state_mib, driver.topology.resources.memory_mib
     if not disks.limited(driver.run):
         return 0
-    in_memory = bool(driver.lever(FaultCapability.DISK)) and driver.capabilities.resource_limits
+    in_memory = bool(unsupported_reason(driver, Disks)) and NO_RESOURCE_LIMITS not in driver.limitations
     return 0 if in_memory and size > limit // 2 else size
 
 
 def _of_volume(driver: Driver, node: str, name: str) -> int:
     """MiB of a writable volume with a size limit of the lab; else 0."""
-    volume = driver.volume(node, name)
-    return 0 if volume.read_only_of or driver.hindrance(name) else volume.size_mib
+    volume = driver.files.volume(node, name)
+    return 0 if volume.read_only_of or driver.files.volume_caveat(name) else volume.size_mib
 
 
 def _some_volume(driver: Driver) -> str:
@@ -219,7 +224,7 @@ def _mounts(driver: Driver, node: str, volume: str) -> bool:
 class _MountFault(_WriteFault):
     """Mount something over a directory."""
 
-    capability = FaultCapability.MOUNTS
+    capability = Mounts
     act: ClassVar[str]
     """The operation that the agent gets: `cover` or `remount`."""
 
@@ -230,9 +235,9 @@ class _MountFault(_WriteFault):
         for name in self.nodes if volume else ():
             others = [one for one in self.driver.topology.names if one != name]
             shared = [one for one in others if _mounts(self.driver, one, volume)]
-            if self.driver.volume(name, volume).read_only_of:
+            if self.driver.files.volume(name, volume).read_only_of:
                 raise BadConfig(f"{spec}: {name} mounts {volume} read-only as it is")
-            if shared and not self.driver.capabilities.isolated:
+            if shared and self.driver.require(Mounts).shared:
                 raise BadConfig(
                     f"{spec}: processes share this machine's files, so {volume} would be affected for "
                     f"{', '.join(shared)} too; use --driver docker"
@@ -244,13 +249,13 @@ class _MountFault(_WriteFault):
     def _uncovered(self, name: str) -> dict[str, Any]:
         """The directory, and the number of mounts that lie there now."""
         path = self._place(name)
-        if not self.driver.capabilities.isolated:
+        if self.driver.require(Mounts).shared:
             return {"path": path, "depth": volume_mounts.depth(Path(path))}
         return {"path": path, "depth": self.context.agent(name).must("mounts", path=path)["depth"]}
 
     def _inject_into(self, name: str) -> None:
         path = self._place(name)
-        if self.driver.capabilities.isolated:
+        if not self.driver.require(Mounts).shared:
             agent = self.context.agent(name)
             agent.must(self.act, fault=self.id, path=path)
             self._mounted_by[name] = agent
@@ -259,7 +264,7 @@ class _MountFault(_WriteFault):
 
     def _reinject(self, name: str) -> bool:
         """Mount again in a restarted container, which has another agent. The mounts of a machine outlast its node."""
-        if not self.driver.capabilities.isolated or self.context.agent(name) is self._mounted_by.get(name):
+        if self.driver.require(Mounts).shared or self.context.agent(name) is self._mounted_by.get(name):
             return False
         self._inject_into(name)
         return True
@@ -281,7 +286,7 @@ class _MountFault(_WriteFault):
     def heal(self) -> None:
         """Remove the mounts."""
         for name in self.facts.get("places", ()):
-            if self.driver.capabilities.isolated and self.driver.reached(name):
+            if not self.driver.require(Mounts).shared and self.driver.require(Agents).can_reach(name):
                 self.context.agent(name).must("clear", fault=self.id)
         super().heal()
 
@@ -289,7 +294,7 @@ class _MountFault(_WriteFault):
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
         """Restore the former mounts. The mounts of a container that does not run are gone with it."""
         places = facts.get("places", {})
-        if driver.capabilities.isolated:
+        if not driver.require(Mounts).shared:
             undo_by_agents(driver, "uncover", places)
             return
         for place in places.values():
@@ -324,14 +329,14 @@ class SlowFsync(NodeFault, kind="slow-fsync"):
 
     kib = Option(128, "how much the disk writes in a second", " KiB", least=4, most=1 << 20)
     masked_by = _REFUSE_WRITES
-    capability = FaultCapability.SLOW_DISK
+    capability = DiskThrottling
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
         self._amount = round(self.kib * _WORTH)
 
     def _inject_into(self, name: str) -> None:
-        self.driver.slow_disk(name, self.kib << 10)
+        self.driver.require(DiskThrottling).limit_writes(name, self.kib << 10)
 
     def _reinject(self, name: str) -> bool:
         self._inject_into(name)
@@ -355,7 +360,7 @@ class SlowFsync(NodeFault, kind="slow-fsync"):
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
         for name in facts.get("nodes", ()):
-            driver.slow_disk(name, 0)
+            driver.require(DiskThrottling).limit_writes(name, 0)
 
     def _measure_before(self, name: str) -> float:
-        return fsync_seconds(self.driver, name, self.driver.state_path(name), self._amount)
+        return fsync_seconds(self.driver, name, self.driver.files.state_path(name), self._amount)

@@ -16,7 +16,7 @@ def end(driver: Driver) -> list[str]:
     The registry keeps the run's record while something is left, so that `laila lab gc` can try again.
     """
     failed = heal_all(driver)
-    left = [*(failed if driver.guest else ()), *driver.remove()]
+    left = [*(failed if driver.borrowed else ()), *driver.remove()]
     if not left:
         driver.run.forget()
     return left

@@ -18,7 +18,8 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from laila.errors import LabError, LailaError
-from laila.lab.drivers.base import Driver, Ending, FaultCapability, NodeState
+from laila.lab.drivers.base import Driver, ExitStatus, NodeState, require_state
+from laila.lab.drivers.capabilities import Limits
 from laila.lab.drivers.linux.cgroups import Usage
 from laila.lab.faults.base import (
     FaultHadNoEffect,
@@ -65,12 +66,12 @@ _FREE_AFTER = 16
 class _NodeLimit(ProcessFault):
     """A fault that sets limits of a whole node, through the driver. Healing restores them."""
 
-    capability = FaultCapability.LIMITS
+    capability = Limits
     restored: ClassVar[tuple[str, ...]]
     """The limits that it changes, as arguments of `Driver.limit`."""
 
     def _measure_before(self, name: str) -> Usage:
-        return self.driver.usage(name)
+        return self.driver.require(Limits).usage(name)
 
     def _facts(self) -> dict[str, Any]:
         limits = {
@@ -82,7 +83,7 @@ class _NodeLimit(ProcessFault):
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
         for name, limits in facts.get("limits", {}).items():
-            driver.limit(name, **limits)
+            driver.require(Limits).limit(name, **limits)
         super().undo(driver, facts)
 
 
@@ -103,16 +104,16 @@ class OutOfMemory(_NodeLimit, kind="oom"):
         )  # another process may have injected the fault
         least = was.memory + self.mib * _MIB
         pids = [str(process.pid) for process in family(self.driver, name)]
-        self.driver.limit(name, memory=min(least, was.memory_limit or least))
+        self.driver.require(Limits).limit(name, memory=min(least, was.memory_limit or least))
         with contextlib.suppress(LailaError):  # the program may end with the node
             shell(self.driver, name, _EAT, *pids, timeout=self.context.proof_timeout)
 
     def _proof(self, name: str) -> str:
         """Check that the node was killed, for lack of memory."""
 
-        def ended() -> Ending | None:
+        def ended() -> ExitStatus | None:
             with contextlib.suppress(LabError):  # it runs: still, or again by the engine's restart policy
-                return self.driver.ending(name)
+                return self.driver.exit_status(name)
             return None
 
         ending = self.until(ended, FaultHadNoEffect, f"{name} to be killed")
@@ -134,7 +135,7 @@ class OutOfMemory(_NodeLimit, kind="oom"):
     def _proof_of_healing(self, name: str) -> str:
         """Check that the node runs, and that the lowered memory limit is gone."""
         self._until_it_runs(name)
-        now, was = self.driver.usage(name), self._before.get(name)
+        now, was = self.driver.require(Limits).usage(name), self._before.get(name)
         if was is not None and 0 < now.memory_limit <= was.memory + self.mib * _MIB:
             raise NotHealed(f"{self.spec}: {name} may still use {now.memory_limit / _MIB:.0f} MiB only")
         most = f"{now.memory_limit / _MIB:.0f} MiB" if now.memory_limit else "all memory"
@@ -150,18 +151,18 @@ class NoProcesses(_NodeLimit, kind="pids"):
         """Set the limit to the current number."""
         counts = []
         for _ in range(_COUNTS):
-            counts.append(self.driver.usage(name).pids)
+            counts.append(self.driver.require(Limits).usage(name).pids)
             time.sleep(0.1)
         self.remember(lowered={**self.facts.get("lowered", {}), name: max(1, min(counts))})
         self._reinject(name)
 
     def _reinject(self, name: str) -> bool:
-        self.driver.limit(name, pids=self.facts["lowered"][name])
+        self.driver.require(Limits).limit(name, pids=self.facts["lowered"][name])
         return True
 
     def _proof_again(self, name: str) -> str:
         """Check that the limit is still there first, because `_proof` would set it again."""
-        if not 0 < self.driver.usage(name).pids_limit <= self.facts["lowered"][name]:
+        if not 0 < self.driver.require(Limits).usage(name).pids_limit <= self.facts["lowered"][name]:
             raise FaultHadNoEffect(f"{self.spec}: the limit of {name} is gone")
         return self._proof(name)
 
@@ -179,7 +180,7 @@ class NoProcesses(_NodeLimit, kind="pids"):
             if name not in self._before:
                 raise FaultHadNoEffect(f"{self.spec}: {end}, and nothing was done to it")
             return f"{end}: it had {self._before[name].pids} processes and threads and could start no more"
-        now = self.driver.usage(name)
+        now = self.driver.require(Limits).usage(name)
         return f"{name} may have {now.pids_limit} processes and threads, and a new one is refused: {answer}"
 
     def _fork(self, name: str) -> str:
@@ -187,7 +188,7 @@ class NoProcesses(_NodeLimit, kind="pids"):
         try:
             told = shell(self.driver, name, _FORK)
         except LabError as error:
-            self.driver.need(name, NodeState.RUNNING, "start a process beside")
+            require_state(self.driver, name, NodeState.RUNNING, "start a process beside")
             return str(error)[-120:]  # not even the first one could be started
         return "" if b"forked" in told.stdout else reason(told)
 
@@ -198,7 +199,7 @@ class NoProcesses(_NodeLimit, kind="pids"):
             return self.driver.state(name) is NodeState.RUNNING and not self._fork(name)
 
         self.until(starts, NotHealed, f"{name} to start a process")
-        now = self.driver.usage(name)
+        now = self.driver.require(Limits).usage(name)
         return f"{name} may have {now.pids_limit or 'any number'}, has {now.pids} and starts new ones"
 
 
@@ -299,7 +300,7 @@ class NoFiles(ProcessFault, kind="nofile"):
 
 def files(driver: Driver, name: str) -> list[OpenFiles]:
     """The open files of each process that a program beside the node can read. Raises LabError without any."""
-    driver.need(name, NodeState.RUNNING, "count the files of")
+    require_state(driver, name, NodeState.RUNNING, "count the files of")
     ids = {process.pid: str(process) for process in family(driver, name)}
     told = shell(driver, name, _FILES, *map(str, ids))
     found = []

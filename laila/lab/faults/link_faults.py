@@ -14,8 +14,8 @@ from functools import cached_property, partial
 from typing import Any, ClassVar, TypeVar
 
 from laila.errors import BadConfig, LabError
-from laila.lab.drivers.base import Driver, FaultCapability, NodeState
-from laila.lab.drivers.process.proxy_control import REFUSED, RESET, Dial
+from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
+from laila.lab.drivers.capabilities import REFUSED, RESET, Dial, Links, Packets, Unsupported
 from laila.lab.faults import fault_journal, link_selection
 from laila.lab.faults.base import (
     Fault,
@@ -78,9 +78,11 @@ class NetworkFault(Fault):
     def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
         if why := cls.no_links(driver):
             return why
-        if not (why := driver.lever(FaultCapability.PACKETS)):
-            return driver.lacks(cls.needs)
-        return why if driver.lever(FaultCapability.LINKS) else cls.links_cannot
+        try:
+            driver.require(Packets).require_feature(cls.needs)
+        except Unsupported as error:
+            return str(error) if unsupported_reason(driver, Links) else cls.links_cannot
+        return ""
 
     @staticmethod
     def no_links(driver: Driver) -> str:
@@ -130,7 +132,7 @@ class NetworkFault(Fault):
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
         if facts.get("by") == "links":
-            driver.links.clear(facts["id"])
+            driver.require(Links).clear(facts["id"])
         elif facts:
             undo_by_agents(driver, "clear", {node: {"fault": facts["id"]} for node in facts["nodes"]})
 
@@ -192,7 +194,10 @@ class NetworkFault(Fault):
 
     def _linked(self, route: Route) -> bool:
         """Whether the ends of a way share a network. A compose file may keep them apart."""
-        near, far = map(self.driver.subnets, route)
+        try:
+            near, far = map(self.driver.require(Packets).subnets, route)
+        except Unsupported:  # a proxy connects all nodes
+            return True
         return not near or not far or bool(near & far)
 
     def _others(self, most: int = _MOST) -> list[Route]:

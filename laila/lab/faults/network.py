@@ -23,8 +23,8 @@ from typing import Any, ClassVar
 
 from laila.errors import LabError
 from laila.lab.client_connection import AgentClient
-from laila.lab.drivers.base import Driver, FaultCapability
-from laila.lab.drivers.process.proxy_control import CONNECTED, RESET, TIMED_OUT, Dial, Pipe
+from laila.lab.drivers.base import Driver, unsupported_reason
+from laila.lab.drivers.capabilities import CONNECTED, RESET, TIMED_OUT, Agents, Dial, Links, Packets, Pipe
 from laila.lab.faults import packet_rules
 from laila.lab.faults.base import FaultContext, at_once
 from laila.lab.faults.link_selection import Route
@@ -55,7 +55,7 @@ class Effect:
 
 
 def by_packets(driver: Driver) -> bool:
-    return driver.lever(FaultCapability.PACKETS) == ""
+    return unsupported_reason(driver, Packets) == ""
 
 
 class PacketControl:
@@ -68,6 +68,7 @@ class PacketControl:
 
     def __init__(self, context: FaultContext, fault: str) -> None:
         self._context = context
+        self._packets = context.driver.require(Packets)
         self._fault = fault
         self._touched: set[str] = set()
         self._kept: dict[Route, tuple[AgentClient, int]] = {}
@@ -220,15 +221,15 @@ class PacketControl:
 
     def _alive(self, names: Iterable[str]) -> set[str]:
         """The nodes that have a network now."""
-        return {name for name in names if self._context.driver.reached(name)}
+        return {name for name in names if self._context.driver.require(Agents).can_reach(name)}
 
     def _addresses(self, route: Route) -> list[str]:
         """The addresses of the far end, the last known ones if it does not run. First comes the one that answered
         before, then those in a subnet of the near end.
         """
         if self._alive(route[1:]):
-            self._ips[route[1]] = list(self._context.driver.ips(route[1]))
-        near = self._context.driver.subnets(route[0])
+            self._ips[route[1]] = list(self._packets.ips(route[1]))
+        near = self._packets.subnets(route[0])
         return sorted(
             self._ips.get(route[1], ()),
             key=lambda one: (one != self._good.get(route), not any(ip_address(one) in net for net in near)),
@@ -268,7 +269,7 @@ class ProxyControl:
     unit: ClassVar[str] = "connections"
 
     def __init__(self, context: FaultContext, fault: str) -> None:
-        self._links = context.driver.links
+        self._links = context.driver.require(Links)
         self._until = context.until
         self._fault = fault
         self._met: int | None = 0

@@ -11,7 +11,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
 
-from laila.lab.drivers.base import Driver, Interface, PublishedPort
+from laila.lab.drivers.base import Driver
+from laila.lab.drivers.capabilities import Interface, Packets, PublishedPort
 from laila.lab.faults.link_selection import Route
 from laila.lab.remote.fault_agent import PROBE_PORTS
 
@@ -30,7 +31,8 @@ class Addresses:
     @classmethod
     def of(cls, driver: Driver, name: str) -> Addresses:
         """The present addresses of a running node. Raises LabError."""
-        return cls(driver.ips(name), driver.interfaces(name), driver.published_ports(name))
+        packets = driver.require(Packets)
+        return cls(packets.ips(name), packets.interfaces(name), packets.published_ports(name))
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,8 @@ from typing import Any
 
 from laila.common.system.durable_files import sync_directory
 from laila.errors import LabError
-from laila.lab.drivers.base import ALIVE, Driver, FaultCapability, NodeState, Storage
+from laila.lab.drivers.base import ALIVE, Driver, NodeState, require_state
+from laila.lab.drivers.capabilities import Disks, Pausing, Storage
 from laila.lab.drivers.linux.disks import FACT
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NotHealed, at_once
 from laila.lab.faults.probes import fsync_seconds
@@ -40,7 +41,7 @@ class PowerLoss(ProcessFault, kind="power-loss"):
 
     breaks_clients = sudden = True
     needed = ALIVE
-    capability = FaultCapability.DISK
+    capability = Disks
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
@@ -60,23 +61,26 @@ class PowerLoss(ProcessFault, kind="power-loss"):
         """Freeze the nodes, stop their disks, then kill the nodes."""
         driver = self.driver
         for name in self.nodes:
-            driver.need(name, self.needed, "cut the power of")
-        self._choose(driver.storage(self.nodes))
+            require_state(driver, name, self.needed, "cut the power of")
+        self._choose(driver.require(Disks).storage(self.nodes))
         disks = {name: self._place(one) for name, one in self._disks.items()}
         self.remember(nodes=list(self.nodes), disks=list(disks))
         for place in disks.values():
             _put(place, ("over", "kept"), self._fsynced, fsync=True)
         time.sleep(_UNDISTURBED)
         with self._under_load():
-            at_once([name for name in self.nodes if driver.state(name) is NodeState.RUNNING], driver.pause)
+            at_once(
+                [name for name in self.nodes if driver.state(name) is NodeState.RUNNING],
+                driver.require(Pausing).pause,
+            )
         for place in disks.values():
             _put(place, ("over", "new"), self._unsynced, fsync=False)
         for name, place in disks.items():
-            driver.disks.cut(name, place)
+            driver.require(Disks).devices.cut(name, place)
         for name in self.nodes:
             self._kill(name)
         for name in disks:
-            driver.disks.unmount(name)
+            driver.require(Disks).devices.unmount(name)
 
     def _choose(self, storage: Sequence[Storage]) -> None:
         """Choose the disks, and report the other directories. Raises FaultHadNoEffect when there is no disk."""
@@ -97,13 +101,13 @@ class PowerLoss(ProcessFault, kind="power-loss"):
         ]
 
     def _place(self, storage: Storage) -> Path:
-        return self.driver.outside(storage.node, storage.path)
+        return self.driver.require(Disks).host_path(storage.node, storage.path)
 
     def prove(self) -> str:
         """Check that the nodes are dead and the test files on their disks as expected. Raises FaultHadNoEffect."""
         super().prove()
         for name in self._disks:
-            with self.driver.disks.opened(name) as place:
+            with self.driver.require(Disks).devices.opened(name) as place:
                 if wrong := self._difference(place):
                     raise FaultHadNoEffect(f"{self.spec}: on the disk of {name}, {wrong}")
         names, kib = ", ".join(self._disks), f"{_SIZE >> 10} KiB"
@@ -134,12 +138,12 @@ class PowerLoss(ProcessFault, kind="power-loss"):
         """Check that the node runs on its disks, and that a write with fsync succeeds on its own one."""
         self._until_it_runs(name)
         for disk, one in self._disks.items():
-            if one.node == name and not self.driver.disks.holds(disk, self._place(one)):
+            if one.node == name and not self.driver.require(Disks).devices.holds(disk, self._place(one)):
                 raise NotHealed(f"{self.spec}: {one.path} of {name} does not lie on its disk")
-        if not self.driver.disks.device(name):
+        if not self.driver.require(Disks).devices.device(name):
             return f"{name} runs"
         try:
-            seconds = fsync_seconds(self.driver, name, self.driver.state_path(name), _SIZE >> 10)
+            seconds = fsync_seconds(self.driver, name, self.driver.files.state_path(name), _SIZE >> 10)
         except LabError as error:
             raise NotHealed(f"{self.spec}: {error}") from error
         return f"{name} runs on its disk, {_SIZE >> 10} KiB written and fsynced in {seconds * 1000:.0f} ms"
@@ -156,8 +160,8 @@ class PowerLoss(ProcessFault, kind="power-loss"):
                 driver.kill(name)
         fallen = [name for name in names if driver.state(name) is NodeState.EXITED]
         for name in disks if fallen == names else [name for name in fallen if name in disks]:
-            driver.disks.unmount(name)
-            with driver.disks.opened(name) as place:
+            driver.require(Disks).devices.unmount(name)
+            with driver.require(Disks).devices.opened(name) as place:
                 for file in place.glob(f"{_WITNESS}.*"):
                     file.unlink(missing_ok=True)
         super().undo(driver, {"nodes": names})

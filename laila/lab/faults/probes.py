@@ -57,7 +57,7 @@ def ask(driver: Driver, node: str, doing: str, script: str, *words: str, at_stat
     `at_state`: the script needs only the state directory, so the node may be paused or down.
     """
     stopped = at_state and driver.state(node) is not NodeState.RUNNING
-    run = driver.exec_at_state if stopped else driver.exec
+    run = driver.files.exec_offline if stopped else driver.exec
     output = run(node, _shell_argv(script, words), timeout=DISK_PATIENCE)
     if output.code:
         raise LabError(f"cannot {doing} beside {node}: {reason(output)}")
@@ -130,7 +130,7 @@ def died(driver: Driver, name: str) -> str:
     """A text that a node has exited, with its exit code; empty while it runs."""
     if driver.state(name) is not NodeState.EXITED:
         return ""
-    code = driver.ending(name).code
+    code = driver.exit_status(name).code
     return f"{name} has ended{'' if code is None else f' with {code}'}"
 
 

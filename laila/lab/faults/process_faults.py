@@ -14,8 +14,8 @@ from contextlib import contextmanager, suppress
 from typing import Any, ClassVar
 
 from laila.errors import LabError
-from laila.lab.drivers.base import ALIVE, Driver, FaultCapability, NodeState
-from laila.lab.drivers.kubernetes.placing import Pod
+from laila.lab.drivers.base import ALIVE, Driver, NodeState, require_state, unsupported_reason
+from laila.lab.drivers.capabilities import Pausing, Pod, Pods, Unsupported
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option, start_fallen
 from laila.lab.faults.probes import KILLED, PeerProbe, died, incarnation
@@ -40,7 +40,7 @@ class ProcessFault(NodeFault):
 
     def _measure_before(self, name: str) -> Any:
         """Record the process and the port."""
-        self.driver.need(name, self.needed, self.kind)
+        require_state(self.driver, name, self.needed, self.kind)
         self._were[name] = incarnation(self.driver, name)
         if (port := PeerProbe.of(self.driver, name)) is not None:
             self._ports[name] = port
@@ -145,10 +145,10 @@ class Pause(ProcessFault, kind="pause"):
     """Nodes are paused, and resumed later."""
 
     silences = True
-    capability = FaultCapability.PAUSE
+    capability = Pausing
 
     def _inject_into(self, name: str) -> None:
-        self.driver.pause(name)
+        self.driver.require(Pausing).pause(name)
 
     def _proof(self, name: str) -> str:
         """Check that the driver reports the node as paused, and that its port does not answer."""
@@ -180,7 +180,7 @@ class Pause(ProcessFault, kind="pause"):
             for name in facts.get("nodes", ()):
                 if driver.state(name) is NodeState.PAUSED:
                     try:
-                        driver.resume(name)
+                        driver.require(Pausing).resume(name)
                     except LabError:
                         if attempt == 3:
                             raise
@@ -245,16 +245,24 @@ class PodFault(ProcessFault):
 
     breaks_clients = True
     act: ClassVar[str]
-    """The method of `Placement` that replaces the pod of a node, and returns when the old pod is gone."""
+    """The method of `Pods` that replaces the pod of a node, and returns when the old pod is gone."""
 
     @classmethod
     def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
-        if not driver.capabilities.pods:
+        if unsupported_reason(driver, Pods):
             advice = (
                 "only laila's nodes run as pods" if driver.topology.foreign else "use --driver kubernetes"
             )
             return f"nodes of the {driver.name} driver are not pods; {advice}"
-        return str(driver.placement.hindrance())
+        try:
+            cls._require_permissions(driver.require(Pods))
+        except Unsupported as error:
+            return str(error)
+        return ""
+
+    @staticmethod
+    def _require_permissions(pods: Pods) -> None:
+        pods.require_replacing()
 
     def inject(self) -> None:
         """Replace the pods one after another."""
@@ -262,19 +270,19 @@ class PodFault(ProcessFault):
         self.remember(nodes=list(self.nodes))
         for name in self.nodes:
             self.context.close_clients(name)
-            getattr(self.driver.placement, self.act)(name)
+            getattr(self.driver.require(Pods), self.act)(name)
             start_fallen(self.driver, (name,))
 
     def _measure_before(self, name: str) -> Pod:
         super()._measure_before(name)
-        pod: Pod | None = self.driver.placement.pod(name)
+        pod: Pod | None = self.driver.require(Pods).pod(name)
         if pod is None:
             raise LabError(f"{self.spec}: {name} has no pod")
         return pod
 
     def _proof(self, name: str) -> str:
         """Check that the node does not have its former pod."""
-        was, now = self._before.get(name), self.driver.placement.pod(name)
+        was, now = self._before.get(name), self.driver.require(Pods).pod(name)
         if was is None or (now is not None and now.uid == was.uid):
             raise FaultHadNoEffect(f"{self.spec}: {name} still has the pod {now}, as before")
         return f"{name} ran in pod {was}, now {'it has none' if now is None else f'in {now}'}"
@@ -283,7 +291,7 @@ class PodFault(ProcessFault):
         return ""
 
     def _proof_of_healing(self, name: str) -> str:
-        return f"{super()._proof_of_healing(name)}, in pod {self.driver.placement.pod(name)}"
+        return f"{super()._proof_of_healing(name)}, in pod {self.driver.require(Pods).pod(name)}"
 
 
 class Rollout(PodFault, kind="rollout"):
@@ -318,15 +326,16 @@ class Drain(PodFault, kind="drain"):
 
     _closed: tuple[str, ...] = ()
 
-    @classmethod
-    def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
-        return super().hindrance(driver) or driver.placement.no_draining()
+    @staticmethod
+    def _require_permissions(pods: Pods) -> None:
+        pods.require_replacing()
+        pods.require_draining()
 
     def inject(self) -> None:
         """Cordon the machines, and evict one pod after another, until a new pod finds no other machine. That pod waits
         until the machines are open again, and the remaining pods stay.
         """
-        placement = self.driver.placement
+        placement = self.driver.require(Pods)
         self._closed = tuple(dict.fromkeys(self._measure_before(name).machine for name in self.nodes))
         there = {name: placement.pod(name) for name in self.context.names}
         self.nodes = tuple(
@@ -352,7 +361,7 @@ class Drain(PodFault, kind="drain"):
         looks = itertools.count(1)
 
         def settled() -> tuple[str] | None:
-            pod = self.driver.placement.pod(name)
+            pod = self.driver.require(Pods).pod(name)
             return (pod.machine,) if pod and (pod.machine or next(looks) >= _LOOKS) else None
 
         (machine,) = self.until(settled, FaultHadNoEffect, f"another pod of {name}")
@@ -362,7 +371,7 @@ class Drain(PodFault, kind="drain"):
 
     def prove(self) -> str:
         """Check that this run has cordoned the machines, and that none of its nodes is there."""
-        closed = [machine for machine in self.driver.placement.cordoned() if machine in self._closed]
+        closed = [machine for machine in self.driver.require(Pods).cordoned() if machine in self._closed]
         if not closed:
             raise FaultHadNoEffect(f"{self.spec}: no machine is cordoned by it")
         return f"{', '.join(closed)} cordoned; {super().prove()}"
@@ -371,14 +380,14 @@ class Drain(PodFault, kind="drain"):
         return self.prove()
 
     def _proof(self, name: str) -> str:
-        text, now = super()._proof(name), self.driver.placement.pod(name)
+        text, now = super()._proof(name), self.driver.require(Pods).pod(name)
         if now is not None and now.machine in self._closed:
             raise FaultHadNoEffect(f"{self.spec}: {name} is still on {now.machine}")
         return text
 
     def prove_healed(self) -> str:
         """Check that the machines are open, and that the nodes run and answer."""
-        closed = self.driver.placement.cordoned()
+        closed = self.driver.require(Pods).cordoned()
         if left := [machine for machine in closed if machine in (self._closed or closed)]:
             raise NotHealed(f"{self.spec}: {', '.join(left)} is still cordoned")
         return f"its machine is open; {super().prove_healed()}"
@@ -386,5 +395,5 @@ class Drain(PodFault, kind="drain"):
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
         """Uncordon the machines; pods that waited for one get it."""
-        driver.placement.uncordon(tuple(facts.get("machines", ())))
+        driver.require(Pods).uncordon(tuple(facts.get("machines", ())))
         super().undo(driver, facts)

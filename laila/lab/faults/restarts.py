@@ -14,7 +14,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
 from laila.errors import LabError, LailaError
-from laila.lab.drivers.base import ALIVE, Driver
+from laila.lab.drivers.base import ALIVE, Driver, unsupported_reason
+from laila.lab.drivers.capabilities import Pods, Restarts, Unsupported
 from laila.lab.faults.base import Fault
 from laila.lab.polling import in_threads
 
@@ -35,8 +36,10 @@ def restarted(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
 def _start_id(driver: Driver, name: str) -> str:
     if driver.state(name) in ALIVE:
         with suppress(LabError):  # it has just exited
-            pod = driver.placement.pod(name) if driver.capabilities.pods else ""
-            return f"{pod}{driver.started_at(name) or driver.main_pid(name)}"
+            with suppress(Unsupported):
+                return driver.require(Restarts).started_at(name)
+            pod = "" if unsupported_reason(driver, Pods) else driver.require(Pods).pod(name)
+            return f"{pod}{driver.main_pid(name)}"
     return ""
 
 
@@ -93,12 +96,12 @@ class RestartWatch:
                 with suppress(LailaError):  # the last update before a fault is healed raises it
                     self.update()
 
-        self._driver.around_start.append(self._starting)
+        self._driver.start_hooks.append(self._starting)
         try:
             with in_threads({"restarts": poll}, over):
                 yield
         finally:
-            self._driver.around_start.remove(self._starting)
+            self._driver.start_hooks.remove(self._starting)
 
     def add(self, follower: Follower) -> None:
         with self._lock:

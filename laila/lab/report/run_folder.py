@@ -51,7 +51,7 @@ def save_logs(folder: Path, driver: Driver) -> None:
     topology = driver.topology
     for node in topology.nodes if topology.foreign else topology.all_nodes:
         try:
-            text = driver.timed_logs(node.name)
+            text = driver.logs(node.name, timestamps=True)
         except Exception as error:
             text = f"no log: {error}\n".encode()
         (folder / "logs" / f"{node.name}.log").write_bytes(text)
@@ -66,7 +66,7 @@ def environment(driver: Driver, seed: int, command: str) -> dict[str, Any]:
         "processors": os.cpu_count(),
         "ci": bool(os.environ.get("CI")),
         "driver": {"name": driver.name, **driver.describe()},
-        "not shown by this driver": driver.capabilities.lines(),
+        "not shown by this driver": list(driver.limitations),
         "packages": {name: _version(name) for name in ("docker", "cryptography", "msgpack", "numpy", "rich")},
         "topology": driver.topology.to_dict(),
         "seed": seed,

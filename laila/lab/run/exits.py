@@ -13,6 +13,7 @@ from functools import partial
 from laila.common.concurrency import wait_until
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.drivers.capabilities import Restarts, Unsupported
 from laila.lab.polling import in_threads
 
 POLL_INTERVAL = 0.5
@@ -96,7 +97,7 @@ class ExitWatch:
         before = ""
         while not self._over.wait(POLL_INTERVAL):
             try:
-                exited, started = self.driver.state(node) is NodeState.EXITED, self.driver.started_at(node)
+                exited, started = self.driver.state(node) is NodeState.EXITED, _started_at(self.driver, node)
             except LabError:
                 continue
             if self.stopped_by_fault(node):  # checked last: a fault may have begun during the calls above
@@ -112,7 +113,7 @@ class ExitWatch:
         self.exits.append(found)
         self.exited(node, found.text)
         try:
-            found.final = self._over.is_set() or not self.driver.restart_by_policy(node)
+            found.final = self._over.is_set() or not _restart_by_policy(self.driver, node)
             if not found.final:
                 self.ready(node)
         except LabError as error:
@@ -126,10 +127,26 @@ class ExitWatch:
 def _exit_details(driver: Driver, node: str) -> str:
     """Describe the exit code and the last log line of a node, as far as they are known."""
     try:
-        ending = driver.ending(node)
+        ending = driver.exit_status(node)
         last_line = driver.logs(node).decode("utf-8", "replace").strip().rpartition("\n")[2]
     except LabError:
         return ""
     code = "" if ending.code is None else f" with code {ending.code}"
     memory = ", killed for lack of memory" if ending.oom else ""
     return f"{code}{memory}" + (f" ({last_line[-200:]})" if last_line else "")
+
+
+def _started_at(driver: Driver, node: str) -> str:
+    """Identify the node's latest start; empty if only the lab can start it."""
+    try:
+        return driver.require(Restarts).started_at(node)
+    except Unsupported:
+        return ""
+
+
+def _restart_by_policy(driver: Driver, node: str) -> bool:
+    try:
+        restarts = driver.require(Restarts)
+    except Unsupported:
+        return False
+    return restarts.restart_by_policy(node)

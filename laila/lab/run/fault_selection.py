@@ -8,7 +8,8 @@ from dataclasses import dataclass
 
 from laila.errors import BadConfig, LabError
 from laila.lab import faults, workloads
-from laila.lab.drivers.base import Driver
+from laila.lab.drivers.base import Driver, unsupported_reason
+from laila.lab.drivers.capabilities import Pods
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.damage import Damage
 from laila.lab.faults.kill_client import KillClient
@@ -82,7 +83,7 @@ def _no_target(spec: FaultSpec, driver: Driver, workload_names: Collection[str])
 def _opt_in(spec: FaultSpec, driver: Driver) -> str:
     """Return why `all` excludes the fault on every machine; empty if it includes it."""
     kind = faults.fault_class(spec)
-    if issubclass(kind, PodFault) and not driver.capabilities.pods:
+    if issubclass(kind, PodFault) and unsupported_reason(driver, Pods):
         return f"nodes of the {driver.name} driver are not pods"
     if issubclass(kind, Drain):
         return "it drains machines that all users of the cluster share; name it to include it"

@@ -21,6 +21,7 @@ from laila.errors import LabError
 from laila.lab import drivers, idle_links, run_registry
 from laila.lab.checkers.verdict import Judgement
 from laila.lab.drivers.base import ALIVE, Driver, NodeState
+from laila.lab.drivers.capabilities import Pausing
 from laila.lab.faults import healing
 from laila.lab.history.record import History
 from laila.lab.process_id import ProcessId
@@ -209,7 +210,7 @@ class Lab:
         for name in self.topology.names:
             state = self.driver.state(name)
             if state is NodeState.PAUSED:
-                self.driver.resume(name)
+                self.driver.require(Pausing).resume(name)
             elif state is not NodeState.RUNNING:
                 self.driver.start(name)
             else:

@@ -10,6 +10,7 @@ from functools import partial
 
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.drivers.capabilities import Pausing
 from laila.lab.faults import fault_class, fault_journal, validate_spec
 from laila.lab.faults.base import FaultContext, FaultRecord
 from laila.lab.faults.schedule import FaultSpec, schedule
@@ -155,7 +156,7 @@ class ManualActions:
     def pause(self, name: str) -> None:
         self.note("note", "paused by the test", name)
         with self._stopping(name, "pause", "paused by the test"):
-            self.driver.pause(name)
+            self.driver.require(Pausing).pause(name)
 
     def start(self, name: str) -> None:
         self.note("note", "started by the test", name)
@@ -168,7 +169,7 @@ class ManualActions:
     def resume(self, name: str) -> None:
         self.note("note", "resumed by the test", name)
         with self._resuming(name, "resumed by the test"):
-            self.driver.resume(name)
+            self.driver.require(Pausing).resume(name)
 
     @contextmanager
     def _stopping(self, name: str, kind: str, proof: str) -> Iterator[None]:

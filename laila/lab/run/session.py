@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import Driver
+from laila.lab.drivers.capabilities import Clients
 from laila.lab.report.result import Summary
 from laila.lab.run.client import Client
 from laila.lab.run.client_programs import ProgramKey, Programs
@@ -81,7 +82,7 @@ class Session:
 
     def open_program(self, key: ProgramKey) -> RemoteClient:
         """Start a client program; by default the topology's `[client]`. Raises LabError if it cannot be started."""
-        return RemoteClient(self.driver.open_client(key.node, key.number), key.node)
+        return RemoteClient(self.driver.require(Clients).open(key.node, key.number), key.node)
 
     def skip_reason(self, kind: str) -> str:
         """Return why a step has ruled out this kind of client, or ''. The trial leaves out its workloads."""

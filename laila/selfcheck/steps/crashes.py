@@ -27,7 +27,8 @@ from laila.common.ids import nickname_id
 from laila.errors import DeadlineExceeded, LabError
 from laila.lab.checkers.operations import FAIL, OK, Op
 from laila.lab.client_connection import Outcome
-from laila.lab.drivers.base import FaultCapability
+from laila.lab.drivers.base import unsupported_reason
+from laila.lab.drivers.capabilities import Pausing
 from laila.lab.polling import in_threads
 from laila.selfcheck.link_monitor import EVERY, Observation
 from laila.selfcheck.session import LailaSession
@@ -176,8 +177,8 @@ def _die_and_return(
     load.phase = "down"
     pausing = time.monotonic()
     in_flight = False
-    if not session.driver.lever(FaultCapability.PAUSE):
-        session.driver.pause(victim)
+    if not unsupported_reason(session.driver, Pausing):
+        session.driver.require(Pausing).pause(victim)
         sent = session.op(caller, "send", at=victim, pool="durable", nickname="sent-to-a-dying-node")
         in_flight = sent.ok and not sent.result["ended"]
     killing = time.monotonic()
@@ -256,7 +257,7 @@ def _judge_executed(session: LailaSession, load: Load, victim: str, calls: Mappi
         there = [one for one, yes in zip(ids, exists, strict=True) if yes]
         wrong += [f"the write of {one} ended with executed='no', and {victim} has it" for one in there]
     session.fail_on(wrong[:_SHOWN], f"PeerLost.executed was wrong for {len(wrong)} calls")
-    if "maybe" not in calls and not session.driver.lever(FaultCapability.PAUSE):
+    if "maybe" not in calls and not unsupported_reason(session.driver, Pausing):
         raise LabError(
             f"no call could be sent to {victim} just before its death; the machine may be too busy"
         )
@@ -388,7 +389,9 @@ def _knock(session: LailaSession, name: str) -> None:
     """Connect a client beside the stranger, with its secret, to each node; each must refuse it with the right error."""
     wrong = []
     for node in session.names:
-        argv = session.driver.client_argv(name, 0.0, connect=session.driver.door(node, seen_from=name))
+        argv = session.driver.client_argv(
+            name, 0.0, connect=session.driver.peer_address(node, seen_from=name)
+        )
         try:
             left = session.driver.exec(name, argv, timeout=20)
         except DeadlineExceeded as error:

@@ -57,7 +57,7 @@ class ProgramNode(NodeLink):
 
     def __init__(self, session: LailaSession, node: str) -> None:
         self.name = node
-        self.path = session.driver.volume_path(node, session.volume.name)
+        self.path = session.driver.files.volume_path(node, session.volume.name)
         self._context, self._program = session, _files(session, node)
 
     def ask(self, step: dict[str, Any], timeout: float) -> dict[str, Any]:
@@ -77,7 +77,7 @@ def locks_exclude(session: LailaSession) -> str:
     spec = session.volume
     nodes = session.each(lambda node: ProgramNode(session, node))
     verdict = check.run(
-        session.driver.volume_path(session.names[0], spec.name),
+        session.driver.files.volume_path(session.names[0], spec.name),
         list(nodes.values()),
         seconds=session.thresholds.volume_for,
         progress=lambda line: session.set_status(line.strip()),
@@ -166,7 +166,7 @@ def full_loses_nothing(session: LailaSession) -> str:
     spec = next((one for one in _mounted_by_all(session) if one.size_mib), None)
     if spec is None:
         raise SkipStep("the topology has no volume with a size limit")
-    if hindrance := session.driver.hindrance(spec.name):
+    if hindrance := session.driver.files.volume_caveat(spec.name):
         raise SkipStep(f"no volume of {spec.size_mib} MiB can be made here: {hindrance}")
     kept = _Artifact(session, "kept", "store", spec.name)
     programs, missed = kept.readers(), "not every node loads the last acknowledged version"
@@ -214,9 +214,9 @@ def readers_read_and_change_nothing(session: LailaSession) -> str:
     if writable := [
         node
         for node in session.names
-        if written(driver, node, driver.volume_path(node, spec.name), 4) != "EROFS"
+        if written(driver, node, driver.files.volume_path(node, spec.name), 4) != "EROFS"
     ]:
-        why = driver.hindrance(spec.name)
+        why = driver.files.volume_caveat(spec.name)
         raise SkipStep(f"{', '.join(writable)} can write: no read-only mount can be made here: {why}")
     loads, wrong, expected = _VERSIONS * len(HOW) * len(session.names), [], ""
     for turn in range(_VERSIONS):

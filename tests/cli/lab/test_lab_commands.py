@@ -523,7 +523,7 @@ def test_a_check_says_what_its_driver_does_not_show(ran: dict[str, Any]) -> None
     line = next(
         line for line in ran["said"].splitlines() if line.startswith("not checked by the process driver")
     )
-    assert "the topology's limits of memory, CPU and processes are not applied" in line
+    assert "the topology's memory, CPU and process limits are not applied" in line
 
 
 @pytest.mark.parametrize(

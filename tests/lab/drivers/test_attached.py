@@ -187,10 +187,10 @@ def test_what_cannot_be_a_node_is_refused(containers: dict[str, Any], tmp_path: 
     leader, other = containers["leader"], containers["other"]
     name = leader.get_wrapped_container().name
     wrong: list[tuple[dict[str, Any], type[Exception], str]] = [
-        ({}, BadConfig, "no container is given"),
-        ({"leader": 5}, BadConfig, "leader: 5 is no container; give one of testcontainers"),
-        ({"leader": DockerContainer(IMAGE)}, LabError, "leader does not run: start its container"),
-        ({"leader": "laila-none"}, LabError, "leader: the engine does not give the container laila-none"),
+        ({}, BadConfig, "no containers were given"),
+        ({"leader": 5}, BadConfig, "leader: 5 is not a container; pass one from testcontainers"),
+        ({"leader": DockerContainer(IMAGE)}, LabError, "leader is not running: start its container"),
+        ({"leader": "laila-none"}, LabError, "leader: the engine could not find the container laila-none"),
         ({"leader": leader, "again": name}, BadConfig, "leader and again are the same container"),
         ({"Leader_1": leader}, BadConfig, "Leader_1"),
         (

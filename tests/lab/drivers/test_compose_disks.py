@@ -11,6 +11,7 @@ import pytest
 
 from laila.errors import BadConfig
 from laila.lab import faults
+from laila.lab.drivers.capabilities import Disks
 from laila.lab.drivers.compose import disks as compose_disks
 from laila.lab.drivers.linux import disks
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, FaultSpec
@@ -72,7 +73,9 @@ volumes: {{data: , both: , logs: }}
 
 
 @pytest.mark.container
-@pytest.mark.skipif(bool(disks.hindrance()) and not os.environ.get("CI"), reason=disks.hindrance())
+@pytest.mark.skipif(
+    bool(disks.unavailable_reason()) and not os.environ.get("CI"), reason=disks.unavailable_reason()
+)
 def test_every_volume_loses_power_or_is_named(tmp_path: Path) -> None:
     """`db` has several volumes, `web` writes to none, and `backup` is no node."""
     need_engine()
@@ -84,13 +87,13 @@ def test_every_volume_loses_power_or_is_named(tmp_path: Path) -> None:
             driver.start(name)
         assert faults.KINDS["power-loss"].hindrance(driver) == ""
         assert "web has no disk of its own" in faults.KINDS["slow-fsync"].hindrance(driver)
-        alone = {one.path: one.why for one in driver.storage(["db"])}
+        alone = {one.path: one.why for one in driver.require(Disks).storage(["db"])}
         assert alone["/both"] == "is also mounted by web, whose power stays on"
         with pytest.raises(FaultHadNoEffect, match="no disk can lose power: / of web is the container's own"):
             faults.make(context, FaultSpec.parse("power-loss@web")).inject()
 
         for place in ("/data", "/wal", "/both"):
-            with (driver.outside("db", place) / "synced").open("wb", buffering=0) as file:
+            with (driver.require(Disks).host_path("db", place) / "synced").open("wb", buffering=0) as file:
                 file.write(b"kept")
                 os.fsync(file.fileno())
         with run_turn(context, [FaultSpec.parse("power-loss")], lambda turn: None) as (turn,):

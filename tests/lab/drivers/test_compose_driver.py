@@ -14,8 +14,10 @@ from laila.errors import BadConfig, LabError
 from laila.lab import drivers, run_registry
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.drivers.capabilities import Packets, Pausing
 from laila.lab.drivers.compose.driver import ComposeDriver
 from laila.lab.drivers.docker import engine
+from laila.lab.drivers.docker.containers import copy_files
 from laila.lab.run import persistent_labs
 from laila.selfcheck.system import LailaSystem
 from laila.selfcheck.topologies import replicated, shared_volume
@@ -43,7 +45,7 @@ def _engine() -> None:
         "health_check",
         "killed_node",
         "absent",
-        "doors",
+        "peer_addresses",
         "removal",
         "another_command",
         "secret",
@@ -61,7 +63,7 @@ class TestComposeDriver(DriverConformance):
 
     def test_a_node_is_what_the_file_says(self, driver: Driver, node: str) -> None:
         assert isinstance(driver, ComposeDriver)
-        host = driver._container(node).attrs["HostConfig"]
+        host = driver._nodes.get(node).attrs["HostConfig"]
         assert (host["ReadonlyRootfs"], host["CapDrop"]) == (True, ["ALL"])
         assert (host["Memory"], host["PidsLimit"]) == (512 << 20, 256)
         assert host["RestartPolicy"]["Name"] in ("", "no")
@@ -71,7 +73,7 @@ class TestComposeDriver(DriverConformance):
         driver.wait_ready(node, 90)
         driver.kill(node)
         with pytest.raises(
-            LabError, match=r"node1 ended with 137 instead of getting ready; its last output: \{.*"
+            LabError, match=r"node1 exited with code 137 before it was ready; its last output: \{.*"
         ):
             driver.wait_ready(node, 5)
 
@@ -93,13 +95,15 @@ def test_volumes_that_a_check_adds_are_mounted_in_the_services() -> None:
         driver.prepare()
         for name in shape.names:
             driver.start(name)
-        at = driver.volume_path("node1", "shared")
+        at = driver.files.volume_path("node1", "shared")
         assert driver.exec("node1", ["sh", "-c", f"echo hello > {at}/note"]).code == 0
-        again = driver.exec("node2", ["cat", f"{driver.volume_path('node2', READ_ONLY)}/note"])
+        again = driver.exec("node2", ["cat", f"{driver.files.volume_path('node2', READ_ONLY)}/note"])
         assert again.stdout == b"hello\n"
-        refused = driver.exec("node2", ["sh", "-c", f"echo x > {driver.volume_path('node2', READ_ONLY)}/x"])
+        refused = driver.exec(
+            "node2", ["sh", "-c", f"echo x > {driver.files.volume_path('node2', READ_ONLY)}/x"]
+        )
         assert b"ead-only" in refused.stderr
-        small = driver.volume_path("node1", SMALL)
+        small = driver.files.volume_path("node1", SMALL)
         full = driver.exec("node1", ["sh", "-c", f"head -c 20000000 /dev/zero > {small}/x"])
         assert b"No space left" in full.stderr
     finally:
@@ -109,7 +113,7 @@ def test_volumes_that_a_check_adds_are_mounted_in_the_services() -> None:
 
 def test_network_volumes_are_for_the_docker_driver() -> None:
     with pytest.raises(
-        BadConfig, match="the compose driver has no sshfs volume, because .*; use --driver docker"
+        BadConfig, match="the compose driver does not support sshfs volumes, because .*; use --driver docker"
     ):
         drivers.choose("compose", shared_volume(3, "sshfs"))
 
@@ -125,7 +129,7 @@ def test_nodes_of_laila_in_a_file_of_somebody(tmp_path: Path) -> None:
         driver.prepare()
         for name in ("node1", "node2", "stranger"):
             driver.start(name)
-        assert (driver.door("node1"), driver.inside("node1").peer) == ("node1:7411", "127.0.0.1:7411")
+        assert (driver.peer_address("node1"), driver.inside("node1").peer) == ("node1:7411", "127.0.0.1:7411")
         client = driver.client("node1")
         wait_until(
             lambda: [one["peer_name"] for one in up_peers(client)] == ["node2"],
@@ -192,7 +196,7 @@ def test_a_service_that_does_not_exist_is_answered_with_those_that_do(tmp_path: 
 def test_an_image_that_nobody_has_is_told(tmp_path: Path) -> None:
     file = write(tmp_path, "services: {web: {image: 'laila-lab-nobody:none', pull_policy: never}}", FOREIGN)
     with pytest.raises(
-        LabError, match=r"compose could not make the project laila-.*lacks the image laila-lab-nobody:none"
+        LabError, match=r"compose could not create the project laila-.*lacks the image laila-lab-nobody:none"
     ):
         with running(file):
             pass
@@ -235,7 +239,7 @@ volumes:
 
 def up(driver: Driver, service: str) -> bool:
     assert isinstance(driver, ComposeDriver)
-    return str(driver._of_service(service).status) == "running"
+    return str(driver._project.container(service).status) == "running"
 
 
 def test_services_that_are_no_nodes_are_started_when_their_time_comes(tmp_path: Path) -> None:
@@ -249,7 +253,7 @@ def test_services_that_are_no_nodes_are_started_when_their_time_comes(tmp_path: 
         driver.kill("web")
         driver.start("web")
         wait_until(lambda: driver.logs("web").count(b"awake") == 2, "its words of both starts")
-        assert len(re.findall(rb"(?m)^\d{4}-\d\d-\d\dT\S+ awake", driver.timed_logs("web"))) == 2
+        assert len(re.findall(rb"(?m)^\d{4}-\d\d-\d\dT\S+ awake", driver.logs("web", timestamps=True))) == 2
 
 
 def test_a_node_waits_for_nodes_that_it_needs(tmp_path: Path) -> None:
@@ -260,11 +264,11 @@ def test_a_node_waits_for_nodes_that_it_needs(tmp_path: Path) -> None:
         for name in reversed(shape.names):
             driver.start(name)
             assert {driver.state(one) for one in shape.names} == {NodeState.RUNNING}
-        assert driver.state_path("db") == "/data"
+        assert driver.files.state_path("db") == "/data"
         with pytest.raises(
             BadConfig, match=r"the state directory of web is unknown: it mounts no volume; set `state`"
         ):
-            driver.state_path("web")
+            driver.files.state_path("web")
 
 
 def test_two_runs_of_one_file_never_meet(tmp_path: Path) -> None:
@@ -273,9 +277,9 @@ def test_two_runs_of_one_file_never_meet(tmp_path: Path) -> None:
     with running(file) as first, running(file) as second:
         for driver in (first, second):
             driver.start("web")
-        assert first.ips("web") != second.ips("web")
-        assert {one.partition(" ")[2] for one in first.remains()}.isdisjoint(
-            one.partition(" ")[2] for one in second.remains()
+        assert first.require(Packets).ips("web") != second.require(Packets).ips("web")
+        assert {one.partition(" ")[2] for one in first.leftovers()}.isdisjoint(
+            one.partition(" ")[2] for one in second.leftovers()
         )
 
 
@@ -289,7 +293,7 @@ def test_a_node_that_does_not_get_ready_is_told_with_its_last_words(tmp_path: Pa
         driver.start("ill")
         driver.start("dead")
         assert isinstance(driver, ComposeDriver)
-        wait_until(lambda: driver._container("ill").attrs["State"]["Health"]["Log"], "its first health check")
+        wait_until(lambda: driver._nodes.get("ill").attrs["State"]["Health"]["Log"], "its first health check")
         waited = r"waited \d+ s for ill to be ready: it is running and unhealthy"
         with pytest.raises(
             LabError, match=f"{waited}; its health check said: no heart; its last output: awake"
@@ -297,7 +301,7 @@ def test_a_node_that_does_not_get_ready_is_told_with_its_last_words(tmp_path: Pa
             driver.wait_ready("ill", 0.5)
         wait_until(lambda: driver.state("dead") is NodeState.EXITED, "its end")
         with pytest.raises(
-            LabError, match="dead ended with 7 instead of getting ready; its last output: cannot go on"
+            LabError, match="dead exited with code 7 before it was ready; its last output: cannot go on"
         ):
             driver.wait_ready("dead", 5)
 
@@ -315,13 +319,13 @@ def test_files_go_also_where_the_root_is_read_only(tmp_path: Path) -> None:
         for name in driver.topology.names:
             driver.start(name)
         for name in ("plain", "walled"):
-            driver.carry(name, PLACE, {"a file": data, "b": b""})
+            copy_files(driver._engine.client, driver._nodes.get(name), PLACE, {"a file": data, "b": b""})
             assert driver.exec(name, ["cat", f"{PLACE}/a file"]).stdout == data
             assert driver.exec(name, ["cat", f"{PLACE}/b"]).code == 0
         with pytest.raises(
             LabError, match="cannot copy b to /tmp/laila-lab of .*give it a writable tmpfs at /tmp"
         ):
-            driver.carry("sealed", PLACE, {"b": b"x"})
+            copy_files(driver._engine.client, driver._nodes.get("sealed"), PLACE, {"b": b"x"})
 
 
 @collects
@@ -372,7 +376,7 @@ def test_a_project_that_runs_already_is_left_as_it_was(tmp_path: Path) -> None:
         driver.prepare()
         ids = {node: driver.exec(node, ["cat", "/etc/hostname"]).stdout for node in shape.names}
         driver.start("a")  # as a check begins; it runs already
-        driver.pause("b")
+        driver.require(Pausing).pause("b")
         driver.kill("c")
         with persistent_labs.attached(driver.run) as another:  # as gc has it
             assert another.remove() == []
@@ -385,5 +389,5 @@ def test_a_project_that_runs_already_is_left_as_it_was(tmp_path: Path) -> None:
 
 def test_a_project_that_does_not_run_is_answered_with_those_that_do(tmp_path: Path) -> None:
     (tmp_path / "mine.toml").write_text(f'attach = "nobodys"\n{FOREIGN}')
-    with pytest.raises(BadConfig, match="no compose project 'nobodys' is here; there are: "):
+    with pytest.raises(BadConfig, match="no compose project 'nobodys' on this engine; existing projects: "):
         load(str(tmp_path / "mine.toml"))

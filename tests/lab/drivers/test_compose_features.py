@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from laila.errors import BadConfig, LabError
-from laila.lab.drivers.base import FaultCapability, NodeState
+from laila.lab.drivers.base import NodeState, unsupported_reason
+from laila.lab.drivers.capabilities import Packets
 from laila.lab.drivers.compose.driver import ComposeDriver
 from laila.lab.faults import probes
 from laila.testing import Lab
@@ -130,7 +131,7 @@ class TestShop:
     )
     def test_names_resolve_as_without_the_lab(self, shop: ComposeDriver, name: str, nodes: list[str]) -> None:
         found = {line.split()[0] for line in said(shop, "zebra", f"getent ahostsv4 {name}").splitlines()}
-        assert found == {shop.ips(node)[0] for node in nodes}
+        assert found == {shop.require(Packets).ips(node)[0] for node in nodes}
 
     def test_a_restart_runs_the_hooks_and_takes_the_sidecar_along(self, shop: ComposeDriver) -> None:
         assert shop.stop("web") == 143
@@ -197,13 +198,13 @@ def test_nodes_in_the_network_of_others(tmp_path: Path) -> None:
         assert isinstance(driver, ComposeDriver)
         driver.start("outer")
         driver.start("inner")
-        (vpn,) = driver._of_service("vpn").attrs["NetworkSettings"]["Networks"].values()
-        if not driver._elsewhere:
+        (vpn,) = driver._project.container("vpn").attrs["NetworkSettings"]["Networks"].values()
+        if not driver._engine.remote_reason:
             assert [driver.reach(name, 81) for name in ("outer", "inner")] == [
                 "127.0.0.1:81",
                 f"{vpn['IPAddress']}:81",
             ]
-        assert "outer has no network of its own (network_mode: host)" in driver.lever(FaultCapability.PACKETS)
+        assert "outer has no network of its own (network_mode: host)" in unsupported_reason(driver, Packets)
         before = probes.incarnation(driver, "outer")
         driver.kill("outer")
         driver.start("outer")

@@ -17,15 +17,15 @@ from laila.lab.drivers.compose.file import (
     HEALTHY,
     RESTART,
     STARTED,
+    adapt,
     default_nodes,
-    fit,
     in_order,
     normalized,
     restart_policy,
     restarts,
     without,
 )
-from laila.lab.drivers.compose.lifecycle import reached
+from laila.lab.drivers.compose.health import condition_met
 from laila.lab.topology_file import from_dict, node_name
 from laila.selfcheck.topologies import replicated
 from laila.topologies import from_toml, load
@@ -40,7 +40,7 @@ def table(**services: dict[str, Any]) -> dict[str, Any]:
 
 
 def fitted(service: dict[str, Any], **more: Any) -> dict[str, Any]:
-    return fit(
+    return adapt(
         normalized({**table(web=service), **more}), "laila-R", LABELS, {"web": {"laila.lab.node": "web"}}
     )
 
@@ -89,7 +89,7 @@ def test_the_lab_carries_out_the_restart_policy_of_a_node() -> None:
 
 def test_a_service_that_is_no_node_keeps_its_restart_policy() -> None:
     store = {"image": "x", "restart": "always"}
-    assert fit(table(store=store), "p", LABELS, {})["services"]["store"]["restart"] == "always"
+    assert adapt(table(store=store), "p", LABELS, {})["services"]["store"]["restart"] == "always"
 
 
 @pytest.mark.parametrize(
@@ -129,7 +129,7 @@ def test_an_image_that_compose_builds_keeps_the_name_that_it_has_without_a_lab()
 
 def test_what_a_client_here_needs_is_published_once() -> None:
     service = {"image": "x", "ports": [{"target": 6379, "published": "6379", "protocol": "tcp"}]}
-    changed = fit(table(web=service, other={"image": "y"}), "laila-R", LABELS, {"web": {}}, publish=6379)
+    changed = adapt(table(web=service, other={"image": "y"}), "laila-R", LABELS, {"web": {}}, publish=6379)
     assert [port["target"] for port in changed["services"]["web"]["ports"]] == [6379]
     assert "ports" not in changed["services"]["other"]
 
@@ -164,8 +164,8 @@ def test_services_without_a_network_of_their_own_are_nodes_only_when_there_are_n
 def test_two_nodes_cannot_share_a_network() -> None:
     shared = table(vpn={}, web={"network_mode": "service:vpn"})
     with pytest.raises(BadConfig, match="web uses the network of vpn, .* name only one of the two"):
-        fit(shared, "p", LABELS, {"vpn": {}, "web": {}})
-    services = fit(shared, "p", LABELS, {"web": {}}, publish=81)["services"]
+        adapt(shared, "p", LABELS, {"vpn": {}, "web": {}})
+    services = adapt(shared, "p", LABELS, {"web": {}}, publish=81)["services"]
     assert (services["vpn"]["ports"][0]["target"], "ports" in services["web"]) == (81, False)
 
 
@@ -203,24 +203,24 @@ def container(status: str, health: str = "", failures: int = 0, code: int = 0) -
     ],
 )
 def test_a_health_check_without_a_verdict_extends_the_timeout(one: Any, limit: int) -> None:
-    assert not reached(one, HEALTHY, "db", limit, 60)
+    assert not condition_met(one, HEALTHY, "db", limit, 60)
     with pytest.raises(LabError, match=f"waited {limit + 1} s for db to be ready"):
-        reached(one, HEALTHY, "db", limit + 1, 60)
+        condition_met(one, HEALTHY, "db", limit + 1, 60)
 
 
 def test_a_service_that_has_ended() -> None:
-    assert reached(container("exited", code=1), STARTED, "job", 0, 60)
-    assert reached(container("exited"), COMPLETED, "job", 0, 60)
+    assert condition_met(container("exited", code=1), STARTED, "job", 0, 60)
+    assert condition_met(container("exited"), COMPLETED, "job", 0, 60)
     with pytest.raises(
-        LabError, match=r"job ended with 0 .* if it is a one-shot service, name only the other"
+        LabError, match=r"job exited with code 0 .* if it is a one-shot service, list only the other"
     ):
-        reached(container("exited"), HEALTHY, "job", 0, 60)
+        condition_met(container("exited"), HEALTHY, "job", 0, 60)
 
 
 def test_the_table_that_was_read_stays_as_it_was() -> None:
     service = {"image": "x", "container_name": "web", "deploy": {"restart_policy": {"condition": "any"}}}
     before = table(web=service)
-    fit(normalized(before), "p", LABELS, {"web": {}})
+    adapt(normalized(before), "p", LABELS, {"web": {}})
     assert before == table(
         web={"image": "x", "container_name": "web", "deploy": {"restart_policy": {"condition": "any"}}}
     )
@@ -266,7 +266,7 @@ def test_it_is_the_same_after_a_trip_through_a_record(tmp_path: Path) -> None:
 def test_a_topology_of_services_takes_the_compose_driver(tmp_path: Path) -> None:
     text = 'compose = "c.yaml"\n[client]\nargv = ["x"]\n[[nodes]]\nname = "redis"\n'
     shape = from_toml(text, source=str(tmp_path / "mine.toml"))
-    with pytest.raises(BadConfig, match="take --driver compose, not docker"):
+    with pytest.raises(BadConfig, match="use --driver compose, not docker"):
         drivers.choose("docker", shape)
 
 
@@ -288,7 +288,7 @@ def test_profiles_need_a_compose_file() -> None:
 
 
 def test_a_topology_that_names_no_file_is_not_for_compose(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compose_file, "hindrance", lambda: "")
+    monkeypatch.setattr(compose_file, "unavailable_reason", lambda: "")
     shape = from_toml('name = "pair"\n[[nodes]]\nname = "a"\n[[nodes]]\nname = "b"\n')
     with pytest.raises(BadConfig, match='names no compose file: write `compose = "FILE"` into it, or take'):
         drivers.choose("compose", shape)

@@ -10,7 +10,7 @@ import pytest
 
 from laila.errors import LabError
 from laila.lab.drivers.compose import ports as compose_ports
-from laila.lab.drivers.compose.file import fit, normalized
+from laila.lab.drivers.compose.file import adapt, normalized
 from laila.lab.drivers.process.proxy import port_of, reserve
 from laila.testing import Lab
 from tests.support.compose_projects import need_engine, running, write
@@ -87,7 +87,7 @@ def test_the_files_of_a_service_are_searched(tmp_path: Path) -> None:
 
 def test_only_fixed_ports_are_kept() -> None:
     table = normalized({"services": {"db": {"ports": [FIXED, {"target": 80}]}}})
-    kept = fit(table, "run", {}, {"db": {}}, publish=27017, keep_ports=True)["services"]["db"]["ports"]
+    kept = adapt(table, "run", {}, {"db": {}}, publish=27017, keep_ports=True)["services"]["db"]["ports"]
     assert kept == [FIXED, {"target": 80, "protocol": "tcp", "host_ip": "127.0.0.1"}]
 
 

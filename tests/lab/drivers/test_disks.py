@@ -1,4 +1,4 @@
-"""Disks of nodes: what was fsynced stays when the power goes, what was not is gone; and nothing is left of them."""
+"""LoopDisks of nodes: what was fsynced stays when the power goes, what was not is gone; and nothing is left of them."""
 
 from __future__ import annotations
 
@@ -17,14 +17,16 @@ import pytest
 from laila.errors import BadConfig, LabError
 from laila.lab import run_registry
 from laila.lab.drivers.linux import disks, volume_mounts
-from laila.lab.drivers.linux.disks import Disks
+from laila.lab.drivers.linux.disks import LoopDisks
 from laila.lab.remote import supervisor
 from tests.support.labs import collects, lab, processes_of
 from tests.support.waiting import wait_until
 
 pytestmark = [
     pytest.mark.real,
-    pytest.mark.skipif(bool(disks.hindrance()) and not os.environ.get("CI"), reason=disks.hindrance()),
+    pytest.mark.skipif(
+        bool(disks.unavailable_reason()) and not os.environ.get("CI"), reason=disks.unavailable_reason()
+    ),
 ]
 
 
@@ -34,17 +36,17 @@ def run(tmp_path: Path) -> Iterator[Path]:
     place = tmp_path / "with a space"
     place.mkdir()
     yield place
-    assert Disks(place / "disks", 16).remove() == []
+    assert LoopDisks(place / "disks", 16).remove() == []
     assert str(place) not in Path("/proc/self/mounts").read_text().replace("\\040", " ")
     # A test in a mount namespace of its own, which began meanwhile, has a copy of the mount until it ends.
     wait_until(lambda: str(place) not in attached(), "the devices to be free", 120)
 
 
 @pytest.fixture
-def made(run: Path) -> Disks:
+def made(run: Path) -> LoopDisks:
     """Two disks that nobody mounted yet."""
-    them = Disks(run / "disks", 16)
-    assert them.make(("a", "b"), os.getuid(), os.getgid(), 0o700) == ""
+    them = LoopDisks(run / "disks", 16)
+    assert them.create(("a", "b"), os.getuid(), os.getgid(), 0o700) == ""
     return them
 
 
@@ -61,20 +63,20 @@ def put(path: Path, data: bytes, *, fsync: bool) -> None:
             os.fsync(file.fileno())
 
 
-def mounted(them: Disks, name: str) -> Path:
-    place = them.below.parent / name
+def mounted(them: LoopDisks, name: str) -> Path:
+    place = them.directory.parent / name
     place.mkdir(exist_ok=True)
     them.mount(name, place)
     assert them.holds(name, place)
     return place
 
 
-def power_fails(them: Disks, name: str, place: Path) -> None:
+def power_fails(them: LoopDisks, name: str, place: Path) -> None:
     them.cut(name, place)
     them.unmount(name)
 
 
-def test_what_was_not_fsynced_is_gone_and_the_rest_is_there(made: Disks) -> None:
+def test_what_was_not_fsynced_is_gone_and_the_rest_is_there(made: LoopDisks) -> None:
     place = mounted(made, "a")
     put(place / "over", b"before" * 1000, fsync=True)
     put(place / "renamed.new", b"x" * 5000, fsync=False)
@@ -93,7 +95,7 @@ def test_what_was_not_fsynced_is_gone_and_the_rest_is_there(made: Disks) -> None
     assert left.get("unsynced", 0) == left.get("later", 0) == left.get("over-renamed", 0) == 0
 
 
-def test_whoever_is_still_there_gets_an_error_and_no_promise(made: Disks) -> None:
+def test_whoever_is_still_there_gets_an_error_and_no_promise(made: LoopDisks) -> None:
     place = mounted(made, "a")
     with (place / "open").open("wb", buffering=0) as file:
         file.write(b"1")
@@ -109,7 +111,7 @@ def test_whoever_is_still_there_gets_an_error_and_no_promise(made: Disks) -> Non
     made.unmount("a")
 
 
-def test_a_copy_of_its_mount_in_another_namespace_holds_nothing(made: Disks) -> None:
+def test_a_copy_of_its_mount_in_another_namespace_holds_nothing(made: LoopDisks) -> None:
     place = mounted(made, "a")
     with subprocess.Popen(
         ["unshare", "-m", "sh", "-c", "echo here; exec sleep 600"], stdout=subprocess.PIPE
@@ -121,7 +123,7 @@ def test_a_copy_of_its_mount_in_another_namespace_holds_nothing(made: Disks) -> 
         other.kill()
 
 
-def test_a_process_that_uses_it_in_another_namespace_is_named_and_stops_no_removal(made: Disks) -> None:
+def test_a_process_that_uses_it_in_another_namespace_is_named_and_stops_no_removal(made: LoopDisks) -> None:
     place = mounted(made, "a")
     with subprocess.Popen(
         ["unshare", "-m", "sh", "-c", 'cd "$0"; echo here; exec sleep 600', str(place)],
@@ -132,19 +134,19 @@ def test_a_process_that_uses_it_in_another_namespace_is_named_and_stops_no_remov
         with pytest.raises(LabError, match=rf"process {other.pid} \(sleep\) in a mount namespace of its own"):
             impatient(made)
         assert made.remove() == []
-        assert made.remains() == []
+        assert made.leftovers() == []
         other.kill()
-    below = str(made.below)
+    below = str(made.directory)
     wait_until(lambda: below not in attached(), "the device to go")
 
 
-def impatient(them: Disks) -> None:
+def impatient(them: LoopDisks) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(disks, "_WITHIN", 0.3)
+        patch.setattr(disks, "_TIMEOUT", 0.3)
         them.unmount("a")
 
 
-def test_a_disk_that_lost_power_again_and_again_is_whole(made: Disks) -> None:
+def test_a_disk_that_lost_power_again_and_again_is_whole(made: LoopDisks) -> None:
     """Ten failures at any moment of busy writing; the file system is right each time, by its own checker."""
     place = mounted(made, "a")
     writing = (
@@ -188,7 +190,7 @@ def test_a_disk_that_lost_power_again_and_again_is_whole(made: Disks) -> None:
         made.mount("a", place)
 
 
-def test_only_the_one_disk_loses_power(made: Disks) -> None:
+def test_only_the_one_disk_loses_power(made: LoopDisks) -> None:
     first, second = mounted(made, "a"), mounted(made, "b")
     put(second / "other", b"o" * 5000, fsync=False)
     power_fails(made, "a", first)
@@ -196,16 +198,16 @@ def test_only_the_one_disk_loses_power(made: Disks) -> None:
     assert (second / "other").read_bytes() == b"o" * 5000
 
 
-def test_it_is_as_large_as_was_said_and_then_full(made: Disks) -> None:
+def test_it_is_as_large_as_was_said_and_then_full(made: LoopDisks) -> None:
     place = mounted(made, "a")
     with pytest.raises(OSError, match="No space") as full:
         (place / "file").write_bytes(b"x" * (16 << 20))
     assert full.value.errno == errno.ENOSPC
 
 
-def test_it_belongs_to_whom_it_is_make_workload_and_is_empty(run: Path) -> None:
-    them = Disks(run / "disks", 16)
-    assert them.make(("c",), 10001, 0, 0o770) == ""
+def test_it_belongs_to_whom_it_is_made_for_and_is_empty(run: Path) -> None:
+    them = LoopDisks(run / "disks", 16)
+    assert them.create(("c",), 10001, 0, 0o770) == ""
     with them.opened("c") as place:
         status = place.stat()
         assert (status.st_uid, status.st_gid, status.st_mode & 0o7777) == (10001, 0, 0o770)
@@ -214,8 +216,8 @@ def test_it_belongs_to_whom_it_is_make_workload_and_is_empty(run: Path) -> None:
 
 def test_as_many_as_a_lab_has_nodes_and_a_stranger(run: Path) -> None:
     names = tuple(f"node{number}" for number in range(33))
-    them = Disks(run / "disks", 16)
-    assert them.make(names, 0, 0, 0o700) == ""
+    them = LoopDisks(run / "disks", 16)
+    assert them.create(names, 0, 0, 0o700) == ""
     assert len({them.attach(name) for name in names}) == 33
     began = time.monotonic()
     assert them.remove() == []
@@ -227,36 +229,36 @@ def test_removal_takes_what_is_mounted_and_what_another_process_made(run: Path) 
     program = (
         "import os, signal, sys\n"
         "from pathlib import Path\n"
-        "from laila.lab.drivers.linux.disks import Disks\n"
+        "from laila.lab.drivers.linux.disks import LoopDisks\n"
         "run = Path(sys.argv[1])\n"
-        "them = Disks(run / 'disks', 16)\n"
-        "assert them.make(('made', 'mounted', 'cut'), 0, 0, 0o700) == ''\n"
+        "them = LoopDisks(run / 'disks', 16)\n"
+        "assert them.create(('made', 'mounted', 'cut'), 0, 0, 0o700) == ''\n"
         "them._format('bare')\n"
         "for name in ('mounted', 'cut'):\n"
         "    (run / name).mkdir()\n"
         "    them.mount(name, run / name)\n"
         "them.cut('cut', run / 'cut')\n"
-        "(them.below / 'made.opened').mkdir(exist_ok=True)\n"
-        "them.mount('made', them.below / 'made.opened')\n"
+        "(them.directory / 'made.opened').mkdir(exist_ok=True)\n"
+        "them.mount('made', them.directory / 'made.opened')\n"
         "os.kill(os.getpid(), signal.SIGKILL)\n"
     )
     done = subprocess.run(
         [sys.executable, "-c", program, str(run)], capture_output=True, text=True, check=False
     )
     assert done.returncode == -signal.SIGKILL, done.stderr
-    them = Disks(run / "disks", 16)
-    assert len([what for what in them.remains() if what.startswith("loop device")]) == 3
+    them = LoopDisks(run / "disks", 16)
+    assert len([what for what in them.leftovers() if what.startswith("loop device")]) == 3
     for name in ("mounted", "cut"):
         assert supervisor.unmount(run / name) == []
     assert them.remove() == []
-    assert them.remains() == []
+    assert them.leftovers() == []
     assert them.remove() == [], "twice is once"
 
 
-def test_a_file_that_is_gone_already_does_not_hide_its_device(made: Disks) -> None:
+def test_a_file_that_is_gone_already_does_not_hide_its_device(made: LoopDisks) -> None:
     made.attach("a")
-    (made.below / "a.ext4").unlink()
-    assert any(what.startswith("loop device") for what in made.remains())
+    (made.directory / "a.ext4").unlink()
+    assert any(what.startswith("loop device") for what in made.leftovers())
     assert made.remove() == []
 
 
@@ -305,8 +307,8 @@ def test_who_is_not_root_is_told_and_gets_directories(run: Path) -> None:
     place = run / "state"
     place.mkdir(mode=0o777)
     with nobody():
-        assert disks.hindrance().endswith("only root may mount: run the lab as root")
-        told = Disks(run / "disks", 16).place({"a": place})
+        assert disks.unavailable_reason().endswith("only root may mount: run the lab as root")
+        told = LoopDisks(run / "disks", 16).provision({"a": place})
     assert told["kind"] == disks.DIRECTORY
     assert "only root may mount" in told["why"]
     assert supervisor.mounted(place) == []
@@ -315,10 +317,10 @@ def test_who_is_not_root_is_told_and_gets_directories(run: Path) -> None:
 @pytest.mark.parametrize("size", [1, 15])
 def test_a_disk_on_which_no_node_can_live_is_refused(run: Path, size: int) -> None:
     with pytest.raises(BadConfig, match=f"state_mib must be 16 or more, not {size}"):
-        Disks(run / "disks", size).make(("a",), 0, 0, 0o700)
+        LoopDisks(run / "disks", size).create(("a",), 0, 0, 0o700)
 
 
-def test_no_other_file_system_loses_power(made: Disks, tmp_path: Path) -> None:
+def test_no_other_file_system_loses_power(made: LoopDisks, tmp_path: Path) -> None:
     """A disk that is not mounted where it should be must not take the machine's own with it."""
     with pytest.raises(LabError, match="does not lie on the disk of a"):
         made.cut("a", tmp_path)

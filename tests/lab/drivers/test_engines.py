@@ -20,7 +20,7 @@ from laila.errors import LabError
 from laila.lab import drivers, faults, run_registry
 from laila.lab.drivers import address_cache
 from laila.lab.drivers.base import Driver, NodeState
-from laila.lab.drivers.compose import lifecycle as compose_lifecycle
+from laila.lab.drivers.compose import health
 from laila.lab.drivers.compose import project as compose_project
 from laila.lab.drivers.docker import containers, endpoint, engine, podman
 from laila.lab.drivers.docker.endpoint import EngineEndpoint
@@ -111,7 +111,7 @@ def test_a_context_works_without_a_config_file(
     wanted, local = start(), start()
     add_context(config, "mine", wanted.host)
     monkeypatch.setenv("DOCKER_CONTEXT", "mine")
-    assert engine.hindrance("image") is None
+    assert engine.unavailable_reason("image") == ""
     assert ("/images/json" in wanted.asked, local.asked) == (True, [])
 
 
@@ -174,13 +174,13 @@ def test_the_authority_of_a_context_counts_more_than_that_of_the_environment(
         raise OSError("no network")
 
     monkeypatch.setattr("requests.Session.send", send)
-    assert ("no network" in str(engine.hindrance()), used) == (True, [str(authority)])
+    assert ("no network" in str(engine.unavailable_reason()), used) == (True, [str(authority)])
 
 
 def test_an_error_has_the_engines_own_words(start: Start) -> None:
     add_container(start())
     with new_driver() as driver, pytest.raises(LabError, match=r"could not read x of node1: no such object$"):
-        driver.read("node1", "x")
+        driver.files.read("node1", "x")
 
 
 # -- podman
@@ -211,7 +211,7 @@ def test_an_engine_says_which_faults_it_lacks(
 def test_a_rootless_engine_is_recognised(start: Start, kind: str, info: dict[str, Any]) -> None:
     start(kind, **info)
     with closing(engine.connect()) as client:
-        assert "rootless" in engine.elsewhere(client)
+        assert "rootless" in engine.remote_reason(client)
 
 
 @pytest.mark.parametrize(("kind", "kept"), [("podman4", False), ("docker", True)])
@@ -219,7 +219,7 @@ def test_start_interval_is_removed_where_compose_refuses_it(start: Start, kind: 
     start(kind)
     check = {"interval": "5s", "start_interval": "1s"}
     with closing(engine.connect()) as client:
-        compose_project.fit_to_engine({"services": {"db": {"healthcheck": check}, "web": {}}}, client)
+        compose_project.adapt_to_engine({"services": {"db": {"healthcheck": check}, "web": {}}}, client)
     assert list(check) == ["interval", "start_interval"][: 1 + kept]
 
 
@@ -249,10 +249,10 @@ def test_internal_networks_behind_dockers_firewall_are_refused(
     monkeypatch.setattr(podman, "_firewall_rules", lambda: rules)
     assert ("iptables -I FORWARD" in drivers.choose("auto", replicated()).reason) is blocked
     with closing(engine.connect()) as client:
-        compose_project.fit_to_engine({"services": {}, "networks": {"open": None}}, client)
+        compose_project.adapt_to_engine({"services": {}, "networks": {"open": None}}, client)
         if blocked:
             with pytest.raises(LabError, match="internal networks carry nothing"):
-                compose_project.fit_to_engine(
+                compose_project.adapt_to_engine(
                     {"services": {}, "networks": {"own": {"internal": True}}}, client
                 )
 
@@ -275,11 +275,11 @@ def add_container(fake: FakeEngine, **ports: list[dict[str, str]]) -> dict[str, 
 @pytest.mark.parametrize(("kind", "healthy"), [("podman4", True), ("docker", False)])
 def test_podman_is_asked_to_run_health_checks(start: Start, kind: str, healthy: bool, status: str) -> None:
     fake = start(kind)
-    health = add_container(fake)["State"]["Health"] = {"Status": status}
-    fake.answers["/libpod/containers/.*/healthcheck"] = lambda: health.update(Status="healthy")
+    state = add_container(fake)["State"]["Health"] = {"Status": status}
+    fake.answers["/libpod/containers/.*/healthcheck"] = lambda: state.update(Status="healthy")
     with closing(engine.connect()) as client:
-        compose_lifecycle.check_health(container := client.containers.get("db"))
-        assert compose_lifecycle.reached(container, "service_healthy", "db", 0, 60) is healthy
+        health.run_health_check(container := client.containers.get("db"))
+        assert health.condition_met(container, "service_healthy", "db", 0, 60) is healthy
 
 
 @pytest.mark.parametrize(
@@ -295,7 +295,7 @@ def test_a_tmpfs_has_a_limit_that_the_engine_takes(start: Start, kind: str, give
     start(kind)
     volume = {"driver_opts": {"type": "tmpfs", "device": "tmpfs", "o": given}}
     with closing(engine.connect()) as client:
-        compose_project.fit_to_engine({"services": {}, "volumes": {"small": volume, "plain": None}}, client)
+        compose_project.adapt_to_engine({"services": {}, "volumes": {"small": volume, "plain": None}}, client)
     assert volume["driver_opts"]["o"] == wanted
 
 
@@ -334,7 +334,7 @@ def test_arguments_of_a_health_check_stay_whole(
     start(kind)
     check = {"test": list(test)}
     with closing(engine.connect()) as client:
-        compose_project.fit_to_engine({"services": {"db": {"healthcheck": check}}}, client)
+        compose_project.adapt_to_engine({"services": {"db": {"healthcheck": check}}}, client)
     assert check["test"] == (wanted or test)
 
 
@@ -395,9 +395,9 @@ def test_an_address_from_before_a_kill_is_not_cached() -> None:
 def test_a_published_port_is_on_the_engines_machine(start: Start, host: str, bound: str, wanted: str) -> None:
     add_container(start("podman4", Rootless=True), **{"80/tcp": [{"HostIp": bound, "HostPort": "40000"}]})
     with new_driver() as driver:
-        client = vars(driver)["_engine"]
+        client = vars(driver)["_engine"].client
         client.endpoint = replace(client.endpoint, host=host or client.endpoint.host)
         if wanted:
             assert driver.reach("node1", 80) == wanted
-        with pytest.raises(LabError, match=r"of node1 is not reached from this machine.*publish it"):
+        with pytest.raises(LabError, match=r"of node1 is not reachable from this machine.*publish it"):
             driver.reach("node1", 81 if wanted else 80)

@@ -20,9 +20,10 @@ import yaml
 from laila import topologies
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers, faults, run_registry, topology, topology_file
-from laila.lab.drivers.base import FaultCapability, node_environment
+from laila.lab.drivers.base import node_environment, unsupported_reason
+from laila.lab.drivers.capabilities import Clocks, Disks, Limits, Links, Mounts, Packets, Pods, Unsupported
 from laila.lab.drivers.kubernetes import objects
-from laila.lab.drivers.kubernetes.cluster import Cluster, exit_code, short
+from laila.lab.drivers.kubernetes.cluster import Cluster, error_summary, exit_code
 from laila.lab.drivers.kubernetes.driver import KubernetesDriver
 from laila.lab.process_id import ProcessId
 from laila.lab.remote import supervisor
@@ -91,7 +92,7 @@ def test_the_service_names_pods_that_are_not_ready() -> None:
 
 
 def test_a_node_dials_its_peers_by_names_that_stay() -> None:
-    environment = node_environment(replicated(), "node1", objects.door, objects.PLACES)
+    environment = node_environment(replicated(), "node1", objects.peer_address, objects.PLACES)
     assert environment["LAILA_ADVERTISE"] == "node1-0.nodes:7400"
     assert environment["LAILA_PEERS"] == "node2-0.nodes:7400,node3-0.nodes:7400"
     assert environment["LAILA_SECRET_FILE"] == objects.SECRET_FILE
@@ -228,17 +229,17 @@ def waiting(reason: str, message: str = "") -> Any:
 
 
 def test_a_pod_that_will_never_run_says_why_and_what_to_do() -> None:
-    assert objects.trouble(waiting("ContainerCreating"), "node") == ""
+    assert objects.start_failure(waiting("ContainerCreating"), "node") == ""
     assert objects.progress(waiting("ContainerCreating")) == "its container waits: ContainerCreating"
-    said = objects.trouble(waiting("ImagePullBackOff", "Back-off  pulling\nimage x"), "node")
+    said = objects.start_failure(waiting("ImagePullBackOff", "Back-off  pulling\nimage x"), "node")
     assert said.startswith("ImagePullBackOff (Back-off pulling image x): push the image")
     assert objects.progress(None) == "it has no pod yet"
-    assert not objects.runs(waiting("ContainerCreating"), "node")
+    assert not objects.is_running(waiting("ContainerCreating"), "node")
 
 
 def test_what_an_api_server_said_is_one_line() -> None:
     error = SimpleNamespace(body=json.dumps({"message": "pods is forbidden"}), reason="Forbidden")
-    assert short(error) == "pods is forbidden"  # type: ignore[arg-type]
+    assert error_summary(error) == "pods is forbidden"  # type: ignore[arg-type]
 
 
 def test_without_a_kubeconfig(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -273,8 +274,8 @@ def test_without_the_client_library(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_shared_volume_needs_a_class(nobody: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Cluster, "hindrance", lambda self: "")
-    with pytest.raises(LabError, match="name one with ReadWriteMany by --shared-class"):
+    monkeypatch.setattr(Cluster, "unavailable_reason", lambda self: "")
+    with pytest.raises(LabError, match="one that supports ReadWriteMany to --shared-class"):
         drivers.choose("kubernetes", shared_volume())
     classed = replace(shared_volume(), cluster=ClusterSpec(shared_class="nfs"))
     assert drivers.choose("kubernetes", classed).name == "kubernetes"
@@ -282,26 +283,28 @@ def test_a_shared_volume_needs_a_class(nobody: str, monkeypatch: pytest.MonkeyPa
 
 def test_network_volumes_are_not_for_it() -> None:
     with pytest.raises(
-        BadConfig, match="kubernetes driver has no sshfs volume, because its nodes have no right to mount"
+        BadConfig, match="kubernetes driver does not support sshfs volumes, because its nodes are not allowed"
     ):
         drivers.make(run_of(shape := shared_volume(3, "sshfs")), shape)
 
 
 def test_rights_that_are_missing_are_named(nobody: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Cluster, "version", lambda self: "v1.36.2")
-    monkeypatch.setattr(Cluster, "may", lambda self, verb, group, what, namespace="": what != "namespaces")
+    monkeypatch.setattr(
+        Cluster, "allowed", lambda self, verb, group, what, namespace="": what != "namespaces"
+    )
     with pytest.raises(LabError, match="you may not create namespaces, delete namespaces"):
         drivers.choose("kubernetes", replicated())
     driver = KubernetesDriver(run_of(replicated()), replicated())
-    assert "you may not patch namespaces" in driver.lever(FaultCapability.PACKETS)
-    for lever in (
-        FaultCapability.MOUNTS,
-        FaultCapability.DISK,
-        FaultCapability.CLOCK,
-        FaultCapability.LIMITS,
-        FaultCapability.LINKS,
+    assert "you may not patch namespaces" in unsupported_reason(driver, Packets)
+    for capability in (
+        Mounts,
+        Disks,
+        Clocks,
+        Limits,
+        Links,
     ):
-        assert driver.lever(lever), lever
+        assert unsupported_reason(driver, capability), capability
     driver.close()
 
 
@@ -309,10 +312,10 @@ def test_pods_are_not_replaced_where_their_state_would_go(
     nobody: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Cluster, "default_class", lambda self: "")
-    monkeypatch.setattr(Cluster, "may", lambda self, verb, group, what, namespace="": what != "nodes")
+    monkeypatch.setattr(Cluster, "allowed", lambda self, verb, group, what, namespace="": what != "nodes")
     classed = replace(replicated(), cluster=ClusterSpec(storage_class="fast"))
     with closing(KubernetesDriver(run_of(replicated()), replicated())) as driver:
-        assert "name one by --storage-class" in faults.KINDS["evict"].hindrance(driver)
+        assert "name one with --storage-class" in faults.KINDS["evict"].hindrance(driver)
     with closing(KubernetesDriver(run_of(classed), classed)) as driver:
         assert [faults.KINDS[kind].hindrance(driver) for kind in ("evict", "rollout", "delete-pod")] == [
             ""
@@ -320,7 +323,7 @@ def test_pods_are_not_replaced_where_their_state_would_go(
         assert "you may not get nodes nor list nodes nor patch nodes" in faults.KINDS["drain"].hindrance(
             driver
         )
-        monkeypatch.setattr(Cluster, "may", lambda self, verb, group, what, namespace="": True)
+        monkeypatch.setattr(Cluster, "allowed", lambda self, verb, group, what, namespace="": True)
         found = fault_selection.select(driver, Plan(faults="all"), ("register",))
         assert "evict" in {spec.kind for turn in found.turns for spec in turn}
         assert found.idle["drain"].startswith("it drains machines that all users of the cluster share")
@@ -332,8 +335,8 @@ def test_nodes_of_others_are_no_pods() -> None:
             assert faults.KINDS[kind].hindrance(driver) == (
                 "nodes of the process driver are not pods; use --driver kubernetes"
             )
-        with pytest.raises(BadConfig, match="not pods; use --driver kubernetes"):
-            _ = driver.placement
+        with pytest.raises(Unsupported, match="not pods; use --driver kubernetes"):
+            driver.require(Pods)
 
 
 def test_pods_are_not_reached_from_here(nobody: str) -> None:

@@ -34,7 +34,7 @@ def below(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_a_small_volume_is_full_soon_and_a_read_only_one_takes_nothing(below: Path) -> None:
-    hindrances = volume_mounts.make(below, VOLUMES)
+    hindrances = volume_mounts.create_volumes(below, VOLUMES)
     if os.geteuid() != 0 or hindrances:
         assert set(hindrances) == {"again", "small"}
         assert all(hindrances.values())
@@ -55,7 +55,7 @@ def test_a_small_volume_is_full_soon_and_a_read_only_one_takes_nothing(below: Pa
 
 def test_a_directory_becomes_read_only_though_it_is_written_to_all_the_time(below: Path) -> None:
     below.mkdir()
-    if why := volume_mounts.hindrance():
+    if why := volume_mounts.unavailable_reason():
         pytest.skip(f"this user may not mount: {why}")
     stop, failed = threading.Event(), Counter[int]()
 
@@ -90,7 +90,9 @@ def test_whoever_may_not_mount_gets_directories_and_the_reason(
     (tmp_path / "mount").write_text("#!/bin/sh\necho only root may mount >&2\nexit 1\n")
     (tmp_path / "mount").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    assert volume_mounts.make(below, VOLUMES) == dict.fromkeys(("again", "small"), "only root may mount")
+    assert volume_mounts.create_volumes(below, VOLUMES) == dict.fromkeys(
+        ("again", "small"), "only root may mount"
+    )
     assert sorted(path.name for path in below.iterdir()) == ["again", "shared", "small"]
 
 
@@ -98,7 +100,7 @@ def test_a_machine_without_mount_says_so(
     below: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert set(volume_mounts.make(below, VOLUMES).values()) == {"there is no program `mount`"}
+    assert set(volume_mounts.create_volumes(below, VOLUMES).values()) == {"there is no program `mount`"}
 
 
 @pytest.mark.parametrize(

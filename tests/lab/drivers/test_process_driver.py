@@ -35,8 +35,11 @@ class TestProcessDriver(DriverConformance):
     def test_its_ports_are_none_that_the_system_gives_to_others(self, driver: Driver) -> None:
         """A container engine publishes at those, and takes one that is only reserved."""
         given = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
-        doors = [port for ports in driver.run.facts["doors"].values() for port in ports.values()]
-        assert max([*doors, *(port for pair in driver.run.facts["ports"].values() for port in pair)]) < given
+        link_ports = [port for ports in driver.run.facts["link_ports"].values() for port in ports.values()]
+        assert (
+            max([*link_ports, *(port for pair in driver.run.facts["ports"].values() for port in pair)])
+            < given
+        )
 
     def test_secrets_and_state_are_for_their_owner_only(self, driver: Driver, node: str) -> None:
         assert isinstance(driver, ProcessDriver)

@@ -20,7 +20,8 @@ import pytest
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers, run_registry
 from laila.lab.client_connection import RemoteClient
-from laila.lab.drivers.base import FaultCapability
+from laila.lab.drivers.base import unsupported_reason
+from laila.lab.drivers.capabilities import Links, Packets
 from laila.lab.drivers.process.driver import ProcessDriver
 from laila.lab.process_id import ProcessId
 from laila.lab.run import persistent_labs
@@ -125,7 +126,7 @@ def test_no_node_has_a_connection_to_another_one_but_over_the_links(nodes: Nodes
     def all_carried() -> bool:
         """Three links of two ends each; two nodes that have dialed each other at once may still be choosing one."""
         held.update({name: connections(nodes.driver.main_pid(name)) for name in NAMES})
-        carried = connections(nodes.driver.links.hello()["pid"])
+        carried = connections(nodes.driver.require(Links).hello()["pid"])
         return sum(len({(b, a) for a, b in own} & carried) for own in held.values()) >= 6
 
     wait_until(all_carried, "three links over the program")
@@ -140,20 +141,20 @@ def test_what_a_node_tells_others_of_itself_leads_over_the_links(nodes: Nodes) -
     own = {name: str(driver.address(name)) for name in NAMES}
     for name in NAMES:
         status = nodes.clients[name].must("status")["status"]
-        assert status["advertise"] == driver.door(name)
+        assert status["advertise"] == driver.peer_address(name)
         assert not {str(item["address"]) for item in status["peers"]} & set(own.values())
         told = driver.exec(name, ["env"]).stdout.decode()
         assert [other for other in NAMES if own[other] in told] == [name]
-    doors = [driver.door(a, seen_from=b) for a in NAMES for b in ("", *NAMES)]
-    assert len(set(doors)) == len(doors)
-    assert driver.door("node1", seen_from="node1") == driver.inside("node1").peer
+    addresses = [driver.peer_address(a, seen_from=b) for a in NAMES for b in ("", *NAMES)]
+    assert len(set(addresses)) == len(addresses)
+    assert driver.peer_address("node1", seen_from="node1") == driver.inside("node1").peer
     with pytest.raises(BadConfig, match="it has node1, node2, node3"):
-        driver.door("node1", seen_from="nope")
+        driver.peer_address("node1", seen_from="nope")
 
 
 def test_a_cut_pair_finds_no_way_around(nodes: Nodes) -> None:
     """Each still sees the third node, which sees both; they go on dialing each other, in vain."""
-    links = nodes.driver.links
+    links = nodes.driver.require(Links)
     pairs = [("node1", "node2"), ("node2", "node1")]
     links.rule("pair", pairs, drop=True)
     nodes.wait({"node1": 1, "node2": 1})
@@ -162,39 +163,40 @@ def test_a_cut_pair_finds_no_way_around(nodes: Nodes) -> None:
         assert [nodes.up(name) for name in NAMES] == [["node3"], ["node3"], ["node1", "node2"]]
         time.sleep(0.1)
     driver = nodes.driver
-    assert nodes.dialed("node1", driver.door("node2", seen_from="node1")) == "TimeoutError"
-    assert nodes.dialed("node1", driver.door("node2")) == "TimeoutError"
-    assert nodes.dialed("node1", driver.door("node3", seen_from="node1")) == ""
+    assert nodes.dialed("node1", driver.peer_address("node2", seen_from="node1")) == "TimeoutError"
+    assert nodes.dialed("node1", driver.peer_address("node2")) == "TimeoutError"
+    assert nodes.dialed("node1", driver.peer_address("node3", seen_from="node1")) == ""
     links.clear("pair")
     nodes.wait(dict.fromkeys(NAMES, 2))
 
 
-def test_a_node_that_is_down_refuses_at_every_door(nodes: Nodes) -> None:
+def test_a_node_that_is_down_refuses_at_every_address(nodes: Nodes) -> None:
     """So that a dialer learns the same as without links: nobody listens there."""
     driver = nodes.driver
     nodes.clients["node3"].close()
     driver.kill("node3")
-    door = driver.door("node3", seen_from="node1")
-    wait_until(lambda: nodes.dialed("node1", door) == "ConnectionRefusedError", "node3 to refuse")
-    assert driver.links.probe("node2", "node3").outcome == "refused"
+    address = driver.peer_address("node3", seen_from="node1")
+    wait_until(lambda: nodes.dialed("node1", address) == "ConnectionRefusedError", "node3 to refuse")
+    assert driver.require(Links).probe("node2", "node3").outcome == "refused"
     with socket.socket() as other, pytest.raises(OSError, match="in use"):
-        other.bind(("127.0.0.1", int(door.rpartition(":")[2])))
+        other.bind(("127.0.0.1", int(address.rpartition(":")[2])))
     driver.start("node3")
     nodes.clients["node3"] = driver.client("node3")
     nodes.wait(dict.fromkeys(NAMES, 2))
 
 
-def test_levers_say_what_processes_can_do(nodes: Nodes) -> None:
-    assert nodes.driver.lever(FaultCapability.LINKS) == ""
-    assert "share this machine's network" in nodes.driver.lever(FaultCapability.PACKETS)
+def test_capabilities_say_what_processes_can_do(nodes: Nodes) -> None:
+    assert unsupported_reason(nodes.driver, Links) == ""
+    assert "share this machine's network" in unsupported_reason(nodes.driver, Packets)
 
 
 CONTROLLER = """
 import os, sys, time
 from laila.lab.run import persistent_labs
 from laila.lab import run_registry
+from laila.lab.drivers.capabilities import Links
 with persistent_labs.attached(run_registry.load(sys.argv[1])) as driver:
-    driver.links.rule("cut", [("node2", "node1")], drop=True)
+    driver.require(Links).rule("cut", [("node2", "node1")], drop=True)
     print("cut", flush=True)
     time.sleep(60)
 """
@@ -207,29 +209,33 @@ def test_links_outlive_every_controller_and_end_with_the_run(home: Path) -> None
     run.save()
     first = drivers.make(run, shape())
     first.prepare()
-    carrier = first.links.hello()["pid"]
+    proxy = first.require(Links).hello()["pid"]
     first.close()
     run = run_registry.load(run.run_id)
-    assert processes_of(run.run_id) == [carrier]
+    assert processes_of(run.run_id) == [proxy]
     with persistent_labs.attached(run) as driver:
         for name in ("node1", "node2"):
             driver.start(name)
-            wait_until(lambda: driver.links.probe("node3", name).ok, f"{name} to listen")  # noqa: B023  asked at once
+            wait_until(lambda: driver.require(Links).probe("node3", name).ok, f"{name} to listen")  # noqa: B023  asked at once
         with subprocess.Popen(
             [sys.executable, "-c", CONTROLLER, run.run_id], stdout=subprocess.PIPE
         ) as other:
             assert other.stdout is not None
             assert other.stdout.readline() == b"cut\n"
-            assert driver.links.probe("node2", "node1", timeout=0.4).outcome == "timed out"
+            assert driver.require(Links).probe("node2", "node1", timeout=0.4).outcome == "timed out"
             other.kill()
-        wait_until(lambda: driver.links.probe("node2", "node1", timeout=0.4).ok, "the cut to be undone")
-        driver.links.rule("of one who left", [("node1", "node2")], refuse=True, until=time.time() + 60)
+        wait_until(
+            lambda: driver.require(Links).probe("node2", "node1", timeout=0.4).ok, "the cut to be undone"
+        )
+        driver.require(Links).rule(
+            "of one who left", [("node1", "node2")], refuse=True, until=time.time() + 60
+        )
     with persistent_labs.attached(run) as driver:
-        assert driver.links.probe("node1", "node2").outcome == "refused"
-        driver.links.clear("of one who left")
-        assert driver.links.probe("node1", "node2").ok
+        assert driver.require(Links).probe("node1", "node2").outcome == "refused"
+        driver.require(Links).clear("of one who left")
+        assert driver.require(Links).probe("node1", "node2").ok
         assert driver.remove() == []
-        assert driver.remains() == []
+        assert driver.leftovers() == []
     assert processes_of(run.run_id) == []
     run.forget()
 
@@ -242,12 +248,12 @@ def test_nodes_whose_links_are_gone_are_an_error_and_not_a_partition(home: Path)
     with drivers.make(run, shape()) as driver:
         driver.prepare()
         driver.start("node1")
-        proxy = ProcessId.of(driver.links.hello()["pid"])
+        proxy = ProcessId.of(driver.require(Links).hello()["pid"])
         os.kill(proxy.pid, signal.SIGKILL)
         wait_until(lambda: not proxy.alive, "the proxy to end")
-        with pytest.raises(LabError, match="node1 runs, but the program that carries its links is gone"):
+        with pytest.raises(LabError, match="node1 is running, but the link proxy is gone"):
             driver.state("node1")
-        with pytest.raises(LabError, match="does not answer"):
-            driver.links.probe("node1", "node2")
+        with pytest.raises(LabError, match="does not respond"):
+            driver.require(Links).probe("node1", "node2")
         assert driver.remove() == []
     run.forget()

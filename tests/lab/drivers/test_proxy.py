@@ -34,8 +34,8 @@ class Carried:
         self.place = place
         self.process, found = start_proxy(place, NAMES, os.environ)
         self.ports: dict[str, list[int]] = found["ports"]
-        self.doors: dict[str, dict[str, int]] = found["doors"]
-        self.control = ProxyControlClient(place / CONTROL, self.doors)
+        self.link_ports: dict[str, dict[str, int]] = found["link_ports"]
+        self.control = ProxyControlClient(place / CONTROL, self.link_ports)
         self.nodes: dict[str, socket.socket] = {}
         self.rules: list[str] = []
         self.open: list[socket.socket] = []
@@ -50,7 +50,7 @@ class Carried:
         self.nodes[name] = node
         for source in ("", *NAMES):
             if source != name:
-                wait_until(lambda: self.refusal(source, name) is None, f"the door of {name} for {source}")  # noqa: B023  asked at once
+                wait_until(lambda: self.refusal(source, name) is None, f"the port of {name} for {source}")  # noqa: B023  asked at once
         return node
 
     def refusal(self, source: str, target: str, timeout: float = 5.0) -> type[OSError] | None:
@@ -67,7 +67,7 @@ class Carried:
         sock = socket.socket()
         sock.settimeout(timeout)
         try:
-            sock.connect(("127.0.0.1", self.doors[target][source]))
+            sock.connect(("127.0.0.1", self.link_ports[target][source]))
         except BaseException:
             sock.close()
             raise
@@ -114,7 +114,7 @@ class Carried:
         self.rules.clear()
         wait_until(self.idle, "the program to have let go of every connection")
         self.control.close()
-        self.control = ProxyControlClient(self.place / CONTROL, self.doors)
+        self.control = ProxyControlClient(self.place / CONTROL, self.link_ports)
 
 
 @pytest.fixture(scope="module")
@@ -331,7 +331,7 @@ def test_no_connection_is_made_while_either_direction_is_dropped(links: Carried)
         assert time.monotonic() - began >= 0.6
         waiting = socket.socket()
         waiting.setblocking(False)
-        waiting.connect_ex(("127.0.0.1", links.doors["b"]["a"]))
+        waiting.connect_ex(("127.0.0.1", links.link_ports["b"]["a"]))
         links.open.append(waiting)
         with pytest.raises(OSError, match="not connected"):
             waiting.getpeername()
@@ -547,14 +547,14 @@ def test_new_connections_are_refused_and_old_ones_go_on(links: Carried) -> None:
     assert taken(far, 7) == b"goes on"
     for source, target in (("b", "a"), ("c", "b"), ("a", "c")):
         assert links.refusal(source, target) is None
-    port = links.doors["b"]["a"]
+    port = links.link_ports["b"]["a"]
     links.control.clear("closed")
     assert links.control.probe("a", "b").ok
-    assert links.control.hello()["doors"]["b"]["a"] == port
+    assert links.control.hello()["link_ports"]["b"]["a"] == port
 
 
 def test_who_may_be_anybody_meets_every_rule_about_the_node(links: Carried) -> None:
-    """The advertised door is no way around a cut."""
+    """The advertised port is no way around a cut."""
     near, far = links.pair("", "b")
     links.rule("cut", BOTH, drop=True)
     near.sendall(b"is anybody there")
@@ -588,7 +588,7 @@ def test_rules_add_up_and_one_that_ends_leaves_the_others(links: Carried) -> Non
 
 
 def test_a_rule_with_a_time_ends_by_itself_and_outlives_who_made_it(links: Carried) -> None:
-    maker = ProxyControlClient(links.place / CONTROL, links.doors)
+    maker = ProxyControlClient(links.place / CONTROL, links.link_ports)
     end = time.time() + 1.5
     maker.rule("for a while", BOTH, refuse=True, until=end)
     maker.close()
@@ -598,7 +598,7 @@ def test_a_rule_with_a_time_ends_by_itself_and_outlives_who_made_it(links: Carri
 
 
 def test_the_rules_of_a_controller_end_when_it_is_closed_and_anybody_may_end_them(links: Carried) -> None:
-    maker = ProxyControlClient(links.place / CONTROL, links.doors)
+    maker = ProxyControlClient(links.place / CONTROL, links.link_ports)
     maker.rule("mine", BOTH, refuse=True)
     maker.rule("another", [("a", "c")], refuse=True)
     links.control.clear("mine")
@@ -662,6 +662,6 @@ def test_its_end_is_an_error_with_its_last_words(tmp_path: Path) -> None:
     carried.process.kill()
     carried.process.wait()
     (tmp_path / "links" / "log").write_text("first\nmemory is full\n")
-    with pytest.raises(LabError, match=r"carries the links does not answer.*\(memory is full\)"):
+    with pytest.raises(LabError, match=r"link proxy does not respond.*\(memory is full\)"):
         carried.control.rule("x", [("a", "b")], refuse=True)
     carried.control.close()

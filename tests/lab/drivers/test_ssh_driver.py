@@ -29,7 +29,8 @@ from laila import topologies
 from laila.common.line_channel import MAX_LINE, Output
 from laila.errors import BadConfig, DeadlineExceeded, LabError
 from laila.lab import drivers, run_registry
-from laila.lab.drivers.base import Driver, FaultCapability, NodeState
+from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
+from laila.lab.drivers.capabilities import Agents, Clocks, Disks, Limits, Links, Mounts, Packets
 from laila.lab.drivers.linux import clock_shift
 from laila.lab.drivers.ssh import connection
 from laila.lab.drivers.ssh import driver as ssh
@@ -87,7 +88,7 @@ def refused(shape: Topology) -> str:
         with pytest.raises(LabError) as said:
             driver.prepare()
         assert driver.remove() == []
-        assert driver.remains() == []
+        assert driver.leftovers() == []
     return str(said.value)
 
 
@@ -145,7 +146,7 @@ class TestSshDriver(DriverConformance):
         assert driver.address(node) == mine
 
     def test_secrets_and_state_are_for_their_owner_only(self, driver: Driver, node: str) -> None:
-        secret, state = driver.inside(node).secret_file, driver.state_path(node)
+        secret, state = driver.inside(node).secret_file, driver.files.state_path(node)
         root = state.partition("/nodes/")[0]
         modes = self.hosts.each[0].run("stat", "-c", "%a", secret, state, root).split()
         assert modes == ["600", "700", "700"]
@@ -173,14 +174,14 @@ class TestSshDriver(DriverConformance):
     def test_who_dies_of_a_signal_says_so(self, driver: Driver, node: str) -> None:
         assert driver.exec(node, ["sh", "-c", "kill -9 $$"]).code == 137
         driver.kill(node)
-        assert driver.ending(node).code == -9
+        assert driver.exit_status(node).code == -9
 
     def test_large_files_and_those_in_new_directories_are_whole(self, driver: Driver, node: str) -> None:
         data = random.Random(3).randbytes(3_000_000)  # noqa: S311  no secret
-        driver.write(node, "some/where/large", data)
-        assert driver.read(node, "some/where/large") == data
-        driver.write(node, "some/where/large", b"")
-        assert driver.read(node, "some/where/large") == b""
+        driver.files.write(node, "some/where/large", data)
+        assert driver.files.read(node, "some/where/large") == data
+        driver.files.write(node, "some/where/large", b"")
+        assert driver.files.read(node, "some/where/large") == b""
 
     def test_versions_are_told(self, driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
         told = driver.describe()
@@ -190,9 +191,9 @@ class TestSshDriver(DriverConformance):
         assert driver.describe()["versions differ"].endswith("this machine has 99.1")
 
     def test_what_the_driver_cannot_do_has_a_reason(self, driver: Driver) -> None:
-        for lever in (FaultCapability.DISK, FaultCapability.LIMITS, FaultCapability.LINKS):
-            assert "ssh driver" in driver.lever(lever)
-        assert "clocks = true" in driver.lever(FaultCapability.CLOCK)
+        for capability in (Disks, Limits, Links):
+            assert "ssh driver" in unsupported_reason(driver, capability)
+        assert "clocks = true" in unsupported_reason(driver, Clocks)
 
 
 @pytest.mark.container
@@ -231,21 +232,21 @@ class TestSshFaults(FaultConformance):
     @pytest.fixture(autouse=True)
     def _probe(self, driver: Driver, _healthy: None) -> None:
         """A file that can be damaged."""
-        driver.write("node2", "probe/file", bytes(range(256)) * 20)
+        driver.files.write("node2", "probe/file", bytes(range(256)) * 20)
 
     def test_a_node_is_dialed_where_its_peers_know_it(self, driver: Driver) -> None:
         third = self.hosts.each[2]
-        assert driver.door("node3") == f"{third.container.name}:{driver.address('node3').port}"
+        assert driver.peer_address("node3") == f"{third.container.name}:{driver.address('node3').port}"
         assert driver.address("node3").host == third.address
-        assert driver.ips("node3") == (third.address,)
+        assert driver.require(Packets).ips("node3") == (third.address,)
 
     def test_clocks_are_bent_where_the_library_can_be_made(self, driver: Driver) -> None:
-        assert driver.lever(FaultCapability.CLOCK) == clock_shift.missing()
-        if not clock_shift.missing():
-            driver.set_clock("node1", clock_shift.pack(seconds=86400))
+        assert unsupported_reason(driver, Clocks) == clock_shift.unavailable_reason()
+        if not clock_shift.unavailable_reason():
+            driver.require(Clocks).shift("node1", clock_shift.pack(seconds=86400))
             wait_until(lambda: self.ahead(driver, "node1") > 86000, "the clock of node1 to jump")
             assert abs(self.ahead(driver, "node2")) < 600
-            driver.set_clock("node1", clock_shift.pack())
+            driver.require(Clocks).shift("node1", clock_shift.pack())
             wait_until(lambda: abs(self.ahead(driver, "node1")) < 600, "the clock of node1 to be back")
 
     def ahead(self, driver: Driver, name: str) -> float:
@@ -266,7 +267,7 @@ class TestSshFaults(FaultConformance):
         machine, context = self.hosts.each[0], fault_holder.context_of(driver, 1)
         client = driver.client("node1")
         assert client.call("hello", timeout=30).ok
-        rules = [f"-s {ip} -j DROP" for ip in driver.ips("node2")]
+        rules = [f"-s {ip} -j DROP" for ip in driver.require(Packets).ips("node2")]
         context.agent("node1").must("filter", fault="silent", rules=rules)
         assert chains(machine) == ["LAILA-silent"]
         lost = time.monotonic()
@@ -457,11 +458,11 @@ class TestOtherUsers:
         with on(hosts.topology(2, user="lab")) as driver:
             driver.prepare()
             driver.start("node2")
-            assert driver.lever(FaultCapability.PACKETS) == driver.lever(FaultCapability.MOUNTS) == ""
+            assert unsupported_reason(driver, Packets) == unsupported_reason(driver, Mounts) == ""
             context = fault_holder.context_of(driver, 1)
             agent = context.agent("node2")
             agent.must("filter", fault="sudo", rules=["-s 192.0.2.1 -j DROP"])
-            agent.must("cover", fault="sudo", path=driver.state_path("node2"))
+            agent.must("cover", fault="sudo", path=driver.files.state_path("node2"))
             assert chains(machine) == ["LAILA-sudo"]
             assert "laila-lab-gone" in machine.run("cat", "/proc/mounts")
             self.kill_agent(machine)
@@ -483,12 +484,12 @@ class TestOtherUsers:
             with on(hosts.topology(2, user="lab")) as driver:
                 driver.prepare()
                 driver.start("node1")
-                said = driver.lever(FaultCapability.PACKETS)
+                said = unsupported_reason(driver, Packets)
                 assert said.startswith(f"lab@{machine.address} is not root, and cannot use sudo (")
                 assert "`lab ALL=(ALL) NOPASSWD: ALL`" in said
-                assert driver.lever(FaultCapability.MOUNTS) == said
+                assert unsupported_reason(driver, Mounts) == said
                 with pytest.raises(LabError, match="no fault agent for node1: lab@"):
-                    driver.agent("node1")
+                    driver.require(Agents).open("node1")
         finally:
             machine.run("mv", "/etc/sudoers.away", "/etc/sudoers")
 
@@ -497,7 +498,7 @@ class TestOtherUsers:
             appended(hosts.each[0], "/etc/sudoers", "Defaults requiretty"),
             on(hosts.topology(2, user="lab")) as driver,
         ):
-            assert "`Defaults:lab !requiretty`" in driver.lever(FaultCapability.PACKETS)
+            assert "`Defaults:lab !requiretty`" in unsupported_reason(driver, Packets)
 
     def test_a_tilde_in_python_is_the_users_home_also_under_sudo(self, hosts: Machines) -> None:
         machine = hosts.each[0]
@@ -636,14 +637,14 @@ class TestVolumes:
         first, second = hosts.each[:2]
         with on(self.shape(hosts, CHECKOUT)) as driver:
             driver.prepare()
-            places = {name: driver.volume_path("node1", name) for name in ("shared", "again")}
+            places = {name: driver.files.volume_path("node1", name) for name in ("shared", "again")}
             first.run("touch", f"{places['shared']}/file")
             for name, place in places.items():
                 assert "file" in second.run("ls", place), name
             code, said = second.container.exec_run(["touch", f"{places['again']}/other"])
             assert (code, b"Read-only file system" in said) == (1, True)
-            assert driver.hindrance("shared") == driver.hindrance("again") == ""
-            assert "does not limit their size" in driver.hindrance("small")
+            assert driver.files.volume_caveat("shared") == driver.files.volume_caveat("again") == ""
+            assert "does not limit their size" in driver.files.volume_caveat("small")
         assert first.run("ls", CHECKOUT).split() == ["laila"]
 
     @pytest.mark.parametrize(
@@ -659,7 +660,7 @@ class TestVolumes:
     def test_what_is_not_is_told(
         self, hosts: Machines, at: str, said: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr("laila.lab.drivers.ssh.host.SEES_WITHIN", 0.5)
+        monkeypatch.setattr("laila.lab.drivers.ssh.host.SHARED_VOLUME_TIMEOUT", 0.5)
         assert re.search(said, refused(self.shape(hosts, at)))
         assert hosts.each[0].run("ls", "/opt").split() == ["checkout", "laila"]
 
@@ -715,8 +716,8 @@ def test_sockets_take_the_address_of_a_host_with_ipv6(monkeypatch: pytest.Monkey
         shape = with_host(shape, name, HostSpec("fd00::5", user="root"))
     run = run_registry.Run("unsaved", "ssh", shape.to_dict(), "check", ProcessId.of(os.getpid()))
     driver = drivers.make(run, shape)
-    driver.run = replace(run, facts={"places": {"node1": "/run"}, "ports": {"node1": [7400, 7480]}})
+    driver.run = replace(run, facts={"roots": {"node1": "/run"}, "ports": {"node1": [7400, 7480]}})
     monkeypatch.setattr(driver, "state", lambda name: NodeState.RUNNING)
     address = driver.address("node1")
     assert socket.getaddrinfo(address.host, address.status_port, flags=socket.AI_NUMERICHOST)
-    assert str(address) == driver.door("node1") == driver.reach("node1", 7400) == "[fd00::5]:7400"
+    assert str(address) == driver.peer_address("node1") == driver.reach("node1", 7400) == "[fd00::5]:7400"

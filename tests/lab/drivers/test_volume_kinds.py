@@ -11,6 +11,8 @@ import pytest
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers, run_registry
 from laila.lab.drivers.base import Driver, node_environment
+from laila.lab.drivers.docker.driver import DockerDriver
+from laila.lab.drivers.process.driver import ProcessDriver
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import NETWORK_KINDS, PLAIN, VOLUME_KINDS, Topology
 from laila.selfcheck.topologies import replicated, shared_volume
@@ -33,14 +35,16 @@ def lab() -> Iterator[Driver]:
 
 
 def test_what_a_driver_can_mount_is_data() -> None:
-    assert drivers.capabilities("process").volume_kinds == (PLAIN,)
-    assert drivers.capabilities("docker").volume_kinds == VOLUME_KINDS
+    assert ProcessDriver.volume_kinds == (PLAIN,)
+    assert DockerDriver.volume_kinds == VOLUME_KINDS
 
 
 @pytest.mark.parametrize("kind", NETWORK_KINDS)
 def test_processes_refuse_a_network_volume_and_say_who_has_it(kind: str) -> None:
     shape = shared_volume(2, kind=kind)
-    with pytest.raises(BadConfig, match=f"the process driver has no {kind} volume.*use --driver docker$"):
+    with pytest.raises(
+        BadConfig, match=f"the process driver does not support {kind} volumes.*use --driver docker$"
+    ):
         drivers.choose("process", shape)
     with pytest.raises(BadConfig, match="use --driver docker"):
         drivers.make(registered(shape), shape)
@@ -56,7 +60,7 @@ def test_without_an_engine_no_other_driver_steps_in(tmp_path: Path, monkeypatch:
 
 @pytest.mark.real
 def test_programs_beside_every_node_find_the_same_directory(lab: Driver) -> None:
-    first, second = (Path(lab.volume_path(name, "shared")) for name in lab.topology.names)
+    first, second = (Path(lab.files.volume_path(name, "shared")) for name in lab.topology.names)
     (first / "file").write_text("here")
     assert (second / "file").read_text() == "here"
 
@@ -64,9 +68,9 @@ def test_programs_beside_every_node_find_the_same_directory(lab: Driver) -> None
 @pytest.mark.real
 def test_a_volume_that_a_node_does_not_mount_is_refused(lab: Driver) -> None:
     with pytest.raises(BadConfig, match="node1 mounts no volume 'other'; it has shared"):
-        lab.volume_path("node1", "other")
+        lab.files.volume_path("node1", "other")
     with pytest.raises(BadConfig, match="no node 'nope'"):
-        lab.volume_path("nope", "shared")
+        lab.files.volume_path("nope", "shared")
 
 
 @pytest.mark.parametrize(("shape", "told"), [(shared_volume(2), "/mnt/shared"), (replicated(2), None)])

@@ -19,7 +19,8 @@ import laila.lab.drivers.linux.clock_shift as clock_shift
 import laila.lab.faults.clock_faults as clock
 from laila.errors import BadConfig, LabError
 from laila.lab import faults
-from laila.lab.drivers.base import Driver, FaultCapability
+from laila.lab.drivers.base import Driver, unsupported_reason
+from laila.lab.drivers.capabilities import Clocks, Pausing
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import Fault, FaultHadNoEffect
 from laila.lab.faults.schedule import FaultSpec
@@ -67,7 +68,7 @@ class ClockFaults(FaultConformance):
     def test_a_clock_is_set_right_while_its_node_is_down_or_stands_still(self, driver: Driver) -> None:
         fault = self.fault(driver, "clock@*")
         entry = fault_journal.inject(fault)
-        driver.pause("node1")
+        driver.require(Pausing).pause("node1")
         driver.kill("node2")
         fault_journal.heal(fault, entry)
         self.ready(driver)
@@ -101,7 +102,7 @@ class TestClocksOfProcesses(ClockFaults):
     ) -> None:
         """Programs beside it are bent, the node is not: as one that is linked statically."""
         driver.kill("node1")
-        monkeypatch.setattr(clock_shift, "made", lambda run: False)
+        monkeypatch.setattr(clock_shift, "enabled", lambda run: False)
         driver.start("node1")
         monkeypatch.undo()
         monkeypatch.setenv("LAILA_LAB_HOME", str(driver.run.path.parent))
@@ -144,8 +145,8 @@ def test_nodes_that_were_not_started_for_it_have_no_such_clock(lab_home: Path) -
     with Plain.make() as driver:
         driver.prepare()
         assert "give the topology clocks = true" in faults.KINDS["clock"].hindrance(driver)
-        with pytest.raises(LabError, match="node1: the nodes were not started so that their clocks"):
-            driver.set_clock("node1", clock_shift.pack(1.0))
+        with pytest.raises(LabError, match="the nodes were started without the clock shift library"):
+            driver.require(Clocks).shift("node1", clock_shift.pack(1.0))
 
 
 def test_without_a_compiler_nodes_start_with_straight_clocks(
@@ -158,7 +159,7 @@ def test_without_a_compiler_nodes_start_with_straight_clocks(
     clock_shift.library.cache_clear()
     with Bare.make() as driver:
         driver.prepare()
-        assert "there is no C compiler here" in driver.lever(FaultCapability.CLOCK)
+        assert "there is no C compiler here" in unsupported_reason(driver, Clocks)
         driver.start("node1")
         assert b"LD_PRELOAD" not in driver.exec("node1", ["env"]).stdout
 

@@ -52,13 +52,13 @@ class DamageFaults(FaultConformance):
         rng = random.Random(SEED)  # noqa: S311  a seed that is told
         bytes_of = {ONE: rng.randbytes(5000), TWO: rng.randbytes(70_000)}
         for node in driver.topology.names:
-            assert driver.exec(node, ["mkdir", "-p", f"{driver.state_path(node)}/probe"]).code == 0
+            assert driver.exec(node, ["mkdir", "-p", f"{driver.files.state_path(node)}/probe"]).code == 0
             for path, data in bytes_of.items():
-                driver.write(node, path, data)
+                driver.files.write(node, path, data)
         yield bytes_of
         assert healing.heal_all(driver) == []
         for node in driver.topology.names:
-            kept = driver.exec(node, ["ls", "-A", driver.state_path(node)]).stdout.decode().split()
+            kept = driver.exec(node, ["ls", "-A", driver.files.state_path(node)]).stdout.decode().split()
             assert damage.KEPT not in kept
 
     def fault(self, driver: Driver, text: str) -> Fault:
@@ -66,55 +66,55 @@ class DamageFaults(FaultConformance):
 
     def test_one_bit_is_flipped_in_place(self, driver: Driver, originals: dict[str, bytes]) -> None:
         """The file is the same one, with its owner, mode and time; one bit of it is not."""
-        look = ["stat", "-c", "%i %u %a %y %s", f"{driver.state_path('node1')}/{ONE}"]
+        look = ["stat", "-c", "%i %u %a %y %s", f"{driver.files.state_path('node1')}/{ONE}"]
         before = driver.exec("node1", look).stdout
         fault = self.fault(driver, f"flip:files={ONE}@node1")
         entry = fault_journal.inject(fault)
         assert driver.exec("node1", look).stdout == before
-        now = driver.read("node1", ONE)
+        now = driver.files.read("node1", ONE)
         assert sum(bin(a ^ b).count("1") for a, b in zip(now, originals[ONE], strict=True)) == 1
         fault_journal.heal(fault, entry)
         assert driver.exec("node1", look).stdout == before
-        assert driver.read("node1", ONE) == originals[ONE]
+        assert driver.files.read("node1", ONE) == originals[ONE]
 
     def test_a_file_that_the_system_replaced_is_left_alone(self, driver: Driver) -> None:
         for what, do in {
-            "changed by the system": lambda: driver.write("node1", ONE, b"newer"),
+            "changed by the system": lambda: driver.files.write("node1", ONE, b"newer"),
             "removed by the system": lambda: driver.exec(
-                "node1", ["rm", f"{driver.state_path('node1')}/{ONE}"]
+                "node1", ["rm", f"{driver.files.state_path('node1')}/{ONE}"]
             ),
         }.items():
-            driver.write("node1", ONE, b"as it was")
+            driver.files.write("node1", ONE, b"as it was")
             fault = self.fault(driver, f"truncate:files={ONE}@node1")
             entry = fault_journal.inject(fault)
             do()
             assert fault.prove().endswith(f"{what.split()[0]} since")
             fault_journal.heal(fault, entry)
             assert what in fault.prove_healed()
-            there = driver.exec("node1", ["cat", f"{driver.state_path('node1')}/{ONE}"])
+            there = driver.exec("node1", ["cat", f"{driver.files.state_path('node1')}/{ONE}"])
             assert (there.code, there.stdout) == ((1, b"") if "removed" in what else (0, b"newer"))
 
     def test_an_older_version_is_put_back(self, driver: Driver) -> None:
-        driver.write("node1", ONE, b"older")
+        driver.files.write("node1", ONE, b"older")
 
         def renew() -> None:
-            copied = f"{driver.state_path('node1')}/{damage.KEPT}/*/old/1"
+            copied = f"{driver.files.state_path('node1')}/{damage.KEPT}/*/old/1"
             wait_until(
                 lambda: driver.exec("node1", ["sh", "-c", f"test -e {copied}"]).code == 0, "a copy of both"
             )
-            driver.write("node1", ONE, b"the newer one")
+            driver.files.write("node1", ONE, b"the newer one")
 
         writer = threading.Thread(target=renew)
         fault = self.fault(driver, "rollback:files=probe/*.bin:after=0.2@node1")
         writer.start()
         entry = fault_journal.inject(fault)
         writer.join()
-        assert driver.read("node1", ONE) == b"older"
+        assert driver.files.read("node1", ONE) == b"older"
         assert "put back as it was" in fault.prove()
         with pytest.raises(NotHealed, match=ONE):
             fault.prove_healed()
         fault_journal.heal(fault, entry)
-        assert driver.read("node1", ONE) == b"the newer one"
+        assert driver.files.read("node1", ONE) == b"the newer one"
         assert (
             f"{ONE} of node1 is {hashlib.sha256(b'the newer one').hexdigest()[:8]} again"
             in fault.prove_healed()
@@ -134,7 +134,7 @@ class DamageFaults(FaultConformance):
         entry = fault_journal.inject(fault)
         driver.kill("node1")
         fault_journal.heal(fault, entry)
-        assert driver.read("node1", ONE) == originals[ONE]
+        assert driver.files.read("node1", ONE) == originals[ONE]
         self.ready(driver)
         fault.prove_healed()
 
@@ -145,12 +145,12 @@ class DamageFaults(FaultConformance):
         getattr(driver, stop)("node1")
         fault = self.fault(driver, f"truncate:files={ONE}@node1")
         entry = fault_journal.inject(fault)
-        left = driver.read("node1", ONE)
+        left = driver.files.read("node1", ONE)
         assert f"cut from 5000 bytes to {len(left)}," in fault.prove()
         assert originals[ONE].startswith(left)
         assert fault.prove_again({}).endswith("was down all the time" if stop == "kill" else "is damaged")
         fault_journal.heal(fault, entry)
-        assert driver.read("node1", ONE) == originals[ONE]
+        assert driver.files.read("node1", ONE) == originals[ONE]
         self.ready(driver)
 
     def test_without_a_file_nothing_is_damaged(self, driver: Driver) -> None:
@@ -182,8 +182,8 @@ class TestDamageToProcesses(DamageFaults):
     @pytest.fixture(autouse=True)
     def renewed(self, driver: Driver, originals: dict[str, bytes]) -> Iterator[None]:
         """A file that the system renews once, as soon as somebody keeps a copy of it."""
-        state, over = Path(driver.state_path("node1")), threading.Event()
-        driver.write("node1", LIVE, b"version 0")
+        state, over = Path(driver.files.state_path("node1")), threading.Event()
+        driver.files.write("node1", LIVE, b"version 0")
 
         def renew() -> None:
             seen: set[Path] = set()
@@ -193,7 +193,7 @@ class TestDamageToProcesses(DamageFaults):
                     for copy in set(state.glob(f"{damage.KEPT}/*/old/0")) - seen:
                         if copy.read_bytes() == now:
                             seen.add(copy)
-                            driver.write("node1", LIVE, b"version %d" % len(seen))
+                            driver.files.write("node1", LIVE, b"version %d" % len(seen))
 
         system = threading.Thread(target=renew)
         system.start()
@@ -204,7 +204,7 @@ class TestDamageToProcesses(DamageFaults):
     @pytest.fixture
     def log(self, driver: Driver) -> Iterator[Path]:
         """A log of node1 to which the system appends all the time."""
-        path, over = Path(driver.state_path("node1"), LOG), threading.Event()
+        path, over = Path(driver.files.state_path("node1"), LOG), threading.Event()
         path.write_bytes(RECORD * 1000)
 
         def append() -> None:
@@ -243,9 +243,9 @@ class TestDamageToProcesses(DamageFaults):
     @pytest.mark.parametrize("kind", ["flip", "truncate"])
     def test_the_unused_part_of_a_preallocated_file_is_spared(self, driver: Driver, kind: str) -> None:
         unused = bytes(1 << 19)
-        driver.write("node1", ONE, unused + RECORD * 10 + unused)
+        driver.files.write("node1", ONE, unused + RECORD * 10 + unused)
         fault_journal.inject(self.fault(driver, f"{kind}:files={ONE}@node1"))
-        damaged = driver.read("node1", ONE)
+        damaged = driver.files.read("node1", ONE)
         assert damaged.startswith(unused)
         assert RECORD * 10 not in damaged
 
@@ -253,7 +253,7 @@ class TestDamageToProcesses(DamageFaults):
         self, driver: Driver, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """As when a node moves the damaged file to quarantine at once, and then gets it from a peer again."""
-        file, ask = Path(driver.state_path("node1"), ONE), damage._ask
+        file, ask = Path(driver.files.state_path("node1"), ONE), damage._ask
         away, moves = file.with_name("away"), [damage._APPLY, damage._LIST]
 
         def moving(driver: Driver, node: str, script: str, *words: str) -> list[str]:
@@ -276,7 +276,7 @@ class TestDamageToProcesses(DamageFaults):
         self, driver: Driver, originals: dict[str, bytes], number: signal.Signals
     ) -> None:
         """It waits for the file to change, and has done nothing to it yet: no copy is left."""
-        kept = Path(driver.state_path("node1")) / damage.KEPT
+        kept = Path(driver.files.state_path("node1")) / damage.KEPT
         with beginning(driver, f"rollback:files={ONE}:after=60@node1") as controller:
             wait_until(lambda: [*kept.glob("*/old/0")], "a copy of it", 60)
             if number is signal.SIGINT:
@@ -287,7 +287,7 @@ class TestDamageToProcesses(DamageFaults):
         assert bool(fault_journal.open_entries(driver.run)) == kept.exists() == (number is signal.SIGKILL)
         assert healing.heal_all(driver) == []
         assert not kept.exists()
-        assert driver.read("node1", ONE) == originals[ONE]
+        assert driver.files.read("node1", ONE) == originals[ONE]
 
 
 @pytest.mark.container

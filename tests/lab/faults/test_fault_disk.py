@@ -12,7 +12,8 @@ import pytest
 
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers, faults, run_registry
-from laila.lab.drivers.base import Driver, FaultCapability, NodeState
+from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
+from laila.lab.drivers.capabilities import Disks, Pausing
 from laila.lab.drivers.linux import disks
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, NotHealed
@@ -28,7 +29,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.real
 
 needs_disks = pytest.mark.skipif(
-    bool(disks.hindrance()) and not os.environ.get("CI"), reason=disks.hindrance()
+    bool(disks.unavailable_reason()) and not os.environ.get("CI"), reason=disks.unavailable_reason()
 )
 
 
@@ -104,7 +105,7 @@ def test_a_small_volume_is_filled_for_all_who_mount_it(volumes: FaultContext) ->
         assert "beside node2 a write of 64 KiB" in proof
         assert "ENOSPC" in proof
         assert "of 4096 KiB free" in healed
-    assert list(Path(volumes.driver.volume_path("node1", "small")).iterdir()) == []
+    assert list(Path(volumes.driver.files.volume_path("node1", "small")).iterdir()) == []
 
 
 @needs_disks
@@ -127,7 +128,7 @@ def test_a_file_system_that_is_not_the_one_that_was_made_is_left_alone(volumes: 
     """Its mount was lost, say: beneath it is the disk of this machine."""
     from laila.lab.drivers.linux import volume_mounts
 
-    one, place = fault(volumes, "disk-full@node1"), Path(volumes.driver.volume_path("node1", "small"))
+    one, place = fault(volumes, "disk-full@node1"), Path(volumes.driver.files.volume_path("node1", "small"))
     volume_mounts.unmount(place)
     with pytest.raises(LabError, match="and not the 4 that the lab gave it; it is left alone"):
         fault_journal.inject(one)
@@ -138,7 +139,7 @@ def test_a_file_system_that_is_not_the_one_that_was_made_is_left_alone(volumes: 
 def test_a_volume_of_one_node_is_gone_or_read_only_and_one_of_all_processes_is_not_touched(
     volumes: FaultContext,
 ) -> None:
-    place = Path(volumes.driver.volume_path("node1", "mine"))
+    place = Path(volumes.driver.files.volume_path("node1", "mine"))
     (place / "kept").write_text("here")
     proof, _ = goes(volumes, "volume-gone:volume=mine@node1")
     assert "1 names on device" in proof
@@ -171,7 +172,9 @@ def test_a_full_disk_is_healed_also_when_the_node_is_down() -> None:
         fault_journal.heal(one, entry)
         driver.start("node1")
         one.prove_healed()
-        assert not [path for path in driver.outside("node1").iterdir() if "ballast" in path.name]
+        assert not [
+            path for path in driver.require(Disks).host_path("node1").iterdir() if "ballast" in path.name
+        ]
 
 
 @needs_disks
@@ -185,9 +188,9 @@ def test_a_power_failure_that_was_broken_off_ends_with_a_node_that_works() -> No
                 driver.start("node1")
             one = fault(context, "power-loss@node1")
             if reached > 0:
-                driver.pause("node1")
+                driver.require(Pausing).pause("node1")
             if reached > 1:
-                driver.disks.cut("node1", driver.outside("node1"))
+                driver.require(Disks).devices.cut("node1", driver.require(Disks).host_path("node1"))
             if reached > 2:
                 driver.kill("node1")
             with pytest.raises(FaultHadNoEffect):
@@ -205,7 +208,7 @@ def test_disks_that_cannot_be_are_memory_which_can_be_full_and_keeps_nothing(tmp
         driver.prepare()
         assert driver.run.facts[disks.FACT]["kind"] == disks.TMPFS
         started(driver, "node1")
-        assert "File exists" in driver.lever(FaultCapability.DISK)
+        assert "File exists" in unsupported_reason(driver, Disks)
         context = FaultContext(driver, ("node1",), RNG, proof_timeout=1.0)
         assert "of 16384 KiB free" in goes(context, "disk-full")[1]
         for kind in ("power-loss", "slow-fsync"):

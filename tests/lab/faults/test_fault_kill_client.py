@@ -15,6 +15,7 @@ import pytest
 from laila.lab import faults
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.drivers.capabilities import Pausing
 from laila.lab.faults import fault_journal, healing
 from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, Unrecovered
 from laila.lab.faults.kill_client import KillHolder
@@ -38,7 +39,7 @@ class Contenders:
         self.holders: dict[str, tuple[str, int]] = {}
         self._over = threading.Event()
         self._clients = {
-            f"client of {node}": driver.client(node, argv=locks_on(driver.volume_path(node, "shared")))
+            f"client of {node}": driver.client(node, argv=locks_on(driver.files.volume_path(node, "shared")))
             for node in driver.topology.names
         }
         self.pids = {name: client.must("hello", timeout=60)["pid"] for name, client in self._clients.items()}
@@ -136,7 +137,7 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
 
     @pytest.fixture
     def client(self, driver: Driver) -> Iterator[tuple[RemoteClient, int]]:
-        made = driver.client("node1", argv=locks_on(driver.volume_path("node1", "shared")))
+        made = driver.client("node1", argv=locks_on(driver.files.volume_path("node1", "shared")))
         yield made, made.must("hello", timeout=60)["pid"]
         made.close()
 
@@ -146,12 +147,12 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
         fault = faults.make(context, FaultSpec.parse("kill-holder"))
         entry = fault_journal.inject(fault)
         [node] = fault.nodes
-        driver.pause(node)
+        driver.require(Pausing).pause(node)
         with ThreadPoolExecutor(1) as other:
             try:
                 assert "held a lock" in other.submit(fault.prove).result(60)
             finally:
-                driver.resume(node)
+                driver.require(Pausing).resume(node)
         fault_journal.heal(fault, entry)
 
     def test_who_lets_go_in_time_is_not_killed(

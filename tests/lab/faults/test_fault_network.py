@@ -13,7 +13,8 @@ import pytest
 
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers, faults, run_registry
-from laila.lab.drivers.base import Driver, FaultCapability
+from laila.lab.drivers.base import Driver, unsupported_reason
+from laila.lab.drivers.capabilities import Agents, Links, Packets
 from laila.lab.faults import fault_journal, link_selection
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.schedule import FaultSpec
@@ -101,7 +102,7 @@ def connected(driver: Driver) -> set[tuple[str, str]]:
 
     def seen_from(name: str) -> set[tuple[str, str]]:
         others = [other for other in driver.topology.names if other != name]
-        doors = [driver.door(other, seen_from=name) for other in others]
+        doors = [driver.peer_address(other, seen_from=name) for other in others]
         told = driver.exec(name, ["python", "-c", DIALS, *doors], timeout=60)
         assert told.code == 0, told.stderr
         return {(name, other) for other, got in zip(others, told.stdout.split(), strict=True) if got == b"1"}
@@ -247,9 +248,9 @@ def test_a_small_lab_has_no_ring() -> None:
 
 
 def test_processes_have_links_and_no_packets(driver: Driver) -> None:
-    assert driver.lever(FaultCapability.LINKS) == ""
-    assert driver.lever(FaultCapability.PACKETS) != ""
+    assert unsupported_reason(driver, Links) == ""
+    assert unsupported_reason(driver, Packets) != ""
     for kind in LINK_FAULTS:
         assert faults.KINDS[kind].hindrance(driver) == ""
     with pytest.raises(LabError):
-        driver.agent("node1")
+        driver.require(Agents).open("node1")

@@ -13,6 +13,7 @@ import pytest
 from laila.errors import BadConfig
 from laila.lab import faults
 from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.drivers.capabilities import Pausing
 from laila.lab.faults import fault_journal, healing
 from laila.lab.faults.base import Fault, FaultHadNoEffect
 from laila.lab.faults.probes import PeerProbe, family
@@ -74,9 +75,9 @@ class LifeFaults(FaultConformance):
         address = driver.address("node1")
         beside = PeerProbe(driver, address.host, address.status_port, "node2", before=0.0)
         wait_until(lambda: not beside.silence(), "an answer")
-        driver.pause("node1")
+        driver.require(Pausing).pause("node1")
         assert "is silent for" in beside.silence()
-        driver.resume("node1")
+        driver.require(Pausing).resume("node1")
         wait_until(lambda: not beside.silence(), "another answer")
 
 
@@ -141,7 +142,9 @@ class TestLifeOfProcesses(LifeFaults):
         """It says that the node stands still, and does nothing: the door answers."""
         fault = self.fault(driver, "pause@node1")
         monkeypatch.setattr(
-            driver, "pause", lambda name: (Path(driver.state_path(name)).parent / "paused").touch()
+            driver.require(Pausing),
+            "pause",
+            lambda name: (Path(driver.files.state_path(name)).parent / "paused").touch(),
         )
         entry = fault_journal.inject(fault)
         assert driver.state("node1") is NodeState.PAUSED

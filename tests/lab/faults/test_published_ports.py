@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from laila.lab.drivers.capabilities import Packets
 from laila.lab.faults.probes import PeerProbe
 from laila.lab.report.recheck import recheck
 from laila.testing import ClientResult, Invocation, Lab, Node, ok
@@ -101,7 +102,7 @@ class Client:
 
 
 def test_a_partition_cuts_published_ports_at_every_address_of_the_host(lab: Lab) -> None:
-    gateway = str(lab.driver.interfaces("leader")[0].gateway)
+    gateway = str(lab.driver.require(Packets).interfaces("leader")[0].gateway)
     to_follower = [published(lab, "follower", host) for host in ("outer", gateway)]
     cut = [("leader", address) for address in to_follower] + [("follower", published(lab, "leader"))]
     free = [("spare", to_follower[0]), ("leader", published(lab, "spare"))]
@@ -139,7 +140,7 @@ def test_a_partition_that_a_proxy_bypasses_shows_nothing(lab: Lab, monkeypatch: 
 @pytest.mark.thorough
 def test_the_probes_of_other_faults_are_not_the_systems_traffic(lab: Lab) -> None:
     """`kill` and `pause` may ask a node's own port from beside another node."""
-    probe = PeerProbe(lab.driver, lab.driver.ips("spare")[0], PORT, "follower")
+    probe = PeerProbe(lab.driver, lab.driver.require(Packets).ips("spare")[0], PORT, "follower")
     with lab.fault("latency:ms=5@follower/spare"):
         for _ in range(2):  # the first connection keeps its port for a while
             wait_until(lambda: probe.silence() == "", "an answer")

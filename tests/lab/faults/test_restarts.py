@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from laila.lab.drivers.base import FaultCapability
+from laila.lab.drivers.base import unsupported_reason
+from laila.lab.drivers.capabilities import Links, Mounts, Packets, Restarts
 from laila.lab.drivers.docker import engine
 from laila.lab.faults import fault_class
 from laila.lab.faults.base import FaultHadNoEffect
@@ -92,20 +93,20 @@ class TestContainers:
             yield lab
 
     def reaches(self, lab: Lab, source: str, target: str) -> bool:
-        host = lab.driver.ips(target)[0]
+        host = lab.driver.require(Packets).ips(target)[0]
         return lab.nodes[source].exec("python3", "-c", CONNECT, host).code == 0
 
     def test_a_partition_holds_when_all_nodes_restart_with_other_addresses(self, lab: Lab) -> None:
         with lab.fault("partition@a/b"):
-            before = {name: lab.driver.ips(name) for name in "abc"}
+            before = {name: lab.driver.require(Packets).ips(name) for name in "abc"}
             restart(lab, *sorted("abc", key=before.__getitem__, reverse=True))
-            assert before != {name: lab.driver.ips(name) for name in "abc"}
+            assert before != {name: lab.driver.require(Packets).ips(name) for name in "abc"}
             assert not self.reaches(lab, "a", "b")
             wait_until(lambda: self.reaches(lab, "a", "c") and self.reaches(lab, "b", "c"), "the other links")
         assert "of each of 2 restarts of a, b; at its end: a-b cut: 2 timed out" in last_proof(lab)
 
     def test_a_restart_that_the_lab_did_not_make_is_followed(self, lab: Lab) -> None:
-        if why := lab.driver.lever(FaultCapability.MOUNTS):
+        if why := unsupported_reason(lab.driver, Mounts):
             pytest.skip(why)
         with lab.fault("read-only@a"):
             container = f"laila-{lab.driver.run.run_id}-a-1"
@@ -148,7 +149,7 @@ class TestContainers:
         with lab.fault("latency:ms=50@a/b"):
             lab.nodes["a"].exec("sh", "-c", "kill 1")
             wait_until(lambda: lab.nodes["a"].state == "exited", "a to exit")
-            assert lab.driver.restart_by_policy("a")
+            assert lab.driver.require(Restarts).restart_by_policy("a")
         assert "of a restart of a; at its end: round trips" in last_proof(lab)
 
     @pytest.mark.thorough
@@ -236,7 +237,7 @@ class TestProcesses:
 
     def test_a_run_inside_a_fault_that_is_gone_has_no_verdict(self, lab: Lab) -> None:
         with pytest.raises(FaultHadNoEffect), lab.fault("latency:ms=20@node1"):
-            lab.driver.links.clear(lab.manual.injected[0].fault.id)
+            lab.driver.require(Links).clear(lab.manual.injected[0].fault.id)
             lab.run("sessions")
         assert lab.runs[0].verdict == "unknown"
         assert "NOT PROVEN at its end: there is no rule" in lab.runs[0].faults[0]["proof"]

@@ -16,7 +16,8 @@ from laila import topologies
 from laila.common.line_channel import Output
 from laila.errors import BadConfig, LabError
 from laila.lab import faults, topology_file
-from laila.lab.drivers.base import Driver, DriverCapabilities, NodeState
+from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.drivers.capabilities import Restarts
 from laila.lab.faults import roles, turns
 from laila.lab.faults.base import FaultContext, NodeFault, Unrecovered
 from laila.lab.faults.schedule import FaultSpec, Timing, schedule
@@ -43,8 +44,7 @@ class Cluster:
     readied: list[tuple[str, int]] = field(default_factory=list)
     """The nodes that were awaited, with the number of faults in effect then."""
     output: Output = field(default_factory=lambda: Output(0, b"", b""))
-    around_start: list[object] = field(default_factory=list)
-    capabilities: DriverCapabilities = field(default_factory=DriverCapabilities)
+    start_hooks: list[object] = field(default_factory=list)
 
     @property
     def run(self) -> Any:
@@ -52,6 +52,10 @@ class Cluster:
 
     def state(self, name: str) -> NodeState:
         return NodeState.EXITED if ("stop", name) in self.since else NodeState.RUNNING
+
+    def require(self, capability: type) -> object:
+        assert capability is Restarts
+        return self
 
     def started_at(self, name: str) -> str:
         return "at the beginning"

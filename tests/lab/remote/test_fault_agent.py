@@ -31,7 +31,7 @@ RUN = run_registry.new_run_id()
 
 
 def _needs() -> str:
-    if why := fault_agents.no_rights():
+    if why := fault_agents.no_privileges_reason():
         return why
     missing = [
         name for name in ("ip", "iptables", "unshare", "nsenter", "setpriv") if shutil.which(name) is None
@@ -96,7 +96,7 @@ class Agent(RemoteClient):
 
     def __init__(self, place: Place, *, lease: float = 0.0) -> None:
         self.place = place
-        self.channel: Any = fault_agents.start_here(place.pid, RUN, lease=lease)
+        self.channel: Any = fault_agents.start_on_host(place.pid, RUN, lease=lease)
         super().__init__(self.channel, "a place")
         self.pid = int(self.must("hello")["pid"])
 
@@ -499,7 +499,7 @@ def test_it_says_when_what_it_was_started_for_is_gone() -> None:
 def test_no_agent_where_there_is_no_such_process() -> None:
     place = Place(9)
     place.end()
-    channel = fault_agents.start_here(place.pid, RUN)
+    channel = fault_agents.start_on_host(place.pid, RUN)
     assert list(channel.lines()) == []
     assert f"cannot enter the net namespace of process {place.pid}: No such file" in channel.stderr()
     assert channel.close() == 2
@@ -542,7 +542,7 @@ BAD: tuple[Any, ...] = (
 
 
 def test_bad_requests_are_answered_and_change_nothing(places: list[Place], clean: list[str]) -> None:
-    channel = fault_agents.start_here(places[0].pid, RUN)
+    channel = fault_agents.start_on_host(places[0].pid, RUN)
     lines = channel.lines()
     for request in BAD:
         channel.send(json.dumps(request).encode())
@@ -569,7 +569,7 @@ def test_answers_are_told_apart_when_many_are_asked_at_once(crew: list[Agent]) -
 
 
 def test_the_trial_says_for_each_feature_whether_it_can_be_had() -> None:
-    found = fault_agents.trial()
+    found = fault_agents.missing_host_features()
     assert set(found) == {"drop", "reject", "chance", "delay", "shape"}
     assert found["drop"] == ""
 

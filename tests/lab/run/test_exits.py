@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from laila.errors import LabError
-from laila.lab.drivers.base import Ending, NodeState
+from laila.lab.drivers.base import ExitStatus, NodeState
+from laila.lab.drivers.capabilities import Restarts
 from laila.lab.run.exits import ExitWatch
 from tests.support.waiting import wait_until
 
@@ -29,13 +30,17 @@ class Nodes:
     def state(self, name: str) -> NodeState:
         return self.states[name]
 
+    def require(self, capability: type) -> object:
+        assert capability is Restarts
+        return self
+
     def started_at(self, name: str) -> str:
         return str(self.lives[name])
 
-    def ending(self, name: str) -> Ending:
+    def exit_status(self, name: str) -> ExitStatus:
         if self.states[name] is not NodeState.EXITED:
             raise LabError("it runs")
-        return Ending(3)
+        return ExitStatus(3)
 
     def logs(self, name: str) -> bytes:
         return b"began\nout of cheese\n"

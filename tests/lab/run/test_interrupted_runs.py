@@ -205,8 +205,8 @@ def test_a_signal_before_the_first_step_leaves_no_record(
 
 
 @pytest.mark.skipif(
-    bool(cgroups.hindrance() or disks.hindrance()) and not os.environ.get("CI"),
-    reason=cgroups.hindrance() or disks.hindrance(),
+    bool(cgroups.unavailable_reason() or disks.unavailable_reason()) and not os.environ.get("CI"),
+    reason=cgroups.unavailable_reason() or disks.unavailable_reason(),
 )
 @pytest.mark.long
 def test_interrupted_runs_leave_nothing(tmp_path: Path) -> None:

@@ -16,7 +16,8 @@ from laila.cli.lab import check
 from laila.cli.main import Parser
 from laila.errors import BadConfig
 from laila.lab import workloads
-from laila.lab.drivers.base import Ending, NodeState
+from laila.lab.drivers.base import ExitStatus, NodeState
+from laila.lab.drivers.capabilities import Restarts
 from laila.lab.faults.base import FaultContext, Unrecovered
 from laila.lab.history.record import History
 from laila.lab.run import exits, trial
@@ -43,11 +44,15 @@ class Nodes:
     def state(self, name: str) -> NodeState:
         return NodeState.EXITED if name in self.dead else NodeState.RUNNING
 
+    def require(self, capability: type) -> object:
+        assert capability is Restarts
+        return self
+
     def started_at(self, name: str) -> str:
         return ""
 
-    def ending(self, name: str) -> Ending:
-        return Ending(3)
+    def exit_status(self, name: str) -> ExitStatus:
+        return ExitStatus(3)
 
     def logs(self, name: str) -> bytes:
         return b"recovery failed\n"

@@ -16,7 +16,9 @@ from tests.stores.shared.child import Child
 
 pytestmark = [
     pytest.mark.real,
-    pytest.mark.skipif(bool(disks.hindrance()) and not os.environ.get("CI"), reason=disks.hindrance()),
+    pytest.mark.skipif(
+        bool(disks.unavailable_reason()) and not os.environ.get("CI"), reason=disks.unavailable_reason()
+    ),
 ]
 STOPS = """
 import os, sys
@@ -44,15 +46,15 @@ with filesystem.FilesystemPool(sys.argv[1]) as pool:
 
 
 @pytest.fixture
-def disk(tmp_path: Path) -> Iterator[tuple[disks.Disks, Path]]:
-    made, place = disks.Disks(tmp_path / "disks", 32), tmp_path / "disk"
+def disk(tmp_path: Path) -> Iterator[tuple[disks.LoopDisks, Path]]:
+    made, place = disks.LoopDisks(tmp_path / "disks", 32), tmp_path / "disk"
     place.mkdir()
     assert made.place({"disk": place})["kind"] == disks.EXT4
     yield made, place
     assert made.remove() == []
 
 
-def cut(made: disks.Disks, place: Path, child: Child) -> None:
+def cut(made: disks.LoopDisks, place: Path, child: Child) -> None:
     """The power fails before the writer goes on."""
     made.cut("disk", place)
     child.process.kill()
@@ -61,7 +63,7 @@ def cut(made: disks.Disks, place: Path, child: Child) -> None:
     made.mount("disk", place)
 
 
-def test_a_version_that_was_read(disk: tuple[disks.Disks, Path]) -> None:
+def test_a_version_that_was_read(disk: tuple[disks.LoopDisks, Path]) -> None:
     made, place = disk
     subprocess.run(["sync", "-f", place], check=True)
     with Child(IN_A_STORE, place / "shared") as child:
@@ -74,7 +76,7 @@ def test_a_version_that_was_read(disk: tuple[disks.Disks, Path]) -> None:
         store.create("doc", "three")
 
 
-def test_an_entry_of_a_pool_that_was_read(disk: tuple[disks.Disks, Path]) -> None:
+def test_an_entry_of_a_pool_that_was_read(disk: tuple[disks.LoopDisks, Path]) -> None:
     made, place = disk
     with Child(IN_A_POOL, place / "pool") as child:
         assert child.hear() == "renamed"

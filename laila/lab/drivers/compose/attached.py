@@ -1,156 +1,251 @@
-"""Nodes as containers that another program or a person started, for example testcontainers.
+"""Containers that were running before the lab: a compose project (`attach`), or single containers (`Lab.adopt`).
 
-The lab leaves them as it found them: it starts and resumes the containers that this run stopped or paused, and removes
-none of them. The compose driver treats a project that runs already in the same way; here the containers are found by
-their ids.
+The lab leaves them as it found them. It starts and resumes the containers that this run stopped or paused, and removes
+none of them. The engine, not the lab, applies their restart policies.
 """
 
 from __future__ import annotations
 
 import itertools
+import time
 from collections.abc import Mapping
 from contextlib import closing
-from typing import Any, ClassVar
+from typing import Any
 
+from laila.common.concurrency import wait_until
 from laila.errors import BadConfig, LabError
-from laila.lab.drivers.base import NodeState
-from laila.lab.drivers.compose.driver import LET_THE_LAB_START, ComposeDriver
-from laila.lab.drivers.compose.file import NO_OWN_NETWORK
-from laila.lab.drivers.docker.engine import connect, short
-from laila.lab.run_registry import Run
+from laila.lab.drivers.base import DOWN, NodeState, record, require_state
+from laila.lab.drivers.compose import health
+from laila.lab.drivers.compose.file import HEALTHY
+from laila.lab.drivers.compose.services import containers_of, running_services, service_of
+from laila.lab.drivers.compose.source import ContainerSource
+from laila.lab.drivers.docker.engine import NO_OWN_NETWORK, connect, error_summary
+from laila.lab.drivers.docker.nodes import NodeContainers
+from laila.lab.drivers.linux import disks
 from laila.lab.topology import NodeSpec, Topology
 
-NAME = "adopted"
-FACT = "containers"
-"""The key in the run's record of the container id of each node."""
+ADOPTED = "adopted"
+"""The driver name of a run with adopted containers."""
+_LET_THE_LAB_START = "let the lab start them from a compose file instead (docs/lab/drivers.md)"
+NO_DISKS = f"containers that the lab did not start have none of its disks; {_LET_THE_LAB_START}"
+NO_CLOCKS = f"containers that the lab did not start lack its clock library; {_LET_THE_LAB_START}"
 
 
-class AttachedDriver(ComposeDriver):
-    """See the top of this file. The run's facts must have the containers before `prepare`."""
+class AttachedContainers(ContainerSource):
+    """Controls containers that belong to someone else. The two subclasses differ in how they find them."""
 
-    name: ClassVar[str] = NAME
-    _state_advice: ClassVar[str] = f"give each container exactly one writable volume, or {LET_THE_LAB_START}"
+    def __init__(self, nodes: NodeContainers) -> None:
+        self._nodes = nodes
+        self._driver = nodes.driver
+        self._topology = nodes.driver.topology
 
-    def __init__(self, run: Run, topology: Topology) -> None:
-        super().__init__(run, topology)
-        self.guest = True
-        self.project = f"adopted by {run.run_id}"
+    def _record_states(self) -> None:
+        """Save the state of each node for `release`."""
+        states = {name: self._nodes.state(name).value for name in self._topology.names}
+        record(self._driver, original_states=states)
 
-    # -- the run
-
-    def prepare(self) -> None:
-        """Note the state of each container, which `remove` restores. Raises LabError for a container that cannot be a
-        node.
-        """
-        for name in self.topology.names:
-            self._fit(name, self._container(name).attrs)
-        self._require_shared_networks()
-        self.note(found={name: self.state(name).value for name in self.topology.names})
+    def release(self) -> list[str]:
+        """A container that its owner has removed in the meantime is not a failure."""
+        failures = []
+        for name, original in self._driver.run.facts.get("original_states", {}).items():
+            try:
+                state = self._nodes.state(name)
+                if state is NodeState.PAUSED and original != state.value:
+                    self._nodes.resume(name)
+                elif state is NodeState.EXITED and original != state.value:
+                    self.start(name)
+                elif state is NodeState.RUNNING and original == NodeState.EXITED.value:
+                    self.stop(name, 10.0)
+            except LabError as error:
+                failures.append(f"{name}: {error}")
+        return failures
 
     def start(self, name: str) -> None:
-        """Start a container again. Raises LabError when it is gone, because only its owner can make another."""
-        if self.state(name) is NodeState.ABSENT:
-            raise LabError(f"cannot start {name}: its container is gone, and only its owner can make another")
-        super().start(name)
+        if (container := self.find(name)) is None:
+            raise LabError(
+                f"cannot start {name}: its container is gone, and only its owner can create another"
+            )
+        require_state(self._driver, name, DOWN, "start")
+        self._nodes.launch(name, container.start)
 
-    def stop(self, name: str, grace: float = 10.0) -> int:
-        self._must_stay(name, "stop")
-        return super().stop(name, grace)
+    def wait_ready(self, name: str, timeout: float) -> None:
+        began = time.monotonic()
+        while not self._is_ready(name, time.monotonic() - began, timeout):
+            time.sleep(health.POLL_INTERVAL)
+
+    def _is_ready(self, name: str, waited: float, timeout: float) -> bool:
+        container = self._nodes.get(name)
+        health.run_health_check(container)
+        try:
+            return health.condition_met(container, HEALTHY, name, waited, timeout, borrowed=True)
+        except LabError:
+            exited = container.status == "exited" and waited <= timeout
+            if exited and (self._nodes.state(name) is not NodeState.EXITED or self.restart_by_policy(name)):
+                return False
+            raise
+
+    def restart_by_policy(self, name: str) -> bool:
+        if self._nodes.get(name).attrs["HostConfig"]["RestartPolicy"]["Name"] in ("", "no"):
+            return False
+        what = f"the engine to restart {name}"
+        wait_until(lambda: self._nodes.state(name) is NodeState.RUNNING, health.READY_TIMEOUT, what=what)
+        return True
+
+    def stop(self, name: str, grace: float) -> int:
+        self._refuse_auto_remove(name, "stop")
+        return self._nodes.stop(name, grace)
 
     def kill(self, name: str) -> None:
-        self._must_stay(name, "kill")
-        super().kill(name)
+        self._refuse_auto_remove(name, "kill")
+        self._nodes.kill(name)
 
-    def door(self, name: str, seen_from: str = "") -> str:
-        return f"{self.ips(name)[0]}:{self._ports(name)[0]}"
+    def _refuse_auto_remove(self, name: str, action: str) -> None:
+        if self._nodes.get(name).attrs["HostConfig"].get("AutoRemove"):
+            raise LabError(
+                f"cannot {action} {name}: the engine removes its container on exit; start it without auto_remove"
+            )
+
+
+class RunningProject(AttachedContainers):
+    """The services of the compose project that the topology's `attach` names."""
+
+    def prepare(self) -> None:
+        topology = self._topology
+        services = running_services(topology.attach)
+        if missing := [name for name in topology.names if service_of(topology, name) not in services]:
+            raise BadConfig(
+                f"the project {topology.attach!r} has no service {', '.join(missing)}; it has {', '.join(services)}"
+            )
+        self._record_states()
+        if topology.clocks:
+            record(self._driver, clocks=NO_CLOCKS)
+        if topology.state_mib:
+            record(self._driver, disks={"kind": disks.DIRECTORY, "why": NO_DISKS})
 
     def describe(self) -> dict[str, str]:
-        """See Driver.describe. Includes the names of the containers."""
-        found = {name: one for name in self.topology.names if (one := self._find(name)) is not None}
+        containers = filter(None, map(self.find, self._topology.names))
+        return {
+            "nodes are": "services of a compose project",
+            "project": self._topology.attach,
+            "file": f"attached to {self._topology.attach}",
+            **self._nodes.engine.describe(sorted({str(one.attrs["Config"]["Image"]) for one in containers})),
+        }
+
+    def find(self, name: str) -> Any | None:
+        project, service = self._topology.attach, service_of(self._topology, name)
+        containers = containers_of(self._nodes.engine.client, project, service)
+        if len(containers) > 1:
+            raise LabError(
+                f"the service {service} of {project} has {len(containers)} containers, but a node must be a single one"
+            )
+        return containers[0] if containers else None
+
+    def start(self, name: str) -> None:
+        if self._nodes.state(name) is not NodeState.RUNNING:  # otherwise it was running before this run
+            super().start(name)
+
+
+class AdoptedContainers(AttachedContainers):
+    """Containers that are found by id. The fact `containers` of the run must hold the ids before `prepare`."""
+
+    state_advice = f"give each container exactly one writable volume, or {_LET_THE_LAB_START}"
+
+    def prepare(self) -> None:
+        for name in self._topology.names:
+            _require_usable(name, self._nodes.get(name).attrs)
+        self._require_shared_networks()
+        self._record_states()
+
+    def describe(self) -> dict[str, str]:
+        found = {name: one for name in self._topology.names if (one := self.find(name)) is not None}
         return {
             "nodes are": "containers that the lab did not start",
             "containers": ", ".join(f"{name} is {one.name}" for name, one in found.items()),
-            **self._engine_facts(sorted({str(one.attrs["Config"]["Image"]) for one in found.values()})),
+            **self._nodes.engine.describe(
+                sorted({str(one.attrs["Config"]["Image"]) for one in found.values()})
+            ),
         }
 
-    # -- inside
-
-    def _look_up(self, service: str) -> Any | None:
+    def find(self, name: str) -> Any | None:
+        engine, container_id = (
+            self._nodes.engine,
+            self._driver.run.facts["containers"][service_of(self._topology, name)],
+        )
         try:
-            return self._engine.containers.get(self.run.facts[FACT][service])
-        except self._errors.NotFound:
+            return engine.client.containers.get(container_id)
+        except engine.errors.NotFound:
             return None
 
-    def _fit(self, name: str, facts: Mapping[str, Any]) -> None:
-        if (state := facts["State"]["Status"]) != "running":
-            raise LabError(f"{name} is {state}, not running: start its container before it is adopted")
-        network = str(facts["HostConfig"]["NetworkMode"])
-        if network.startswith(NO_OWN_NETWORK):
-            raise LabError(
-                f"{name} has no network of its own (it has `{network}`), so a fault would affect others: put it on a "
-                "network with the others"
-            )
+    def probe_port(self, name: str) -> int:
+        """Return the lowest TCP port that the container exposes and this machine can reach; 0 if there is none.
+
+        Faults are proven through this port.
+        """
+        engine = self._nodes.engine
+        exposed = self._nodes.get(name).attrs["NetworkSettings"].get("Ports") or {}
+        direct = engine.job is not None or not engine.remote_reason
+        ports = [
+            port for port, published in exposed.items() if port.endswith("/tcp") and (published or direct)
+        ]
+        return min((int(port.partition("/")[0]) for port in ports), default=0)
 
     def _require_shared_networks(self) -> None:
-        """Raises LabError unless each node shares a network with another node."""
-        names = self.topology.names
-        on = {name: set(self._container(name).attrs["NetworkSettings"]["Networks"]) for name in names}
-        met = {name for a, b in itertools.permutations(names, 2) if on[a] & on[b] for name in (a, b)}
-        if len(names) > 1 and (alone := [name for name in names if name not in met]):
-            others = ", ".join(name for name in names if name != alone[0])
+        """Raise LabError unless each node shares a network with another node."""
+        names = self._topology.names
+        networks = {name: set(self._nodes.get(name).attrs["NetworkSettings"]["Networks"]) for name in names}
+        connected = {a for a, b in itertools.permutations(names, 2) if networks[a] & networks[b]}
+        if len(names) > 1 and (isolated := [name for name in names if name not in connected]):
+            others = ", ".join(name for name in names if name != isolated[0])
             raise LabError(
-                f"{alone[0]} shares no network with {others}, and faults of the network act between nodes: put them on "
-                "one, with testcontainers by `.with_network(network)`"
+                f"{isolated[0]} shares no network with {others}, and network faults act between nodes: put them on "
+                "the same network (in testcontainers, with `.with_network(network)`)"
             )
 
-    def _must_stay(self, name: str, doing: str) -> None:
-        if self._container(name).attrs["HostConfig"].get("AutoRemove"):
-            raise LabError(
-                f"cannot {doing} {name}: the engine removes its container when it ends; start it without auto_remove"
-            )
 
-    def _ports(self, name: str) -> tuple[int, int]:
-        """The lowest TCP port that the container declares and this machine can reach, and 0 for the status page. Faults
-        are proven through that port; it is 0 when there is none.
-        """
-        known = self._container(name).attrs["NetworkSettings"].get("Ports") or {}
-        offered = {port: published for port, published in known.items() if port.endswith("/tcp")}
-        reached = [
-            port for port, published in offered.items() if published or self._job or not self._elsewhere
-        ]
-        return min((int(port.partition("/")[0]) for port in reached), default=0), 0
+def _require_usable(name: str, attrs: Mapping[str, Any]) -> None:
+    if (state := attrs["State"]["Status"]) != "running":
+        raise LabError(f"{name} is {state}, not running: start its container before adopting it")
+    network = str(attrs["HostConfig"]["NetworkMode"])
+    if network.startswith(NO_OWN_NETWORK):
+        raise LabError(
+            f"{name} has no network of its own (it has `{network}`), so a fault would affect others: put it on a "
+            "network with the other nodes"
+        )
 
 
-def shape(containers: Mapping[str, Any]) -> tuple[Topology, dict[str, str]]:
-    """The topology of these containers, and the id of each. Raises BadConfig, LabError."""
+def topology_of(containers: Mapping[str, Any]) -> tuple[Topology, dict[str, str]]:
+    """Return a topology for these containers, and the id of each. Raises BadConfig or LabError."""
     if not containers:
-        raise BadConfig("no container is given: Lab.adopt({'redis': container})")
+        raise BadConfig("no containers were given; call, for example, Lab.adopt({'redis': container})")
     nodes = tuple(
         NodeSpec(name, peers=tuple(other for other in containers if other != name)) for name in containers
     )
     stranger = NodeSpec("stranger", secret="stranger")  # noqa: S106  a name
     with closing(connect()) as client:
-        found = {name: _id(client, name, one) for name, one in containers.items()}
-    if twice := [name for name, one in found.items() if list(found.values()).count(one) > 1]:
-        raise BadConfig(f"{' and '.join(twice)} are the same container")
-    return Topology(NAME, nodes, stranger, theirs=True), found
+        ids = {name: _container_id(client, name, container) for name, container in containers.items()}
+    if duplicates := [name for name, one in ids.items() if list(ids.values()).count(one) > 1]:
+        raise BadConfig(f"{' and '.join(duplicates)} are the same container")
+    return Topology(ADOPTED, nodes, stranger, theirs=True), ids
 
 
-def _id(client: Any, name: str, given: Any) -> str:
-    """The container id of a testcontainers object, a container of the Docker SDK, a name or an id."""
-    if (asked := getattr(given, "get_wrapped_container", None)) is not None:
+def _container_id(client: Any, name: str, container: Any) -> str:
+    """Resolve a testcontainers object, a container of the Docker SDK, a name or an id to a container id."""
+    if (unwrap := getattr(container, "get_wrapped_container", None)) is not None:
+        not_running = f"{name} is not running: start its container before adopting it"
         try:
-            given = asked()
+            container = unwrap()
         except Exception as error:  # testcontainers' own exception class, which not all releases have
-            raise LabError(f"{name} does not run: start its container before it is adopted") from error
-        if given is None:
-            raise LabError(f"{name} does not run: start its container before it is adopted")
-    known = given if isinstance(given, str) else getattr(given, "id", None)
-    if not isinstance(known, str) or not known:
+            raise LabError(not_running) from error
+        if container is None:
+            raise LabError(not_running)
+    reference = container if isinstance(container, str) else getattr(container, "id", None)
+    if not isinstance(reference, str) or not reference:
         raise BadConfig(
-            f"{name}: {given!r} is no container; give one of testcontainers or of the Docker SDK, or a name or id"
+            f"{name}: {container!r} is not a container; pass one from testcontainers or the Docker SDK, a name or an id"
         )
     try:
-        return str(client.containers.get(known).id)
+        return str(client.containers.get(reference).id)
     except Exception as error:  # errors of the SDK or of its HTTP transport
-        raise LabError(f"{name}: the engine does not give the container {known}: {short(error)}") from error
+        raise LabError(
+            f"{name}: the engine could not find the container {reference}: {error_summary(error)}"
+        ) from error

@@ -11,9 +11,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from laila.errors import BadConfig
-from laila.lab.drivers.base import Storage, shared_with
+from laila.lab.drivers.base import shared_with
+from laila.lab.drivers.capabilities import Storage
 from laila.lab.drivers.compose.file import Table
-from laila.lab.drivers.docker.driver import CLOCKS_DIR
+from laila.lab.drivers.docker.run_engine import CLOCKS_DIR
 
 _BIND = "is a path of this machine; mount a named volume instead"
 _FOREIGN = "is a volume that is external, has a driver or driver options, or comes from a new image's VOLUME"

@@ -1,8 +1,9 @@
-"""Start and stop the services of a compose project, and wait until they are ready.
+"""Starts and stops the services of a project that the lab has created, and waits until they are ready.
 
-The lab decides when a service starts, because it restarts nodes by their policies itself. As with `docker compose up`,
-a service starts as soon as its dependencies are ready, whatever other services wait for: the health check of one
-member of a cluster may need all others. Compose itself starts and stops the services that have hooks or inline files.
+The lab decides when each service starts, because it applies the nodes' restart policies itself. As with `docker compose
+up`, a service starts as soon as its own dependencies are ready, whatever other services are waiting for: the health
+check of one cluster member may need all the others. Services with hooks or inline files are started and stopped by
+compose.
 """
 
 from __future__ import annotations
@@ -14,282 +15,232 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-import laila.lab.drivers.compose.file as compose_file
-import laila.lab.drivers.docker.podman as podman
 from laila.errors import LabError
-from laila.lab.drivers.base import DOWN, NodeState
-from laila.lab.drivers.compose.file import COMPLETED, HEALTHY, STARTED, last_words
-from laila.lab.drivers.compose.project import STRANGER, ComposeProject
-from laila.lab.drivers.docker.containers import output_of
-from laila.lab.polling import wait_until
-from laila.lab.run_registry import Run
-from laila.lab.topology import Topology
+from laila.lab.drivers.base import DOWN, NodeState, require_state
+from laila.lab.drivers.compose import file as compose_file
+from laila.lab.drivers.compose import health
+from laila.lab.drivers.compose.file import COMPLETED, HEALTHY, STARTED
+from laila.lab.drivers.compose.health import POLL_INTERVAL, READY_TIMEOUT
+from laila.lab.drivers.compose.project import STRANGER, ComposeProject, compose_files
+from laila.lab.drivers.compose.services import service_of
+from laila.lab.drivers.compose.source import ContainerSource
+from laila.lab.drivers.docker.nodes import NodeContainers
 
-PATIENCE = 60.0
-"""Seconds that a service may take to become healthy, unless its health check allows more."""
-COMPLETING = 600.0
-"""Seconds that a one-shot service may take. A compose file has no limit for it."""
-PAUSES = (0.1, 5.0)
-"""Seconds before the first restart by a policy, and the longest pause in seconds. Each pause is twice as long as the
-one before. The engine does the same, up to a minute.
+COMPLETION_TIMEOUT = 600.0
+"""Seconds that a one-shot service may take. A compose file sets no limit."""
+RESTART_BACKOFF = (0.1, 5.0)
+"""The first and the longest delay before a restart by policy, in seconds. The delay doubles with each restart, as it
+does in the engine, where the longest is a minute.
 """
-STEADY = 10.0
-"""Seconds after which a restarted node counts as working. Its next restart by a policy is the first one again."""
-_EVERY = 0.2
-"""Seconds between two looks at the containers."""
-_BETWEEN_CHECKS = 1.0
-"""Seconds after a failed health check that the lab has asked podman for."""
-_LOG_LINES = 5
-_NOT_HEALTHY = ("starting", "unhealthy", "reset")  # podman 5.8.2 says `reset` after a change of limits
-_ONE_SHOT = "; if it is a one-shot service, name only the other services in [[nodes]]"
+STABLE_AFTER = 10.0
+"""Seconds after which a restarted node counts as stable, and its backoff is reset."""
 
 
-def reached(
-    container: Any, condition: str, what: str, waited: float, timeout: float, guest: bool = False
-) -> bool:
-    """Whether a container is in a condition of `depends_on`, after `waited` seconds.
+class OwnedServices(ContainerSource):
+    """The services of a project that this run creates, and removes at the end."""
 
-    Raises LabError with the container's last output when it has ended, and after `timeout` seconds unless its health
-    check allows more. `guest`: the container ran before the lab came, so it is not a one-shot service.
-    """
-    state = container.attrs["State"]
-    status, code, health = state["Status"], state.get("ExitCode"), _health(container)
-    ended = status in ("exited", "dead")
-    if condition == STARTED or (condition == COMPLETED and ended and not code):
-        return True
-    if ended:
-        killed = ", killed for lack of memory" if state.get("OOMKilled") else ""
-        said = _said(container) + ("" if code or guest else _ONE_SHOT)
-        raise LabError(f"{what} ended with {code}{killed} instead of getting ready{said}")
-    if condition == HEALTHY and status == "running" and health.get("Status", "") in ("", "none", "healthy"):
-        return True
-    if waited <= max(timeout, allowance(container)):
-        return False
-    how = " and ".join(word for word in (status, health.get("Status")) if word)
-    if said := last_words((health.get("Log") or [{}])[-1].get("Output", "")):
-        how += f"; its health check said: {said}"
-    goal = "end" if condition == COMPLETED else "be ready"
-    raise LabError(f"waited {waited:.0f} s for {what} to {goal}: it is {how}{_said(container)}")
-
-
-def allowance(container: Any) -> float:
-    """The seconds that the health check of a running container may take for its verdict; 0 when it has one.
-
-    The engine counts no failure in `start_period`, and calls a paused container unhealthy until its next check. The
-    defaults are those of the Dockerfile reference: 3 retries, and 30 s for interval and timeout.
-    """
-    check, health = container.attrs["Config"].get("Healthcheck") or {}, _health(container)
-    retries = check.get("Retries") or 3
-    undecided = health.get("Status") in _NOT_HEALTHY and health.get("FailingStreak", 0) < retries
-    if not undecided or container.attrs["State"]["Status"] != "running":
-        return 0.0
-    one_try = (check.get("Interval") or 30e9) + (check.get("Timeout") or 30e9)  # nanoseconds
-    return float(check.get("StartPeriod", 0) + (retries + 1) * one_try) / 1e9
-
-
-def check_health(container: Any) -> None:
-    """Let podman run the health check of a container that is not healthy, and reload the container's state."""
-    waiting = _health(container).get("Status") in _NOT_HEALTHY
-    if waiting and podman.check_health(container.client, container.id):
-        container.reload()
-        time.sleep(0 if _health(container).get("Status") == "healthy" else _BETWEEN_CHECKS)
-
-
-def _health(container: Any) -> dict[str, Any]:
-    return container.attrs["State"].get("Health") or {}
-
-
-def _said(container: Any) -> str:
-    said = last_words(output_of(container, tail=_LOG_LINES).decode("utf-8", "replace"), _LOG_LINES)
-    return f"; its last output: {said}" if said else ""
-
-
-class ComposeLifecycle(ComposeProject):
-    """The part of the compose driver that starts and stops services."""
-
-    def __init__(self, run: Run, topology: Topology) -> None:
-        super().__init__(run, topology)
-        self._nodes = {self._service(name): name for name in topology.names}
+    def __init__(self, project: ComposeProject, nodes: NodeContainers) -> None:
+        self._project = project
+        self._nodes = nodes
+        self._engine = nodes.engine
+        self._topology = topology = nodes.driver.topology
+        self._node_names = {service_of(topology, name): name for name in topology.names}
         """The node of each service that is one."""
         self._unstarted: list[str] = []
         """The services that were never started, each after its dependencies."""
-        self._early: set[str] = set()
-        """Nodes that were started while another one waited for its dependencies, before `start` asked for them."""
-        self._unready: set[str] = set()
-        """Foreign nodes that have never been ready. Until there is none, no trial watches for exits."""
+        self._started_early: set[str] = set()
+        """Nodes that were started before `start` asked for them, while another node waited for its dependencies."""
+        self._never_ready: set[str] = set()
+        """Nodes that have never been ready. No trial watches for exits until there are none."""
         self._restarts: dict[str, tuple[int, float]] = {}
-        """For each node, the number of restarts by its policy in a row, and the time of the last one."""
-        self._ended: set[str] = set()
+        """For each node, the number of consecutive restarts by policy, and the time of the last one."""
+        self._held_down: set[str] = set()
         """Nodes that this run has killed or stopped. No policy restarts them."""
-        self._restarting = {name: threading.Lock() for name in topology.names}
+        self._restart_locks = {name: threading.Lock() for name in topology.names}
 
-    def _begin(self) -> None:
-        """Start the services that are not nodes and wait for nothing."""
-        foreign = self.topology.foreign
-        self._unstarted = [one for one in compose_file.in_order(self._services) if foreign or one != STRANGER]
-        self._unready = set(self.topology.names if foreign else ())
-        self._advance(set(self._unstarted) - set(self._nodes), {})
+    # -- the project
+
+    def prepare(self) -> None:
+        """Create the project, and start the services that are not nodes and have nothing to wait for."""
+        self._project.create()
+        foreign = self._topology.foreign
+        services = compose_file.in_order(self._project.services)
+        self._unstarted = [one for one in services if foreign or one != STRANGER]
+        self._never_ready = set(self._topology.names if foreign else ())
+        self._start_unblocked(set(self._unstarted) - set(self._node_names), {})
+
+    def release(self) -> list[str]:
+        return []  # nothing outlives the run
+
+    def describe(self) -> dict[str, str]:
+        images = sorted({str(container.attrs["Config"]["Image"]) for container in self._containers()})
+        return {
+            "nodes are": "services of a compose project",
+            "project": self._project.name,
+            "file": ", ".join(compose_files(self._topology)),
+            **self._engine.describe(images or (() if self._topology.foreign else self._topology.images)),
+        }
+
+    def find(self, name: str) -> Any | None:
+        return self._project.find(service_of(self._topology, name))
 
     # -- one node
 
     def start(self, name: str) -> None:
-        """See Driver.start. The first start waits for the node's dependencies, and meanwhile starts all that can be
-        started. The first start of the last node also starts the remaining services.
+        """The first start waits for the node's dependencies, and meanwhile starts everything that can be started.
+
+        The first start of the last node also starts the remaining services.
         """
-        if self.topology.attach and self.state(name) is NodeState.RUNNING:
-            return  # it ran before this run
-        service = self._service(name)
-        if service in self._unstarted or name in self._early:
+        service = service_of(self._topology, name)
+        if service in self._unstarted or name in self._started_early:
             self._bring_up({service})
-            self._early.discard(name)
-            if not self._nodes.keys() & self._unstarted:
+            self._started_early.discard(name)
+            if not self._node_names.keys() & self._unstarted:
                 self._bring_up(set(self._unstarted))
             return
-        self.need(name, DOWN, "start")
-        self._launch(name, partial(self._start_service, service, self._container(name)))
-        self._ended.discard(name)
+        require_state(self._nodes.driver, name, DOWN, "start")
+        self._nodes.launch(name, partial(self._start_service, service, self._nodes.get(name)))
+        self._held_down.discard(name)
         self._restart_sidecars(service)
 
-    def wait_ready(self, name: str, timeout: float = PATIENCE) -> None:
-        """Wait until the node's health check succeeds, or, without one, until the node runs. The health check may allow
-        more than `timeout` seconds. Raises LabError with the node's last output.
-
-        A node that exits meanwhile is restarted if its policy says so.
-        """
+    def wait_ready(self, name: str, timeout: float) -> None:
+        """A node that exits during the wait is restarted if its policy says so."""
         began = time.monotonic()
-        while not self._reached(self._service(name), HEALTHY, began, timeout):
-            time.sleep(_EVERY)
-            if name == min(self._unready.copy(), default=None):  # one thread looks after the ready nodes
-                self._revive(set(self.topology.names) - self._unready)
-        self._unready.discard(name)
+        while not self._condition_met(service_of(self._topology, name), HEALTHY, began, timeout):
+            time.sleep(POLL_INTERVAL)
+            if name == min(self._never_ready.copy(), default=None):  # one thread watches the ready nodes
+                self._restart_exited(set(self._topology.names) - self._never_ready)
+        self._never_ready.discard(name)
 
     def restart_by_policy(self, name: str) -> bool:
-        """See Driver.restart_by_policy. The engine does it for containers that this run has not made. As with the
-        engine, no hook runs.
-        """
-        if self.guest:
-            if self._container(name).attrs["HostConfig"]["RestartPolicy"]["Name"] in ("", "no"):
-                return False
-            wait_until(
-                lambda: self.state(name) is NodeState.RUNNING, PATIENCE, f"the engine to restart {name}"
-            )
-            return True
-        policy = self._services[self._service(name)].get(compose_file.RESTART, "no")
-        if name in self._ended:
+        """No hooks run, as in a restart by the engine."""
+        policy = self._project.services[service_of(self._topology, name)].get(compose_file.RESTART, "no")
+        if name in self._held_down:
             return False
-        times, last = self._restarts.get(name, (0, 0.0))
-        times = 0 if time.monotonic() > last + STEADY else times
-        if not compose_file.restarts(policy, self.ending(name).code, times):
+        count, last = self._restarts.get(name, (0, 0.0))
+        count = 0 if time.monotonic() > last + STABLE_AFTER else count
+        if not compose_file.restarts(policy, self._nodes.exit_status(name).code, count):
             return False
-        time.sleep(min(PAUSES[0] * 2**times, PAUSES[1]))
-        self._launch(name, self._container(name).start)
-        self._restarts[name] = (times + 1, time.monotonic())
+        time.sleep(min(RESTART_BACKOFF[0] * 2**count, RESTART_BACKOFF[1]))
+        self._nodes.launch(name, self._nodes.get(name).start)
+        self._restarts[name] = (count + 1, time.monotonic())
         return True
 
-    def stop(self, name: str, grace: float = 10.0) -> int:
-        """See Driver.stop. Its `pre_stop` hooks run first."""
+    def stop(self, name: str, grace: float) -> int:
+        """The node's `pre_stop` hooks run first."""
         self._hold_down(name)
-        service = self._service(name)
-        if not self._services.get(service, {}).get("pre_stop") or self.state(name) in DOWN:
-            return super().stop(name, grace)
-        if self.state(name) is NodeState.PAUSED:
-            self.resume(name)
-        words = ["stop", "--timeout", str(max(1, round(grace))), service]
-        self._compose(f"stop {service}", words, COMPLETING + grace)
-        self._address_cache.drop(name)
-        return int(self._container(name).wait(timeout=30)["StatusCode"])
+        service = service_of(self._topology, name)
+
+        def stop_with_hooks(seconds: int) -> None:
+            arguments = ["stop", "--timeout", str(seconds), service]
+            self._project.run(f"stop {service}", arguments, COMPLETION_TIMEOUT + grace)
+
+        has_hooks = self._project.services.get(service, {}).get("pre_stop")
+        return self._nodes.stop(name, grace, stop_with_hooks if has_hooks else None)
 
     def kill(self, name: str) -> None:
         self._hold_down(name)
-        super().kill(name)
-
-    # -- inside
+        self._nodes.kill(name)
 
     def _hold_down(self, name: str) -> None:
-        self._ended.add(name)
-        self._early.discard(name)
+        self._held_down.add(name)
+        self._started_early.discard(name)
+
+    # -- starting services
 
     def _start_service(self, service: str, container: Any) -> None:
-        """Start a container by the engine; by compose, which takes longer, if the engine alone would omit something."""
-        if self._services.get(service, {}).get(compose_file.BY_COMPOSE):
-            words = ["up", "--detach", "--no-deps", "--no-recreate", "--no-build", "--pull", "never", service]
-            self._compose(f"start {service}", words, COMPLETING)
+        """Start a container through the engine, or through compose, which is slower, if the engine would omit steps."""
+        if self._project.services.get(service, {}).get(compose_file.BY_COMPOSE):
+            options = ["--detach", "--no-deps", "--no-recreate", "--no-build", "--pull", "never"]
+            self._project.run(f"start {service}", ["up", *options, service], COMPLETION_TIMEOUT)
         else:
-            self._asking(f"start {service}", container.start)
+            self._engine.request(f"start {service}", container.start)
 
     def _restart_sidecars(self, owner: str) -> None:
-        """Restart the services that use the network of a restarted one: they are still in its old network namespace."""
-        for service, table in self._services.items():
+        """Restart the services that share the network of a restarted one: they are still in its old namespace."""
+        for service, table in self._project.services.items():
             if compose_file.network_owner(table) == owner and service not in self._unstarted:
-                container = self._of_service(service)
+                container = self._project.container(service)
                 if container.status != "exited" or container.attrs["State"]["ExitCode"]:
-                    self._asking(f"stop {service}", container.stop)
+                    self._engine.request(f"stop {service}", container.stop)
                     self._start_service(service, container)
 
-    def _bring_up(self, wanted: set[str]) -> None:
-        """Start these services for the first time. If they must wait, start every other service that can be started."""
-        since: dict[str, float] = {}
-        self._advance(wanted, since)
-        while wanted.intersection(self._unstarted):
-            time.sleep(_EVERY)
-            self._revive([name for service, name in self._nodes.items() if service not in self._unstarted])
-            self._advance(set(self._unstarted), since)
+    def _bring_up(self, services: set[str]) -> None:
+        """Start these services for the first time. While they wait, start every other service that can be started."""
+        waiting_since: dict[str, float] = {}
+        self._start_unblocked(services, waiting_since)
+        while services.intersection(self._unstarted):
+            time.sleep(POLL_INTERVAL)
+            started = [name for service, name in self._node_names.items() if service not in self._unstarted]
+            self._restart_exited(started)
+            self._start_unblocked(set(self._unstarted), waiting_since)
 
-    def _advance(self, services: Collection[str], since: dict[str, float]) -> None:
-        """Start those of these services whose dependencies are ready. `since` has the time at which the wait for each
-        dependency began. Raises LabError when a required one has failed.
+    def _start_unblocked(self, services: Collection[str], waiting_since: dict[str, float]) -> None:
+        """Start those of the services whose dependencies are ready. Raises LabError if a required one has failed.
+
+        `waiting_since` holds the time at which the wait for each dependency began.
         """
         for service in [one for one in self._unstarted if one in services]:
-            if all(self._need_met(service, other, since) for other in self._needs(service)):
-                start = partial(self._start_service, service, self._of_service(service))
-                if name := self._nodes.get(service):
-                    self._launch(name, start)
-                    self._early.add(name)
+            if all(
+                self._dependency_met(service, other, waiting_since) for other in self._depends_on(service)
+            ):
+                start = partial(self._start_service, service, self._project.container(service))
+                if name := self._node_names.get(service):
+                    self._nodes.launch(name, start)
+                    self._started_early.add(name)
                 else:
                     start()
                 self._unstarted.remove(service)
 
-    def _needs(self, service: str) -> dict[str, Any]:
-        return self._services[service].get("depends_on") or {}
+    # -- waiting for services
 
-    def _need_met(self, service: str, other: str, since: dict[str, float]) -> bool:
-        """Whether a service need not wait for another one any more. An optional one may also have failed."""
+    def _depends_on(self, service: str) -> dict[str, Any]:
+        return self._project.services[service].get("depends_on") or {}
+
+    def _dependency_met(self, service: str, other: str, waiting_since: dict[str, float]) -> bool:
+        """Whether a service can stop waiting for another one, which includes an optional one that has failed."""
         if other in self._unstarted:
             return False
-        need = self._needs(service)[other]
-        condition, required = need.get("condition", STARTED), need.get("required", True)
-        timeout = COMPLETING if condition == COMPLETED else PATIENCE if required else 0.0
+        dependency = self._depends_on(service)[other]
+        condition, required = dependency.get("condition", STARTED), dependency.get("required", True)
+        timeout = COMPLETION_TIMEOUT if condition == COMPLETED else READY_TIMEOUT if required else 0.0
+        since = waiting_since.setdefault(other, time.monotonic())
         try:
-            return self._reached(other, condition, since.setdefault(other, time.monotonic()), timeout)
+            return self._condition_met(other, condition, since, timeout)
         except LabError as error:
             if required:
                 raise LabError(f"{service} cannot start: {error}") from error
             return True
 
-    def _reached(self, service: str, condition: str, since: float, timeout: float) -> bool:
-        """See `reached`. A node that has exited is restarted by its policy until the timeout, and afterwards while the
-        health check of another service allows more time: the node may wait for that one.
+    def _condition_met(self, service: str, condition: str, since: float, timeout: float) -> bool:
+        """Like `health.condition_met`, but a node that has exited is restarted by its policy until the timeout.
+
+        Restarts continue while another service's health check allows more time, because the node may depend on it.
         """
-        name, waited = self._nodes.get(service), time.monotonic() - since
-        container = self._of_service(service)
+        name, waited = self._node_names.get(service), time.monotonic() - since
+        container = self._project.container(service)
         if condition == HEALTHY:
-            check_health(container)
+            health.run_health_check(container)
         try:
-            return reached(container, condition, name or service, waited, timeout, self.guest)
+            return health.condition_met(container, condition, name or service, waited, timeout)
         except LabError:
-            every = (one for kind, one in self._made() if kind == "container")
-            in_time = waited <= timeout or any(waited <= allowance(one) for one in every)
-            if name and in_time and container.status == "exited" and self._restarted(name):
+            in_time = waited <= timeout or any(
+                waited <= health.health_check_timeout(other) for other in self._containers()
+            )
+            if name and in_time and container.status == "exited" and self._ensure_running(name):
                 return False
             raise
 
-    def _restarted(self, name: str) -> bool:
-        """Restart a node by its policy, unless it runs. Returns whether it runs now."""
-        with self._restarting[name]:
-            return self.state(name) is not NodeState.EXITED or self.restart_by_policy(name)
+    def _ensure_running(self, name: str) -> bool:
+        """Restart a node by its policy if it has exited. Returns whether it is running now."""
+        with self._restart_locks[name]:
+            return self._nodes.state(name) is not NodeState.EXITED or self.restart_by_policy(name)
 
-    def _revive(self, names: Collection[str]) -> None:
-        """Restart nodes by their policies. An error is left to the code that waits for that node."""
+    def _restart_exited(self, names: Collection[str]) -> None:
+        """Restart nodes by their policies. Errors are left to the code that waits for each node."""
         for name in names:
             with suppress(LabError):
-                self._restarted(name)
+                self._ensure_running(name)
+
+    def _containers(self) -> list[Any]:
+        return [resource for kind, resource in self._engine.resources() if kind == "container"]

@@ -1,7 +1,7 @@
-"""The compose project of a run: made from a compose file and the additions of the topology.
+"""The compose project of a run, created from compose files and from what the topology adds to them.
 
-Afterwards containers are found by compose's own labels, and everything is removed by the run's labels. Only services
-with hooks or inline files still need compose.
+Once it exists, its containers are found by compose's labels, and everything is removed by the run's labels. Only
+services with hooks or inline files still need compose itself.
 """
 
 from __future__ import annotations
@@ -9,33 +9,26 @@ from __future__ import annotations
 import ipaddress
 import json
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
-import laila.lab.drivers.compose.disks as compose_disks
-import laila.lab.drivers.compose.file as compose_file
-import laila.lab.drivers.compose.ports as compose_ports
-import laila.lab.drivers.docker.podman as podman
-import laila.lab.drivers.linux.clock_shift as clock_shift
-import laila.lab.drivers.linux.disks as disks
 from laila.errors import BadConfig, LabError
-from laila.lab.drivers.base import PEER_PORT, STATUS_PORT, Storage, node_environment
-from laila.lab.drivers.compose.file import ONE_OFF_LABEL, PROJECT_LABEL, SERVICE_LABEL, Table
-from laila.lab.drivers.docker.driver import (
-    CLOCKS_DIR,
-    NODE_UID,
-    PLACES,
-    SECRET_FILE,
-    STATE_DIR,
-    DockerDriver,
-    in_memory,
-)
-from laila.lab.drivers.docker.engine import NODE_LABEL, connect, has_start_interval, tar_of
+from laila.lab.drivers.base import PEER_PORT, STATUS_PORT, Driver, new_secrets, node_environment, record
+from laila.lab.drivers.capabilities import Storage
+from laila.lab.drivers.compose import disks as compose_disks
+from laila.lab.drivers.compose import file as compose_file
+from laila.lab.drivers.compose import ports as compose_ports
+from laila.lab.drivers.compose.file import PROJECT_LABEL, SERVICE_LABEL, Table
+from laila.lab.drivers.compose.services import containers_of, service_of
+from laila.lab.drivers.docker import podman
+from laila.lab.drivers.docker.driver import PLACES, SECRET_FILE, STATE_DIR
+from laila.lab.drivers.docker.engine import NODE_LABEL, has_start_interval, tar_of
 from laila.lab.drivers.docker.job_container import in_container
+from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, NODE_UID, RunEngine, tmpfs_options
+from laila.lab.drivers.linux import clock_shift, disks
 from laila.lab.remote import supervisor
-from laila.lab.run_registry import Run
 from laila.lab.topology import HERE, Topology
 
 _FOR_THE_FILE = "main"
@@ -64,113 +57,136 @@ _KEPT = (
 """The settings that the stranger copies from another node."""
 
 
-class ComposeProject(DockerDriver):
-    """The part of the compose driver that makes a project and finds its containers."""
+class ComposeProject:
+    """The project that a driver's run creates. It does not start any service: `lifecycle` does."""
 
-    def __init__(self, run: Run, topology: Topology) -> None:
-        super().__init__(run, topology)
-        self.project = topology.attach or f"laila-{run.run_id}"
+    def __init__(self, driver: Driver, engine: RunEngine) -> None:
+        self.name = f"laila-{engine.run_id}"
+        self._driver = driver
+        self._topology = driver.topology
+        self._engine = engine
+        self._file = driver.run.path / "compose.json"
+        """The adapted compose file. Only its owner can read it, because it may contain passwords."""
         self._host_reference = ""
-        """Why the project keeps its fixed host ports; empty when they are moved."""
+        """Why the project keeps its fixed host ports; empty if they are moved."""
 
-    def _make(self) -> None:
-        """Make the whole project, without starting it."""
-        table = self._fitted()
-        supervisor.write_whole(self._written, json.dumps(table, indent=1))
+    def create(self) -> None:
+        """Create all networks, volumes and containers."""
+        table = self._adapted_table()
+        supervisor.write_whole(self._file, json.dumps(table, indent=1))
         try:
-            self._compose(f"make the project {self.project}", ["create"], compose_file.MAKING)
+            self.run(f"create the project {self.name}", ["create"], compose_file.CREATE_TIMEOUT)
         except LabError as error:
-            if why := self._subnet_in_use(table):
-                raise LabError(why) from error
+            if conflict := self._subnet_conflict(table):
+                raise LabError(conflict) from error
             if missing := self._missing_images(table):
                 raise LabError(f"{error}; the engine lacks the image {', '.join(missing)}") from error
             raise
         self._require_free_ports(table)
-        if clock_shift.made(self.run):  # a volume can be filled only when a container mounts it
-            container = self._container(self.topology.names[0])
+        if clock_shift.enabled(self._driver.run):  # a volume can be filled only once a container mounts it
+            container = self.container(service_of(self._topology, self._topology.names[0]))
             library = tar_of(clock_shift.LIBRARY, clock_shift.library(), 0o755, 0)
-            self._asking("fill the volume of clocks", lambda: container.put_archive(CLOCKS_DIR, library))
+            self._engine.request("fill the clock volume", lambda: container.put_archive(CLOCKS_DIR, library))
 
-    def _compose(self, doing: str, words: Sequence[str], timeout: float) -> None:
-        """Run a command of compose on this project. Raises LabError with compose's own message.
+    def run(self, action: str, arguments: Sequence[str], timeout: float) -> None:
+        """Run a compose command on this project. Raises LabError with compose's own message.
 
-        The directory is that of the user's files, because the `.env` there may have the values of secrets.
+        The project directory is that of the user's files, because its `.env` may hold the values of secrets.
         """
-        directory = compose_file.directory(compose_files(self.topology))
-        project = ["-p", self.project, "--project-directory", directory, "-f", str(self._written)]
-        _, why = compose_file.run([*project, *words], timeout, {supervisor.RUN: self.run.run_id})
-        if why:
-            raise LabError(f"compose could not {doing}: {why}")
+        directory = compose_file.directory(compose_files(self._topology))
+        project = ["-p", self.name, "--project-directory", directory, "-f", str(self._file)]
+        _, error = compose_file.run([*project, *arguments], timeout, {supervisor.RUN: self._engine.run_id})
+        if error:
+            raise LabError(f"compose could not {action}: {error}")
+
+    @cached_property
+    def services(self) -> dict[str, Any]:
+        """The services of the adapted compose file."""
+        return dict(supervisor.read_json(self._file).get("services", {}))
+
+    def find(self, service: str) -> Any | None:
+        """Return the container of a service, or None if there is none."""
+        return next(iter(containers_of(self._engine.client, self.name, service)), None)
+
+    def container(self, service: str) -> Any:
+        """Return the container of a service. Raises LabError if there is none."""
+        if (container := self.find(service)) is None:
+            raise LabError(f"the service {service} of the project {self.name} has no container")
+        return container
+
+    def storage(self, names: Collection[str]) -> list[Storage]:
+        """Implement `Disks.storage`, by asking the engine what the project's running containers mount."""
+        running = self._engine.client.containers.list(
+            filters={"label": f"{PROJECT_LABEL}={self.name}"}, ignore_removed=True
+        )
+        mounts = {container.labels[SERVICE_LABEL]: container.attrs["Mounts"] for container in running}
+        nodes = {service_of(self._topology, name): name for name in names}
+        return compose_disks.storage(mounts, nodes, self._driver.run.facts[disks.FACT].get("volumes", {}))
+
+    # -- explaining failures
 
     def _require_free_ports(self, table: Table) -> None:
-        """Raises LabError when somebody else has a fixed host port that the project keeps. The engine would refuse only
-        the service that publishes it, and others may have dialed it by then. The containers must exist already, so that
-        of two runs that begin together at least one sees the other.
+        """Raise LabError if a fixed host port that the project keeps is in use.
+
+        The engine would refuse only the service that publishes it, and other services may have dialed it by then. The
+        containers must already exist, so that when two runs start together, at least one sees the other.
         """
         if not (ports := compose_ports.fixed_ports(table)):
             return
-        find = partial(compose_ports.conflict, self._engine, ports, self.project)
-        if conflict := self._asking("list its containers", find):
+        find = partial(compose_ports.conflict, self._engine.client, ports, self.name)
+        if conflict := self._engine.request("list its containers", find):
             raise LabError(
                 f"{conflict}. The lab cannot move that port, because {self._host_reference}: a node that dials the "
                 "host would work on the wrong system. Free the port, or use `attach` to test a running project; if no "
-                "service dials it, take its number out of `ports`"
+                "service dials it, remove its number from `ports`"
             )
 
     def _missing_images(self, table: Table) -> list[str]:
-        """The images of the services that the engine does not have: the error of a pull may name only a registry."""
-        missing = []
+        """The images that the engine does not have. The error of a failed pull may name only a registry."""
+        missing, errors = [], self._engine.errors
         for image in sorted({one["image"] for one in table["services"].values() if one.get("image")}):
-            with suppress(self._errors.DockerException, OSError):
+            with suppress(errors.DockerException, OSError):
                 try:
-                    self._engine.images.get(image)
-                except self._errors.NotFound:
+                    self._engine.client.images.get(image)
+                except errors.NotFound:
                     missing.append(image)
         return missing
 
-    def _subnet_in_use(self, table: Table) -> str:
-        """Which network of the engine overlaps a fixed subnet of the project, and what to do; empty when none does.
+    def _subnet_conflict(self, table: Table) -> str:
+        """Say which existing network overlaps a fixed subnet of the project, and what to do; empty if none does.
 
-        The lab does not move a subnet, because its addresses may also stand in images and mounted files.
+        The lab does not move a subnet, because its addresses may also appear in images and mounted files.
         """
-        for other in self._asking("list its networks", self._engine.networks.list):
+        for other in self._engine.request("list its networks", self._engine.client.networks.list):
             project = (other.attrs.get("Labels") or {}).get(PROJECT_LABEL)
             used = _subnets((other.attrs.get("IPAM") or {}).get("Config"), "Subnet")
-            for name, network in (table.get("networks") or {}).items() if project != self.project else ():
+            for name, network in (table.get("networks") or {}).items() if project != self.name else ():
                 for subnet in _subnets((network.get("ipam") or {}).get("config"), "subnet"):
                     if any(subnet.overlaps(one) for one in used):
-                        whose = f" of the compose project {project}" if project else ""
+                        owner = f" of the compose project {project}" if project else ""
                         return (
                             f"the network {name} has the fixed subnet {subnet}, which overlaps the network "
-                            f"{other.name}{whose}: wait until that one is removed, or choose another subnet"
+                            f"{other.name}{owner}: wait until that one is removed, or choose another subnet"
                         )
         return ""
 
-    # -- the file
+    # -- adapting the file
 
-    @property
-    def _written(self) -> Path:
-        """The adapted compose file of this run. Only its owner can read it, because it may hold passwords."""
-        return self.run.path / "compose.json"
-
-    @cached_property
-    def _services(self) -> dict[str, Any]:
-        """The services of the project; empty for a project that this run did not make."""
-        return dict(supervisor.read_json(self._written).get("services", {}))
-
-    def _fitted(self) -> Table:
-        """The table of the compose file, adapted to this run."""
-        topology, own = self.topology, not self.topology.foreign
+    def _adapted_table(self) -> Table:
+        """Read the compose files, and adapt them to this run."""
+        topology, own, engine = self._topology, not self._topology.foreign, self._engine
         keys = self._make_keys() if own else {}
         said = {"LAILA_SECRET_FILE": str(keys[_FOR_THE_FILE]), "LAILA_IMAGE": topology.image} if own else {}
         table = read_services(compose_files(topology), topology, said)
-        names = {self._service(name): name for name in topology.names}
+        names = {service_of(topology, name): name for name in topology.names}
         if own:
             if not topology.compose:
-                self._require_images()
+                engine.require_images()
                 table = compose_file.without(table, set(table["services"]) - set(names))
                 agree(table, topology)
-            add_stranger(table, topology, self._service(topology.names[0]), partial(_door, table, names))
+            add_stranger(
+                table, topology, service_of(topology, topology.names[0]), partial(_door, table, names)
+            )
             for name, path in keys.items():
                 table.setdefault("secrets", {})[f"laila-lab-{name}"] = {"file": str(path)}
             names[STRANGER] = topology.stranger.name
@@ -178,127 +194,89 @@ class ComposeProject(DockerDriver):
         publish = client.port if client is not None and client.where == HERE else 0
         labels = {service: {NODE_LABEL: name} for service, name in names.items()}
         directory = compose_file.directory(compose_files(topology))
-        self._host_reference = compose_ports.host_reference(table, directory, self._engine.endpoint.machine)
+        self._host_reference = compose_ports.host_reference(table, directory, engine.client.endpoint.machine)
         keep = bool(self._host_reference)
-        fitted = compose_file.fit(table, self.project, self._labels(), labels, publish, keep_ports=keep)
-        self._add_disks(fitted, names)
-        self._add_clocks(fitted, names)
-        fit_to_engine(fitted, self._engine)
-        self._share_files(fitted)
-        return fitted
+        adapted = compose_file.adapt(table, self.name, engine.labels(), labels, publish, keep_ports=keep)
+        self._add_disks(adapted, names)
+        self._add_clocks(adapted, names)
+        adapt_to_engine(adapted, engine.client)
+        self._share_files(adapted)
+        return adapted
 
     def _share_files(self, table: Table) -> None:
-        """Make the files that services mount visible to the engine, where it may not see this program's files."""
-        if self._job is None and self._engine.endpoint.socket and not in_container():
+        """Make bind-mounted files visible to an engine that may not see this process's file system."""
+        engine = self._engine
+        if engine.job is None and engine.client.endpoint.socket and not in_container():
             return
         from laila.lab.drivers.compose.bind_mounts import BindSources  # it imports the SDK
 
         def relocate() -> None:
-            job_mounts = None if self._job is None else self._job.mounts()
-            sources = BindSources(self._engine, job_mounts, self._name("files"), self._labels())
-            sources.relocate(table, compose_file.directory(compose_files(self.topology)))
+            job_mounts = None if engine.job is None else engine.job.mounts()
+            sources = BindSources(engine.client, job_mounts, engine.name("files"), engine.labels())
+            sources.relocate(table, compose_file.directory(compose_files(self._topology)))
 
-        self._asking("take the files that the services mount", relocate)
+        engine.request("receive the files that the services mount", relocate)
 
     def _add_disks(self, table: Table, names: Mapping[str, str]) -> None:
-        """Put each volume that a node may write on a disk of its own, if the topology asks for disks."""
-        if not self.topology.state_mib:
+        """Put each volume that a node may write to on its own disk, if the topology asks for disks."""
+        topology, engine = self._topology, self._engine
+        if not topology.state_mib:
             return
-        foreign = self.topology.foreign
+        foreign = topology.foreign
         for service in names if foreign else ():
-            compose_disks.name_volumes(table, service, self._volumes_of_image(table, service), self._labels())
+            compose_disks.name_volumes(table, service, self._image_volumes(table, service), engine.labels())
         nodes = {
-            service: (name, self.node(name).state if foreign else STATE_DIR)
+            service: (name, topology.node(name).state if foreign else STATE_DIR)
             for service, name in names.items()
         }
         plan = compose_disks.plan(table, nodes)
-        whose = (0, 0, 0o777) if foreign else (NODE_UID, 0, 0o770)
-        if why := self._elsewhere or disks.hindrance() or self.disks.make(list(plan.disks.values()), *whose):
-            self.note(disks={"kind": disks.DIRECTORY, "why": why})
+        owner = (0, 0, 0o777) if foreign else (NODE_UID, 0, 0o770)
+        disk_names = list(plan.disks.values())
+        if (
+            why := engine.remote_reason
+            or disks.unavailable_reason()
+            or engine.disks.create(disk_names, *owner)
+        ):
+            record(self._driver, disks={"kind": disks.DIRECTORY, "why": why})
             return
         for volume, disk in plan.disks.items():
-            compose_file.driver_options(table, volume, self._on_disk(disk))
-        made = {f"{self.project}_{volume}": disk for volume, disk in plan.disks.items()}
+            compose_file.set_driver_options(table, volume, engine.disk_options(disk))
+        volumes = {f"{self.name}_{volume}": disk for volume, disk in plan.disks.items()}
         kind = disks.DIRECTORY if plan.why else disks.EXT4
-        self.note(disks={"kind": kind, "why": plan.why, "volumes": made, "states": plan.states})
+        record(self._driver, disks={"kind": kind, "why": plan.why, "volumes": volumes, "states": plan.states})
 
-    def _volumes_of_image(self, table: Table, service: str) -> list[str]:
-        """The paths that a service's image declares with VOLUME; none when it is not pulled or built yet."""
+    def _image_volumes(self, table: Table, service: str) -> list[str]:
+        """The paths that a service's image declares with VOLUME; none if it has not been pulled or built yet."""
         try:
-            return list(
-                self._engine.images.get(table["services"][service]["image"]).attrs["Config"].get("Volumes")
-                or ()
-            )
-        except self._errors.DockerException:
+            image = self._engine.client.images.get(table["services"][service]["image"])
+        except self._engine.errors.DockerException:
             return []
-
-    def storage(self, names: Collection[str]) -> list[Storage]:
-        """See Driver.storage. The engine says what the running containers of the project mount."""
-        listed = self._engine.containers.list(
-            filters={"label": f"{PROJECT_LABEL}={self.project}"}, ignore_removed=True
-        )
-        mounts = {one.labels[SERVICE_LABEL]: one.attrs["Mounts"] for one in listed}
-        nodes = {self._service(name): name for name in names}
-        return compose_disks.storage(mounts, nodes, self.run.facts[disks.FACT].get("volumes", {}))
+        return list(image.attrs["Config"].get("Volumes") or ())
 
     def _add_clocks(self, table: Table, names: Mapping[str, str]) -> None:
-        """Start nodes with the library that shifts clocks, if the topology asks for it."""
-        if not (volume := self._clock_volume()):
+        """Preload the clock shift library into the nodes, if the topology asks for it."""
+        if not (volume := self._engine.create_clock_volume()):
             return
         table["volumes"][_CLOCKS] = {"name": volume, "external": True}
         for service, name in names.items():
-            changed, settings = table["services"][service], self._clock_settings(name)
-            before = changed["environment"].get(_PRELOAD)
-            if before:
-                settings = {**settings, _PRELOAD: f"{settings[_PRELOAD]}:{before}"}
-            changed["environment"] |= settings
-            compose_file.mount(table, changed, _CLOCKS, CLOCKS_DIR)
+            settings, environment = table["services"][service], self._engine.clock_environment(name)
+            if preloaded := settings["environment"].get(_PRELOAD):
+                environment = {**environment, _PRELOAD: f"{environment[_PRELOAD]}:{preloaded}"}
+            settings["environment"] |= environment
+            compose_file.mount(table, settings, _CLOCKS, CLOCKS_DIR)
 
     def _make_keys(self) -> dict[str, Path]:
         """Make a file for each secret of the topology, and one for compose files. All users can read them, because
         nodes run as another user.
         """
-        folder = self.run.path / "secrets"
+        folder = self._driver.run.path / "secrets"
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         found = {}
-        for name, text in self._new_secrets(_FOR_THE_FILE).items():
+        for name, text in new_secrets(self._topology, _FOR_THE_FILE).items():
             found[name] = folder / name
             found[name].write_text(text, encoding="ascii")
             found[name].chmod(0o444)
         return found
-
-    # -- its containers
-
-    def _service(self, name: str) -> str:
-        return self.node(name).service or name
-
-    def _of_service(self, service: str) -> Any:
-        """The container of a service. Raises LabError when there is none."""
-        if (container := self._look_up(service)) is None:
-            raise LabError(f"the service {service} of the project {self.project} has no container")
-        return container
-
-    def _look_up(self, service: str) -> Any | None:
-        labels = [f"{PROJECT_LABEL}={self.project}", f"{SERVICE_LABEL}={service}", f"{ONE_OFF_LABEL}=False"]
-        found = self._engine.containers.list(all=True, filters={"label": labels}, ignore_removed=True)
-        if len(found) > 1 and self.topology.attach:
-            raise LabError(
-                f"the service {service} of {self.project} has {len(found)} containers, and a node is one"
-            )
-        return found[0] if found else None
-
-    def _find(self, name: str) -> Any | None:
-        return self._look_up(self._service(name))
-
-    def _container(self, name: str) -> Any:
-        if (container := self._find(name)) is None:
-            raise LabError(f"{name} is not there: the project {self.project} has no container of it")
-        return container
-
-    def _settings(self, name: str) -> dict[str, str]:
-        """The environment of its container."""
-        container = self._find(name)
-        return {} if container is None else environment_of(container)
 
 
 def _subnets(pools: Sequence[Mapping[str, str]] | None, key: str) -> list[Any]:
@@ -329,7 +307,7 @@ def read_services(
     return table
 
 
-def fit_to_engine(table: Table, client: Any) -> None:
+def adapt_to_engine(table: Table, client: Any) -> None:
     """Adapt health checks and volumes to this engine. Raises LabError when a network would carry nothing."""
     internal = any((network or {}).get("internal") for network in (table.get("networks") or {}).values())
     if internal and (why := podman.blocked_networks(client)):
@@ -344,33 +322,6 @@ def fit_to_engine(table: Table, client: Any) -> None:
             volume["driver_opts"] = podman.volume_options(client, volume["driver_opts"])
 
 
-def services_running(project: str) -> dict[str, Table]:
-    """The services of a project in the engine, each with `environment`, `network_mode` and `depends_on` as in a compose
-    file. Raises BadConfig that lists the existing projects.
-    """
-    with closing(connect()) as client:
-        every = client.containers.list(all=True, filters={"label": PROJECT_LABEL}, ignore_removed=True)
-    mine = [
-        one
-        for one in every
-        if one.labels[PROJECT_LABEL] == project and one.labels.get(ONE_OFF_LABEL) != "True"
-    ]
-    if not mine:
-        known = ", ".join(sorted({one.labels[PROJECT_LABEL] for one in every})) or "none"
-        raise BadConfig(f"no compose project {project!r} is here; there are: {known}")
-    ordered = sorted(mine, key=lambda one: str(one.labels[SERVICE_LABEL]))
-    return {one.labels[SERVICE_LABEL]: _as_service(one) for one in ordered}
-
-
-def _as_service(container: Any) -> Table:
-    needs = [one.split(":") for one in container.labels.get(compose_file.NEEDS_LABEL, "").split(",")]
-    return {
-        "environment": environment_of(container),
-        "network_mode": container.attrs["HostConfig"]["NetworkMode"],
-        "depends_on": {need[0]: {"condition": need[1]} for need in needs if len(need) > 1},
-    }
-
-
 def ports_of(settings: Mapping[str, str]) -> tuple[int, int]:
     listen, status = settings.get("LAILA_LISTEN", ""), settings.get("LAILA_STATUS", "")
     return int(listen.rpartition(":")[2] or PEER_PORT), int(status.rpartition(":")[2] or STATUS_PORT)
@@ -381,11 +332,6 @@ def _door(table: Table, names: Mapping[str, str], name: str) -> str:
     service = next((service for service, node in names.items() if node == name), STRANGER)
     settings = table["services"].get(service, {}).get("environment", {})
     return settings.get("LAILA_ADVERTISE") or f"{service}:{ports_of(settings)[0]}"
-
-
-def environment_of(container: Any) -> dict[str, str]:
-    pairs = container.attrs["Config"].get("Env") or []
-    return dict(pair.split("=", 1) for pair in pairs if "=" in pair)
 
 
 # -- services that are laila nodes
@@ -452,4 +398,4 @@ def _mount(table: Table, service: Table, topology: Topology, name: str) -> None:
         source = volume.read_only_of or volume.name
         compose_file.mount(table, service, source, volume.at, read_only=bool(volume.read_only_of))
         if volume.size_mib:  # in memory: no engine can limit a volume on its disk
-            compose_file.driver_options(table, source, in_memory(volume.size_mib))
+            compose_file.set_driver_options(table, source, tmpfs_options(volume.size_mib))

@@ -21,17 +21,17 @@ from typing import Any
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from laila.common.concurrency import wait_until
 from laila.common.host_port import format_address
 from laila.common.line_channel import LineChannel, Output, Program
 from laila.errors import LabError
-from laila.lab.drivers.base import Interface, PublishedPort
+from laila.lab.drivers.capabilities import Interface, PublishedPort
 from laila.lab.drivers.docker.engine import tar_of
 from laila.lab.drivers.linux.cgroups import Usage
-from laila.lab.remote.supervisor import until
 from laila.lab.topology import Topology
 
 _HEADER = struct.Struct(">BxxxL")
-_TICK = 0.05
+_POLL_INTERVAL = 0.05
 """Seconds between two questions whether a program has ended."""
 
 
@@ -52,8 +52,8 @@ class ContainerProgram(Program):
     ) -> None:
         super().__init__()
         self._api, self._stdin = api, stdin
-        more = {"stdout": True, "stderr": True, "environment": dict(environment or {})}
-        self._id: str = api.exec_create(container, list(argv), stdin=stdin, user=user, **more)["Id"]
+        options = {"stdout": True, "stderr": True, "environment": dict(environment or {})}
+        self._id: str = api.exec_create(container, list(argv), stdin=stdin, user=user, **options)["Id"]
         self._raw: Any = api.exec_start(self._id, socket=True)
         self._reader: Any = self._raw._response.raw._fp.fp
         self._socket: socket.socket = getattr(self._raw, "_sock", self._raw)
@@ -69,13 +69,13 @@ class ContainerProgram(Program):
         return True
 
     def receive(self) -> tuple[int, bytes]:
-        header = self._exactly(_HEADER.size)
+        header = self._read_exactly(_HEADER.size)
         if len(header) < _HEADER.size:
             return 0, b""
         stream, length = _HEADER.unpack(header)
-        return stream, self._exactly(length)
+        return stream, self._read_exactly(length)
 
-    def _exactly(self, count: int) -> bytes:
+    def _read_exactly(self, count: int) -> bytes:
         """The next bytes; fewer than `count` only at the end."""
         try:
             return bytes(self._reader.read(count))
@@ -84,20 +84,22 @@ class ContainerProgram(Program):
 
     def wait(self, timeout: float) -> bool:
         """See Program.wait. The engine is asked, because it can know the exit code later than the outputs end."""
-        return until(lambda: self._facts().get("ExitCode", 0) is not None, timeout, _TICK)
+        return wait_until(
+            lambda: self._inspect().get("ExitCode", 0) is not None, timeout, interval=_POLL_INTERVAL
+        )
 
     def code(self) -> int:
-        if (code := self._facts().get("ExitCode")) is None:
+        if (code := self._inspect().get("ExitCode")) is None:
             raise LabError("the engine does not know its exit code")
         return int(code)
 
-    def _facts(self) -> dict[str, Any]:
+    def _inspect(self) -> dict[str, Any]:
         """The engine's facts about the program; empty when its container is gone."""
         try:
-            facts = dict(self._api.exec_inspect(self._id))
+            info = dict(self._api.exec_inspect(self._id))
         except Exception:  # errors of the SDK or of its HTTP transport
             return {}
-        return {**facts, "ExitCode": None} if facts.get("Running") else facts  # podman says 0 until it ends
+        return {**info, "ExitCode": None} if info.get("Running") else info  # podman says 0 until it ends
 
     def unblock(self) -> None:
         with contextlib.suppress(OSError):
@@ -122,8 +124,10 @@ def host_of(engine: Any, container: Any) -> str:
         return "127.0.0.1"
     if mode.startswith("container:"):
         return host_of(engine, engine.containers.get(mode.partition(":")[2]))
-    places = [place for _, place in sorted((container.attrs["NetworkSettings"]["Networks"] or {}).items())]
-    found = [place.get(key) for key in ("IPAddress", "GlobalIPv6Address") for place in places]
+    networks = [
+        network for _, network in sorted((container.attrs["NetworkSettings"]["Networks"] or {}).items())
+    ]
+    found = [network.get(key) for key in ("IPAddress", "GlobalIPv6Address") for network in networks]
     if not (address := next(filter(None, found), "")):
         raise LabError(f"the container {container.name} has no address: it does not run, or is on no network")
     return str(address)
@@ -133,11 +137,11 @@ def published(container: Any, port: int, machine: str) -> str:
     """The `host:port` at which this machine reaches a published TCP port; empty when there is none. `machine` is the
     engine's machine, if that is another one: then its loopback addresses are of no use.
     """
-    for one in (container.attrs["NetworkSettings"].get("Ports") or {}).get(f"{port}/tcp") or ():
-        host = ipaddress.ip_address(one.get("HostIp") or "0.0.0.0")  # noqa: S104  podman leaves it empty
+    for binding in (container.attrs["NetworkSettings"].get("Ports") or {}).get(f"{port}/tcp") or ():
+        host = ipaddress.ip_address(binding.get("HostIp") or "0.0.0.0")  # noqa: S104  podman leaves it empty
         if not (machine and host.is_loopback):
-            reached = (machine or "127.0.0.1") if host.is_unspecified else str(host)
-            return format_address(reached, int(one["HostPort"]))
+            address = (machine or "127.0.0.1") if host.is_unspecified else str(host)
+            return format_address(address, int(binding["HostPort"]))
     return ""
 
 
@@ -179,10 +183,10 @@ def local_pid(container: Any) -> int:
     """
     pid = int(container.attrs["State"]["Pid"])
     try:
-        seen = [Path(f"/proc/{pid}/{name}").read_text(errors="replace") for name in ("cgroup", "mountinfo")]
+        texts = [Path(f"/proc/{pid}/{name}").read_text(errors="replace") for name in ("cgroup", "mountinfo")]
     except OSError:
         return 0
-    return pid if any(container.id in text for text in seen) else 0
+    return pid if any(container.id in text for text in texts) else 0
 
 
 # -- files
@@ -191,13 +195,13 @@ _WRITE = 'mkdir -p "$1" && head -c "$3" >"$1/$2"'
 """The shell command that writes its input to a file. It reads the exact size of the file, so that it ends by itself."""
 
 
-def carry(engine: Any, container: Any, directory: str, files: Mapping[str, bytes]) -> None:
+def copy_files(engine: Any, container: Any, directory: str, files: Mapping[str, bytes]) -> None:
     """Put files into a directory of a running container, readable by all users. Raises LabError, or an error of the
     engine's SDK.
     """
     for name, data in files.items():
-        if _hidden(container, directory):
-            _write_by_shell(engine, container, directory, name, data)
+        if _needs_shell(container, directory):
+            _write_with_shell(engine, container, directory, name, data)
         else:
             container.put_archive("/", tar_of(f"{directory.lstrip('/')}/{name}", data, 0o755, 0))
 
@@ -215,8 +219,10 @@ def fetch(container: Any, path: str) -> tuple[tarfile.TarInfo, bytes | None]:
 
 def on_volume(container: Any, directory: str) -> bool:
     """Whether a directory of a container is on a volume or a bind mount, which another container can mount too."""
-    mounts = [one for one in container.attrs.get("Mounts") or [] if one.get("Type") in ("volume", "bind")]
-    return any(f"{directory}/".startswith(f"{one['Destination'].rstrip('/')}/") for one in mounts)
+    mounts = [
+        mount for mount in container.attrs.get("Mounts") or [] if mount.get("Type") in ("volume", "bind")
+    ]
+    return any(f"{directory}/".startswith(f"{mount['Destination'].rstrip('/')}/") for mount in mounts)
 
 
 def run_on_volumes(
@@ -224,7 +230,7 @@ def run_on_volumes(
     container: Any,
     argv: Sequence[str],
     timeout: float,
-    user: str | None,
+    user: str,
     labels: Mapping[str, str],
 ) -> Output:
     """Run a program in a temporary container with the image and the volumes of another one, and without `user` as its
@@ -249,29 +255,29 @@ def run_on_volumes(
         helper.remove(force=True, v=True)  # the engine keeps the volumes that the other container has
 
 
-def _hidden(container: Any, directory: str) -> bool:
+def _needs_shell(container: Any, directory: str) -> bool:
     """Whether the engine cannot put files there, because the root is read-only or the directory is in memory."""
     settings = container.attrs["HostConfig"]
     in_memory = [*(settings.get("Tmpfs") or {})]
     in_memory += [
-        one["Destination"] for one in container.attrs.get("Mounts") or [] if one.get("Type") == "tmpfs"
+        mount["Destination"] for mount in container.attrs.get("Mounts") or [] if mount.get("Type") == "tmpfs"
     ]
-    above = [f"{place.rstrip('/')}/" for place in in_memory]
-    return bool(settings.get("ReadonlyRootfs")) or any(f"{directory}/".startswith(place) for place in above)
+    prefixes = [f"{path.rstrip('/')}/" for path in in_memory]
+    return bool(settings.get("ReadonlyRootfs")) or any(f"{directory}/".startswith(path) for path in prefixes)
 
 
-def _write_by_shell(engine: Any, container: Any, directory: str, name: str, data: bytes) -> None:
+def _write_with_shell(engine: Any, container: Any, directory: str, name: str, data: bytes) -> None:
     """Write a file by a shell in the container."""
     argv = ["sh", "-c", _WRITE, "sh", directory, name, str(len(data))]
     channel = LineChannel(ContainerProgram(engine.api, container.id, argv))
-    said = b""
+    output = b""
     try:
         channel.send(data)
-        said = b"\n".join(channel.lines())
+        output = b"\n".join(channel.lines())
     finally:
         code = channel.close()
     if code != 0:
-        why = (channel.stderr() or said.decode("utf-8", "replace")).strip() or f"exit code {code}"
+        why = (channel.stderr() or output.decode("utf-8", "replace")).strip() or f"exit code {code}"
         raise LabError(
             f"cannot copy {name} to {directory} of {container.name}, which is read-only or in memory there: {why}; "
             "give it a writable tmpfs at /tmp and a shell, or put the client into its image"
@@ -296,16 +302,16 @@ def usage_of(api: Any, container: str) -> Usage:
 
 def set_limits(api: Any, container: str, memory: int | None, swap: int | None, pids: int | None) -> None:
     """See Driver.limit. An engine cannot remove a memory limit, so 0 sets it to the machine's whole memory."""
-    wanted: dict[str, int] = {}
+    limits: dict[str, int] = {}
     if memory is not None:
-        wanted["Memory"] = memory or int(api.info()["MemTotal"])
-        wanted["MemorySwap"] = (swap or -1) if memory == 0 or swap is not None else memory
+        limits["Memory"] = memory or int(api.info()["MemTotal"])
+        limits["MemorySwap"] = (swap or -1) if memory == 0 or swap is not None else memory
     if pids is not None:
-        wanted["PidsLimit"] = pids or -1
-    updates = [wanted]
-    if wanted.get("MemorySwap") == -1:
+        limits["PidsLimit"] = pids or -1
+    updates = [limits]
+    if limits.get("MemorySwap") == -1:
         # Docker leaves the swap limit of a running container as it is, and cgroup v1 refuses more memory than that.
-        updates.insert(0, {**wanted, "MemorySwap": 2 * wanted["Memory"]})
+        updates.insert(0, {**limits, "MemorySwap": 2 * limits["Memory"]})
     for update in updates:  # the SDK's own `update_container` cannot limit processes
         api._raise_for_status(api._post_json(api._url("/containers/{0}/update", container), data=update))
 
@@ -320,28 +326,28 @@ KEY = "key"
 
 ROOT = "0"
 _USER = "10001"
-HOLD = ("sh", "-c", f"pkill -STOP -u {_USER}; for turn in $(seq 100); do "
+STOP_PROGRAMS = ("sh", "-c", f"pkill -STOP -u {_USER}; for turn in $(seq 100); do "
         f"ps -L -o stat= -u {_USER} | grep -qv '^[TtZ]' || exit 0; sleep 0.05; done; exit 1")  # fmt: skip
 """Stops every program of the node's user and waits until all have stopped. A program that waits for FUSE cannot be
 frozen when its FUSE daemon is frozen already. So programs stop first, while the daemons still answer them.
 """
-LET_GO = ("pkill", "-CONT", "-u", _USER)
+CONTINUE_PROGRAMS = ("pkill", "-CONT", "-u", _USER)
 
 
-def volume_settings(topology: Topology, name: str) -> dict[str, str]:
+def volume_environment(topology: Topology, name: str) -> dict[str, str]:
     """The environment variables of the program that mounts the volume; empty for a node without a network volume."""
     volume = topology.network_volume_of(name)
     if volume is None:
         return {}
     sharing = [node for node in topology.names if volume.mounted_by(node)]
-    again = [v.at for v in topology.volumes_of(name) if v.read_only_of == volume.name]
+    read_only = [v.at for v in topology.volumes_of(name) if v.read_only_of == volume.name]
     return {
         "VOLUME_KIND": volume.kind,
         "VOLUME_AT": volume.at,
         "VOLUME_NODE": name,
         "VOLUME_NODES": ",".join(sharing),
         "VOLUME_KEY": f"{KEY_DIR}/{KEY}",
-        **({"VOLUME_READ_ONLY_AT": again[0]} if again else {}),
+        **({"VOLUME_READ_ONLY_AT": read_only[0]} if read_only else {}),
     }
 
 

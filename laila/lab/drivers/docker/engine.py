@@ -13,10 +13,9 @@ from contextlib import closing
 from functools import partial
 from typing import Any
 
-import laila.lab.drivers.docker.job_container as job_container
-import laila.lab.drivers.docker.podman as podman
 from laila.common.system.macos import IS_MACOS
 from laila.errors import LabError
+from laila.lab.drivers.docker import job_container, podman
 from laila.lab.drivers.docker.endpoint import DEFAULT_HOST, EngineEndpoint
 
 RUN_LABEL = "laila.lab.run"
@@ -25,6 +24,8 @@ MODE_LABEL = "laila.lab.mode"
 CONTROLLER_LABEL = "laila.lab.controller"
 JOB_LABEL = "laila.lab.job"
 """The id of the container in which the controller runs, if that is a container of this engine."""
+NO_OWN_NETWORK = ("host", "none", "container:", "service:")
+"""The network modes in which a container has no network of its own."""
 
 
 def connect(timeout: int = 60, endpoint: EngineEndpoint | None = None) -> Any:
@@ -40,7 +41,7 @@ def connect(timeout: int = 60, endpoint: EngineEndpoint | None = None) -> Any:
         _try_socket(endpoint.socket)
         return _client(docker, endpoint, timeout)
     except Exception as error:  # the SDK lets errors of requests and urllib3 through
-        reason = f"{endpoint}: {getattr(error, 'strerror', None) or short(error)}"
+        reason = f"{endpoint}: {getattr(error, 'strerror', None) or error_summary(error)}"
         advice = "start one, such as Docker Desktop" if IS_MACOS else "start one, or use --driver process"
         raise LabError(f"no container engine answers ({reason}); {advice}") from error
 
@@ -75,7 +76,7 @@ def _try_socket(path: str) -> None:
             probe.connect(path)
 
 
-def hindrance(*images: str) -> str | None:
+def unavailable_reason(*images: str) -> str:
     """Why containers of these images cannot be used here, or None when they can. laila's own nodes, for which images
     are named, also need an internal network.
     """
@@ -84,11 +85,11 @@ def hindrance(*images: str) -> str | None:
     except LabError as error:
         return str(error)
     with closing(client):
-        missing = next((absent(image) for image in images if not client.images.list(name=image)), None)
-        return missing or (podman.blocked_networks(client) if images else "") or None
+        missing = next((missing_image(image) for image in images if not client.images.list(name=image)), None)
+        return missing or (podman.blocked_networks(client) if images else "")
 
 
-def elsewhere(client: Any) -> str:
+def remote_reason(client: Any) -> str:
     """Why root on this machine cannot see the engine's containers as processes and mount in them; empty when it can."""
     if not client.endpoint.socket:
         return f"the engine is on another machine ({client.endpoint})"
@@ -103,7 +104,7 @@ def elsewhere(client: Any) -> str:
     return ""
 
 
-def no_cgroups(client: Any) -> str:
+def no_cgroups_reason(client: Any) -> str:
     """Why the engine can neither pause nor limit containers; empty when it can."""
     info = client.info()
     if _rootless(info) and info.get("CgroupVersion") == "1":
@@ -123,7 +124,7 @@ def has_start_interval(client: Any) -> bool:
     return tuple(map(int, client.api.api_version.split("."))) >= (1, 44)
 
 
-def absent(image: str) -> str:
+def missing_image(image: str) -> str:
     """Say that an image is missing, and how to build it. The scripts in tools/ need Linux."""
     kind = image.partition(":")[0].removeprefix("laila-")
     kind = kind if kind in ("volumes", "faults", "sshd") else "node"
@@ -132,7 +133,7 @@ def absent(image: str) -> str:
     return f"the engine has no image {image}; build it with {tool}"
 
 
-def short(error: BaseException) -> str:
+def error_summary(error: BaseException) -> str:
     """The last line of an error. Of the SDK's errors it takes the engine's own words, without status and URL."""
     explanation = getattr(error, "explanation", None)
     while error.args and isinstance(error.args[-1], Exception):  # requests and urllib3 wrap the cause
@@ -147,17 +148,19 @@ def labelled(client: Any, label: str) -> Iterator[tuple[str, Any]]:
     """
     containers = partial(client.containers.list, all=True, ignore_removed=True)
     lists = {"container": containers, "network": client.networks.list, "volume": client.volumes.list}
-    for kind, listed in lists.items():
-        found = listed(filters={"label": label})
-        for one in sorted(found, key=lambda one: str(one.attrs.get("Created")), reverse=True):
-            yield kind, one
+    for kind, list_resources in lists.items():
+        resources = list_resources(filters={"label": label})
+        for resource in sorted(
+            resources, key=lambda resource: str(resource.attrs.get("Created")), reverse=True
+        ):
+            yield kind, resource
 
 
 def labelled_runs(client: Any) -> list[tuple[str, str, str]]:
     """(run id, mode, controller) of all labelled containers, networks and volumes, each once, for `laila lab gc`."""
     found = [
-        (one[RUN_LABEL], one.get(MODE_LABEL, ""), one.get(CONTROLLER_LABEL, ""))
-        for one in _run_labels(client)
+        (labels[RUN_LABEL], labels.get(MODE_LABEL, ""), labels.get(CONTROLLER_LABEL, ""))
+        for labels in _run_labels(client)
     ]
     return list(dict.fromkeys(found))
 
@@ -174,12 +177,12 @@ def runs_of_other_jobs(client: Any) -> dict[str, bool]:
 
 
 def _run_labels(client: Any) -> list[dict[str, str]]:
-    return [labels_of(kind, one) for kind, one in labelled(client, RUN_LABEL)]
+    return [labels_of(kind, resource) for kind, resource in labelled(client, RUN_LABEL)]
 
 
-def labels_of(kind: str, one: Any) -> dict[str, str]:
+def labels_of(kind: str, resource: Any) -> dict[str, str]:
     """The labels of an object that `labelled` has returned."""
-    return dict(one.labels if kind == "container" else one.attrs["Labels"])
+    return dict(resource.labels if kind == "container" else resource.attrs["Labels"])
 
 
 def tar_of(name: str, data: bytes, mode: int, uid: int) -> bytes:

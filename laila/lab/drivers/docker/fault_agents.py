@@ -22,17 +22,17 @@ from typing import Any
 from laila.common.line_channel import LineChannel, LocalProgram
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.docker.containers import ContainerProgram, local_pid
-from laila.lab.drivers.docker.engine import absent, elsewhere, short, tar_of
+from laila.lab.drivers.docker.engine import error_summary, missing_image, remote_reason, tar_of
 from laila.lab.remote import supervisor
 
 AGENT = Path(__file__).parents[2] / "remote" / "fault_agent.py"
 IMAGE = "laila-faults:dev"
-CHOICE = "LAILA_LAB_AGENTS"
+MODE_VARIABLE = "LAILA_LAB_AGENTS"
 AGENT_LABEL = "laila.lab.agent"
 _SYSTEM_PATHS = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
-def start_here(pid: int, run_id: str, *, lease: float = 0.0) -> LineChannel:
+def start_on_host(pid: int, run_id: str, *, lease: float = 0.0) -> LineChannel:
     """Start an agent on this host, in the namespaces of that process. Raises LabError. It has its own session, so that
     Ctrl-C in a terminal does not end it before its controller has healed the fault.
     """
@@ -43,18 +43,18 @@ def start_here(pid: int, run_id: str, *, lease: float = 0.0) -> LineChannel:
 
 
 @functools.cache
-def trial() -> Mapping[str, str]:
+def missing_host_features() -> Mapping[str, str]:
     """For each packet feature, why this machine's kernel and programs cannot do it; empty when they can."""
     try:
-        done = supervisor.run_program([sys.executable, "-I", str(AGENT), "--try"], 60)
-        done.check_returncode()
-        found: dict[str, str] = json.loads(done.stdout)
+        result = supervisor.run_program([sys.executable, "-I", str(AGENT), "--try"], 60)
+        result.check_returncode()
+        found: dict[str, str] = json.loads(result.stdout)
         return found
     except (subprocess.SubprocessError, ValueError) as error:
-        return {"drop": f"the fault agent cannot be tried here: {short(error)}"}
+        return {"drop": f"the fault agent cannot be tried here: {error_summary(error)}"}
 
 
-def no_rights() -> str:
+def no_privileges_reason() -> str:
     """Why this process cannot enter a container of this machine; empty when it can."""
     if platform.system() != "Linux":
         return f"containers are not processes of this machine ({platform.system()})"
@@ -65,7 +65,7 @@ def no_rights() -> str:
     return f"this process lacks {' and '.join(missing)}" if missing else ""
 
 
-class ContainerAgents:
+class AgentLauncher:
     """The fault agents of one run's containers. `labels` and `name` make labels and names for what the run creates."""
 
     def __init__(
@@ -75,44 +75,39 @@ class ContainerAgents:
         self._labels = labels
         self._name = name
         self._run_id = run_id
-        self._choice = os.environ.get(CHOICE, "auto")
-        if self._choice not in ("auto", "host", "side"):
-            raise BadConfig(f"{CHOICE} must be auto, host or side, not {self._choice!r}")
+        self._mode = os.environ.get(MODE_VARIABLE, "auto")
+        if self._mode not in ("auto", "host", "side"):
+            raise BadConfig(f"{MODE_VARIABLE} must be auto, host or side, not {self._mode!r}")
 
     # -- what can be done
 
-    def lacks(self, feature: str) -> str:
+    def missing_feature(self, feature: str) -> str:
         """Why agents lack a packet feature here (a key of `fault_agent.FEATURES`), and what to do about it;
         empty when they have it.
         """
-        not_here = self.not_here()
-        if not not_here:
-            why = trial().get(feature, "")
-            if not why or self._choice == "host":
+        reason = self.no_host_agents_reason()
+        if not reason:
+            why = missing_host_features().get(feature, "")
+            if not why or self._mode == "host":
                 return why and f"{why} (root's own iptables on this host is used)"
-            not_here = why
-        if self._choice == "host":
-            return f"{not_here}, and {CHOICE}=host allows no other way"
+            reason = why
+        if self._mode == "host":
+            return f"{reason}, and {MODE_VARIABLE}=host allows no other way"
         if not self._engine.images.list(name=IMAGE):
-            return f"{not_here}; a side container would do it, but {absent(IMAGE)}"
+            return f"{reason}; a side container would do it, but {missing_image(IMAGE)}"
         return ""
 
-    def mounts(self) -> str:
-        """Why no agent can mount in a container here; empty when one can."""
-        why = self.not_here()
-        return why and f"{why}: only root beside the engine can mount over a directory of a container"
-
-    def not_here(self) -> str:
+    def no_host_agents_reason(self) -> str:
         """Why the agents cannot be processes of this host; empty when they can."""
-        if self._choice == "side":
-            return f"{CHOICE}=side keeps agents out of this host"
-        return no_rights() or self._elsewhere
+        if self._mode == "side":
+            return f"{MODE_VARIABLE}=side keeps agents out of this host"
+        return no_privileges_reason() or self._remote_reason
 
     @functools.cached_property
-    def _elsewhere(self) -> str:
+    def _remote_reason(self) -> str:
         name = str(self._engine.info().get("Name", ""))
         other = "" if name == socket.gethostname() else f"this is no process of the engine's machine ({name})"
-        return elsewhere(self._engine) or other
+        return remote_reason(self._engine) or other
 
     # -- starting and ending agents
 
@@ -120,11 +115,11 @@ class ContainerAgents:
         """Start an agent for a running container. Raises LabError."""
         container.reload()
         pid = local_pid(container)
-        not_here = self.not_here() or ("" if pid else f"{node} is no process of this machine")
-        if not not_here and (self._choice == "host" or not trial().get("drop")):
-            return start_here(pid, self._run_id)
-        if self._choice == "host":
-            raise LabError(f"no fault agent for {node}: {not_here}")
+        reason = self.no_host_agents_reason() or ("" if pid else f"{node} is no process of this machine")
+        if not reason and (self._mode == "host" or not missing_host_features().get("drop")):
+            return start_on_host(pid, self._run_id)
+        if self._mode == "host":
+            raise LabError(f"no fault agent for {node}: {reason}")
         side = self._side_container(node, container)
         return LineChannel(ContainerProgram(self._engine.api, side.id, ["python3", "-I", f"/{AGENT.name}"]))
 
@@ -137,8 +132,8 @@ class ContainerAgents:
                 return old
             old.remove(force=True)
         if not self._engine.images.list(name=IMAGE):
-            raise LabError(f"no fault agent for {node}: {absent(IMAGE)}")
-        made = self._engine.containers.create(
+            raise LabError(f"no fault agent for {node}: {missing_image(IMAGE)}")
+        side = self._engine.containers.create(
             IMAGE,
             name=side_name,
             labels=self._labels(**{AGENT_LABEL: started}),
@@ -149,6 +144,6 @@ class ContainerAgents:
             mem_limit="256m",
             pids_limit=256,
         )
-        made.put_archive("/", tar_of(AGENT.name, AGENT.read_bytes(), 0o444, 0))
-        made.start()
-        return made
+        side.put_archive("/", tar_of(AGENT.name, AGENT.read_bytes(), 0o444, 0))
+        side.start()
+        return side

@@ -21,7 +21,7 @@ from laila.common.system import mounts
 from laila.errors import LabError
 
 _ID = re.compile(r"(?<![0-9a-f])[0-9a-f]{64}(?![0-9a-f])")
-_ENGINES_FILES = ("/etc/hostname", "/etc/hosts", "/etc/resolv.conf")
+_ENGINE_FILES = ("/etc/hostname", "/etc/hosts", "/etc/resolv.conf")
 
 
 @functools.cache
@@ -35,7 +35,7 @@ def _candidates() -> tuple[str, ...]:
     with suppress(OSError):  # macOS has no /proc
         found += _ID.findall(Path("/proc/self/cgroup").read_text(errors="replace"))[::-1]
         table = mounts.parse(mounts.MOUNTINFO.read_text(errors="replace")).values()
-        found += [one for mount in table if mount.point in _ENGINES_FILES for one in _ID.findall(mount.root)]
+        found += [one for mount in table if mount.point in _ENGINE_FILES for one in _ID.findall(mount.root)]
     found += re.findall(r"^[0-9a-f]{12}$", socket.gethostname())
     return tuple(dict.fromkeys(found))
 
@@ -62,10 +62,10 @@ def has_ended(client: Any, container_id: str) -> bool:
 class JobContainer:
     """This process's own container. `joining` is called with the id of a network before it is joined. Thread-safe."""
 
-    def __init__(self, client: Any, container_id: str, joining: Callable[[str], None]) -> None:
+    def __init__(self, client: Any, container_id: str, on_join: Callable[[str], None]) -> None:
         self.id = container_id
         self._client = client
-        self._joining = joining
+        self._on_join = on_join
         self._lock = threading.Lock()
 
     def mounts(self) -> dict[str, str]:
@@ -107,7 +107,7 @@ class JobContainer:
         if (endpoint.get("IPAMConfig") or {}).get("IPv4Address"):
             # The engine would hand out the lowest free address, which may be the fixed one of a node that is down.
             settings["IPAMConfig"] = {"IPv4Address": _highest_free(api.inspect_network(network), endpoint)}
-        self._joining(network)
+        self._on_join(network)
         request = {"Container": container.id, "EndpointConfig": settings}  # the SDK cannot set the priority
         api._raise_for_status(api._post_json(api._url("/networks/{0}/connect", network), data=request))
 

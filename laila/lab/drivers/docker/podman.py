@@ -28,7 +28,7 @@ def version(client: Any) -> tuple[int, ...]:
     return ()
 
 
-def no_updates(client: Any) -> str:
+def no_updates_reason(client: Any) -> str:
     """Why the engine cannot change the limits of a container; empty when it can."""
     if () < (found := version(client)) < (5, 1):
         return f"podman {'.'.join(map(str, found))} cannot change limits by the Docker API; use podman 5.1 or later"

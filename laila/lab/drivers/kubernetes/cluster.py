@@ -20,12 +20,14 @@ from laila.common.line_channel import STDERR, STDOUT, Program
 from laila.errors import LabError, LailaError
 
 T = TypeVar("T")
-_SECONDS = 30
+_REQUEST_TIMEOUT = 30
 """The time limit of one request, in seconds. Clients before release 37 accept only whole numbers."""
-_HOW = "set KUBECONFIG to the file of a cluster, and --context (or LAILA_LAB_CONTEXT) to one of its contexts"
+_REMEDY = (
+    "set KUBECONFIG to the file of a cluster, and --context (or LAILA_LAB_CONTEXT) to one of its contexts"
+)
 CONTEXT = "LAILA_LAB_CONTEXT"
 FIELD_MANAGER = "laila-lab"
-NEEDED = (
+REQUIRED_PERMISSIONS = (
     ("create", "", "namespaces"),
     ("delete", "", "namespaces"),
     ("create", "", "secrets"),
@@ -37,11 +39,11 @@ NEEDED = (
 )
 """The rights without which no node can be started: verb, group, resource."""
 _STDIN, _STATUS, _CLOSE = 0, 3, 255
-_GOODBYE = 8
+_CLOSE_OPCODE = 8
 """The opcode of a websocket's last message."""
 _V5, _V4 = "v5.channel.k8s.io", "v4.channel.k8s.io"
 _BLOCK = 32768
-_CONNECTS = 20.0
+_CONNECT_TIMEOUT = 20.0
 
 
 def library() -> Any:
@@ -54,7 +56,7 @@ def library() -> Any:
         ) from error
 
 
-def short(error: BaseException) -> str:
+def error_summary(error: BaseException) -> str:
     """The API server's message, in one line."""
     body = getattr(error, "body", None) or getattr(error, "resp_body", None)  # the second is a websocket's
     if body:
@@ -76,7 +78,7 @@ class Cluster:
         self.kubeconfig = kubeconfig or os.environ.get("KUBECONFIG", "")
         self.client: Any = kubernetes.client
         self.errors: Any = importlib.import_module("kubernetes.client.exceptions")
-        self._lost: type[Exception] = importlib.import_module("urllib3.exceptions").HTTPError
+        self._http_error: type[Exception] = importlib.import_module("urllib3.exceptions").HTTPError
         bad_yaml: type[Exception] = importlib.import_module("yaml").YAMLError
         self.configuration = self.client.Configuration()
         config: Any = kubernetes.config
@@ -87,9 +89,9 @@ class Cluster:
                 client_configuration=self.configuration,
             )
         except config.ConfigException as error:
-            self._inside(config, error)
+            self._load_in_cluster(config, error)
         except (OSError, ValueError, TypeError, KeyError, bad_yaml) as error:
-            raise LabError(f"the kubeconfig cannot be read ({short(error)}): {_HOW}") from error
+            raise LabError(f"the kubeconfig cannot be read ({error_summary(error)}): {_REMEDY}") from error
         self.configuration.retries = False
         self.api = self.client.ApiClient(self.configuration)
         self.core = self.client.CoreV1Api(self.api)
@@ -97,7 +99,7 @@ class Cluster:
         self.storage = self.client.StorageV1Api(self.api)
         self.reviews = self.client.AuthorizationV1Api(self.api)
 
-    def _inside(self, config: Any, why: Exception) -> None:
+    def _load_in_cluster(self, config: Any, why: Exception) -> None:
         """Without a kubeconfig and a context, use the service account of the pod in which this runs. Raises
         LabError.
         """
@@ -105,7 +107,7 @@ class Cluster:
             with contextlib.suppress(config.ConfigException):
                 config.load_incluster_config(client_configuration=self.configuration)
                 return
-        raise LabError(f"no cluster is known here ({short(why)}): {_HOW}") from why
+        raise LabError(f"no cluster is known here ({error_summary(why)}): {_REMEDY}") from why
 
     def close(self) -> None:
         self.api.close()
@@ -116,29 +118,29 @@ class Cluster:
         # Unlike Path's method, this function raises no error for a user without a home.
         return os.pathsep.join(str(Path(one).absolute()) for one in map(os.path.expanduser, files))
 
-    def ask(self, doing: str, ask: Callable[..., T], *words: Any, **more: Any) -> T:
+    def request(self, action: str, request: Callable[..., T], *words: Any, **kwargs: Any) -> T:
         """Send a request to the API server. Its errors become a LabError that says what the cluster did not do."""
         try:
-            return ask(*words, **{"_request_timeout": _SECONDS, **more})
+            return request(*words, **{"_request_timeout": _REQUEST_TIMEOUT, **kwargs})
         except LailaError:
             raise  # laila's own errors, some of which are OSErrors too
         except self.errors.ApiException as error:
             hint = {401: "; log in again", 403: "; ask for the rights that docs/lab/drivers.md lists"}
             raise LabError(
-                f"the cluster did not {doing}: {short(error)}{hint.get(error.status, '')}"
+                f"the cluster did not {action}: {error_summary(error)}{hint.get(error.status, '')}"
             ) from error
-        except (self._lost, OSError) as error:
-            raise LabError(f"{self.where} does not answer ({short(error)}): {_HOW}") from error
+        except (self._http_error, OSError) as error:
+            raise LabError(f"{self.where} does not answer ({error_summary(error)}): {_REMEDY}") from error
 
     def create(self, body: Mapping[str, Any]) -> None:
         """Create an object of any kind."""
         make: Any = importlib.import_module("kubernetes.utils.create_from_yaml").create_from_yaml_single_item
-        self.ask(f"make a {body['kind']}", make, self.api, body, field_manager=FIELD_MANAGER)
+        self.request(f"make a {body['kind']}", make, self.api, body, field_manager=FIELD_MANAGER)
 
-    def find(self, doing: str, ask: Callable[..., T], *words: Any, **more: Any) -> T | None:
+    def find(self, action: str, request: Callable[..., T], *words: Any, **kwargs: Any) -> T | None:
         """As `ask`, but None when the object does not exist."""
         try:
-            return self.ask(doing, ask, *words, **more)
+            return self.request(action, request, *words, **kwargs)
         except LabError as error:
             if self.status(error) == 404:
                 return None
@@ -155,40 +157,44 @@ class Cluster:
 
     def version(self) -> str:
         """The cluster's version. The request also shows that the cluster answers."""
-        asked = self.ask("report its version", self.client.VersionApi(self.api).get_code)
-        return str(asked.git_version)
+        response = self.request("report its version", self.client.VersionApi(self.api).get_code)
+        return str(response.git_version)
 
-    def may(self, verb: str, group: str, resource: str) -> bool:
+    def allowed(self, verb: str, group: str, resource: str) -> bool:
         """Whether this user has a right."""
         name, _, sub = resource.partition("/")
         what = {"verb": verb, "group": group, "resource": name, "subresource": sub, "namespace": ""}
         review = {"spec": {"resourceAttributes": what}}
-        asked = self.ask("report the user's rights", self.reviews.create_self_subject_access_review, review)
-        return bool(asked.status.allowed)
+        response = self.request(
+            "report the user's rights", self.reviews.create_self_subject_access_review, review
+        )
+        return bool(response.status.allowed)
 
-    def denied(self, rights: Iterable[tuple[str, str, str]], joined: str = " nor ") -> str:
+    def denied(self, permissions: Iterable[tuple[str, str, str]], separator: str = " nor ") -> str:
         """The rights (verb, group, resource) that this user lacks, as a sentence that says what to do; empty when there
         are none.
         """
         try:
-            missing = [f"{verb} {what}" for verb, group, what in rights if not self.may(verb, group, what)]
+            missing = [
+                f"{verb} {what}" for verb, group, what in permissions if not self.allowed(verb, group, what)
+            ]
         except LabError as error:
             return str(error)
-        help = "ask for these rights (docs/lab/drivers.md)"
-        return f"on {self.where} you may not {joined.join(missing)}: {help}" if missing else ""
+        remedy = "ask for these rights (docs/lab/drivers.md)"
+        return f"on {self.where} you may not {separator.join(missing)}: {remedy}" if missing else ""
 
-    def hindrance(self) -> str:
+    def unavailable_reason(self) -> str:
         """Why no lab can be made on this cluster; empty when one can."""
         try:
             self.version()
         except LabError as error:
             return str(error)
-        return self.denied(NEEDED, ", ")
+        return self.denied(REQUIRED_PERMISSIONS, ", ")
 
     def namespaces(self, label: str) -> list[dict[str, Any]]:
         """The metadata of the namespaces that have a label. The request has a time limit of five seconds."""
-        ask = self.core.list_namespace
-        listed = self.ask("list namespaces", ask, label_selector=label, _request_timeout=5).items
+        request = self.core.list_namespace
+        listed = self.request("list namespaces", request, label_selector=label, _request_timeout=5).items
         return [self.api.sanitize_for_serialization(one.metadata) for one in listed]
 
     def default_class(self) -> str:
@@ -197,12 +203,12 @@ class Cluster:
         """
         mark = "storageclass.kubernetes.io/is-default-class"
         try:
-            listed = self.ask("list storage classes", self.storage.list_storage_class).items
+            listed = self.request("list storage classes", self.storage.list_storage_class).items
         except LabError:
             return ""
         for one in listed:
-            notes: Mapping[str, str] = one.metadata.annotations or {}
-            if notes.get(mark) == "true":
+            annotations: Mapping[str, str] = one.metadata.annotations or {}
+            if annotations.get(mark) == "true":
                 return str(one.metadata.name)
         return ""
 
@@ -216,15 +222,15 @@ class Cluster:
 def exit_code(status: bytes) -> int:
     """The exit code in the last message of a program. Raises LabError when the program was never started."""
     try:
-        told = json.loads(status)
+        message = json.loads(status)
     except ValueError as error:
         raise LabError("the connection to the cluster ended before the program did") from error
-    if told.get("status") == "Success":
+    if message.get("status") == "Success":
         return 0
-    for cause in (told.get("details") or {}).get("causes") or ():
+    for cause in (message.get("details") or {}).get("causes") or ():
         if cause.get("reason") == "ExitCode":
             return int(cause["message"])
-    raise LabError(f"the cluster did not run the program: {told.get('message') or 'it does not say why'}")
+    raise LabError(f"the cluster did not run the program: {message.get('message') or 'it does not say why'}")
 
 
 class PodProgram(Program):
@@ -273,7 +279,7 @@ class PodProgram(Program):
                 kind, data = self._socket.recv_data()
             except Exception:  # closed by another thread or by the cluster: treated as the end
                 break
-            if kind == _GOODBYE:  # it has no byte that names a stream
+            if kind == _CLOSE_OPCODE:  # it has no byte that names a stream
                 break
             if data and data[0] == _STATUS:
                 self._status += data[1:]
@@ -299,7 +305,7 @@ class PodProgram(Program):
             self._socket.shutdown()
 
 
-def _connect(cluster: Cluster, url: str, doing: str) -> Any:
+def _connect(cluster: Cluster, url: str, action: str) -> Any:
     websocket: Any = importlib.import_module("websocket")
     settings = cluster.configuration
     token = settings.auth_settings().get("BearerToken")  # this also renews an expired token
@@ -314,9 +320,9 @@ def _connect(cluster: Cluster, url: str, doing: str) -> Any:
     if getattr(settings, "tls_server_name", None):
         options["server_hostname"] = settings.tls_server_name
     try:
-        made = websocket.create_connection(
+        connection = websocket.create_connection(
             url,
-            timeout=_CONNECTS,
+            timeout=_CONNECT_TIMEOUT,
             header=[f"{name}: {value}" for name, value in headers.items()],
             subprotocols=[_V5, _V4],
             sslopt=options,
@@ -325,6 +331,6 @@ def _connect(cluster: Cluster, url: str, doing: str) -> Any:
             skip_utf8_validation=True,
         )
     except (websocket.WebSocketException, OSError) as error:
-        raise LabError(f"the cluster did not {doing}: {short(error)}") from error
-    made.settimeout(None)
-    return made
+        raise LabError(f"the cluster did not {action}: {error_summary(error)}") from error
+    connection.settimeout(None)
+    return connection

@@ -81,15 +81,15 @@ def namespace(run: Run, home: str) -> Object:
     }
 
 
-def labelled_runs(heads: Iterable[Mapping[str, Any]], home: str) -> Iterator[tuple[str, str, str]]:
+def labelled_runs(namespaces: Iterable[Mapping[str, Any]], home: str) -> Iterator[tuple[str, str, str]]:
     """(run id, mode, controller) of the namespaces that `namespace` made for this registry. `heads` are the metadata of
     namespaces.
     """
-    for one in heads:
-        labels, notes = one.get("labels", {}), one.get("annotations", {})
+    for one in namespaces:
+        labels, annotations = one.get("labels", {}), one.get("annotations", {})
         run_id = labels.get(RUN_LABEL, "")
-        if run_id and one["name"] == namespace_name(run_id) and notes.get(HOME) == home:
-            yield run_id, labels.get(MODE_LABEL, ""), notes.get(CONTROLLER, "")
+        if run_id and one["name"] == namespace_name(run_id) and annotations.get(HOME) == home:
+            yield run_id, labels.get(MODE_LABEL, ""), annotations.get(CONTROLLER, "")
 
 
 def secret(run: Run, name: str, text: str) -> Object:
@@ -155,7 +155,7 @@ def claim(run: Run, name: str, mode: str, size: str, storage_class: str) -> Obje
     return {**_head("v1", "PersistentVolumeClaim", run, name), "spec": spec}
 
 
-def door(name: str) -> str:
+def peer_address(name: str) -> str:
     return f"{pod_name(name)}.{SERVICE}:{PEER_PORT}"
 
 
@@ -216,13 +216,13 @@ def _pod(run: Run, topology: Topology, name: str, *, claimed: bool) -> Object:
             "seccompProfile": {"type": "RuntimeDefault"},
         },
         "nodeSelector": {"kubernetes.io/os": "linux"},
-        "affinity": _apart(),
+        "affinity": _anti_affinity(),
         "containers": [_container(run, topology, name)],
         "volumes": volumes,
     }
 
 
-def _apart() -> Object:
+def _anti_affinity() -> Object:
     """Prefer one machine for each node, because two nodes on one machine fail together. With fewer machines, nodes
     share.
     """
@@ -233,7 +233,7 @@ def _apart() -> Object:
 
 def _container(run: Run, topology: Topology, name: str) -> Object:
     limits = topology.resources
-    settings = node_environment(topology, name, door, PLACES)
+    settings = node_environment(topology, name, peer_address, PLACES)
     settings |= {supervisor.PLACE: PLACE, supervisor.RUN: run.run_id}
     mounts: list[Object] = [
         {"name": "state", "mountPath": STATE_DIR},
@@ -304,7 +304,7 @@ def _head(version: str, kind: str, run: Run, name: str) -> Object:
 
 # -- the status of a pod
 
-HOPELESS = frozenset(
+FATAL_REASONS = frozenset(
     {
         "CreateContainerConfigError",
         "CreateContainerError",
@@ -330,22 +330,22 @@ def status_of(pod: Any, name: str) -> Any | None:
     return next((one for one in statuses if one.name == name), None)
 
 
-def runs(pod: Any | None, name: str) -> bool:
+def is_running(pod: Any | None, name: str) -> bool:
     if pod is None or pod.metadata.deletion_timestamp is not None:
         return False
     status = status_of(pod, name)
     return status is not None and status.state.running is not None
 
 
-def trouble(pod: Any, name: str) -> str:
+def start_failure(pod: Any, name: str) -> str:
     """Why a container will not run, with what to do; empty while it still may."""
     status = status_of(pod, name)
     waiting = None if status is None else status.state.waiting
-    if waiting is None or waiting.reason not in HOPELESS:
+    if waiting is None or waiting.reason not in FATAL_REASONS:
         return ""
-    said = " ".join((waiting.message or "").split())[:200]
+    message = " ".join((waiting.message or "").split())[:200]
     remedy = _REMEDIES.get(waiting.reason, "")
-    return f"{waiting.reason}{f' ({said})' if said else ''}{f': {remedy}' if remedy else ''}"
+    return f"{waiting.reason}{f' ({message})' if message else ''}{f': {remedy}' if remedy else ''}"
 
 
 def progress(pod: Any | None) -> str:
@@ -359,8 +359,8 @@ def progress(pod: Any | None) -> str:
         if status.state.waiting is not None:
             return f"its container waits: {status.state.waiting.reason}"
         if status.state.terminated is not None:
-            ended = status.state.terminated
-            return f"its container ended with {ended.exit_code} ({ended.reason})"
+            terminated = status.state.terminated
+            return f"its container ended with {terminated.exit_code} ({terminated.reason})"
     return f"its pod is {str(pod.status.phase).lower()}"
 
 

@@ -12,13 +12,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from laila.common.concurrency import wait_until
 from laila.errors import LabError, LailaError
-from laila.lab.polling import wait_until
 from laila.lab.remote.supervisor import PROC, stat_fields
 
 MEMORY, PIDS, IO = "memory", "pids", "io"
 _ROOT = Path("/sys/fs/cgroup")
-_CAME_FROM = Path("/proc/self/cgroup")
+_OWN_CGROUP = Path("/proc/self/cgroup")
 _PARENT, _THREADS, _RESIDENT_PAGES = 1, 17, 21
 """Positions in `stat_fields`."""
 
@@ -44,13 +44,13 @@ class _Controller:
     name: str
     root: Path
     limit: str
-    now: str = ""
-    nothing: str = ""
+    current: str = ""
+    unlimited: str = ""
     """The text that means no limit; empty where each device has a limit of its own."""
 
-    def home(self, of: Path = _CAME_FROM) -> Path:
+    def group_of(self, proc_file: Path = _OWN_CGROUP) -> Path:
         """The control group of a process, by default of this one."""
-        for line in of.read_text(encoding="ascii").splitlines():
+        for line in proc_file.read_text(encoding="ascii").splitlines():
             _, controllers, path = line.split(":", 2)
             if (not controllers and _unified()) or self.name in controllers.split(","):
                 return self.root / path.lstrip("/")
@@ -65,9 +65,11 @@ def _controllers() -> dict[str, _Controller]:
     """The controllers of this machine that can limit processes."""
     pids = ("pids.max", "pids.current", "max")
     if _unified():
-        has = (_ROOT / "cgroup.controllers").read_text(encoding="ascii").split()
+        available = (_ROOT / "cgroup.controllers").read_text(encoding="ascii").split()
         files = {MEMORY: ("memory.max", "memory.current", "max"), PIDS: pids, IO: ("io.max",)}
-        return {name: _Controller(name, _ROOT, *words) for name, words in files.items() if name in has}
+        return {
+            name: _Controller(name, _ROOT, *fields) for name, fields in files.items() if name in available
+        }
     memory = ("memory.limit_in_bytes", "memory.usage_in_bytes", "-1")
     found = {
         MEMORY: _Controller("memory", _ROOT / "memory", *memory),
@@ -77,18 +79,18 @@ def _controllers() -> dict[str, _Controller]:
     return {name: one for name, one in found.items() if (one.root / "cgroup.procs").exists()}
 
 
-def hindrance(*controllers: str) -> str:
+def unavailable_reason(*controllers: str) -> str:
     """Why processes cannot be limited here, and what to do about it; empty when they can."""
-    if not _CAME_FROM.exists():
+    if not _OWN_CGROUP.exists():
         return "limits of processes need Linux: control groups"
     if os.geteuid() != 0:
         return "limits of processes need root, to make control groups: run the lab as root, or use --driver docker"
     for controller in controllers or (MEMORY, PIDS):
-        its = _controllers().get(controller)
-        if its is None:
+        files = _controllers().get(controller)
+        if files is None:
             return f"this machine has no control groups of {controller} in {_ROOT}; use --driver docker"
-        if not os.access(its.root, os.W_OK):
-            return f"{its.root} cannot be written to (a container?): run the lab on the machine itself"
+        if not os.access(files.root, os.W_OK):
+            return f"{files.root} cannot be written to (a container?): run the lab on the machine itself"
     return ""
 
 
@@ -98,20 +100,20 @@ class Group:
 
     name: str
 
-    def limit(self, controller: str, most: int | str, pids: Sequence[int]) -> None:
+    def limit(self, controller: str, maximum: int | str, pids: Sequence[int]) -> None:
         """Limit these processes and their children to `most`: bytes, processes and threads, or a text of `writes`.
         Raises LabError.
         """
-        if (its := _controllers().get(controller)) is None:
-            raise LabError(hindrance(controller))
+        if (files := _controllers().get(controller)) is None:
+            raise LabError(unavailable_reason(controller))
         try:
             if _unified():
-                (its.root / "cgroup.subtree_control").write_text(f"+{controller}", encoding="ascii")
-            place = its.root / self.name
-            place.mkdir(exist_ok=True)
+                (files.root / "cgroup.subtree_control").write_text(f"+{controller}", encoding="ascii")
+            directory = files.root / self.name
+            directory.mkdir(exist_ok=True)
             for pid in pids:
-                _move(pid, place)
-            (place / its.limit).write_text(str(most), encoding="ascii")
+                _move(pid, directory)
+            (directory / files.limit).write_text(str(maximum), encoding="ascii")
         except OSError as error:
             raise LabError(f"the system does not limit {controller} of {self.name}: {error}") from error
 
@@ -119,16 +121,18 @@ class Group:
         """Remove a limit. The processes go back to the lab's group; in v2 they stay while another controller limits
         them.
         """
-        its = _controllers().get(controller)
-        if its is None or not (place := its.root / self.name).exists():
+        files = _controllers().get(controller)
+        if files is None or not (directory := files.root / self.name).exists():
             return
         try:
-            limit = place / its.limit
+            limit = directory / files.limit
             devices = [line.split()[0] for line in limit.read_text("ascii").splitlines()]
-            for nothing in [its.nothing] if its.nothing else [writes(device, 0) for device in devices]:
-                limit.write_text(nothing, encoding="ascii")
-            if not _unified() or not _limited(place):
-                _dissolve(place, its.home())
+            for unlimited in (
+                [files.unlimited] if files.unlimited else [write_limit(device, 0) for device in devices]
+            ):
+                limit.write_text(unlimited, encoding="ascii")
+            if not _unified() or not _limited(directory):
+                _empty_and_remove(directory, files.group_of())
         except OSError as error:
             raise LabError(f"the system still limits {controller} of {self.name}: {error}") from error
 
@@ -142,14 +146,14 @@ class Group:
         return []
 
     @property
-    def places(self) -> list[Path]:
+    def directories(self) -> list[Path]:
         """The directories of the group that exist."""
         roots = dict.fromkeys(one.root for one in _controllers().values())
         return [root / self.name for root in roots if (root / self.name).exists()]
 
-    def entering(self, argv: Sequence[str]) -> list[str]:
+    def wrap_command(self, argv: Sequence[str]) -> list[str]:
         """The command that runs a program under the limits."""
-        files = [str(place / "cgroup.procs") for place in self.places]
+        files = [str(directory / "cgroup.procs") for directory in self.directories]
         if not files:
             return list(argv)
         enter = "".join(f'echo $$ >"${number}" && ' for number in range(1, len(files) + 1))
@@ -165,50 +169,52 @@ class Group:
         )
 
     def _number(self, controller: str, which: str) -> int:
-        its = _controllers().get(controller)
+        files = _controllers().get(controller)
         try:
-            return int((its.root / self.name / getattr(its, which)).read_text("ascii")) if its else 0
+            return int((files.root / self.name / getattr(files, which)).read_text("ascii")) if files else 0
         except (OSError, ValueError):  # there is no such group, or no limit
             return 0
 
     def oom_kills(self) -> int:
         """How many of its processes the kernel killed because memory ran out."""
-        for place in self.places:
+        for directory in self.directories:
             for file in ("memory.events", "memory.oom_control"):
-                if (place / file).exists():
-                    words = dict(line.split() for line in (place / file).read_text("ascii").splitlines())
-                    return int(words.get("oom_kill", 0))
+                if (directory / file).exists():
+                    fields = dict(line.split() for line in (directory / file).read_text("ascii").splitlines())
+                    return int(fields.get("oom_kill", 0))
         return 0
 
 
-def _limited(place: Path) -> bool:
+def _limited(directory: Path) -> bool:
     """Whether a group of cgroup v2 has a limit."""
-    limits = {place / one.limit: one.nothing for one in _controllers().values()}
-    return any(file.exists() and file.read_text("ascii").strip() != no for file, no in limits.items())
+    limits = {directory / one.limit: one.unlimited for one in _controllers().values()}
+    return any(
+        file.exists() and file.read_text("ascii").strip() != unlimited for file, unlimited in limits.items()
+    )
 
 
-def writes(device: str, rate: int) -> str:
+def write_limit(device: str, rate: int) -> str:
     """The text of an IO limit: `rate` bytes a second written to a device, given by its numbers such as 7:0. 0 means no
     limit.
     """
     return f"{device} wbps={rate or 'max'}" if _unified() else f"{device} {rate}"
 
 
-def slow(pid: int, device: str, rate: int) -> None:
+def throttle(pid: int, device: str, rate: int) -> None:
     """Limit the bytes a second that the control group of a process, such as a container's, writes to a device. Raises
     LabError.
     """
-    if (its := _controllers().get(IO)) is None:
-        raise LabError(hindrance(IO))
-    if (place := its.home(Path(f"/proc/{pid}/cgroup"))) == its.root:
+    if (files := _controllers().get(IO)) is None:
+        raise LabError(unavailable_reason(IO))
+    if (directory := files.group_of(Path(f"/proc/{pid}/cgroup"))) == files.root:
         raise LabError(f"process {pid} is in no control group of its own")
     try:
-        (place / its.limit).write_text(writes(device, rate), encoding="ascii")
+        (directory / files.limit).write_text(write_limit(device, rate), encoding="ascii")
     except OSError as error:
         raise LabError(f"the system does not limit the writes of process {pid}: {error}") from error
 
 
-def descent(pid: int) -> list[int]:
+def process_tree(pid: int) -> list[int]:
     """A process and all its descendants."""
     parents = {int(one.name): _stat_number(int(one.name), _PARENT) for one in PROC.glob("[0-9]*")}
     found = [pid]
@@ -217,28 +223,28 @@ def descent(pid: int) -> list[int]:
     return found
 
 
-def of_run(prefix: str) -> list[Group]:
+def with_prefix(prefix: str) -> list[Group]:
     """The groups whose names begin with this prefix."""
     roots = {one.root for one in _controllers().values()}
     return [Group(name) for name in sorted({path.name for root in roots for path in root.glob(f"{prefix}*")})]
 
 
-def _move(pid: int, place: Path) -> None:
+def _move(pid: int, directory: Path) -> None:
     with contextlib.suppress(ProcessLookupError):  # it ended
-        (place / "cgroup.procs").write_text(str(pid), encoding="ascii")
+        (directory / "cgroup.procs").write_text(str(pid), encoding="ascii")
 
 
-def _dissolve(place: Path, target: Path) -> None:
+def _empty_and_remove(directory: Path, target: Path) -> None:
     """Move all processes out of a group and remove it. This repeats, because the processes may start others."""
 
     def empty() -> bool:
-        left = (place / "cgroup.procs").read_text(encoding="ascii").split()
+        left = (directory / "cgroup.procs").read_text(encoding="ascii").split()
         for pid in left:
             _move(int(pid), target)
         return not left
 
-    wait_until(empty, 5.0, f"{place} to be empty")
-    place.rmdir()
+    wait_until(empty, 5.0, what=f"{directory} to be empty")
+    directory.rmdir()
 
 
 def _stat_number(pid: int, position: int) -> int:

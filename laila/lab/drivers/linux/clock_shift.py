@@ -18,9 +18,9 @@ from importlib.resources import as_file, files
 from pathlib import Path
 
 from laila.errors import LabError
-from laila.lab.drivers.base import Driver
 from laila.lab.remote.supervisor import last_line, run_program
 from laila.lab.run_registry import Run
+from laila.lab.topology import Topology
 
 LIBRARY = "clockshift.so"
 VARIABLE = "LAILA_LAB_CLOCK"
@@ -43,28 +43,26 @@ def pack(seconds: float = 0.0, ppm: float = 0.0, since: float = 0.0) -> bytes:
     return struct.pack("=qqq", round(seconds * _SECOND), round(ppm), round(since * _SECOND))
 
 
-def missing() -> str:
+def unavailable_reason() -> str:
     """Why the library cannot be made on this machine, and what to do about it; empty when it can."""
     system, machine = platform.system(), platform.machine()
     if system != "Linux" or machine not in MACHINES:
-        known = " or ".join(MACHINES)
-        return f"clocks are shifted by a library that is built on Linux on {known}; this is {system} on {machine}"
+        machines = " or ".join(MACHINES)
+        return f"clocks are shifted by a library that is built on Linux on {machines}; this is {system} on {machine}"
     if _compiler() is None:
         return "there is no C compiler here to build the library that shifts clocks; install gcc"
     return ""
 
 
-def lever(driver: Driver) -> str:
-    """The answer of `Driver.lever` for CLOCK, for drivers that start their nodes with the library."""
-    if not driver.topology.clocks:
-        return (
-            "the nodes were not started so that their clocks can be shifted: give the topology clocks = true"
-        )
-    made = driver.run.facts.get(FACT)
-    return missing() if made is None else str(made)
+def no_shift_reason(run: Run, topology: Topology) -> str:
+    """Say why the clocks of this run's nodes cannot be shifted, and what to do; empty if they can."""
+    if not topology.clocks:
+        return "the nodes were started without the clock shift library: give the topology clocks = true"
+    recorded = run.facts.get(FACT)
+    return unavailable_reason() if recorded is None else str(recorded)
 
 
-def made(run: Run) -> bool:
+def enabled(run: Run) -> bool:
     """Whether this run's nodes are started with the library."""
     return run.facts.get(FACT) == ""
 
@@ -77,18 +75,18 @@ def environment(library: str, file: str) -> dict[str, str]:
 @functools.cache
 def library() -> bytes:
     """Compile the library for this machine. Raises LabError."""
-    if why := missing():
+    if why := unavailable_reason():
         raise LabError(why)
     with (
         as_file(files("laila.lab").joinpath("faults", "clockshift.c")) as source,
-        tempfile.TemporaryDirectory() as place,
+        tempfile.TemporaryDirectory() as directory,
     ):
-        target = Path(place) / LIBRARY
-        words = [str(_compiler()), *_FLAGS, "-o", str(target), str(source)]
-        done = run_program(words, 60)
-        if done.returncode:
-            last = last_line(done.stderr, "it printed nothing")
-            raise LabError(f"{words[0]} could not build the library that shifts clocks: {last}")
+        target = Path(directory) / LIBRARY
+        command = [str(_compiler()), *_FLAGS, "-o", str(target), str(source)]
+        result = run_program(command, 60)
+        if result.returncode:
+            last = last_line(result.stderr, "it printed nothing")
+            raise LabError(f"{command[0]} could not build the library that shifts clocks: {last}")
         return target.read_bytes()
 
 

@@ -22,11 +22,11 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-import laila.lab.drivers.linux.volume_mounts as mounts
+from laila.common.concurrency import wait_until
 from laila.common.system.durable_files import closing
 from laila.errors import BadConfig, DeadlineExceeded, LabError
-from laila.lab.polling import wait_until
-from laila.lab.remote.supervisor import mounted, unmount, until
+from laila.lab.drivers.linux import volume_mounts
+from laila.lab.remote.supervisor import mounted, unmount
 from laila.lab.run_registry import Run
 from laila.lab.topology import Topology
 
@@ -39,37 +39,37 @@ FACT = "disks"
 disk of each volume of the engine, and `states`, the path of each node's own disk.
 """
 OPTIONS = "noauto_da_alloc,commit=300"
-LEAST_MIB = 16
+MIN_SIZE_MIB = 16
 """Below this the journal of ext4 leaves no room for a node."""
 VOLUME_MIB = 1024
 """The least size of a shared volume's disk. The file is sparse, so only written data takes space."""
 _SHUTDOWN = 0x8004587D  # EXT4_IOC_SHUTDOWN, Linux 4.11
-_AT_ONCE = 2  # EXT4_GOING_FLAGS_NOLOGFLUSH: neither data nor journal is written any more
+_NO_LOG_FLUSH = 2  # EXT4_GOING_FLAGS_NOLOGFLUSH: neither data nor journal is written any more
 _BLOCKS = Path("/sys/block")
-_WITHIN = 30.0
+_TIMEOUT = 30.0
 
 
-def hindrance() -> str:
+def unavailable_reason() -> str:
     """Why no disks can be made on this machine, and what to do about it; empty when they can."""
-    if why := mounts.hindrance():
+    if why := volume_mounts.unavailable_reason():
         return f"disks of nodes are loop devices, which must be made and mounted: {why}"
     if not Path("/dev/loop-control").exists():
         return "this machine has no loop devices: modprobe loop, or give the container /dev/loop-control"
     for program, package in (("mkfs.ext4", "e2fsprogs"), ("losetup", "mount")):
-        if mounts.program(program) is None:
+        if volume_mounts.program(program) is None:
             return f"there is no program `{program}`; install {package}"
     return ""
 
 
-def missing(run: Run, topology: Topology) -> str:
+def no_disks_reason(run: Run, topology: Topology) -> str:
     """Why this driver's nodes have no disks that can lose power, for `Driver.lever`; empty when they have."""
     if not topology.state_mib:
         return "the nodes have no disks of their own: give the topology state_mib, such as state_mib = 256"
-    made = run.facts.get(FACT)
-    return hindrance() if made is None else str(made["why"])
+    recorded = run.facts.get(FACT)
+    return unavailable_reason() if recorded is None else str(recorded["why"])
 
 
-def awaited(run: Run, topology: Topology) -> bool:
+def pending(run: Run, topology: Topology) -> bool:
     """Whether the topology asks for disks and the run is not prepared yet, so that the kind of its disks is not
     known.
     """
@@ -82,48 +82,48 @@ def limited(run: Run) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Disks:
+class LoopDisks:
     """The disks of one run, in files below `below`. The object keeps no state; it asks the kernel which disks there
     are.
     """
 
-    below: Path
+    directory: Path
     size_mib: int
 
     # -- making and removing
 
-    def make(self, names: Sequence[str], uid: int, gid: int, mode: int) -> str:
+    def create(self, names: Sequence[str], uid: int, gid: int, mode: int) -> str:
         """Make a formatted disk for each name, with a top directory that belongs to that user. Returns an empty string,
         or the reason of a failure; then no disk is left. Raises BadConfig for a size that is too small for a node.
         """
-        if self.size_mib < LEAST_MIB:
-            raise BadConfig(f"state_mib must be {LEAST_MIB} or more, not {self.size_mib}")
+        if self.size_mib < MIN_SIZE_MIB:
+            raise BadConfig(f"state_mib must be {MIN_SIZE_MIB} or more, not {self.size_mib}")
         try:
-            self.below.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             for name in names:
                 self._format(name)
-                self._own(name, uid, gid, mode)
+                self._set_owner(name, uid, gid, mode)
         except (LabError, OSError) as error:
             self.remove()
             return str(error)
         return ""
 
-    def place(self, places: Mapping[str, Path]) -> dict[str, str]:
+    def provision(self, paths: Mapping[str, Path]) -> dict[str, str]:
         """Mount a disk for each node and volume at its place, for this user alone. Where that is impossible, nodes get
         memory of that size, and where that is impossible too, plain directories. Returns the kind and the reason for
         the run's record.
         """
-        why = hindrance() or self.make(tuple(places), os.getuid(), os.getgid(), 0o700)
+        why = unavailable_reason() or self.create(tuple(paths), os.getuid(), os.getgid(), 0o700)
         if not why:
-            for name, place in places.items():
-                self.mount(name, place)
+            for name, path in paths.items():
+                self.mount(name, path)
             return {"kind": EXT4, "why": ""}
-        places = {name: place for name, place in places.items() if "." not in name}
-        words = ("-t", "tmpfs", "-o", f"size={self.size_mib}m,mode=0700", "laila-lab")
-        if not any(mounts.mount(*words, str(place)) for place in places.values()):
+        paths = {name: path for name, path in paths.items() if "." not in name}
+        arguments = ("-t", "tmpfs", "-o", f"size={self.size_mib}m,mode=0700", "laila-lab")
+        if not any(volume_mounts.mount(*arguments, str(path)) for path in paths.values()):
             return {"kind": TMPFS, "why": why}
-        for place in places.values():
-            unmount(place)
+        for path in paths.values():
+            unmount(path)
         return {"kind": DIRECTORY, "why": why}
 
     def remove(self) -> list[str]:
@@ -134,19 +134,21 @@ class Disks:
         def detached() -> bool:
             for device in self._attached().values():
                 self._unmount(device)
-                mounts.run("losetup", "--detach", device)  # a mounted device is detached with its last mount
+                volume_mounts.run(
+                    "losetup", "--detach", device
+                )  # a mounted device is detached with its last mount
             return not self._devices()
 
-        left = unmount(self.below)
-        until(detached, _WITHIN, every=0.1)
+        left = unmount(self.directory)
+        wait_until(detached, _TIMEOUT, interval=0.1)
         left += self._devices()
         if left:
             return left
-        shutil.rmtree(self.below, ignore_errors=True)
-        return self.remains()
+        shutil.rmtree(self.directory, ignore_errors=True)
+        return self.leftovers()
 
-    def remains(self) -> list[str]:
-        return self._devices() + ([str(self.below)] if self.below.exists() else [])
+    def leftovers(self) -> list[str]:
+        return self._devices() + ([str(self.directory)] if self.directory.exists() else [])
 
     # -- one disk
 
@@ -165,19 +167,19 @@ class Disks:
         """Attach the disk if it is not attached, and return its loop device. Raises LabError."""
         if device := self.device(name):
             return device
-        why = mounts.run("losetup", "--find", "--show", str(self._file(name)))
+        why = volume_mounts.run("losetup", "--find", "--show", str(self._file(name)))
         if not (device := self.device(name)):
             raise LabError(f"no loop device for the disk of {name}: {why or 'it was gone at once'}")
         return device
 
-    def mount(self, name: str, place: Path) -> None:
+    def mount(self, name: str, path: Path) -> None:
         """Mount the disk at `place`, if it is not mounted there. After `cut` this replays its journal. Raises
         LabError.
         """
-        if place.resolve() in mounted(place):
+        if path.resolve() in mounted(path):
             return
         device = self.attach(name)
-        if why := mounts.mount("-t", "ext4", "-o", f"nosuid,nodev,{OPTIONS}", device, str(place)):
+        if why := volume_mounts.mount("-t", "ext4", "-o", f"nosuid,nodev,{OPTIONS}", device, str(path)):
             raise LabError(f"cannot mount the disk of {name}: {why}")
 
     def unmount(self, name: str) -> None:
@@ -192,45 +194,45 @@ class Disks:
             return not _in_use(device)
 
         try:
-            wait_until(free, _WITHIN, f"the disk of {name} ({device}) to be mounted nowhere")
+            wait_until(free, _TIMEOUT, what=f"the disk of {name} ({device}) to be mounted nowhere")
         except DeadlineExceeded as error:
             raise LabError(f"{error}; it is held by {_holders(self.number(name))}") from None
 
     @contextmanager
     def opened(self, name: str) -> Iterator[Path]:
         """Mount the disk of a node that does not run, for the time of a `with` block. Raises LabError."""
-        place = self.below / f"{name}.opened"
-        place.mkdir(exist_ok=True)
-        self.mount(name, place)
+        path = self.directory / f"{name}.opened"
+        path.mkdir(exist_ok=True)
+        self.mount(name, path)
         try:
-            yield place
+            yield path
         finally:
-            if why := mounts.unmount(place):
+            if why := volume_mounts.unmount(path):
                 raise LabError(f"cannot unmount the disk of {name}: {why}")
 
-    def holds(self, name: str, place: Path) -> bool:
+    def holds(self, name: str, path: Path) -> bool:
         """Whether a path is on this disk. False also when this process may not see the path."""
         try:
-            return bool(device := self.device(name)) and place.stat().st_dev == Path(device).stat().st_rdev
+            return bool(device := self.device(name)) and path.stat().st_dev == Path(device).stat().st_rdev
         except OSError:
             return False
 
-    def cut(self, name: str, place: Path) -> None:
+    def cut(self, name: str, path: Path) -> None:
         """Simulate a power failure of the disk that is mounted at `place`: unwritten data is lost, and nothing more is
         written. Programs that still use it get EIO. Raises LabError, also when another file system is mounted there.
         """
-        if not self.holds(name, place):
-            raise LabError(f"{place} does not lie on the disk of {name}, so its power is left on")
-        with closing(os.open(place, os.O_RDONLY | os.O_DIRECTORY)) as directory:
+        if not self.holds(name, path):
+            raise LabError(f"{path} does not lie on the disk of {name}, so its power is left on")
+        with closing(os.open(path, os.O_RDONLY | os.O_DIRECTORY)) as directory:
             try:
-                fcntl.ioctl(directory, _SHUTDOWN, struct.pack("I", _AT_ONCE))
+                fcntl.ioctl(directory, _SHUTDOWN, struct.pack("I", _NO_LOG_FLUSH))
             except OSError as error:
-                raise LabError(f"the disk at {place} cannot lose power: {error.strerror}") from error
+                raise LabError(f"the disk at {path} cannot lose power: {error.strerror}") from error
 
     # -- inside
 
     def _file(self, name: str) -> Path:
-        return self.below / f"{name}.ext4"
+        return self.directory / f"{name}.ext4"
 
     def _format(self, name: str) -> None:
         with self._file(name).open("xb") as file:
@@ -238,47 +240,49 @@ class Disks:
         # No blocks kept for root. Tables are written now, so that nothing but the node's own writes comes later; the
         # journal is not, because a new file is zeros already.
         extended = "lazy_itable_init=0,lazy_journal_init=1"
-        words = ["-q", "-F", "-b", "4096", "-m", "0", "-E", extended, str(self._file(name))]
-        if why := mounts.run("mkfs.ext4", *words):
+        arguments = ["-q", "-F", "-b", "4096", "-m", "0", "-E", extended, str(self._file(name))]
+        if why := volume_mounts.run("mkfs.ext4", *arguments):
             raise LabError(f"cannot format the disk of {name}: {why}")
 
-    def _own(self, name: str, uid: int, gid: int, mode: int) -> None:
-        with self.opened(name) as place:
-            (place / "lost+found").rmdir()  # only root could read it
-            os.chown(place, uid, gid)
-            place.chmod(mode)
+    def _set_owner(self, name: str, uid: int, gid: int, mode: int) -> None:
+        with self.opened(name) as path:
+            (path / "lost+found").rmdir()  # only root could read it
+            os.chown(path, uid, gid)
+            path.chmod(mode)
 
     def _devices(self) -> list[str]:
         """The devices that stay attached, and those that are mounted here."""
-        every = self._attached().values()
-        mine = [one for one in every if not _goes_by_itself(one) or mounted(self.below.parent, one)]
-        return [f"loop device {device}" for device in mine]
+        attached_devices = self._attached().values()
+        ours = [
+            one for one in attached_devices if not _autoclears(one) or mounted(self.directory.parent, one)
+        ]
+        return [f"loop device {device}" for device in ours]
 
     def _unmount(self, device: str) -> None:
         """Unmount the device, also the copies of its mounts that `unshare -m` or a service manager made in a mount
         namespace of its own. Mounts of the device at other paths, as containers have them, stay.
         """
-        for place in reversed(mounted(self.below.parent, device)):
-            mounts.unmount(place)
+        for path in reversed(mounted(self.directory.parent, device)):
+            volume_mounts.unmount(path)
         if not _in_use(device):
             return
         for process in _one_of_each_namespace():
-            for place in reversed(mounted(self.below.parent, device, process.name)):
-                mounts.run("nsenter", f"--mount={process}/ns/mnt", "umount", str(place))
+            for path in reversed(mounted(self.directory.parent, device, process.name)):
+                volume_mounts.run("nsenter", f"--mount={process}/ns/mnt", "umount", str(path))
 
     def _attached(self) -> Mapping[Path, str]:
         """This run's attached files, also those that are deleted, and their devices."""
-        below, found = self.below.resolve(), {}
+        directory, found = self.directory.resolve(), {}
         for backing in sorted(_BLOCKS.glob("loop*/loop/backing_file")):
             with suppress(OSError):  # detached just now
                 text = backing.read_text(encoding="utf-8", errors="surrogateescape")
                 path = Path(text.removesuffix("\n").removesuffix(" (deleted)"))
-                if path.parent == below:
+                if path.parent == directory:
                     found[path] = f"/dev/{backing.parent.parent.name}"
         return found
 
 
-def _goes_by_itself(device: str) -> bool:
+def _autoclears(device: str) -> bool:
     """Whether the kernel detaches the device with its last mount."""
     try:
         return (_BLOCKS / Path(device).name / "loop" / "autoclear").read_text(encoding="ascii").strip() == "1"
@@ -305,10 +309,12 @@ def _holders(number: str) -> str:
     for process in Path("/proc").glob("[0-9]*"):
         try:
             name = (process / "comm").read_text(encoding="utf-8", errors="replace").strip()
-            elsewhere = (process / "ns" / "mnt").readlink() != ours
-            if elsewhere and f" {number} " in (process / "mountinfo").read_text("utf-8", "surrogateescape"):
+            other_namespace = (process / "ns" / "mnt").readlink() != ours
+            if other_namespace and f" {number} " in (process / "mountinfo").read_text(
+                "utf-8", "surrogateescape"
+            ):
                 found.append(f"process {process.name} ({name}) in a mount namespace of its own")
-            elif not elsewhere and any(_number(one) == number for one in (process / "fd").iterdir()):
+            elif not other_namespace and any(_number(one) == number for one in (process / "fd").iterdir()):
                 found.append(f"process {process.name} ({name}) with files open there")
         except OSError:
             continue  # it ended

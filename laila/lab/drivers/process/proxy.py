@@ -27,29 +27,36 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from laila.lab.drivers.process.proxy_control import CONTROL, HOST, Pair
-from laila.lab.drivers.process.relay import Connection, End, Way
+from laila.lab.drivers.process.relay import Connection, Direction, End
 
-ANYBODY = ""
+CONTROL = "control"
+"""The control socket in the proxy's directory."""
+HOST = "127.0.0.1"
+Pair = tuple[str, str]
+ANY_CLIENT = ""
 """The source name of unknown clients. Such a client can be any node, so every rule about another node applies to it."""
-LOOK = 0.05
+POLL_INTERVAL = 0.05
 """Seconds between two checks whether a node listens, while it does not."""
-_ALIVE = 1.0
+_LIVENESS_INTERVAL = 1.0
 """Seconds between two checks whether the run still exists."""
 _MAX_LINE = 1 << 20
-_QUEUE = 512
-_ACCEPTS = 64
-_REST = 0.1
+_BACKLOG = 512
+_ACCEPT_BATCH = 64
+_ACCEPT_RETRY_DELAY = 0.1
 _PORTS = range(20_000, 30_000)
 """Ports for nodes. Kubernetes publishes at those from 30000."""
 
 
 def _candidates() -> Iterator[int]:
     """Ports for nodes in random order, as far as Linux does not give them to programs that want any; then 0."""
-    given = Path("/proc/sys/net/ipv4/ip_local_port_range")
-    end = min(_PORTS.stop, int(given.read_text().split()[0])) if given.exists() else _PORTS.stop
-    ours = range(_PORTS.start, end)
-    yield from random.sample(ours, len(ours))
+    ephemeral_range = Path("/proc/sys/net/ipv4/ip_local_port_range")
+    end = (
+        min(_PORTS.stop, int(ephemeral_range.read_text().split()[0]))
+        if ephemeral_range.exists()
+        else _PORTS.stop
+    )
+    ports = range(_PORTS.start, end)
+    yield from random.sample(ports, len(ports))
     yield from itertools.repeat(0)
 
 
@@ -80,30 +87,30 @@ def port_of(sock: socket.socket) -> int:
     return int(sock.getsockname()[1])
 
 
-class Place:
+class NodePorts:
     """A node, and whether it listens. The check needs no connection: the port of a listening node cannot be bound."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.listens = False
-        self.doors: list[Forwarder] = []
-        self._held = (reserve(), reserve())
-        self.ports = port_of(self._held[0]), port_of(self._held[1])
+        self.forwarders: list[Forwarder] = []
+        self._reserved = (reserve(), reserve())
+        self.ports = port_of(self._reserved[0]), port_of(self._reserved[1])
         """The port for its peers, and the port for its status page."""
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Check whether the node listens, and repeat the check until it does."""
         before, self.listens = self.listens, self._listening()
         if before != self.listens:
-            for door in self.doors:
-                door.settle()
+            for forwarder in self.forwarders:
+                forwarder.apply_rules()
         if not self.listens:
-            asyncio.get_running_loop().call_later(LOOK, self.look)
+            asyncio.get_running_loop().call_later(POLL_INTERVAL, self.poll)
 
-    def left(self) -> None:
+    def on_disconnect(self) -> None:
         """Check the node after a connection to it has ended, because the node may have ended."""
         if self.listens and not self._listening():
-            self.look()
+            self.poll()
 
     def _listening(self) -> bool:
         try:
@@ -123,9 +130,9 @@ class Forwarding(enum.Enum):
     """The treatment of new connections at a listener, which is what the network would do with them."""
 
     OPEN = "open"
-    SHUT = "shut"
+    CLOSED = "shut"
     """They are refused: the node does not listen, or a rule refuses them."""
-    HOLE = "hole"
+    BLACKHOLE = "hole"
     """Bytes between the two nodes are dropped, so requests for a connection get no answer. A client that keeps waiting
     is connected when the rule ends, by the system's own repetitions. It is a listener with a full queue: the queue has
     room for one connection, which the proxy makes itself. Linux does not answer further requests then.
@@ -137,61 +144,61 @@ class Forwarder:
     """Forwards connections from `source` to `place`. An empty `source` means unknown clients."""
 
     source: str
-    place: Place
-    forth: Way
-    back: Way
-    came: Callable[[Forwarder, Connection], None]
+    node: NodePorts
+    forward: Direction
+    reverse: Direction
+    on_accept: Callable[[Forwarder, Connection], None]
     """Called for every accepted connection."""
-    measured: Mapping[int, tuple[object, int]]
+    probes: Mapping[int, tuple[object, int]]
     """The ports from which the lab itself dials to measure. Each has its control client, and the port to which its
     connection is forwarded.
     """
     refuse: bool = False
     reset: bool = False
     connections: set[Connection] = field(default_factory=set)
-    _held: socket.socket = field(default_factory=reserve)
-    _passing: Forwarding = Forwarding.SHUT
+    _reserved: socket.socket = field(default_factory=reserve)
+    _state: Forwarding = Forwarding.CLOSED
     _listener: socket.socket | None = None
-    _stopper: socket.socket | None = None
+    _filler: socket.socket | None = None
 
     @property
     def port(self) -> int:
-        return port_of(self._held)
+        return port_of(self._reserved)
 
-    def settle(self) -> None:
+    def apply_rules(self) -> None:
         """Change to the state that follows from the rules and the node."""
-        if self.forth.drop or self.back.drop:
-            wanted = Forwarding.HOLE
+        if self.forward.drop or self.reverse.drop:
+            wanted = Forwarding.BLACKHOLE
         else:
-            wanted = Forwarding.OPEN if self.place.listens and not self.refuse else Forwarding.SHUT
-        if wanted is self._passing:
+            wanted = Forwarding.OPEN if self.node.listens and not self.refuse else Forwarding.CLOSED
+        if wanted is self._state:
             return
-        self._passing = wanted
+        self._state = wanted
         loop = asyncio.get_running_loop()
-        if wanted is Forwarding.SHUT:
-            self._fill()
+        if wanted is Forwarding.CLOSED:
+            self._close_filler()
             if self._listener is not None:
                 loop.remove_reader(self._listener)
                 self._listener.close()
                 self._listener = None
         elif wanted is Forwarding.OPEN:
-            listener = self._listening(_QUEUE)
+            listener = self._listening(_BACKLOG)
             self._accept()
-            self._fill()
+            self._close_filler()
             loop.add_reader(listener, self._accept)
-            listener.listen(_QUEUE)
+            listener.listen(_BACKLOG)
         else:  # accept the waiting connections, and make the queue so short that one connection of the proxy fills it
             loop.remove_reader(self._listening(0))
             self._accept()
-            self._stopper = socket.socket()
-            self._stopper.setblocking(False)
-            self._stopper.connect_ex((HOST, self.port))
+            self._filler = socket.socket()
+            self._filler.setblocking(False)
+            self._filler.connect_ex((HOST, self.port))
 
-    def _fill(self) -> None:
+    def _close_filler(self) -> None:
         """Close the connection that fills the queue; the queue stays short."""
-        if self._stopper is not None:
-            self._stopper.close()
-            self._stopper = None
+        if self._filler is not None:
+            self._filler.close()
+            self._filler = None
 
     def _listening(self, queue: int) -> socket.socket:
         if self._listener is None:
@@ -201,8 +208,8 @@ class Forwarder:
         return self._listener
 
     def _accept(self) -> None:
-        stopper = 0 if self._stopper is None else port_of(self._stopper)
-        for _ in range(_ACCEPTS):
+        filler_port = 0 if self._filler is None else port_of(self._filler)
+        for _ in range(_ACCEPT_BATCH):
             if self._listener is None:
                 return
             try:
@@ -211,23 +218,23 @@ class Forwarder:
                 return
             except OSError:  # no descriptor is left: pause instead of a busy loop
                 asyncio.get_running_loop().remove_reader(self._listener)
-                asyncio.get_running_loop().call_later(_REST, self._rested)
+                asyncio.get_running_loop().call_later(_ACCEPT_RETRY_DELAY, self._resume_accepting)
                 return
-            if port == stopper:
+            if port == filler_port:
                 client.close()
             else:
-                self._let_in(client, port)
+                self._forward(client, port)
 
-    def _rested(self) -> None:
-        if self._listener is not None and self._passing is Forwarding.OPEN:
+    def _resume_accepting(self) -> None:
+        if self._listener is not None and self._state is Forwarding.OPEN:
             asyncio.get_running_loop().add_reader(self._listener, self._accept)
 
-    def _let_in(self, client: socket.socket, port: int) -> None:
-        owner, onward = self.measured.get(port, (None, self.place.ports[0]))
-        ways, ours = (self.forth, self.back), owner is not None
-        connection = Connection(client, (HOST, onward), ways, self._ended, ours=ours)
+    def _forward(self, client: socket.socket, port: int) -> None:
+        owner, target = self.probes.get(port, (None, self.node.ports[0]))
+        directions, is_probe = (self.forward, self.reverse), owner is not None
+        connection = Connection(client, (HOST, target), directions, self._ended, is_probe=is_probe)
         self.connections.add(connection)
-        self.came(self, connection)
+        self.on_accept(self, connection)
         if self.reset:
             connection.close(reset=True)
         else:
@@ -235,8 +242,8 @@ class Forwarder:
 
     def _ended(self, connection: Connection) -> None:
         self.connections.discard(connection)
-        if not connection.ours:
-            self.place.left()
+        if not connection.is_probe:
+            self.node.on_disconnect()
 
 
 @dataclass(slots=True, eq=False)
@@ -258,12 +265,12 @@ class ProxyRule:
     _watched: list[tuple[Pair, End, int]] = field(default_factory=list)
     """The ends of the nodes' own connections whose bytes it affects, and the bytes that had arrived there before."""
 
-    def watch(self, door: Forwarder, connection: Connection) -> None:
+    def watch(self, forwarder: Forwarder, connection: Connection) -> None:
         """Count a connection at a listener that the rule touches."""
         self.connections += 1
-        forth = (door.source, door.place.name)
-        for pair, end in zip((forth, forth[::-1]), connection.ends, strict=True):
-            if pair in self.pairs and not connection.ours:
+        forward = (forwarder.source, forwarder.node.name)
+        for pair, end in zip((forward, forward[::-1]), connection.ends, strict=True):
+            if pair in self.pairs and not connection.is_probe:
                 self._watched.append((pair, end, end.arrived()))
 
     def traffic(self) -> list[Pair]:
@@ -275,13 +282,13 @@ class ProxyRule:
         return [pair for pair, end, before in self._watched if not self.refuse and end.arrived() > before]
 
     def concerns(self, source: str, target: str) -> bool:
-        if ANYBODY in (source, target):
-            return any(source in (a, ANYBODY) and target in (b, ANYBODY) for a, b in self.pairs)
+        if ANY_CLIENT in (source, target):
+            return any(source in (a, ANY_CLIENT) and target in (b, ANY_CLIENT) for a, b in self.pairs)
         return (source, target) in self.pairs
 
-    def touches(self, door: Forwarder) -> bool:
+    def touches(self, forwarder: Forwarder) -> bool:
         """Whether the rule affects connections at this listener, in either direction."""
-        ends = (door.source, door.place.name)
+        ends = (forwarder.source, forwarder.node.name)
         return self.concerns(*ends) or self.concerns(*reversed(ends))
 
 
@@ -290,19 +297,21 @@ class ProxyProgram:
 
     def __init__(self, names: Sequence[str]) -> None:
         self.rules: dict[str, ProxyRule] = {}
-        self.measured: dict[int, tuple[object, int]] = {}
-        self.places = {name: Place(name) for name in names}
-        who = (ANYBODY, *names)
-        self.ways = {(a, b): Way() for a in who for b in who if a != b}
-        self.doors = {
-            (a, b): Forwarder(a, self.places[b], self.ways[a, b], self.ways[b, a], self._came, self.measured)
-            for a, b in self.ways
-            if b != ANYBODY
+        self.probes: dict[int, tuple[object, int]] = {}
+        self.nodes = {name: NodePorts(name) for name in names}
+        sources = (ANY_CLIENT, *names)
+        self.directions = {(a, b): Direction() for a in sources for b in sources if a != b}
+        self.forwarders = {
+            (a, b): Forwarder(
+                a, self.nodes[b], self.directions[a, b], self.directions[b, a], self._on_accept, self.probes
+            )
+            for a, b in self.directions
+            if b != ANY_CLIENT
         }
-        for (_, target), door in self.doors.items():
-            self.places[target].doors.append(door)
-        for place in self.places.values():
-            place.look()
+        for (_, target), forwarder in self.forwarders.items():
+            self.nodes[target].forwarders.append(forwarder)
+        for node in self.nodes.values():
+            node.poll()
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Answer a control client. Its rules and measurements end with its connection."""
@@ -312,8 +321,8 @@ class ProxyProgram:
                     writer.write(self._answer(writer, line))
                     await writer.drain()
         finally:
-            for port in [port for port, (owner, _) in self.measured.items() if owner is writer]:
-                del self.measured[port]
+            for port in [port for port, (owner, _) in self.probes.items() if owner is writer]:
+                del self.probes[port]
             self._drop(rule for rule in list(self.rules.values()) if rule.owner is writer)
             writer.close()
 
@@ -329,28 +338,28 @@ class ProxyProgram:
         return json.dumps(answer, separators=(",", ":")).encode() + b"\n"
 
     def op_hello(self, client: object) -> dict[str, Any]:
-        doors: dict[str, dict[str, int]] = {name: {} for name in self.places}
-        for (source, target), door in self.doors.items():
-            doors[target][source] = door.port
-        ports = {name: place.ports for name, place in self.places.items()}
-        return {"pid": os.getpid(), "ports": ports, "doors": doors}
+        link_ports: dict[str, dict[str, int]] = {name: {} for name in self.nodes}
+        for (source, target), forwarder in self.forwarders.items():
+            link_ports[target][source] = forwarder.port
+        ports = {name: node.ports for name, node in self.nodes.items()}
+        return {"pid": os.getpid(), "ports": ports, "link_ports": link_ports}
 
     def op_rule(
         self, client: object, rule: str, pairs: Sequence[Pair], seconds: float = 0.0, **effect: Any
     ) -> None:
         """Add a rule, with the fields of `ProxyRule`. It replaces the rule with the same name."""
-        made = ProxyRule(rule, frozenset((a, b) for a, b in pairs), None if seconds else client, **effect)
-        self.rules[rule] = made
-        touched = [door for door in self.doors.values() if made.touches(door)]
-        for door in touched:
-            for connection in door.connections:
-                made.watch(door, connection)
-        self._settle()
-        if made.reset:
-            for connection in [one for door in touched for one in door.connections]:
+        new_rule = ProxyRule(rule, frozenset((a, b) for a, b in pairs), None if seconds else client, **effect)
+        self.rules[rule] = new_rule
+        touched = [forwarder for forwarder in self.forwarders.values() if new_rule.touches(forwarder)]
+        for forwarder in touched:
+            for connection in forwarder.connections:
+                new_rule.watch(forwarder, connection)
+        self._apply_rules()
+        if new_rule.reset:
+            for connection in [one for forwarder in touched for one in forwarder.connections]:
                 connection.close(reset=True)
         if seconds:
-            asyncio.get_running_loop().call_later(seconds, self._drop, [made])
+            asyncio.get_running_loop().call_later(seconds, self._drop, [new_rule])
 
     def op_clear(self, client: object, rule: str) -> None:
         self._drop([self.rules[rule]] if rule in self.rules else [])
@@ -363,46 +372,49 @@ class ProxyProgram:
 
     def op_measure(self, client: object, port: int, to: int) -> None:
         """Forward connections from `port` to the port `to` instead of to a node; 0 ends that."""
-        self.measured.pop(port, None)
+        self.probes.pop(port, None)
         if to:
-            self.measured[port] = (client, to)
+            self.probes[port] = (client, to)
 
     def _drop(self, rules: Iterable[ProxyRule]) -> None:
         """Remove those of the rules that are still in effect."""
         for rule in rules:
             if self.rules.get(rule.name) is rule:
                 del self.rules[rule.name]
-        self._settle()
+        self._apply_rules()
 
-    def _settle(self) -> None:
+    def _apply_rules(self) -> None:
         """Apply the current rules to every way and listener."""
-        for (a, b), way in self.ways.items():
+        for (a, b), direction in self.directions.items():
             found = [rule for rule in self.rules.values() if rule.concerns(a, b)]
-            way.drop = any(rule.drop for rule in found)
-            way.delay = sum(rule.delay_ms for rule in found) / 1000
-            way.jitter = sum(rule.jitter_ms for rule in found) / 1000
+            direction.drop = any(rule.drop for rule in found)
+            direction.delay = sum(rule.delay_ms for rule in found) / 1000
+            direction.jitter = sum(rule.jitter_ms for rule in found) / 1000
             slowest = min((rule.kbit for rule in found if rule.kbit), default=0)
-            way.kbit, way.free = slowest, way.free if slowest == way.kbit else 0.0
-        for (a, b), door in self.doors.items():
-            door.refuse = any(rule.refuse and rule.concerns(a, b) for rule in self.rules.values())
-            door.reset = any(rule.reset and rule.touches(door) for rule in self.rules.values())
-            door.settle()
-            for connection in list(door.connections):
+            direction.kbit, direction.busy_until = (
+                slowest,
+                direction.busy_until if slowest == direction.kbit else 0.0,
+            )
+        for (a, b), forwarder in self.forwarders.items():
+            forwarder.refuse = any(rule.refuse and rule.concerns(a, b) for rule in self.rules.values())
+            forwarder.reset = any(rule.reset and rule.touches(forwarder) for rule in self.rules.values())
+            forwarder.apply_rules()
+            for connection in list(forwarder.connections):
                 connection.pump()
 
-    def _came(self, door: Forwarder, connection: Connection) -> None:
+    def _on_accept(self, forwarder: Forwarder, connection: Connection) -> None:
         for rule in self.rules.values():
-            if rule.touches(door):
-                rule.watch(door, connection)
+            if rule.touches(forwarder):
+                rule.watch(forwarder, connection)
 
 
 async def carry(names: Sequence[str]) -> None:
     """Carry the links of these nodes as long as the run exists. The working directory is the proxy's directory."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     await asyncio.start_unix_server(ProxyProgram(names).serve, CONTROL, limit=_MAX_LINE)
     while Path(CONTROL).exists():
-        await asyncio.sleep(_ALIVE)
+        await asyncio.sleep(_LIVENESS_INTERVAL)
 
 
 if __name__ == "__main__":

@@ -20,9 +20,9 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
-HELD = 4 << 20
+MAX_BUFFERED = 4 << 20
 """The most bytes that are kept here for one direction of one connection."""
-ROUND = 0.25
+ACK_WINDOW = 0.25
 """Seconds for which bytes still travel in one direction after the other is dropped. After that a real sender, whose
 bytes are not acknowledged, repeats the first of them and sends no new ones.
 """
@@ -34,25 +34,25 @@ _RESET = struct.pack("ii", 1, 0)
 
 
 @dataclass(slots=True, eq=False)
-class Way:
+class Direction:
     """One direction between two nodes: the rules for its bytes."""
 
     drop: bool = False
     delay: float = 0.0
     jitter: float = 0.0
     kbit: int = 0
-    free: float = 0.0
+    busy_until: float = 0.0
     """The time at which a line of limited bandwidth has sent everything that it was given."""
 
     def part(self, data: bytes) -> bytes:
         """The part of the data that may be sent at once."""
         return data[: max(_PACKET, int(self.kbit * 125 * _BURST))] if self.kbit else data
 
-    def turn(self, part: bytes, now: float) -> float:
+    def schedule(self, part: bytes, now: float) -> float:
         """Give a part the next turn on a line of limited bandwidth. Returns the time at which it may be sent."""
-        turn = max(self.free, now - _BURST)
-        self.free = turn + len(part) / (self.kbit * 125)
-        return turn
+        schedule = max(self.busy_until, now - _BURST)
+        self.busy_until = schedule + len(part) / (self.kbit * 125)
+        return schedule
 
 
 class End(asyncio.Protocol):
@@ -60,15 +60,15 @@ class End(asyncio.Protocol):
 
     other: End
 
-    def __init__(self, connection: Connection, way: Way, back: Way) -> None:
-        self.connection, self.way, self.back = connection, way, back
+    def __init__(self, connection: Connection, direction: Direction, reverse: Direction) -> None:
+        self.connection, self.direction, self.reverse = connection, direction, reverse
         self.transport: asyncio.Transport | None = None
-        self.over = self.full = self._ended = False
+        self.eof_sent = self.write_paused = self._ended = False
         self._queue: deque[tuple[float, bytes | None]] = deque()
         """Data, and the time at which it may be sent. Empty data is the end of the source, None a reset."""
         self._queued = self._received = 0
-        self._alarm = self._turn = float("inf")
-        self._unanswered: float | None = None
+        self._timer_at = self._send_at = float("inf")
+        self._unacked_since: float | None = None
 
     def arrived(self) -> int:
         """The number of bytes that have arrived here, with those that still wait in the kernel."""
@@ -88,10 +88,10 @@ class End(asyncio.Protocol):
         self.connection.loop.call_soon(self.connection.pump)
 
     def data_received(self, data: bytes) -> None:
-        self._came(data)
+        self._enqueue(data)
 
     def eof_received(self) -> bool:
-        self._came(b"")
+        self._enqueue(b"")
         return True  # the other direction goes on
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -102,26 +102,26 @@ class End(asyncio.Protocol):
             return
         with contextlib.suppress(OSError), self.transport.get_extra_info("socket").dup() as rest:
             while data := rest.recv(_BLOCK):
-                self._came(data)
-        self._came(None)
+                self._enqueue(data)
+        self._enqueue(None)
 
     def pause_writing(self) -> None:
-        self.full = True
+        self.write_paused = True
 
     def resume_writing(self) -> None:
-        self.full = False
+        self.write_paused = False
         # asyncio does not expect that this call closes the connection.
         self.connection.loop.call_soon(self.other.pump)
 
     # -- forwarding
 
-    def _came(self, data: bytes | None) -> None:
+    def _enqueue(self, data: bytes | None) -> None:
         now = time.monotonic()
-        if self.back.drop and self._unanswered is None:
-            self._unanswered = now
-        late = self.way.delay + random.uniform(-self.way.jitter, self.way.jitter)  # noqa: S311  no secret
+        if self.reverse.drop and self._unacked_since is None:
+            self._unacked_since = now
+        delay = self.direction.delay + random.uniform(-self.direction.jitter, self.direction.jitter)  # noqa: S311  no secret
         self._ended = not data
-        self._queue.append((now + max(0.0, late), data))
+        self._queue.append((now + max(0.0, delay), data))
         self._queued += len(data or b"")
         self._received += len(data or b"")
         self.pump()
@@ -134,15 +134,17 @@ class End(asyncio.Protocol):
             self.transport.pause_reading()
             return
         now = time.monotonic()
-        if not self.back.drop or self.connection.ours:
-            self._unanswered = None
-        silent = self._unanswered is not None and now - self._unanswered > ROUND
-        held = self.way.drop or silent
+        if not self.reverse.drop or self.connection.is_probe:
+            self._unacked_since = None
+        silent = self._unacked_since is not None and now - self._unacked_since > ACK_WINDOW
+        held = self.direction.drop or silent
         while not held and self._queue and self._send(now):
             pass
-        if self.over and self.other.over:
+        if self.eof_sent and self.other.eof_sent:
             self.connection.close()
-        room = not self._queue or (self._queued < HELD and (self.way.delay > 0 or self.way.jitter > 0))
+        room = not self._queue or (
+            self._queued < MAX_BUFFERED and (self.direction.delay > 0 or self.direction.jitter > 0)
+        )
         if room and not held and not self._ended and not self.other.transport.is_closing():
             self.transport.resume_reading()
         else:
@@ -151,22 +153,24 @@ class End(asyncio.Protocol):
     def _send(self, now: float) -> bool:
         """Send the next data if it is due. Returns whether more may follow at once."""
         (due, data), sink = self._queue[0], self.other
-        part = self.way.part(data or b"")
-        if part and self.way.kbit and due <= now:
-            if self._turn > self.way.free:  # it has none, or one from before a change of the rule
-                self._turn = self.way.turn(part, now)
-            due = self._turn
+        part = self.direction.part(data or b"")
+        if part and self.direction.kbit and due <= now:
+            if (
+                self._send_at > self.direction.busy_until
+            ):  # it has none, or one from before a change of the rule
+                self._send_at = self.direction.schedule(part, now)
+            due = self._send_at
         if due > now:
-            if due < self._alarm:
-                self._alarm = due
-                self.connection.loop.call_at(due, self._woken)
+            if due < self._timer_at:
+                self._timer_at = due
+                self.connection.loop.call_at(due, self._on_timer)
             return False
         if data is None:
             self.connection.close(reset=True)
             return False
-        if sink.full:
+        if sink.write_paused:
             return False
-        self._turn = float("inf")
+        self._send_at = float("inf")
         self._queue.popleft()
         self._queued -= len(part)
         if len(part) < len(data):
@@ -175,13 +179,13 @@ class End(asyncio.Protocol):
             if data:
                 sink.transport.write(part)
             else:
-                self.over = True
+                self.eof_sent = True
                 with contextlib.suppress(OSError):  # it was reset, which asyncio reports later
                     sink.transport.write_eof()
         return True
 
-    def _woken(self) -> None:
-        self._alarm = float("inf")
+    def _on_timer(self) -> None:
+        self._timer_at = float("inf")
         self.pump()
 
     def close(self, *, reset: bool) -> None:
@@ -203,32 +207,32 @@ class Connection:
     def __init__(
         self,
         client: socket.socket,
-        onward: tuple[str, int],
-        ways: tuple[Way, Way],
+        target: tuple[str, int],
+        directions: tuple[Direction, Direction],
         ended: Callable[[Connection], None],
         *,
-        ours: bool = False,
+        is_probe: bool = False,
     ) -> None:
         self.loop = asyncio.get_running_loop()
-        self.ours = ours
+        self.is_probe = is_probe
         """Whether the lab made this connection to measure. ROUND does not apply then."""
         self.closed = False
-        self._ended, self._onward = ended, onward
-        near, far = self.ends = (End(self, *ways), End(self, *ways[::-1]))
+        self._ended, self._target = ended, target
+        near, far = self.ends = (End(self, *directions), End(self, *directions[::-1]))
         near.other, far.other = far, near
         self._accepting = self.loop.create_task(self.loop.connect_accepted_socket(lambda: near, client))
         self._dialing: asyncio.Task[None] | None = None
 
     def pump(self) -> None:
         """Forward what can be forwarded now. Called for a new connection, and when the rules have changed."""
-        if self._dialing is None and not self.closed and not any(end.way.drop for end in self.ends):
+        if self._dialing is None and not self.closed and not any(end.direction.drop for end in self.ends):
             self._dialing = self.loop.create_task(self._dial())
         for end in self.ends:
             end.pump()
 
     async def _dial(self) -> None:
         try:
-            await self.loop.create_connection(lambda: self.ends[1], *self._onward)
+            await self.loop.create_connection(lambda: self.ends[1], *self._target)
         except OSError:
             self.close(reset=True)
 

@@ -25,10 +25,10 @@ from laila.errors import BadConfig, LabError
 from laila.lab.drivers.ssh.known_hosts import KnownKeys, parse
 from laila.lab.topology import HostSpec
 
-CONNECT_WITHIN = 10.0
+CONNECT_TIMEOUT = 10.0
 """The time limit, in seconds, for each of: the TCP connection, the greeting, the login, a channel."""
 KEEPALIVE = 2.0
-SILENCE = 10.0
+ACK_TIMEOUT = 10.0
 """Seconds without an acknowledgement after which a connection is given up."""
 DEFAULT_KNOWN_HOSTS = "~/.ssh/known_hosts"
 
@@ -94,15 +94,15 @@ class Connector:
                     transport.close()
                     transport = _handshake(spec, known)
                 try:
-                    further = transport.auth_publickey(spec.user, key)
+                    other_methods = transport.auth_publickey(spec.user, key)
                 except library().BadAuthenticationType as error:
                     allowed = ", ".join(error.allowed_types)
                     raise LabError(f"{where(spec)} does not accept keys, only: {allowed}") from error
                 except library().AuthenticationException as error:
                     problem = f"{where(spec)} refuses {offered}: {error}"
                     continue
-                if further:
-                    raise LabError(f"{where(spec)} asks for more than a key: {', '.join(further)}")
+                if other_methods:
+                    raise LabError(f"{where(spec)} asks for more than a key: {', '.join(other_methods)}")
                 self._accepted = key.asbytes()
                 return transport
             raise LabError(problem)
@@ -113,16 +113,16 @@ class Connector:
 
 def _handshake(spec: HostSpec, known: KnownKeys) -> Any:
     """An encrypted connection to a host that has shown a trusted key, before the login."""
-    sock = socket.create_connection((spec.address, spec.port), CONNECT_WITHIN)
+    sock = socket.create_connection((spec.address, spec.port), CONNECT_TIMEOUT)
     transport = library().Transport(sock)
     try:
-        _watch(sock)
-        transport.banner_timeout = transport.auth_timeout = transport.channel_timeout = CONNECT_WITHIN
+        _enable_keepalive(sock)
+        transport.banner_timeout = transport.auth_timeout = transport.channel_timeout = CONNECT_TIMEOUT
         # A host has keys of several types, and shows the one that the client prefers.
         options, wanted = transport.get_security_options(), set(known.trusted.values())
         wanted |= {"rsa-sha2-512", "rsa-sha2-256"} if "ssh-rsa" in wanted else set()
         options.key_types = sorted(options.key_types, key=lambda name: name not in wanted)
-        transport.start_client(timeout=CONNECT_WITHIN)
+        transport.start_client(timeout=CONNECT_TIMEOUT)
         _verify(spec, known, transport.get_remote_server_key())
     except BaseException:
         transport.close()
@@ -131,10 +131,10 @@ def _handshake(spec: HostSpec, known: KnownKeys) -> Any:
     return transport
 
 
-def _watch(sock: socket.socket) -> None:
+def _enable_keepalive(sock: socket.socket) -> None:
     """Make the system close a connection whose other end is silent, instead of trying for a quarter of an hour."""
     options = (
-        ("TCP_USER_TIMEOUT", SILENCE * 1000),
+        ("TCP_USER_TIMEOUT", ACK_TIMEOUT * 1000),
         ("TCP_KEEPIDLE", 5),
         ("TCP_KEEPALIVE", 5),  # the same on macOS
         ("TCP_KEEPINTVL", 2),
@@ -161,15 +161,15 @@ def _known_keys(spec: HostSpec) -> KnownKeys:
 
 def _verify(spec: HostSpec, known: KnownKeys, key: Any) -> None:
     """Raises LabError, which says what to do, unless the host's key is trusted."""
-    name, file, shown = name_of(spec), known_hosts(spec), _shown(key.get_name(), key.asbytes())
+    name, file, fingerprint = name_of(spec), known_hosts(spec), _fingerprint(key.get_name(), key.asbytes())
     if key.asbytes() in known.revoked:
-        raise LabError(f"the host key of {name} is revoked in {file}: {shown}; give the host a new key")
+        raise LabError(f"the host key of {name} is revoked in {file}: {fingerprint}; give the host a new key")
     if key.asbytes() in known.trusted:
         return
     if known.trusted:
-        expected = " and ".join(_shown(key_type, blob) for blob, key_type in known.trusted.items())
+        expected = " and ".join(_fingerprint(key_type, blob) for blob, key_type in known.trusted.items())
         raise LabError(
-            f"the host key of {name} has CHANGED: {file} has {expected}, it shows {shown}. Either it was "
+            f"the host key of {name} has CHANGED: {file} has {expected}, it shows {fingerprint}. Either it was "
             "reinstalled, or the connection is intercepted. If it was reinstalled, remove the old key "
             f"(ssh-keygen -f {file} -R '{name}') and add the new one"
         )
@@ -180,8 +180,8 @@ def _verify(spec: HostSpec, known: KnownKeys, key: Any) -> None:
         )
     port = "" if spec.port == 22 else f"-p {spec.port} "
     raise LabError(
-        f"{problem}; it shows {shown}. Compare that with what `ssh-keygen -lf /etc/ssh/ssh_host_…_key.pub` says on "
-        f"the machine itself; when it is the same, add it: ssh-keyscan {port}{spec.address} >> {file}"
+        f"{problem}; it shows {fingerprint}. Run `ssh-keygen -lf /etc/ssh/ssh_host_…_key.pub` on the machine "
+        f"itself, and if the fingerprints match, add the key: ssh-keyscan {port}{spec.address} >> {file}"
     )
 
 
@@ -201,7 +201,7 @@ def _login_keys(spec: HostSpec, agent_keys: Callable[[], Sequence[Any]]) -> list
 
 def _unreachable(spec: HostSpec, error: Exception) -> LabError:
     if isinstance(error, TimeoutError):
-        return LabError(f"cannot reach {where(spec)}: no answer within {CONNECT_WITHIN:g} s")
+        return LabError(f"cannot reach {where(spec)}: no answer within {CONNECT_TIMEOUT:g} s")
     if "protocol banner" in str(error):
         return LabError(
             f"cannot reach {where(spec)}: it sent no SSH greeting. Check the port; if that is right, wait a minute, "
@@ -210,6 +210,6 @@ def _unreachable(spec: HostSpec, error: Exception) -> LabError:
     return LabError(f"cannot reach {where(spec)}: {getattr(error, 'strerror', None) or error}")
 
 
-def _shown(key_type: str, blob: bytes) -> str:
+def _fingerprint(key_type: str, blob: bytes) -> str:
     """A key as `ssh-keygen -l` shows it."""
     return f"{key_type} SHA256:{base64.b64encode(hashlib.sha256(blob).digest()).decode().rstrip('=')}"

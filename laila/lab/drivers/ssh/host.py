@@ -28,19 +28,19 @@ from laila.lab.topology import HostSpec, Topology, VolumeSpec
 
 T = TypeVar("T")
 OLDEST_PYTHON = (3, 11)
-SEES_WITHIN = 10.0
+SHARED_VOLUME_TIMEOUT = 10.0
 """Seconds in which one host must see what another one wrote on a shared volume."""
 LOGIN_TIMEOUT = 30.0
 """Seconds that the start-up files of the login shell may take."""
 _HOME = re.compile(r"~[\w.-]*")
-_AT_ONCE = 16
+_MAX_PARALLEL = 16
 _RETRY_AFTER = 3.0
 """Seconds for which an unreachable host is not tried again, because many callers may ask at once."""
 _BOOT = "import sys;n=int(sys.argv.pop(1));exec(compile(sys.stdin.buffer.read(n),'supervisor','exec'))"
 _PYTHON = "-BIS"
 """Python's options: no bytecode files, nothing of the environment, no site packages, only the standard library."""
 _BLOCK = 65536
-_TICK = 5.0
+_POLL_INTERVAL = 5.0
 """Seconds after which a reader checks whether it is still needed."""
 
 
@@ -54,10 +54,10 @@ class SshProgram(Program):
         self.raw = raw
         self._where = where
         self.raw.settimeout(self.write_timeout)
-        self._news = threading.Event()
+        self._output_arrived = threading.Event()
         """Set when output arrives, and at the end."""
         for buffer in (raw.in_buffer, raw.in_stderr_buffer):
-            buffer.set_event(SimpleNamespace(set=self._news.set, clear=lambda: None))
+            buffer.set_event(SimpleNamespace(set=self._output_arrived.set, clear=lambda: None))
 
     def send(self, data: bytes) -> None:
         while data:
@@ -72,15 +72,15 @@ class SshProgram(Program):
 
     def receive(self) -> tuple[int, bytes]:
         while True:
-            self._news.clear()
-            over = self.raw.eof_received or self.raw.closed  # first, so that the last output is read too
+            self._output_arrived.clear()
+            finished = self.raw.eof_received or self.raw.closed  # first, so that the last output is read too
             if self.raw.recv_stderr_ready():
                 return STDERR, self.raw.recv_stderr(_BLOCK)
             if self.raw.recv_ready():
                 return STDOUT, self.raw.recv(_BLOCK)
-            if over:
+            if finished:
                 break
-            self._news.wait(_TICK)
+            self._output_arrived.wait(_POLL_INTERVAL)
         if self.raw.exit_status == -1 and not self.raw.get_transport().is_active():
             raise LabError(f"the connection to {self._where} was lost")
         return STDOUT, b""
@@ -103,16 +103,16 @@ class SshHost:
     def __init__(self, spec: HostSpec, run_id: str) -> None:
         self.spec = spec
         self.where = connection.where(spec)
-        self.supervisor = SupervisorClient(self.where, self._supervise, spec.python)
-        self.ask = self.supervisor.ask
+        self.supervisor = SupervisorClient(self.where, self._start_supervisor, spec.python)
+        self.request = self.supervisor.request
         self._run = run_id
         self._connector = connection.Connector(spec)
         self._transports: list[Any] = []
-        self._failed: tuple[float, str] = (0.0, "")
-        self._connecting = threading.RLock()
-        self._powers: dict[str, Any] | None = None
+        self._last_failure: tuple[float, str] = (0.0, "")
+        self._connect_lock = threading.RLock()
+        self._privileges: dict[str, Any] | None = None
 
-    def _supervise(self) -> Program:
+    def _start_supervisor(self) -> Program:
         text = programs()["supervisor.py"].encode()
         marks = {RUN: self._run, HELPER: "1"}
         program = self.python(marks, "-c", _BOOT, str(len(text)), "serve", self.spec.home)
@@ -133,11 +133,11 @@ class SshHost:
         """This run's directory on the host."""
         return str(self.hello()["root"])
 
-    def powers(self) -> dict[str, Any]:
+    def privileges(self) -> dict[str, Any]:
         """The rights and features of fault agents on this host; requested once."""
-        if self._powers is None:
-            self._powers = self.ask("powers", agent=programs()["agent.py"], timeout=90)
-        return self._powers
+        if self._privileges is None:
+            self._privileges = self.request("powers", agent=programs()["agent.py"], timeout=90)
+        return self._privileges
 
     # -- other programs
 
@@ -145,25 +145,25 @@ class SshHost:
         """Start a fault agent with root rights on the host, with a lease of AGENT_LEASE seconds. No fault affects the
         controller's connections to sshd, and the names of all faults are written down for `tidy`.
         """
-        powers, ours = self.powers(), self.hello()["connection"]
+        privileges, ours = self.privileges(), self.hello()["connection"]
         marks = {RUN: self._run, HELPER: "agent", TOKEN: secrets.token_hex(8)}
         spare = ["--spare", f"{ours[0]},{ours[3]}"] if len(ours) == 4 else []
         python = self.hello()["python"]  # sudo has another PATH and another home directory
-        words = [python, _PYTHON, f"{root}/agent.py", "--book", f"{root}/faults", *spare]
+        arguments = [python, _PYTHON, f"{root}/agent.py", "--book", f"{root}/faults", *spare]
         # The agent enters the shell above it: that is in the host's namespaces, and lives as long as the agent.
-        script = (
-            f"{shlex.join([*words, '--lease', f'{AGENT_LEASE:g}'])} {'--pid $$' if mounts else ''}; exit $?"
-        )
-        sudo = ["sudo", "-n"] if powers["sudo"] else []  # it removes the environment, so `env` is below it
+        script = f"{shlex.join([*arguments, '--lease', f'{AGENT_LEASE:g}'])} {'--pid $$' if mounts else ''}; exit $?"
+        sudo = (
+            ["sudo", "-n"] if privileges["sudo"] else []
+        )  # it removes the environment, so `env` is below it
         return self._start(shlex.join([*sudo, *with_marks(marks, ["/bin/sh", "-c", script])]), marks[TOKEN])
 
-    def python(self, marks: Mapping[str, str], *words: str) -> Program:
+    def python(self, marks: Mapping[str, str], *arguments: str) -> Program:
         """Start Python below a shell, whose exit code for a signal is 128 and the signal's number."""
         command = [
             shlex.join(with_marks(marks, [])),
             _quoted_path(self.spec.python),
             _PYTHON,
-            shlex.join(words),
+            shlex.join(arguments),
         ]
         return self._start(f"{' '.join(command)}; exit $?", marks.get(TOKEN, ""))
 
@@ -191,43 +191,43 @@ class SshHost:
 
     def _end(self, token: str) -> None:
         if token:
-            self.ask("end", token=token, sudo=bool(self._powers and self._powers.get("sudo")))
+            self.request("end", token=token, sudo=bool(self._privileges and self._privileges.get("sudo")))
 
     # -- connections
 
     def _session(self) -> Any:
         """Open a session, on a new connection when that is needed. Raises LabError."""
         try:
-            return self._transport(fresh=False).open_session(timeout=connection.CONNECT_WITHIN)
+            return self._transport(fresh=False).open_session(timeout=connection.CONNECT_TIMEOUT)
         except LabError:
             raise
         except Exception:  # paramiko's own, and those of sockets
             transport = self._transport(fresh=True)
         try:
-            return transport.open_session(timeout=connection.CONNECT_WITHIN)
+            return transport.open_session(timeout=connection.CONNECT_TIMEOUT)
         except Exception as error:  # as above
             raise LabError(f"{self.where} opens no session: {error}") from error
 
     def _transport(self, *, fresh: bool) -> Any:
-        with self._connecting:
+        with self._connect_lock:
             for transport in [one for one in self._transports if not one.is_active()]:
                 self._transports.remove(transport)
                 transport.close()
             if fresh or not self._transports:
-                at, why = self._failed
+                at, why = self._last_failure
                 if time.monotonic() - at < _RETRY_AFTER:
                     raise LabError(why)
                 try:
                     self._transports.append(self._connector.connect())
                 except LabError as error:
-                    self._failed = (time.monotonic(), str(error))
+                    self._last_failure = (time.monotonic(), str(error))
                     raise
             return self._transports[-1]
 
     def close(self) -> None:
         """Close all connections. Programs that still run there lose their input; nodes go on."""
         self.supervisor.close()
-        with self._connecting:
+        with self._connect_lock:
             for transport in self._transports:
                 transport.close()
             self._transports.clear()
@@ -241,23 +241,23 @@ def _quoted_path(path: str) -> str:
 
 def _skip_login_output(program: Program, marker: bytes, where: str) -> None:
     """Discard both outputs of a program up to a marker. Raises LabError when the marker does not come."""
-    late = threading.Timer(LOGIN_TIMEOUT, program.unblock)
-    late.daemon = True
-    late.start()
+    timer = threading.Timer(LOGIN_TIMEOUT, program.unblock)
+    timer.daemon = True
+    timer.start()
     output = {STDOUT: b"", STDERR: b""}
     try:
         while not all(marker in data for data in output.values()):
             stream, data = program.read()
             if not data:
                 text = (output[STDOUT] + output[STDERR]).replace(marker, b"").decode("utf-8", "replace")
-                said = last_line(text, "it printed nothing")
+                detail = last_line(text, "it printed nothing")
                 raise LabError(
-                    f"the login shell of {where} did not run the lab's command ({said}); it must run commands without "
-                    "a terminal, and its start-up files must not wait for input"
+                    f"the login shell of {where} did not run the lab's command ({detail}); it must run commands "
+                    "without a terminal, and its start-up files must not wait for input"
                 )
             output[stream] = (output[stream] if marker in output[stream] else output[stream][-_BLOCK:]) + data
     finally:
-        late.cancel()
+        timer.cancel()
     rest = [(stream, output[stream].partition(marker)[2]) for stream in (STDERR, STDOUT)]
     program.unread = [read for read in rest if read[1]]
 
@@ -289,7 +289,7 @@ class SshHosts:
     def spec(self, name: str) -> HostSpec:
         return self._specs[self._topology.node(name).name]
 
-    def dialed(self, name: str) -> str:
+    def peer_host(self, name: str) -> str:
         """The address at which other nodes dial a node."""
         return self.spec(name).inner or self.spec(name).address
 
@@ -297,24 +297,24 @@ class SshHosts:
         """The names of the nodes on a host, including the stranger."""
         return [name for name in self._topology.all_names if self.of(name) is host]
 
-    def tried(
-        self, ask: Callable[[SshHost], T], hosts: Iterable[SshHost] | None = None
+    def try_each(
+        self, request: Callable[[SshHost], T], hosts: Iterable[SshHost] | None = None
     ) -> dict[SshHost, T | LabError]:
         """Call `ask` for several hosts in parallel, by default for all. Returns the answer or the error of each."""
 
         def one(host: SshHost) -> T | LabError:
             try:
-                return ask(host)
+                return request(host)
             except LabError as error:
                 return error
 
-        asked = list(self if hosts is None else hosts)
-        with ThreadPoolExecutor(_AT_ONCE) as pool:
-            return dict(zip(asked, pool.map(one, asked), strict=True))
+        selected = list(self if hosts is None else hosts)
+        with ThreadPoolExecutor(_MAX_PARALLEL) as pool:
+            return dict(zip(selected, pool.map(one, selected), strict=True))
 
-    def everywhere(self, ask: Callable[[SshHost], T]) -> dict[SshHost, T]:
+    def on_all(self, request: Callable[[SshHost], T]) -> dict[SshHost, T]:
         """Call `ask` for all hosts in parallel. Raises LabError with the errors of all hosts that failed."""
-        found = self.tried(ask)
+        found = self.try_each(request)
         if failed := [str(answer) for answer in found.values() if isinstance(answer, LabError)]:
             raise LabError("; ".join(failed))
         return {host: answer for host, answer in found.items() if not isinstance(answer, LabError)}
@@ -337,52 +337,54 @@ class SshVolumes:
     hosts: SshHosts
     run_id: str
 
-    def place(self, volume: VolumeSpec, root: str) -> str:
+    def path(self, volume: VolumeSpec, root: str) -> str:
         """The directory of a volume on a host. `root` is this run's own directory there."""
         if volume.ordinary:
             return f"{volume.at.rstrip('/')}/laila-lab-{self.run_id}"
         return f"{root}/volumes/{volume.name}"
 
-    def to_make(self, host: SshHost) -> list[dict[str, Any]]:
+    def to_create(self, host: SshHost) -> list[dict[str, Any]]:
         """The descriptions by which the supervisor makes the volumes of a host's nodes."""
         originals_first = sorted(self.topology.volumes, key=lambda volume: bool(volume.read_only_of))
-        return [self._words(one, host.root) for one in originals_first if host in self._mounters(one)]
+        return [
+            self._describe(one, host.root) for one in originals_first if host in self._hosts_mounting(one)
+        ]
 
-    def outside(self, host: SshHost) -> list[str]:
+    def external_paths(self, host: SshHost) -> list[str]:
         """The directories of this run on a host that are outside its own directory."""
-        found = [v for v in self.topology.volumes if v.ordinary and host in self._mounters(v)]
-        return [self.place(volume, "") for volume in found]
+        found = [v for v in self.topology.volumes if v.ordinary and host in self._hosts_mounting(v)]
+        return [self.path(volume, "") for volume in found]
 
-    def show_shared(self) -> None:
+    def verify_shared(self) -> None:
         """Check that all hosts which mount a volume have the same file system there. Raises LabError that names those
         which do not.
         """
         for volume in self.topology.volumes:
-            hosts = self._mounters(volume)
+            hosts = self._hosts_mounting(volume)
             if len(hosts) > 1 and volume.ordinary:
-                self._show(volume, hosts)
+                self._verify(volume, hosts)
 
-    def _show(self, volume: VolumeSpec, hosts: list[SshHost]) -> None:
-        path = self.place(volume, "")
+    def _verify(self, volume: VolumeSpec, hosts: list[SshHost]) -> None:
+        path = self.path(volume, "")
         marks = {host: f".host-{number}" for number, host in enumerate(hosts)}
         for host, mark in marks.items():
-            host.ask("leave_mark", path=path, name=mark)
-        deadline = time.monotonic() + SEES_WITHIN
+            host.request("leave_mark", path=path, name=mark)
+        deadline = time.monotonic() + SHARED_VOLUME_TIMEOUT
         for host in hosts:
-            while missing := set(marks.values()) - set(host.ask("marks", path=path)["names"]):
+            while missing := set(marks.values()) - set(host.request("marks", path=path)["names"]):
                 if time.monotonic() > deadline:
-                    who = ", ".join(other.where for other, mark in marks.items() if mark in missing)
+                    writers = ", ".join(other.where for other, mark in marks.items() if mark in missing)
                     raise LabError(
                         f"the volume {volume.name!r} is not shared: in {volume.at} {host.where} does not see the "
-                        f"files that {who} wrote there; mount the same file system at {volume.at} on all of them"
+                        f"files that {writers} wrote there; mount the same file system at {volume.at} on all of them"
                     )
                 time.sleep(0.2)
 
-    def _words(self, volume: VolumeSpec, root: str) -> dict[str, Any]:
+    def _describe(self, volume: VolumeSpec, root: str) -> dict[str, Any]:
         known = {other.name: other for other in self.topology.volumes}
-        original = self.place(known[volume.read_only_of], root) if volume.read_only_of else ""
-        return {**dataclasses.asdict(volume), "path": self.place(volume, root), "original": original}
+        original = self.path(known[volume.read_only_of], root) if volume.read_only_of else ""
+        return {**dataclasses.asdict(volume), "path": self.path(volume, root), "original": original}
 
-    def _mounters(self, volume: VolumeSpec) -> list[SshHost]:
+    def _hosts_mounting(self, volume: VolumeSpec) -> list[SshHost]:
         names = [name for name in self.topology.all_names if volume in self.topology.volumes_of(name)]
         return list(dict.fromkeys(self.hosts.of(name) for name in names))

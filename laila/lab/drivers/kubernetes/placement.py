@@ -10,63 +10,49 @@ from pathlib import Path
 from typing import Any
 
 from laila.errors import DeadlineExceeded, LabError
+from laila.lab.drivers.capabilities import Pod, Pods, Unsupported
 from laila.lab.drivers.kubernetes import objects
 from laila.lab.drivers.kubernetes.cluster import Cluster
 from laila.lab.run_registry import Run
 
-GOES = 60.0
+POD_EXIT_TIMEOUT = 60.0
 """Seconds that a pod may take to end: twice its grace period."""
 _NO_LOG = (b"unable to retrieve container logs for ", b"failed to try resolving symlinks in path ")
 """For a container that was just removed, the kubelet 1.36 sends one of these errors as the log, with status 200."""
-_AGAIN = 0.5
+_EVICTION_RETRY_DELAY = 0.5
 """Seconds until an eviction that the budget refused is requested again."""
 _REPLACING = (("delete", "", "pods"), ("create", "", "pods/eviction"), ("patch", "apps", "statefulsets"))
 _DRAINING = (("get", "", "nodes"), ("list", "", "nodes"), ("patch", "", "nodes"))
 
 
-@dataclass(frozen=True, slots=True)
-class Pod:
-    """The current pod of a node."""
+@dataclass(frozen=True)
+class PodPlacement(Pods):
+    """The pods of one run. The log of a replaced pod is appended to a file in the run's directory.
 
-    uid: str
-    machine: str
-    """The name of the machine; empty while the scheduler has none for the pod."""
-
-    def __str__(self) -> str:
-        return f"{self.uid[:8]} on {self.machine or 'no machine'}"
-
-
-@dataclass(frozen=True, slots=True)
-class PodPlacement:
-    """The scheduler's operations on one run's nodes: it places them on machines and can replace their pods. A replaced
-    pod has a new id, and perhaps another machine; the node's state stays. A method that replaces a pod returns when the
-    old pod is gone; `Driver.start` waits for the new one.
-
-    `claimed` says whether the nodes' states outlive their pods. `replaced` is called with a node whose old pod is gone.
-    The old pod's log is added to a file in the run's directory.
+    `has_claims` returns whether the nodes' state outlives their pods. `on_replaced` is called with the name of a node
+    whose old pod is gone.
     """
 
     cluster: Cluster
     run: Run
     namespace: str
-    claimed: Callable[[], bool]
-    replaced: Callable[[str], None]
+    has_claims: Callable[[], bool]
+    on_replaced: Callable[[str], None]
 
-    def hindrance(self) -> str:
-        """Why pods cannot be replaced here, and what to do about it; empty when they can."""
-        if not self.claimed():
-            return (
+    def require_replacing(self) -> None:
+        if not self.has_claims():
+            raise Unsupported(
                 "the nodes' data would be lost with their pods, because the cluster has no default storage class: "
-                "name one by --storage-class"
+                "name one with --storage-class"
             )
-        return self.cluster.denied(_REPLACING)
+        if reason := self.cluster.denied(_REPLACING):
+            raise Unsupported(reason)
 
-    def no_draining(self) -> str:
-        """Why machines cannot be drained here; empty when they can."""
-        return self.cluster.denied(_DRAINING)
+    def require_draining(self) -> None:
+        if reason := self.cluster.denied(_DRAINING):
+            raise Unsupported(reason)
 
     def pod(self, name: str) -> Pod | None:
-        """The pod of a node; None while it has none."""
         found = self.read_pod(name)
         return None if found is None else Pod(str(found.metadata.uid), str(found.spec.node_name or ""))
 
@@ -76,63 +62,64 @@ class PodPlacement:
         return self.cluster.find(f"find the pod of {name}", read, objects.pod_name(name), self.namespace)
 
     def roll(self, name: str) -> None:
-        """Replace the node's pod as `kubectl rollout restart` does."""
-        stamp = {"kubectl.kubernetes.io/restartedAt": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())}
-        body = {"spec": {"template": {"metadata": {"annotations": stamp}}}}
+        annotations = {
+            "kubectl.kubernetes.io/restartedAt": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+        }
+        body = {"spec": {"template": {"metadata": {"annotations": annotations}}}}
         patch = self.cluster.apps.patch_namespaced_stateful_set
-        self._away(name, lambda: self.cluster.ask(f"restart {name}", patch, name, self.namespace, body))
+        self._replace(
+            name, lambda: self.cluster.request(f"restart {name}", patch, name, self.namespace, body)
+        )
 
     def delete(self, name: str) -> None:
-        """Delete the node's pod, as an operator may do by hand."""
         pod, delete = objects.pod_name(name), self.cluster.core.delete_namespaced_pod
-        self._away(name, lambda: self.cluster.ask(f"delete {pod}", delete, pod, self.namespace))
+        self._replace(name, lambda: self.cluster.request(f"delete {pod}", delete, pod, self.namespace))
 
-    def evict(self, name: str, within: float = 60.0) -> None:
-        """Evict the node's pod by the eviction API, which respects the disruption budget. A refused eviction is
-        requested again. Raises LabError when it is refused for `within` seconds.
-        """
+    def evict(self, name: str, timeout: float = 60.0) -> None:
         pod = objects.pod_name(name)
         body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
         create = self.cluster.core.create_namespaced_pod_eviction
-        deadline = time.monotonic() + within
+        deadline = time.monotonic() + timeout
 
-        def asked() -> None:
+        def request_eviction() -> None:
             while True:
                 try:
-                    self.cluster.ask(f"evict {pod}", create, pod, self.namespace, body)
+                    self.cluster.request(f"evict {pod}", create, pod, self.namespace, body)
                 except LabError as error:
                     if self.cluster.status(error) != 429 or time.monotonic() > deadline:
                         raise
-                    time.sleep(_AGAIN)
+                    time.sleep(_EVICTION_RETRY_DELAY)
                 else:
                     return
 
-        self._away(name, asked)
+        self._replace(name, request_eviction)
 
-    def _away(self, name: str, act: Callable[[], Any]) -> None:
+    def _replace(self, name: str, trigger: Callable[[], Any]) -> None:
         """Replace the node's pod by `act`. Returns when the old pod is gone and its log is saved."""
         before = self.pod(name)
         if before is None:
             raise LabError(f"{name} has no pod that could be replaced")
-        words = self._pod_log(name)
-        act()
-        deadline = time.monotonic() + GOES
+        log_data = self._pod_log(name)
+        trigger()
+        deadline = time.monotonic() + POD_EXIT_TIMEOUT
         try:
-            while self._is(name, before):
+            while self._has_pod(name, before):
                 with contextlib.suppress(LabError):  # it may have gone meanwhile
-                    said = self._pod_log(name)
-                    if self._is(name, before):  # else it is the log of the new pod
-                        words = max(words, said, key=len)
+                    latest = self._pod_log(name)
+                    if self._has_pod(name, before):  # else it is the log of the new pod
+                        log_data = max(log_data, latest, key=len)
                 if time.monotonic() > deadline:
-                    raise DeadlineExceeded(f"waited {GOES:g} s for the pod of {name} to go: {before}")
+                    raise DeadlineExceeded(
+                        f"waited {POD_EXIT_TIMEOUT:g} s for the pod of {name} to go: {before}"
+                    )
                 time.sleep(0.2)
         finally:
-            if not self._is(name, before):
+            if not self._has_pod(name, before):
                 with self._saved_log(name).open("ab") as log:
-                    log.write(words)
-                self.replaced(name)
+                    log.write(log_data)
+                self.on_replaced(name)
 
-    def _is(self, name: str, before: Pod) -> bool:
+    def _has_pod(self, name: str, before: Pod) -> bool:
         now = self.pod(name)
         return now is not None and now.uid == before.uid
 
@@ -147,9 +134,9 @@ class PodPlacement:
     def _pod_log(self, name: str) -> bytes:
         """The whole log of a node's pod; empty when there is no pod or no container."""
 
-        def whole(*words: str, **more: Any) -> bytes:
+        def whole(*words: str, **kwargs: Any) -> bytes:
             """Read the log to its end here, so that a broken connection is reported like every other error."""
-            answer = self.cluster.core.read_namespaced_pod_log(*words, _preload_content=False, **more)
+            answer = self.cluster.core.read_namespaced_pod_log(*words, _preload_content=False, **kwargs)
             return bytes(answer.data)
 
         where = (objects.pod_name(name), self.namespace)
@@ -159,22 +146,23 @@ class PodPlacement:
     # -- machines
 
     def cordon(self, machine: str) -> None:
-        """Cordon a machine, so that no new pod is placed there. Raises LabError when it was cordoned by others."""
         read = self.cluster.core.read_node
-        found = self.cluster.ask(f"find the machine {machine}", read, machine)
+        found = self.cluster.request(f"find the machine {machine}", read, machine)
         version = str(found.metadata.resource_version)
         if found.spec.unschedulable and not self._ours(found):
             raise LabError(
                 f"{machine} is cordoned already, and not by this run: take another node, or uncordon it"
             )
-        self._close(machine, True, resourceVersion=version)  # fails if the machine has changed since
+        self._set_unschedulable(
+            machine, True, resourceVersion=version
+        )  # fails if the machine has changed since
 
     def cordoned(self) -> tuple[str, ...]:
         """The machines that this run has cordoned. Empty for a user who may not list machines and so has cordoned
         none.
         """
         try:
-            listed = self.cluster.ask("list its machines", self.cluster.core.list_node).items
+            listed = self.cluster.request("list its machines", self.cluster.core.list_node).items
         except LabError as error:
             if self.cluster.status(error) == 403:
                 return ()
@@ -182,16 +170,15 @@ class PodPlacement:
         return tuple(str(one.metadata.name) for one in listed if self._ours(one))
 
     def uncordon(self, machines: Sequence[str] | None = None) -> None:
-        """Uncordon these machines, by default all, if this run has cordoned them."""
         for machine in self.cordoned():
             if machines is None or machine in machines:
-                self._close(machine, False)
+                self._set_unschedulable(machine, False)
 
     def _ours(self, machine: Any) -> bool:
         return bool((machine.metadata.annotations or {}).get(objects.CORDON) == self.run.run_id)
 
-    def _close(self, machine: str, closed: bool, **only: str) -> None:
-        mark = {objects.CORDON: self.run.run_id if closed else None}
-        body = {"metadata": {"annotations": mark, **only}, "spec": {"unschedulable": closed}}
-        doing = f"{'' if closed else 'un'}cordon {machine}"
-        self.cluster.ask(doing, self.cluster.core.patch_node, machine, body)
+    def _set_unschedulable(self, machine: str, unschedulable: bool, **preconditions: str) -> None:
+        mark = {objects.CORDON: self.run.run_id if unschedulable else None}
+        body = {"metadata": {"annotations": mark, **preconditions}, "spec": {"unschedulable": unschedulable}}
+        action = f"{'' if unschedulable else 'un'}cordon {machine}"
+        self.cluster.request(action, self.cluster.core.patch_node, machine, body)

@@ -1,0 +1,374 @@
+"""The optional interfaces of drivers. `Driver.require(Clocks)` returns one, or raises `Unsupported`.
+
+Whether a driver supports a capability can depend on the machine and the topology, and can change in `Driver.prepare`:
+disks, for example, need root and loop devices, and formatting them can still fail. Unless stated otherwise, `name` is
+the name of a node, and methods raise LabError on failure.
+"""
+
+from __future__ import annotations
+
+import abc
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface
+from pathlib import Path
+from typing import Any, ClassVar, Protocol
+
+from laila.common.line_channel import LineChannel
+from laila.errors import LabError
+from laila.lab.drivers.linux.cgroups import Usage
+from laila.lab.drivers.linux.disks import LoopDisks
+
+
+class Unsupported(LabError):
+    """The driver cannot do this on this machine. The message gives the reason and the remedy."""
+
+
+class Capability(abc.ABC):
+    """Base class of the optional interfaces."""
+
+    missing: ClassVar[str]
+    """The message for a driver that has no implementation; `{driver}` is replaced by the driver's name."""
+
+    def why_unusable(self) -> str:
+        """Hook for `Driver.require`: why this implementation cannot work here and what to do, or an empty string."""
+        return ""
+
+
+class Pausing(Capability):
+    """Freezes nodes."""
+
+    missing = "the {driver} driver cannot pause nodes; use --driver docker or process"
+
+    @abc.abstractmethod
+    def pause(self, name: str) -> None:
+        """Freeze a running node, and every program that was started on it."""
+
+    @abc.abstractmethod
+    def resume(self, name: str) -> None:
+        """Let a paused node continue."""
+
+
+class Restarts(Capability):
+    """Observes and applies restart policies, under which a node can start without a call of `Driver.start`."""
+
+    missing = "nodes of the {driver} driver have no restart policy; use --driver compose"
+
+    @abc.abstractmethod
+    def started_at(self, name: str) -> str:
+        """Return a value that identifies the node's latest start, or an empty string if it has none."""
+
+    @abc.abstractmethod
+    def restart_by_policy(self, name: str) -> bool:
+        """Restart a node that exited on its own, if its policy says so. Returns whether it was restarted."""
+
+
+class Clients(Capability):
+    """Starts the client program that the topology's `[client]` table describes."""
+
+    missing = "a topology with a [client] needs the compose driver, not the {driver} driver"
+
+    @abc.abstractmethod
+    def open(self, name: str, number: int = 0) -> LineChannel:
+        """Start a client of a running node. `number` distinguishes several clients of the same node.
+
+        Raises BadConfig if the topology has no client, or if one of the client's files is missing.
+        """
+
+
+# -- network
+
+
+class Agents(Capability):
+    """Starts fault agents (`laila.lab.remote.fault_agent`), which inject the faults of `Packets` and `Mounts`."""
+
+    missing = (
+        "nodes of the {driver} driver have no namespaces of their own for a fault agent; use --driver docker"
+    )
+
+    @abc.abstractmethod
+    def open(self, name: str) -> LineChannel:
+        """Start an agent as root in the node's namespaces. It undoes its faults when its input is closed."""
+
+    @abc.abstractmethod
+    def can_reach(self, name: str) -> bool:
+        """Whether the node's namespaces exist, so that its packet rules and mounts can still be in effect."""
+
+
+@dataclass(frozen=True, slots=True)
+class Interface:
+    """A node's address in one subnet, and the address of its host in that subnet."""
+
+    address: IPv4Interface | IPv6Interface
+    gateway: IPv4Address | IPv6Address
+
+
+@dataclass(frozen=True, slots=True)
+class PublishedPort:
+    """A port of a node's host that is forwarded to the node."""
+
+    protocol: str
+    number: int
+    address: str = ""
+    """The host address that the port is bound to; empty for all addresses."""
+
+
+class Packets(Capability):
+    """Each node has its own network namespace, in which an agent can drop, delay and reject packets."""
+
+    missing = "nodes of the {driver} driver have no address of their own; use --driver docker"
+
+    @abc.abstractmethod
+    def ips(self, name: str) -> tuple[str, ...]:
+        """Return the source addresses of the node's packets, as its peers see them."""
+
+    def interfaces(self, name: str) -> tuple[Interface, ...]:
+        """Return the interfaces through which a running node reaches its host. Empty if nodes publish no ports."""
+        return ()
+
+    def published_ports(self, name: str) -> tuple[PublishedPort, ...]:
+        """Return the host ports through which other nodes may reach a running node. A restart can change them."""
+        return ()
+
+    def subnets(self, name: str) -> frozenset[IPv4Network]:
+        """Return the node's subnets: it reaches only the nodes that share one. Empty if they are not known."""
+        return frozenset()
+
+    def require_feature(self, feature: str) -> None:
+        """Raise `Unsupported` if the agents are known to lack a feature, a key of `fault_agent.FEATURES`."""
+
+
+Pair = tuple[str, str]
+"""A directed link: the names of the sending and the receiving node."""
+CONNECTED, REFUSED, RESET, TIMED_OUT = "connected", "refused", "reset", "timed out"
+"""The outcomes of a connection attempt, spelled as the fault agent reports them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Dial:
+    """The result of a test connection: `connected` if all bytes arrived, with the round-trip time in seconds."""
+
+    outcome: str
+    seconds: float = 0.0
+
+    @property
+    def ok(self) -> bool:
+        return self.outcome == CONNECTED
+
+    def __str__(self) -> str:
+        return self.outcome
+
+
+class Pipe(Protocol):
+    """Both ends of a test connection between two nodes."""
+
+    def carry(self, sender: str, deadline: float, nbytes: int = 0) -> None:
+        """Send `nbytes` bytes and a token from the end of the node `sender`, and wait for the token at the other end.
+
+        Raises OSError, which is a TimeoutError once `time.monotonic()` has passed `deadline`.
+        """
+
+    def close(self) -> None:
+        """Close both ends."""
+
+
+class Links(Capability):
+    """A proxy forwards every directed link between nodes, and can hold, cut or slow it without root."""
+
+    missing = "the {driver} driver has no proxy between its nodes; use --driver process"
+
+    @abc.abstractmethod
+    def rule(self, id: str, pairs: Sequence[Pair], *, until: float = 0.0, **effect: Any) -> None:
+        """Set a rule for the bytes that travel from the first to the second node of each pair, whichever one dialed.
+
+        Rules add up, and the lowest bandwidth wins. Raises BadConfig for an unknown node.
+
+        Args:
+            id: The name of the rule. It replaces an existing rule with the same name.
+            pairs: The affected links.
+            until: When the rule expires, in seconds since the epoch. With 0, it ends when the driver is closed.
+            **effect: `drop=True` holds the bytes back until the rule ends. `delay_ms` and `jitter_ms` delay them, in
+                order. `kbit` limits all connections together, in kilobits per second. `reset=True` resets existing
+                and new connections. `refuse=True` refuses the connections that the first node dials.
+        """
+
+    @abc.abstractmethod
+    def clear(self, id: str) -> None:
+        """Remove a rule, even one that another process has set. Does nothing if it has already ended."""
+
+    @abc.abstractmethod
+    def connections(self, id: str) -> int:
+        """Return the number of connections that a rule has affected. Raises LabError if the rule has ended."""
+
+    @abc.abstractmethod
+    def traffic(self, id: str) -> Counter[Pair]:
+        """For each pair of a rule, count the nodes' own connections that it has reset or on which the first node sent.
+
+        Failed connection attempts are not counted, because the kernel answers them and the proxy never sees them.
+        Raises LabError if the rule has ended.
+        """
+
+    @abc.abstractmethod
+    def probe(self, src: str, dst: str, *, nbytes: int = 0, timeout: float = 2.0) -> Dial:
+        """Connect from `src` to `dst`, send `nbytes` bytes and a token, and wait `timeout` seconds for a reply.
+
+        The measured time excludes connecting. A new connection needs both directions, so it fails if one is dropped.
+        """
+
+    @abc.abstractmethod
+    def flow(self, src: str, dst: str, *, timeout: float = 2.0) -> bool:
+        """Whether bytes from `src` arrive at `dst`, regardless of the opposite direction.
+
+        If this object has set the rule, the test uses a connection from before the rule, and otherwise a new one.
+        """
+
+    @abc.abstractmethod
+    def pipe(self, source: str, target: str, deadline: float) -> Pipe:
+        """Open a test connection and return both of its ends. Raises OSError, as connecting to a node would."""
+
+
+# -- storage
+
+
+class Mounts(Capability):
+    """A directory of a node can be covered by a mount, or remounted read-only."""
+
+    missing = "the {driver} driver cannot mount over a node's directories; use --driver docker"
+    shared: ClassVar[bool] = False
+    """Whether all nodes share this machine's mounts. If not, the node's agent does the mounting."""
+
+
+@dataclass(frozen=True, slots=True)
+class Storage:
+    """A directory in which a node keeps data. `path` is as seen from the node."""
+
+    node: str
+    path: str
+    disk: str = ""
+    """The name of its disk, if that disk loses power with the node."""
+    why: str = ""
+    """Otherwise the reason, as the end of a sentence: `is a path on this machine`."""
+
+
+class Disks(Capability):
+    """Each node keeps its state on its own disk of a known size, which can be filled and can lose power."""
+
+    missing = "nodes of the {driver} driver have no disks of their own; use --driver docker or process"
+    devices: LoopDisks
+    """The block devices. The disk that holds a node's state is named after the node."""
+
+    @abc.abstractmethod
+    def storage(self, names: Collection[str]) -> list[Storage]:
+        """Return where these running nodes keep data, and which disks lose power if all of these nodes do."""
+
+    @abc.abstractmethod
+    def host_path(self, name: str, path: str = "") -> Path:
+        """Translate a path on a running or paused node, by default its state directory, to a path on this machine."""
+
+
+class DiskThrottling(Capability):
+    """Slows down the writes to a node's own disk."""
+
+    missing = Disks.missing
+
+    @abc.abstractmethod
+    def limit_writes(self, name: str, rate: int) -> None:
+        """Limit a running node and the programs on it to `rate` bytes per second. 0 removes the limit."""
+
+
+# -- clocks and resources
+
+
+class Clocks(Capability):
+    """Shifts the wall clock of one node, without changing any other clock."""
+
+    missing = "the {driver} driver cannot shift clocks; use --driver docker or process"
+
+    @abc.abstractmethod
+    def shift(self, name: str, shift: bytes) -> None:
+        """Shift the clock of the node's current and future programs. `shift` comes from `clock_shift.pack`."""
+
+
+class Limits(Capability):
+    """Limits the memory and the processes of a node, together with the programs on it."""
+
+    missing = "the {driver} driver cannot limit memory or processes; use --driver docker or process"
+
+    @abc.abstractmethod
+    def usage(self, name: str) -> Usage:
+        """Return the current usage and limits of a running node."""
+
+    @abc.abstractmethod
+    def limit(
+        self, name: str, *, memory: int | None = None, swap: int | None = None, pids: int | None = None
+    ) -> None:
+        """Change the limits of a running or exited node. None leaves a limit unchanged, and 0 removes it.
+
+        Args:
+            name: The node.
+            memory: Bytes of memory.
+            swap: Bytes of memory and swap together. Defaults to `memory`.
+            pids: The number of processes and threads.
+        """
+
+
+# -- scheduling
+
+
+@dataclass(frozen=True, slots=True)
+class Pod:
+    """The current pod of a node."""
+
+    uid: str
+    machine: str
+    """The name of the machine; empty while the pod is not scheduled."""
+
+    def __str__(self) -> str:
+        return f"{self.uid[:8]} on {self.machine or 'no machine'}"
+
+
+class Pods(Capability):
+    """A scheduler places the nodes on machines, and can replace their pods.
+
+    A new pod has a new id and may be on another machine, but the node keeps its state. The methods that replace a pod
+    return when the old pod is gone; `Driver.start` waits for the new one.
+    """
+
+    missing = "nodes of the {driver} driver are not pods; use --driver kubernetes"
+
+    @abc.abstractmethod
+    def require_replacing(self) -> None:
+        """Raise `Unsupported` if the user may not replace pods, or if a node would lose its state."""
+
+    @abc.abstractmethod
+    def require_draining(self) -> None:
+        """Raise `Unsupported` if the user may not cordon machines."""
+
+    @abc.abstractmethod
+    def pod(self, name: str) -> Pod | None:
+        """Return the node's pod, or None while it has none."""
+
+    @abc.abstractmethod
+    def roll(self, name: str) -> None:
+        """Replace the node's pod, like `kubectl rollout restart`."""
+
+    @abc.abstractmethod
+    def delete(self, name: str) -> None:
+        """Delete the node's pod, like `kubectl delete pod`."""
+
+    @abc.abstractmethod
+    def evict(self, name: str, timeout: float = 60.0) -> None:
+        """Evict the node's pod, retrying for `timeout` seconds while the disruption budget forbids it."""
+
+    @abc.abstractmethod
+    def cordon(self, machine: str) -> None:
+        """Mark a machine as unschedulable. Raises LabError if someone else has already cordoned it."""
+
+    @abc.abstractmethod
+    def cordoned(self) -> tuple[str, ...]:
+        """Return the machines that this run has cordoned."""
+
+    @abc.abstractmethod
+    def uncordon(self, machines: Sequence[str] | None = None) -> None:
+        """Uncordon these machines, by default all, if this run has cordoned them."""

@@ -1,0 +1,81 @@
+"""Whether a container is ready, by its health check and the conditions of `depends_on`."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from laila.errors import LabError
+from laila.lab.drivers.compose.file import COMPLETED, HEALTHY, STARTED, last_lines
+from laila.lab.drivers.docker import podman
+from laila.lab.drivers.docker.containers import output_of
+
+READY_TIMEOUT = 60.0
+"""Seconds that a service may take to become healthy, unless its health check allows more."""
+POLL_INTERVAL = 0.2
+"""Seconds between two inspections of the containers."""
+_RECHECK_DELAY = 1.0
+"""Seconds to wait after a failed health check that the lab has asked podman to run."""
+_LOG_LINES = 5
+_NOT_HEALTHY = ("starting", "unhealthy", "reset")  # podman 5.8.2 reports `reset` after a change of limits
+_ONE_SHOT_HINT = "; if it is a one-shot service, list only the other services in [[nodes]]"
+
+
+def condition_met(
+    container: Any, condition: str, name: str, waited: float, timeout: float, borrowed: bool = False
+) -> bool:
+    """Whether a container meets a condition of `depends_on`, after `waited` seconds.
+
+    Raises LabError with the container's last output if it has exited, or after `timeout` seconds unless its health
+    check allows more. A `borrowed` container was running before the lab attached, so it is not a one-shot service.
+    """
+    state = container.attrs["State"]
+    status, code, health = state["Status"], state.get("ExitCode"), _health(container)
+    exited = status in ("exited", "dead")
+    if condition == STARTED or (condition == COMPLETED and exited and not code):
+        return True
+    if exited:
+        oom = " (out of memory)" if state.get("OOMKilled") else ""
+        details = _last_output(container) + ("" if code or borrowed else _ONE_SHOT_HINT)
+        raise LabError(f"{name} exited with code {code}{oom} before it was ready{details}")
+    if condition == HEALTHY and status == "running" and health.get("Status", "") in ("", "none", "healthy"):
+        return True
+    if waited <= max(timeout, health_check_timeout(container)):
+        return False
+    summary = " and ".join(filter(None, (status, health.get("Status"))))
+    if output := last_lines((health.get("Log") or [{}])[-1].get("Output", "")):
+        summary += f"; its health check said: {output}"
+    goal = "finish" if condition == COMPLETED else "be ready"
+    raise LabError(f"waited {waited:.0f} s for {name} to {goal}: it is {summary}{_last_output(container)}")
+
+
+def health_check_timeout(container: Any) -> float:
+    """The seconds that the health check of a running container may take to reach a verdict; 0 if it has one.
+
+    The engine counts no failures during `start_period`, and reports a paused container as unhealthy until its next
+    check. The defaults are those of the Dockerfile reference: 3 retries, and 30 s for the interval and the timeout.
+    """
+    check, health = container.attrs["Config"].get("Healthcheck") or {}, _health(container)
+    retries = check.get("Retries") or 3
+    undecided = health.get("Status") in _NOT_HEALTHY and health.get("FailingStreak", 0) < retries
+    if not undecided or container.attrs["State"]["Status"] != "running":
+        return 0.0
+    attempt = (check.get("Interval") or 30e9) + (check.get("Timeout") or 30e9)  # nanoseconds
+    return float(check.get("StartPeriod", 0) + (retries + 1) * attempt) / 1e9
+
+
+def run_health_check(container: Any) -> None:
+    """Ask podman to run the health check of a container that is not healthy, and reload the container's state."""
+    waiting = _health(container).get("Status") in _NOT_HEALTHY
+    if waiting and podman.check_health(container.client, container.id):
+        container.reload()
+        time.sleep(0 if _health(container).get("Status") == "healthy" else _RECHECK_DELAY)
+
+
+def _health(container: Any) -> dict[str, Any]:
+    return container.attrs["State"].get("Health") or {}
+
+
+def _last_output(container: Any) -> str:
+    output = last_lines(output_of(container, tail=_LOG_LINES).decode("utf-8", "replace"), _LOG_LINES)
+    return f"; its last output: {output}" if output else ""

@@ -1,0 +1,235 @@
+"""The optional interfaces for nodes that are containers, shared by the docker and compose drivers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from functools import cached_property, partial
+from ipaddress import IPv4Network
+from pathlib import Path
+
+from laila.common.line_channel import LineChannel
+from laila.errors import LabError
+from laila.lab.drivers.base import ALIVE, Capabilities, NodeState, require_state
+from laila.lab.drivers.capabilities import (
+    Agents,
+    Clocks,
+    Disks,
+    DiskThrottling,
+    Interface,
+    Limits,
+    Mounts,
+    Packets,
+    Pausing,
+    PublishedPort,
+    Restarts,
+    Storage,
+    Unsupported,
+)
+from laila.lab.drivers.docker import containers, podman
+from laila.lab.drivers.docker.engine import NO_OWN_NETWORK, tar_of
+from laila.lab.drivers.docker.fault_agents import AgentLauncher
+from laila.lab.drivers.docker.nodes import NodeContainers
+from laila.lab.drivers.docker.run_engine import CLOCKS_DIR
+from laila.lab.drivers.linux import cgroups, clock_shift, disks
+from laila.lab.drivers.linux.cgroups import Usage
+
+
+def container_capabilities(
+    nodes: NodeContainers,
+    storage: Callable[[Collection[str]], list[Storage]],
+    restart_by_policy: Callable[[str], bool] = lambda name: False,
+) -> Capabilities:
+    """Return all capabilities of these containers. The two functions implement the methods of the same names."""
+    agents, node_disks = ContainerAgents(nodes), ContainerDisks(nodes, storage)
+    return {
+        Pausing: ContainerPausing(nodes),
+        Restarts: ContainerRestarts(nodes, restart_by_policy),
+        Agents: agents,
+        Packets: ContainerPackets(nodes, agents),
+        Mounts: ContainerMounts(agents),
+        Disks: node_disks,
+        DiskThrottling: ContainerDiskThrottling(nodes, node_disks),
+        Clocks: ContainerClocks(nodes),
+        Limits: ContainerLimits(nodes),
+    }
+
+
+class ContainerPausing(Pausing):
+    def __init__(self, nodes: NodeContainers) -> None:
+        self._nodes = nodes
+
+    def why_unusable(self) -> str:
+        return self._nodes.engine.no_cgroups_reason
+
+    def pause(self, name: str) -> None:
+        self._nodes.pause(name)
+
+    def resume(self, name: str) -> None:
+        self._nodes.resume(name)
+
+
+class ContainerRestarts(Restarts):
+    def __init__(self, nodes: NodeContainers, restart_by_policy: Callable[[str], bool]) -> None:
+        self._nodes = nodes
+        self._restart_by_policy = restart_by_policy
+
+    def started_at(self, name: str) -> str:
+        container = self._nodes.find(name)
+        return "" if container is None else str(container.attrs["State"]["StartedAt"])
+
+    def restart_by_policy(self, name: str) -> bool:
+        return self._restart_by_policy(name)
+
+
+class ContainerAgents(Agents):
+    def __init__(self, nodes: NodeContainers) -> None:
+        self._nodes = nodes
+
+    @cached_property
+    def launcher(self) -> AgentLauncher:
+        """Created on first use, so that an invalid LAILA_LAB_AGENTS affects only the faults that need agents."""
+        engine = self._nodes.engine
+        return AgentLauncher(engine.client, engine.labels, engine.name, engine.run_id)
+
+    def open(self, name: str) -> LineChannel:
+        nodes = self._nodes
+        require_state(nodes.driver, name, ALIVE, "start a fault agent for")
+        container = nodes.get(name)
+        if nodes.engine.job is not None and containers.interfaces(container):
+            # Later, the job could get the address of a stopped node, and the rules of a fault would block it.
+            nodes.connect_job(name)
+        start = partial(self.launcher.open, name, container)
+        return nodes.engine.request(f"start a fault agent for {name}", start)
+
+    def can_reach(self, name: str) -> bool:
+        return self._nodes.state(name) in ALIVE
+
+
+class ContainerPackets(Packets):
+    def __init__(self, nodes: NodeContainers, agents: ContainerAgents) -> None:
+        self._nodes = nodes
+        self._agents = agents
+        self._network_modes: dict[str, str] = {}
+        self._subnets: dict[str, frozenset[IPv4Network]] = {}
+
+    def why_unusable(self) -> str:
+        """Rules in a network namespace that a node shares would also cut off other services, or this machine."""
+        for name in self._nodes.driver.topology.names:
+            if (mode := self._network_mode(name)).startswith(NO_OWN_NETWORK):
+                return (
+                    f"{name} has no network of its own (network_mode: {mode.partition(':')[0]}); give it one, or "
+                    "list only the other services in [[nodes]]"
+                )
+        return self._agents.launcher.missing_feature("drop")
+
+    def require_feature(self, feature: str) -> None:
+        if reason := self._agents.launcher.missing_feature(feature):
+            raise Unsupported(reason)
+
+    def ips(self, name: str) -> tuple[str, ...]:
+        networks = self._nodes.get(name).attrs["NetworkSettings"]["Networks"].values()
+        addresses = [network.get(key) for network in networks for key in ("IPAddress", "GlobalIPv6Address")]
+        if not any(addresses):
+            raise LabError(f"{name} has no address: it is not running, or not on any network")
+        return tuple(filter(None, addresses))
+
+    def interfaces(self, name: str) -> tuple[Interface, ...]:
+        return containers.interfaces(self._nodes.get(name))
+
+    def published_ports(self, name: str) -> tuple[PublishedPort, ...]:
+        loopback = bool(self._nodes.engine.remote_reason)
+        return containers.published_ports(self._nodes.get(name), loopback=loopback)
+
+    def subnets(self, name: str) -> frozenset[IPv4Network]:
+        if not self._subnets.get(name) and (container := self._nodes.find(name)) is not None:
+            networks = container.attrs["NetworkSettings"]["Networks"].values()
+            addresses = [(one["IPAddress"], one["IPPrefixLen"]) for one in networks if one.get("IPAddress")]
+            self._subnets[name] = frozenset(IPv4Network(address, strict=False) for address in addresses)
+        return self._subnets.get(name, frozenset())
+
+    def _network_mode(self, name: str) -> str:
+        """The node's network mode, such as `host` or `container:ID`; empty before its container exists."""
+        if name not in self._network_modes and (container := self._nodes.find(name)) is not None:
+            self._network_modes[name] = str(container.attrs["HostConfig"]["NetworkMode"])
+        return self._network_modes.get(name, "")
+
+
+class ContainerMounts(Mounts):
+    def __init__(self, agents: ContainerAgents) -> None:
+        self._agents = agents
+
+    def why_unusable(self) -> str:
+        reason = self._agents.launcher.no_host_agents_reason()
+        return (
+            reason and f"{reason}: only root on the engine's machine can mount over a container's directory"
+        )
+
+
+class ContainerDisks(Disks):
+    def __init__(self, nodes: NodeContainers, storage: Callable[[Collection[str]], list[Storage]]) -> None:
+        self.devices = nodes.engine.disks
+        self._nodes = nodes
+        self._storage = storage
+
+    def why_unusable(self) -> str:
+        run, topology = self._nodes.driver.run, self._nodes.driver.topology
+        if disks.pending(run, topology) and self._nodes.engine.remote_reason:
+            return self._nodes.engine.remote_reason
+        return disks.no_disks_reason(run, topology)
+
+    def storage(self, names: Collection[str]) -> list[Storage]:
+        return self._storage(names)
+
+    def host_path(self, name: str, path: str = "") -> Path:
+        pid = self._nodes.host_pid(name)
+        return Path(f"/proc/{pid}/root{path or self._nodes.driver.files.state_path(name)}")
+
+
+class ContainerDiskThrottling(DiskThrottling):
+    def __init__(self, nodes: NodeContainers, node_disks: Disks) -> None:
+        self._nodes = nodes
+        self._disks = node_disks
+
+    def why_unusable(self) -> str:
+        return self._disks.why_unusable() or cgroups.unavailable_reason(cgroups.IO)
+
+    def limit_writes(self, name: str, rate: int) -> None:
+        if rate or self._nodes.state(name) in ALIVE:  # otherwise its control group is gone
+            cgroups.throttle(self._nodes.host_pid(name), self._disks.devices.number(name), rate)
+
+
+class ContainerClocks(Clocks):
+    def __init__(self, nodes: NodeContainers) -> None:
+        self._nodes = nodes
+
+    def why_unusable(self) -> str:
+        return clock_shift.no_shift_reason(self._nodes.driver.run, self._nodes.driver.topology)
+
+    def shift(self, name: str, shift: bytes) -> None:
+        put = partial(self._nodes.get(name).put_archive, CLOCKS_DIR, tar_of(name, shift, 0o644, 0))
+        self._nodes.engine.request(f"shift the clock of {name}", put)
+
+
+class ContainerLimits(Limits):
+    def __init__(self, nodes: NodeContainers) -> None:
+        self._nodes = nodes
+        self._engine = nodes.engine
+
+    def why_unusable(self) -> str:
+        return self._engine.no_cgroups_reason or self._no_updates_reason
+
+    @cached_property
+    def _no_updates_reason(self) -> str:
+        return podman.no_updates_reason(self._engine.client)
+
+    def usage(self, name: str) -> Usage:
+        require_state(self._nodes.driver, name, NodeState.RUNNING, "read the usage of")
+        read = partial(containers.usage_of, self._engine.client.api, self._nodes.get(name).id)
+        return self._engine.request(f"read the usage of {name}", read)
+
+    def limit(
+        self, name: str, *, memory: int | None = None, swap: int | None = None, pids: int | None = None
+    ) -> None:
+        container_id = self._nodes.get(name).id
+        update = partial(containers.set_limits, self._engine.client.api, container_id, memory, swap, pids)
+        self._engine.request(f"limit {name}", update)

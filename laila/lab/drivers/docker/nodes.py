@@ -1,0 +1,265 @@
+"""Nodes that are containers: their lifecycle, addresses, programs and files.
+
+The docker and compose drivers differ in where the containers come from, and share everything in this module.
+"""
+
+from __future__ import annotations
+
+import re
+import tarfile
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from laila.common.concurrency import wait_until
+from laila.common.host_port import format_address
+from laila.common.line_channel import Output, Program, run_to_end
+from laila.errors import LabError
+from laila.lab.drivers.address_cache import AddressCache
+from laila.lab.drivers.base import (
+    ALIVE,
+    Driver,
+    ExitStatus,
+    Files,
+    NodeState,
+    require_state,
+    starting_node,
+    unsupported_reason,
+)
+from laila.lab.drivers.capabilities import Disks
+from laila.lab.drivers.docker import containers
+from laila.lab.drivers.docker.engine import archive
+from laila.lab.drivers.docker.run_engine import NODE_UID, RunEngine
+
+_STATES = {
+    "running": NodeState.RUNNING,
+    "stopping": NodeState.RUNNING,
+    "paused": NodeState.PAUSED,
+    "created": NodeState.ABSENT,
+}
+_NOT_STARTED = re.compile(rb"OCI runtime exec failed.*|Error: .*: OCI .*")
+"""What Docker and podman print when a program could not be started."""
+
+
+class NodeContainers:
+    """The containers of a driver's nodes. Methods that `Driver` has too behave as documented there.
+
+    Args:
+        driver: The driver that owns the nodes.
+        engine: The engine that runs them.
+        find: Returns the SDK's object for the container of a node, or None if there is none.
+        on_start: Called with the name of a node after each start.
+    """
+
+    def __init__(
+        self,
+        driver: Driver,
+        engine: RunEngine,
+        find: Callable[[str], Any | None],
+        on_start: Callable[[str], None] = lambda name: None,
+    ) -> None:
+        self.driver = driver
+        self.engine = engine
+        self.find = find
+        self._on_start = on_start
+        self._addresses = AddressCache()
+
+    def get(self, name: str) -> Any:
+        """Return the container of a node. Raises LabError if there is none."""
+        if (container := self.find(name)) is None:
+            raise LabError(f"{name} has no container: it was never started, or has been removed")
+        return container
+
+    def state(self, name: str) -> NodeState:
+        container = self.find(name)
+        return NodeState.ABSENT if container is None else _STATES.get(container.status, NodeState.EXITED)
+
+    def exit_status(self, name: str) -> ExitStatus:
+        require_state(self.driver, name, NodeState.EXITED, "read the exit code of")
+        state = self.get(name).attrs["State"]
+        if state["Status"] == "running":  # starting resets the exit code
+            raise LabError(f"cannot read the exit code of {name}: it has just been restarted")
+        return ExitStatus(int(state["ExitCode"]), bool(state["OOMKilled"]))
+
+    def logs(self, name: str, *, timestamps: bool) -> bytes:
+        return self.engine.request(
+            f"read the log of {name}", lambda: containers.output_of(self.find(name), timestamps=timestamps)
+        )
+
+    # -- lifecycle
+
+    def launch(self, name: str, start: Callable[[], None]) -> None:
+        """Start a node by calling `start`, inside the driver's start hooks."""
+        self._addresses.drop(name)
+        with starting_node(self.driver):
+            self.engine.request(f"start {name}", start)
+            self._require_own_disk(name)
+        self._on_start(name)
+
+    def _require_own_disk(self, name: str) -> None:
+        if unsupported_reason(self.driver, Disks) or self.state(name) is not NodeState.RUNNING:
+            return  # there are no disks, or the node has already exited
+        disks = self.driver.require(Disks)
+        if not disks.devices.holds(name, disks.host_path(name)):
+            raise LabError(
+                f"the state of {name} is not on its disk; if this machine was rebooted, start a new run"
+            )
+
+    def stop(self, name: str, grace: float, stop_with: Callable[[int], None] | None = None) -> int:
+        """Stop a node. `stop_with` replaces the engine's own call, and gets the grace period in whole seconds."""
+        if self.state(name) is NodeState.PAUSED:
+            self.resume(name)
+        require_state(self.driver, name, NodeState.RUNNING, "stop")
+        container, seconds = self.get(name), max(1, round(grace))
+        if stop_with is None:
+            self.engine.request(f"stop {name}", lambda: container.stop(timeout=seconds))
+        else:
+            stop_with(seconds)
+        code = int(container.wait(timeout=30)["StatusCode"])
+        self._addresses.drop(name)
+        return code
+
+    def kill(self, name: str) -> None:
+        require_state(self.driver, name, ALIVE, "kill")
+        container = self.get(name)
+        self.engine.request(f"kill {name}", lambda: container.kill("SIGKILL"))
+        what = f"{name} to exit after SIGKILL"
+        wait_until(lambda: self.state(name) is NodeState.EXITED, 10.0, interval=0.02, what=what)
+        self._addresses.drop(name)
+
+    def pause(self, name: str) -> None:
+        require_state(self.driver, name, NodeState.RUNNING, "pause")
+        container = self.get(name)
+        if self._has_network_volume(name) and self._exec_as_root(name, containers.STOP_PROGRAMS):
+            raise LabError(f"cannot pause {name}: one of its programs is blocked on the volume")
+        # The freezer of cgroup v1 sometimes needs another attempt.
+        self.engine.request(f"pause {name}", container.pause, attempts=5)
+
+    def resume(self, name: str) -> None:
+        require_state(self.driver, name, NodeState.PAUSED, "resume")
+        self.engine.request(f"resume {name}", self.get(name).unpause, attempts=5)
+        if self._has_network_volume(name):
+            self._exec_as_root(name, containers.CONTINUE_PROGRAMS)
+
+    # -- addresses
+
+    def host(self, name: str) -> str:
+        """Return the IP address of a running or paused node."""
+        require_state(self.driver, name, ALIVE, "reach")
+        return containers.host_of(self.engine.client, self.get(name))
+
+    def reach(self, name: str, port: int) -> str:
+        """Use the container's own address if the engine is local or runs the lab too, and else a published port."""
+        return self._addresses.get(name, port, self._resolve, self._local_pid)
+
+    def _resolve(self, name: str, port: int) -> str:
+        require_state(self.driver, name, ALIVE, "reach")
+        container, engine = self.get(name), self.engine
+        if engine.job is not None and port:
+            return format_address(self.connect_job(name), port)
+        if not engine.remote_reason or not port:
+            return format_address(containers.host_of(engine.client, container), port)
+        if address := containers.published(container, port, engine.client.endpoint.machine):
+            return address
+        raise LabError(
+            f"port {port} of {name} is not reachable from this machine, because {engine.remote_reason}: publish it "
+            f'(`ports: ["{port}"]`) on a network that is not internal, or run the client on the node'
+        )
+
+    def connect_job(self, name: str) -> str:
+        """Connect the lab's own container to a running node's network if necessary. Returns the node's address."""
+        if (job := self.engine.job) is None:
+            raise LabError("the lab is not running in a container of this engine")
+        connect = partial(job.address_of, self.get(name))
+        return self.engine.request(f"connect the lab's own container to {name}", connect)
+
+    def _local_pid(self, name: str) -> int:
+        return 0 if (container := self.find(name)) is None else containers.local_pid(container)
+
+    def host_pid(self, name: str) -> int:
+        """Return the pid of a running node's main process on the engine's machine."""
+        if not (pid := int(self.get(name).attrs["State"]["Pid"])):
+            raise LabError(f"{name} is not running, and is visible from outside only while it runs")
+        return pid
+
+    # -- programs
+
+    def spawn(self, name: str, argv: Sequence[str], *, stdin: bool, **options: Any) -> Program:
+        """Start a program on a running node. `options` are passed to `ContainerProgram`."""
+        require_state(self.driver, name, NodeState.RUNNING, "run a program on")
+        options = {"stdin": stdin, "user": self.user(name), **options}
+        start = partial(containers.ContainerProgram, self.engine.client.api, self.get(name).id, argv)
+        return self.engine.request(f"run {argv[0]!r} on {name}", lambda: start(**options))
+
+    def exec(self, name: str, argv: Sequence[str], timeout: float) -> Output:
+        output = run_to_end(self.spawn(name, argv, stdin=False), timeout, f"`{' '.join(argv)}` on {name}")
+        if output.code in (126, 127) and (error := _NOT_STARTED.match(output.stdout or output.stderr)):
+            raise LabError(f"cannot run {argv[0]!r}: {error[0].decode('utf-8', 'replace').strip()}")
+        return output
+
+    def user(self, name: str) -> str:
+        """Return the node's user if its container runs as root to mount a network volume, else an empty string."""
+        return f"{NODE_UID}:0" if self._has_network_volume(name) else ""
+
+    def _exec_as_root(self, name: str, argv: Sequence[str]) -> int:
+        program = self.spawn(name, argv, stdin=False, user=containers.ROOT)
+        return run_to_end(program, 30.0, f"`{' '.join(argv)}` on {name}").code
+
+    def _has_network_volume(self, name: str) -> bool:
+        return self.driver.topology.network_volume_of(name) is not None
+
+
+class ContainerFiles(Files):
+    """Files in containers. `state_path` returns the state directory of a node."""
+
+    def __init__(self, nodes: NodeContainers, state_path: Callable[[str], str]) -> None:
+        super().__init__(nodes.driver)
+        self._nodes = nodes
+        self._engine = nodes.engine
+        self._state_path = state_path
+
+    def state_path(self, name: str) -> str:
+        self._driver.topology.node(name)
+        return self._state_path(name)
+
+    def read(self, name: str, path: str) -> bytes:
+        target, container = self._absolute(name, path), self._nodes.get(name)
+        _, data = self._engine.request(f"read {path} of {name}", lambda: containers.fetch(container, target))
+        if data is None:
+            raise LabError(f"cannot read {path} of {name}: it is not a file")
+        return data
+
+    def write(self, name: str, path: str, data: bytes) -> None:
+        """An existing file keeps its owner and mode. On a laila node, a new file belongs to the node's user."""
+        target, container = self._absolute(name, path), self._nodes.get(name)
+        parent, _, file = target.rpartition("/")
+
+        def put() -> None:
+            try:
+                info, _ = containers.fetch(container, target)
+            except self._engine.errors.NotFound:
+                info = tarfile.TarInfo(file)
+                if not self._driver.topology.foreign:
+                    info.uid, info.gid, info.mode = NODE_UID, NODE_UID, 0o600
+            container.put_archive(parent, archive(info, data))
+
+        self._engine.request(f"write {path} of {name}", put)
+
+    def exec_offline(self, name: str, argv: Sequence[str], *, timeout: float = 30.0) -> Output:
+        """The program runs in a temporary container with the node's image and volumes."""
+        container, directory = self._nodes.get(name), self.state_path(name)
+        if not containers.on_volume(container, directory):
+            raise LabError(
+                f"{directory} of {name} is not on a volume, so it can be changed only while the node runs; "
+                "mount one there"
+            )
+        engine, user = self._engine, self._nodes.user(name)
+        run = partial(
+            containers.run_on_volumes, engine.client, container, argv, timeout, user, engine.labels()
+        )
+        return engine.request(f"run {argv[0]!r} on the volumes of {name}", run)
+
+    def _absolute(self, name: str, path: str) -> str:
+        if path.startswith("/") or ".." in path.split("/"):
+            raise LabError(f"{path!r} is not inside the state directory of {name}")
+        return f"{self.state_path(name)}/{path}"
