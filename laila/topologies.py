@@ -1,9 +1,16 @@
-"""Load a topology by name or from a TOML file, together with the system that runs on it."""
+"""Load a topology by name or from a TOML file, together with the system that runs on it.
+
+This is the one place that chooses between systems. It is above both the lab and `laila.selfcheck`.
+"""
 
 from __future__ import annotations
 
+import importlib.util
+import sys
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from laila.common.secret import read_text
 from laila.errors import BadConfig
@@ -11,29 +18,80 @@ from laila.lab import topology_file
 from laila.lab.run.system import System
 from laila.lab.topology import Topology
 from laila.node.config import MAX_FILE_BYTES, parse_toml
+from laila.selfcheck import topologies as own
 from laila.selfcheck.system import LailaSystem
-from laila.selfcheck.topologies import SHIPPED
+
+_BUILT_IN: Mapping[str, type[System]] = {system.name: system for system in (System, LailaSystem)}
 
 
 def load(name_or_file: str, nodes: int | None = None) -> Topology:
-    """A shipped topology by name, or one from a `.toml` file. Raises BadConfig, which lists what exists."""
-    if name_or_file in SHIPPED:
-        return SHIPPED[name_or_file](3 if nodes is None else nodes)
+    """Return a built-in topology by its name, or the topology in a `.toml` file.
+
+    Args:
+        name_or_file: `replicated`, `shared-volume`, or the path of a file.
+        nodes: The number of nodes of a built-in topology; 3 by default.
+
+    Raises:
+        BadConfig: There is no such topology, or its file is invalid.
+    """
+    if name_or_file in own.SHIPPED:
+        return own.SHIPPED[name_or_file](3 if nodes is None else nodes)
     path = Path(name_or_file)
     if path.suffix == ".toml" and path.is_file():
         if nodes is not None:
             raise BadConfig(f"--nodes goes with a shipped topology; {path} lists its own nodes")
         return from_toml(read_text(path, "give a topology in TOML", MAX_FILE_BYTES), source=str(path))
     raise BadConfig(
-        f"unknown topology {name_or_file!r}; there are {', '.join(SHIPPED)}, or give a .toml file"
+        f"unknown topology {name_or_file!r}; there are {', '.join(own.SHIPPED)}, or give a .toml file"
     )
 
 
 def from_toml(text: str, *, source: str = "topology") -> Topology:
-    found = topology_file.from_dict(parse_toml(text, source), source=source)
-    return found if found.foreign else replace(found, system=LailaSystem())
+    """Parse a topology. Relative paths in it are relative to the file `source`.
+
+    The key `system` is `generic`, `laila` or `FILE.py:CLASS`. Without it, the nodes are laila's unless the file has a
+    `[client]`, a node with a `command`, or services of which none runs laila. Raises BadConfig.
+    """
+    directory = Path(source).parent
+    table = topology_file.resolve_paths(parse_toml(text, source), directory)
+    name = table.pop("system", "")
+    if not isinstance(name, str):
+        raise BadConfig(f"{source}: `system` must be a string, not {name!r}")
+    name = name or (System.name if _says_what_runs(table) else "")
+    needs_services = name in ("", LailaSystem.name) or not table.get("nodes")
+    services = topology_file.services_of(table) if needs_services else {}
+    if name == LailaSystem.name or (not name and (not services or own.runs_laila(table, services))):
+        return own.from_table(table, services, source)
+    if services and not table.get("nodes"):
+        table["nodes"] = topology_file.nodes_of(services)
+    system = System() if name in ("", System.name) else _load_system(name, directory)
+    return replace(topology_file.from_dict(table, source=source), system=system).completed()
 
 
 def recorded_system(name: str) -> System:
-    """The system of a recorded run."""
-    return LailaSystem() if name == LailaSystem.name else System()
+    """Return the system with the name in a run's record. The generic one stands in for a user's own class."""
+    return _BUILT_IN.get(name, System)()
+
+
+def _says_what_runs(table: Mapping[str, Any]) -> bool:
+    nodes = table.get("nodes")
+    commands = isinstance(nodes, list) and any(isinstance(node, dict) and "command" in node for node in nodes)
+    return commands or "client" in table
+
+
+def _load_system(reference: str, directory: Path) -> System:
+    """Import `FILE.py:CLASS`, and return an instance of that class."""
+    file, _, class_name = reference.rpartition(":")
+    path = (directory / file).resolve()
+    spec = importlib.util.spec_from_file_location(f"_laila_system_{path.stem}", path)
+    if not file.endswith(".py") or spec is None or spec.loader is None:
+        raise BadConfig(f"`system` must be {', '.join(_BUILT_IN)} or FILE.py:CLASS, not {reference!r}")
+    module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)  # dataclasses look it up there
+    try:
+        spec.loader.exec_module(module)
+        system = getattr(module, class_name)()
+    except Exception as error:  # whatever the user's file raises
+        raise BadConfig(f"cannot load the system {reference}: {type(error).__name__}: {error}") from error
+    if not isinstance(system, System):
+        raise BadConfig(f"the system {reference} is not a subclass of laila.testing.System")
+    return system

@@ -82,7 +82,8 @@ def command(
     def declare(run: Run) -> Command:
         def add(commands: argparse._SubParsersAction[Parser]) -> None:
             command_name = name or run.__name__
-            parser = commands.add_parser(command_name, help=summary, description=description, epilog=epilog)
+            listed: dict[str, Any] = {} if summary is None else {"help": summary}
+            parser = commands.add_parser(command_name, description=description, epilog=epilog, **listed)
             for add_option in options:
                 add_option(parser)
             if json:

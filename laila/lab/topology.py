@@ -1,9 +1,7 @@
-"""The parts of a lab as plain data: nodes, their pools, volumes, secrets and limits.
+"""The parts of a lab as plain data: nodes, their files and ports, volumes and limits.
 
-A topology says *what* runs, a driver says *how*. So there are no ports, containers or directories here: paths are
-templates (`{state}` is the node's own state directory, `{shared}` the path of the volume of that name), and the driver
-gives a node its address when it starts it. Two topologies are shipped; others come from TOML files with the same
-fields.
+A topology says *what* runs, and a driver says *how*. Paths and addresses that only the driver knows are written as
+placeholders, such as `{state}` and `{port}`; `laila.lab.drivers.launch` lists them. A TOML file has the same fields.
 """
 
 from __future__ import annotations
@@ -17,93 +15,50 @@ from typing import Any, ClassVar, Protocol
 from laila.errors import BadConfig
 
 _NAME = re.compile(r"[a-z][a-z0-9-]{0,30}")
-_POOL_KINDS = ("memory", "filesystem", "sqlite")
+_FILE_NAME = re.compile(r"\w[\w.-]*", re.ASCII)
 PLAIN = "docker"
-"""The kind of a volume that the driver itself makes: one file system of one machine."""
+"""The kind of volume that the driver itself creates: one file system on one machine."""
 NETWORK_KINDS = ("glusterfs", "glusterfs-default", "sshfs", "s3fs")
-"""Volumes that the nodes serve and mount themselves, each with its own client. docs/lab/guide.md describes them."""
+"""The kinds of volumes that the nodes serve and mount themselves, each with its own client."""
 VOLUME_KINDS = (PLAIN, *NETWORK_KINDS)
 MAX_NODES = 32
-"""The most nodes. With more of them on one machine, a run would measure the machine."""
+"""With more nodes than this on one machine, a run would measure the machine."""
+BESIDE, HERE = "beside", "here"
 
 
-def _check_name(what: str, name: str) -> None:
+def check_name(what: str, name: str) -> None:
+    """Raise BadConfig unless `name` is valid as the name of a node, volume or the like."""
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         raise BadConfig(
             f"{what} name {name!r} must be lower-case letters, digits and '-', starting with a letter"
         )
 
 
-def _filled(owner: str, path: str, places: Mapping[str, str]) -> str:
-    """The path of this template."""
-    try:
-        return path.format_map(places)
-    except KeyError as missing:
-        raise BadConfig(f"{owner}: no volume {missing} in {path!r}") from None
-
-
-@dataclass(frozen=True, slots=True)
-class PoolSpec:
-    """One pool of a node. `path` is a template such as `{state}/durable.sqlite`; empty for memory."""
-
-    name: str
-    kind: str
-    path: str = ""
-
-    def __post_init__(self) -> None:
-        _check_name("pool", self.name)
-        if self.kind not in _POOL_KINDS:
-            raise BadConfig(f"pool {self.name!r}: kind {self.kind!r} is none of {', '.join(_POOL_KINDS)}")
-        if (self.kind == "memory") == bool(self.path):
-            raise BadConfig(
-                f"pool {self.name!r}: a {self.kind} pool {'has no' if self.path else 'needs a'} path"
-            )
-
-    def text(self, places: Mapping[str, str]) -> str:
-        """The pool in the syntax of the node's configuration: `durable=sqlite:/var/lib/laila/durable.sqlite`."""
-        path = _filled(f"pool {self.name!r}", self.path, places)
-        return f"{self.name}={self.kind}{':' * bool(path)}{path}"
-
-
-@dataclass(frozen=True, slots=True)
-class ReplicaSpec:
-    """A replica that a node serves to its peers. `path` is a template such as `{state}/replica`."""
-
-    name: str
-    path: str
-
-    def __post_init__(self) -> None:
-        _check_name("replica", self.name)
-        if not self.path:
-            raise BadConfig(f"replica {self.name!r} needs a path")
-
-    def text(self, places: Mapping[str, str]) -> str:
-        """The replica in the syntax of the node's configuration: `store=/var/lib/laila/replica`."""
-        return f"{self.name}={_filled(f'replica {self.name!r}', self.path, places)}"
-
-
 @dataclass(frozen=True, slots=True)
 class VolumeSpec:
-    """A volume that several nodes mount, at `at` in containers. A node's own state is not listed as a volume."""
+    """A volume that several nodes mount. A node's own state directory is not listed as a volume."""
 
     name: str
     at: str
+    """The mount point in containers."""
     nodes: tuple[str, ...] = ()
     """The nodes that mount it; empty means every node."""
     kind: str = PLAIN
     size_mib: int = 0
     """Its size limit in MiB, if the driver can set one; 0 means no limit."""
     read_only_of: str = ""
-    """The name of another volume, which this one mounts a second time, read-only. Empty: a volume of its own."""
+    """The name of another volume that this one mounts a second time, read-only."""
 
     def __post_init__(self) -> None:
-        _check_name("volume", self.name)
+        check_name("volume", self.name)
         if self.size_mib < 0 or (self.size_mib and (self.networked or self.read_only_of)):
             raise BadConfig(f"volume {self.name!r}: only a {PLAIN} volume has a size, of 1 MiB or more")
         if not self.at.startswith("/"):
             raise BadConfig(f"volume {self.name!r}: `at` must be an absolute path, not {self.at!r}")
         if self.kind not in VOLUME_KINDS:
-            raise BadConfig(f"volume {self.name!r}: kind {self.kind!r} is none of {', '.join(VOLUME_KINDS)}")
+            raise BadConfig(
+                f"volume {self.name!r}: kind {self.kind!r} is not one of {', '.join(VOLUME_KINDS)}"
+            )
 
     @property
     def networked(self) -> bool:
@@ -117,7 +72,7 @@ class VolumeSpec:
 
     @property
     def disk(self) -> str:
-        """The name of its disk. The dot keeps it apart from the nodes' disks, as node names have no dot."""
+        """The name of its disk. The dot distinguishes it from the nodes' disks, because node names have no dot."""
         return f"volume.{self.name}"
 
     def mounted_by(self, node: str) -> bool:
@@ -126,7 +81,7 @@ class VolumeSpec:
 
 @dataclass(frozen=True, slots=True)
 class Resources:
-    """The limits of one node, if the driver can set them. Memory in MiB."""
+    """The limits of each node, if the driver can set them."""
 
     memory_mib: int = 512
     cpus: float = 1.0
@@ -137,16 +92,6 @@ class Resources:
             raise BadConfig(f"a node cannot run within {self}")
 
 
-STORE = "store"
-"""The replicated store of the topology `replicated`; each node serves one replica of it."""
-DEFAULT_REPLICAS = (ReplicaSpec(STORE, "{state}/replica"),)
-DEFAULT_POOLS = (
-    PoolSpec("scratch", "memory"),
-    PoolSpec("durable", "sqlite", "{state}/durable.sqlite"),
-    PoolSpec("files", "filesystem", "{state}/files"),
-)
-
-
 @dataclass(frozen=True, slots=True)
 class HostSpec:
     """A machine that a node runs on, for the ssh driver. Its host key must be in `known_hosts` (an OpenSSH file)."""
@@ -155,15 +100,15 @@ class HostSpec:
     port: int = 22
     user: str = "root"
     key: str = ""
-    """A private key file; empty: the keys of the SSH agent and of ~/.ssh."""
+    """A private key file. By default the keys of the SSH agent and of ~/.ssh are used."""
     known_hosts: str = ""
-    """Empty: ~/.ssh/known_hosts. An unknown host key is refused."""
+    """By default ~/.ssh/known_hosts. An unknown host key is refused."""
     home: str = ""
-    """The directory for the lab's files on that machine; empty: below the user's home directory."""
+    """The directory for the lab's files on that machine; by default below the user's home directory."""
     python: str = "python3"
-    """The Python interpreter on that machine that has laila and runs its nodes."""
+    """The Python interpreter on that machine. It runs the lab's supervisor, and is the value of `{python}`."""
     inner: str = ""
-    """Its address for the other nodes, if they need a different one."""
+    """The address that the other nodes dial, if it differs from `address`."""
 
     def __post_init__(self) -> None:
         if not self.address or not 0 < self.port < 65536:
@@ -172,78 +117,128 @@ class HostSpec:
             )
 
 
-BESIDE, HERE = "beside", "here"
-
-
 @dataclass(frozen=True, slots=True)
 class ClientSpec:
-    """A client program of a system that is not laila: it takes operations as JSON lines (docs/lab/clients.md)."""
+    """A client program that takes operations as JSON lines (docs/lab/clients.md)."""
 
     argv: tuple[str, ...]
-    """The command. `{node}`, `{address}` (host and port of the node, as seen from the client), `{files}` (the directory
-    of the client's files) and `{number}` (of the client beside its node) are replaced.
+    """The command. `{node}`, `{address}` (the node's host and port, as seen from the client), `{files}` (the directory
+    of the client's files) and `{number}` (of the client among those of its node) are replaced.
     """
     where: str = BESIDE
-    """`beside`: inside each node's container or host. `here`: on this machine, once for each node."""
+    """`beside`: in each node's container or on its host. `here`: on this machine, once for each node."""
     port: int = 0
-    """The node's port that `{address}` means."""
+    """The node's port that `{address}` refers to; by default the first of its `ports`."""
     workloads: tuple[str, ...] = ("register",)
     """Each is `NAME[:OPTION=VALUE]…`."""
     files: tuple[str, ...] = ()
-    """Files of this machine that the client needs beside a node. They are copied there, into a directory of the lab."""
+    """Files on this machine that the client needs on a node. The lab copies them there."""
     directory: str = ""
-    """The base directory of `files`, and the working directory of a client on this machine: the topology file's own."""
+    """The base directory of `files`, and the working directory of a client on this machine."""
 
     def __post_init__(self) -> None:
         if not self.argv or self.where not in (BESIDE, HERE):
             raise BadConfig(f"a client needs argv, and where = {BESIDE!r} or {HERE!r}, not {self.where!r}")
         if not 0 <= self.port < 65536:
-            raise BadConfig(f"a client's port is 1 to 65535, not {self.port}")
+            raise BadConfig(f"a client's port must be from 1 to 65535, not {self.port}")
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterSpec:
-    """The cluster and the storage of the kubernetes driver. Empty: the defaults of the kubeconfig and the cluster."""
+    """The cluster and the storage for the kubernetes driver. Empty fields use the defaults of the cluster."""
 
     context: str = ""
     kubeconfig: str = ""
-    """The kubeconfig file; empty: the one that KUBECONFIG names."""
+    """The kubeconfig file; by default the one that KUBECONFIG names."""
     storage_class: str = ""
-    """The storage class for the nodes' state; empty: the cluster's default, or a directory deleted with the pod."""
+    """The storage class for the nodes' state; by default the cluster's, or a directory that is deleted with the pod."""
     shared_class: str = ""
-    """The storage class for volumes, with ReadWriteMany."""
+    """The storage class for volumes. It must support ReadWriteMany."""
+
+
+@dataclass(frozen=True, slots=True)
+class FileSpec:
+    """A file in a node's directory `{files}`: either a copy of a local file, or a random token."""
+
+    name: str
+    source: str = ""
+    """The path of a file on this machine."""
+    random: str = ""
+    """The name of a token that the lab generates for each run. Files with the same name get the same token."""
+
+    def __post_init__(self) -> None:
+        if not _FILE_NAME.fullmatch(self.name):
+            raise BadConfig(f"file name {self.name!r} must consist of letters, digits, '_', '.' and '-'")
+        if bool(self.source) == bool(self.random):
+            raise BadConfig(f"file {self.name!r} needs either `source` or `random`")
+        if self.random:
+            check_name("token", self.random)
+
+
+@dataclass(frozen=True, slots=True)
+class PackageSpec:
+    """A Python package that provides a command. On hosts, the lab runs that command as `{python} -m MODULE`."""
+
+    command: str
+    module: str
+    version_arguments: tuple[str, ...]
+    """The arguments with which the command prints its name and its version."""
+    version: str
+    """The version on this machine. The report says so if a host has a different one."""
+    requirement: str
+    """What to pass to `pip install` on a host that lacks the package."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeSpec:
-    """One node. Nodes with the same `secret` share it. `peers` are the nodes that it dials."""
+    """One node: either a command that the lab runs, or a service of a compose file."""
 
     name: str
-    pools: tuple[PoolSpec, ...] = DEFAULT_POOLS
-    secret: str = "main"  # noqa: S105  a name, not a secret
-    peers: tuple[str, ...] = ()
-    access: tuple[str, ...] = ()
-    """Access rules of one line each, in the syntax of the node's configuration."""
-    replicas: tuple[ReplicaSpec, ...] = ()
+    command: tuple[str, ...] = ()
+    """The program and its arguments, with placeholders."""
+    environment: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """Environment variables, with placeholders in their values."""
+    ports: Mapping[str, int] = field(default_factory=dict, hash=False)
+    """Its TCP ports by name. Other nodes dial the first one. Drivers whose nodes share a machine may assign other
+    numbers, so the command should use `{port}` and `{port:NAME}`.
+    """
+    files: tuple[FileSpec, ...] = ()
+    state: str = ""
+    """The directory of its state in a container; for a service, by default the mount point of its only volume."""
+    probe: str = ""
+    """The name of a port that answers any request while the node runs. Faults are proven there. By default the first
+    port is tried, and need not answer.
+    """
+    ready_path: str = ""
+    """A path on the `probe` port that answers HTTP 200 when the node is ready, for the readiness probe of a pod."""
+    needs_peers: bool = True
+    """Whether it may need other nodes to become ready. If so, the lab does not wait for it while a fault lasts."""
     host: HostSpec | None = None
     """The machine that it runs on, for the ssh driver."""
     service: str = ""
-    """Its service in the compose file, if that has another name."""
-    state: str = ""
-    """The directory of its state, if it is not a laila node; empty: the mount point of its only volume."""
+    """Its service in the compose file, if that has a different name."""
+    advertise: str = ""
+    """The `host:port` that other nodes dial to reach this service; by default its name and first port."""
+    label: str = ""
+    """For an extra node, a few words that describe it in the report."""
 
     def __post_init__(self) -> None:
-        _check_name("node", self.name)
-        _check_name("secret", self.secret)
-        for what, names in (("pool", self.pools), ("replica", self.replicas)):
-            if len({one.name for one in names}) != len(names):
-                raise BadConfig(f"node {self.name!r} names a {what} twice")
+        check_name("node", self.name)
+        if not all(isinstance(value, str) for value in self.environment.values()):
+            raise BadConfig(f"node {self.name!r}: the values of `environment` must be strings")
+        for name, port in self.ports.items():
+            check_name("port", name)
+            if type(port) is not int or not 0 < port < 65536:
+                raise BadConfig(f"node {self.name!r}: port {name!r} must be from 1 to 65535, not {port!r}")
+        if self.probe and self.probe not in self.ports:
+            raise BadConfig(f"node {self.name!r}: `probe` must name one of its ports, not {self.probe!r}")
+        if len({file.name for file in self.files}) != len(self.files):
+            raise BadConfig(f"node {self.name!r} has two files with the same name")
 
-    def pool(self, name: str) -> PoolSpec | None:
-        return next((pool for pool in self.pools if pool.name == name), None)
-
-    def replica(self, name: str) -> ReplicaSpec | None:
-        return next((replica for replica in self.replicas if replica.name == name), None)
+    @property
+    def port(self) -> int:
+        """Its first port; 0 if it declares none."""
+        return next(iter(self.ports.values()), 0)
 
 
 class Configurator(Protocol):
@@ -256,76 +251,91 @@ class Configurator(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """Nodes and their volumes. `stranger` has the wrong secret; a check lets it dial the other nodes."""
+    """The nodes of a lab, their volumes, and the system that runs on them."""
 
     name: str
     nodes: tuple[NodeSpec, ...]
-    stranger: NodeSpec
+    extra_nodes: tuple[NodeSpec, ...] = ()
+    """Nodes that the driver prepares but only a step starts. They get no clients and no faults."""
     volumes: tuple[VolumeSpec, ...] = ()
-    resources: Resources = Resources()
-    image: str = "laila-node:dev"
-    dead_after: float = 5.0
-    """Seconds within which a node must see that a peer is gone."""
-    volumes_image: str = "laila-volumes:dev"
-    """The image for nodes that mount a network volume: it also has the programs of the file systems."""
-    state_mib: int = 0
-    """If not 0, each node's state is on its own disk of this size (MiB), which can be full or lose power. Then each
-    plain volume without a size is on its own disk, too.
-    """
-    clocks: bool = False
-    """Whether nodes are started so that their wall clocks can be shifted."""
-    compose: tuple[str, ...] = ()
-    """The compose files whose services are the nodes, or the directory in which compose finds them."""
     client: ClientSpec | None = None
-    """If given, the nodes are not laila's, and this client works on them."""
-    cluster: ClusterSpec = ClusterSpec()
-    attach: str = ""
-    """The name of a running compose project. Its services are the nodes, and they keep running when the run ends."""
-    theirs: bool = False
-    """Whether the nodes are foreign though there is no client: a user's test works on them. For a topology file, the
-    services show whether they are.
-    """
-    faults: str = ""
-    """The schedule of a check that names no faults; empty: the usual ones."""
-    duration: float = 0.0
-    """Seconds of a fault without `for`; 0: see `durations`."""
-    roles: Mapping[str, Any] = field(default_factory=dict, hash=False)
-    """By name, a command that exits with 0 beside a node that has this role: a text for `sh -c`, or a list of words."""
-    hooks: Mapping[str, Any] = field(default_factory=dict, hash=False)
-    """By name, the command of an operator's step, in the same forms."""
-    profiles: tuple[str, ...] = ()
-    """The active profiles of the compose files; empty: those of COMPOSE_PROFILES."""
+    """The program that runs the operations of workloads."""
     system: Configurator | None = field(default=None, compare=False)
     """The `System` that runs on the nodes; None if the topology itself says everything about it."""
 
+    # -- where the nodes come from
+
+    image: str = ""
+    """The image in which the nodes' commands run, for drivers that create containers."""
+    volumes_image: str = ""
+    """The image for nodes that mount a network volume. It must contain the programs of that file system."""
+    user: int = 0
+    """The uid that the image runs as, and that owns the nodes' state and files; 0 if it is root or unknown."""
+    package: PackageSpec | None = None
+    compose: tuple[str, ...] = ()
+    """The compose files whose services are the nodes, or the directory in which compose finds them."""
+    profiles: tuple[str, ...] = ()
+    """The active profiles of the compose files; by default those in COMPOSE_PROFILES."""
+    compose_template: str = ""
+    """The file that the compose driver uses if `compose` is empty. Services that are not nodes are left out."""
+    compose_variables: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """Variables for interpolation in compose files. `{image}` is `image`, and `{random:NAME}` the path of a token."""
+    attach: str = ""
+    """The name of a running compose project. Its services are the nodes, and they keep running when the run ends."""
+    cluster: ClusterSpec = ClusterSpec()
+    resources: Resources = Resources()
+    state_mib: int = 0
+    """If not 0, each node's state is on its own disk of this size (MiB), which can fill up or lose power. Each plain
+    volume without a size then gets its own disk too.
+    """
+    clocks: bool = False
+    """Whether nodes are started so that their wall clocks can be shifted."""
+
+    # -- faults
+
+    faults: str = ""
+    """The schedule of a check that names no faults; by default the system's."""
+    duration: float = 0.0
+    """Seconds for which a fault without `for` lasts; 0: see `durations`."""
+    dead_after: float = 5.0
+    """Seconds within which a node must notice that a peer is gone."""
+    failover: bool = True
+    """Whether the system reacts to a lost node, for example by electing a leader. Faults then outlast `dead_after`."""
+    data_files: str = ""
+    """The pattern, below a node's state directory, of the files that faults damage by default."""
+    excluded_faults: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """The kinds of faults that make no sense on these nodes, each with the reason."""
+    roles: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    """By name, a command that exits with 0 on a node that has this role: a string for `sh -c`, or an argument list."""
+    hooks: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    """By name, the command of an operator's action, in the same forms."""
+
     def __post_init__(self) -> None:
-        _check_name("topology", self.name)
+        check_name("topology", self.name)
         names = self.all_names
-        least = 1 if self.foreign else 2
-        if not least <= len(self.nodes) <= MAX_NODES:
-            raise BadConfig(f"a topology has {least} to {MAX_NODES} nodes, not {len(self.nodes)}")
+        if not 1 <= len(self.nodes) <= MAX_NODES:
+            raise BadConfig(f"a topology must have 1 to {MAX_NODES} nodes, not {len(self.nodes)}")
         if self.profiles and not self.compose:
             raise BadConfig('`profiles` belongs to a compose file: write `compose = "FILE"` too')
         if len(set(names)) != len(names):
             raise BadConfig(f"two nodes of {self.name!r} have the same name: {', '.join(names)}")
         if not 0.5 <= self.dead_after <= 600:
             raise BadConfig(f"dead_after must be 0.5 to 600 seconds, not {self.dead_after}")
-        for node in self.all_nodes:
-            if missing := [peer for peer in node.peers if peer not in names or peer == node.name]:
-                raise BadConfig(f"node {node.name!r} cannot dial {', '.join(missing)}")
         if not 0 <= self.duration <= 86_400:
             raise BadConfig(f"duration must be 0 to 86400 seconds, not {self.duration}")
         for name, command in (*self.roles.items(), *self.hooks.items()):
-            _check_name("role or hook", name)
+            check_name("role or hook", name)
             if not (isinstance(command, str | list) and command and all(isinstance(w, str) for w in command)):
-                raise BadConfig(f"the command of {name!r} is a text or a list of words, not {command!r}")
+                raise BadConfig(
+                    f"the command of {name!r} must be a string or a list of strings, not {command!r}"
+                )
         self.check_roles(self.roles)
         self._check_volumes()
 
     def check_roles(self, roles: Iterable[str]) -> None:
         """Raise BadConfig for a role whose name means something else in a schedule."""
         for role in roles:
-            _check_name("role", role)
+            check_name("role", role)
             if role in (*self.names, "most", "healed") or role.startswith(("new-", "every-")):
                 raise BadConfig(
                     f"give the role {role!r} another name: not that of a node, not most or healed, and not one that "
@@ -344,22 +354,15 @@ class Topology:
                 raise BadConfig(f"volume {volume.name!r} mounts an unknown volume, {volume.read_only_of!r}")
         networked = [volume.name for volume in self.volumes if volume.networked]
         if len(networked) > 1:
-            raise BadConfig(f"a topology has one network volume, not {' and '.join(networked)}")
-
-    @property
-    def foreign(self) -> bool:
-        """Whether the nodes are not laila's."""
-        return self.theirs or self.client is not None
+            raise BadConfig(f"a topology can have only one network volume, not {' and '.join(networked)}")
 
     @property
     def durations(self) -> tuple[float, float]:
-        """The range of seconds of a fault without `for`. Other systems get the time to notice it, and so to fail over;
-        laila's nodes have no leader.
-        """
+        """The range, in seconds, of the duration of a fault without `for`."""
         if self.duration:
             return self.duration, self.duration
-        noticing = self.dead_after if self.foreign else 0.0
-        return noticing + 1.0, noticing + 3.0
+        detection = self.dead_after if self.failover else 0.0
+        return detection + 1.0, detection + 3.0
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -367,8 +370,8 @@ class Topology:
 
     @property
     def all_nodes(self) -> tuple[NodeSpec, ...]:
-        """The nodes and the stranger."""
-        return (*self.nodes, self.stranger)
+        """The nodes and the extra nodes."""
+        return (*self.nodes, *self.extra_nodes)
 
     @property
     def all_names(self) -> tuple[str, ...]:
@@ -382,14 +385,14 @@ class Topology:
 
     @property
     def disk_volumes(self) -> tuple[VolumeSpec, ...]:
-        """Volumes on their own disk, which loses power together with the nodes that mount it."""
+        """The volumes that have their own disk, which loses power together with the nodes that mount it."""
         plain = (v for v in self.volumes if v.ordinary and not v.networked)
         return tuple(plain) if self.state_mib else ()
 
     def volumes_of(self, name: str) -> tuple[VolumeSpec, ...]:
-        """The volumes that a node mounts. The stranger gets no network volume: the other nodes serve it."""
-        inside = self.node(name) is not self.stranger
-        return tuple(v for v in self.volumes if v.mounted_by(name) and (inside or not v.networked))
+        """The volumes that a node mounts. Extra nodes get no network volume, because they do not serve it."""
+        member = self.node(name) in self.nodes
+        return tuple(v for v in self.volumes if v.mounted_by(name) and (member or not v.networked))
 
     def network_volume_of(self, name: str) -> VolumeSpec | None:
         return next((volume for volume in self.volumes_of(name) if volume.networked), None)
@@ -400,7 +403,7 @@ class Topology:
     @property
     def images(self) -> tuple[str, ...]:
         """All images that the nodes need, each once."""
-        return tuple(dict.fromkeys(map(self.image_of, self.all_names)))
+        return tuple(dict.fromkeys(filter(None, map(self.image_of, self.all_names))))
 
     @property
     def common_volume(self) -> VolumeSpec | None:
@@ -408,7 +411,7 @@ class Topology:
         return next((v for v in self.volumes if v.ordinary and all(map(v.mounted_by, self.names))), None)
 
     def directed_links(self) -> tuple[tuple[str, str], ...]:
-        """Every ordered pair of nodes: (the node that lists, the peer that is listed)."""
+        """Every ordered pair of nodes."""
         return tuple((a, b) for a in self.names for b in self.names if a != b)
 
     def to_dict(self) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The command lines of laila's client programs, and how to start one on a node."""
+"""The command lines of laila's client programs."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from laila.errors import BadConfig
 from laila.lab.drivers.base import Driver
-from laila.lab.topology import STORE
+from laila.selfcheck.nodes import STORE, laila_node
 
 TRIAL_DIRECTORY = "lab-trial"
 """The directory of a trial on a shared volume."""
@@ -18,13 +18,18 @@ def client_argv(driver: Driver, node: str, kind: str, variant: str = "", timeout
     Args:
         driver: The driver that runs the node.
         node: The name of the node.
-        kind: A key of `laila.selfcheck.clients.MODULES`.
+        kind: A key of `laila.selfcheck.clients.KINDS`.
         variant: For `files`, the volume (empty: the node's state directory). For `replicas`, the number of nodes that
             must be connected (empty: a majority); such a program belongs to a step, and delivers no hints.
         timeout: Seconds for one operation on replicas.
     """
-    argv = ["laila", "lab", "subject", kind]
-    for name, value in _options(driver, node, kind, variant, timeout).items():
+    return command(kind, **_options(driver, node, kind, variant, timeout))
+
+
+def command(kind: str, /, **options: str) -> list[str]:
+    """Return the command line of a client program with exactly these options."""
+    argv = ["laila", "lab", "client", kind]
+    for name, value in options.items():
         argv += ["--set", f"{name}={value}"]
     return argv
 
@@ -32,7 +37,7 @@ def client_argv(driver: Driver, node: str, kind: str, variant: str = "", timeout
 def _options(driver: Driver, node: str, kind: str, variant: str, timeout: float) -> Mapping[str, str]:
     topology = driver.topology
     if kind == "memory":
-        return {"connect": driver.inside(node).peer, "nodes": ",".join(topology.names), "own": node}
+        return {"nodes": ",".join(topology.names), "own": node}
     if kind == "files":
         return {
             "directory": driver.files.volume_path(node, variant) if variant else driver.files.state_path(node)
@@ -53,16 +58,15 @@ def _options(driver: Driver, node: str, kind: str, variant: str, timeout: float)
 def _replica_options(driver: Driver, node: str, links: str, timeout: float) -> Mapping[str, str]:
     topology = driver.topology
     addresses = {
-        name: driver.inside(name).peer if name == node else driver.peer_address(name, seen_from=node)
-        for name in topology.names
+        name: "" if name == node else driver.peer_address(name, seen_from=node) for name in topology.names
     }
-    spec = topology.node(node).replica(STORE)
+    spec = laila_node(topology, node).replica(STORE)
     if spec is None:
         raise BadConfig(f"{node} serves no replica named {STORE!r}")
     return {
         "nodes": ",".join(f"{name}={address}" for name, address in addresses.items()),
         "replicas": ",".join(f"laila://{name}/{STORE}" for name in topology.names),
-        "patience": f"{timeout:g}",
+        "timeout": f"{timeout:g}",
         "directory": spec.path.format(state=driver.files.state_path(node)),
         **({"links": links, "background": "no"} if links else {}),
     }

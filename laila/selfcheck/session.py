@@ -20,7 +20,7 @@ from laila.lab.run.session import Session
 from laila.lab.run.steps import SkipStep, StepContext
 from laila.lab.topology import VolumeSpec
 from laila.lab.workloads.base import ClientId, Workload
-from laila.selfcheck.commands import client_argv
+from laila.selfcheck.commands import client_argv, command
 from laila.selfcheck.link_monitor import LinkMonitor
 from laila.selfcheck.summary import summarize
 from laila.selfcheck.thresholds import LailaThresholds
@@ -58,7 +58,7 @@ class LailaSession(Session):
         self.join(node)  # faster than the health check of a container
 
     def wait_ready(self, node: str) -> None:
-        super().wait_ready(node)
+        self.driver.wait_ready(node, self.thresholds.ready_within)
         self.join(node)
 
     def attach(self, nodes: Sequence[str], *, healthy: bool) -> None:
@@ -96,6 +96,11 @@ class LailaSession(Session):
         self.links.close()
 
     # -- called by steps
+
+    @property
+    def stranger(self) -> str:
+        """The name of the node with the wrong secret."""
+        return self.topology.extra_nodes[0].name
 
     @property
     def volume(self) -> VolumeSpec:
@@ -155,7 +160,7 @@ class LailaSession(Session):
         """
         timeout, runs = self.thresholds.ready_within, self.context.is_running
         try:
-            client = self.driver.client(name, wait=timeout)
+            client = RemoteClient(self.driver.open(name, command("node", wait=f"{timeout:g}")), name)
             client.greet(f"the client beside {name}", timeout + START_TIMEOUT, wanted=lambda: runs(name))
         except LabError as error:
             what = f"{error}; {name} says" if runs(name) else f"{name} ended right after its start"

@@ -19,7 +19,7 @@ def node_status(driver: Driver, node: str) -> dict[str, Any]:
     """Return the URL of the node's status page, and the peers that the node itself lists."""
     address = ""
     with suppress(LabError):  # it is on no network, or this machine cannot reach its page
-        address = driver.reach(node, driver.address(node).status_port)
+        address = driver.reach(node, driver.topology.node(node).ports["status"])
     peers = _peers(driver, node, address) if driver.state(node) is NodeState.RUNNING else []
     names = sorted(str(peer.get("peer_name")) for peer in peers if peer.get("state") == "up")
     return {"page": address and f"http://{address}/", "peers": tuple(names)}

@@ -7,8 +7,8 @@ store is checked through the nodes.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
 from laila.errors import BadConfig
@@ -17,11 +17,19 @@ from laila.lab.drivers.base import Driver
 from laila.lab.run.session import Session
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import DEFAULT_FAULTS, Defaults, System
-from laila.lab.topology import STORE, Topology, VolumeSpec
+from laila.lab.topology import MAX_NODES, NodeSpec, PackageSpec, Topology, VolumeSpec
 from laila.selfcheck import status, steps
+from laila.selfcheck.nodes import STORE, LailaNode, as_command, as_service, laila_node
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.thresholds import NETWORKED, SHARED, LailaThresholds
+from laila.version import VERSION
 
+IMAGE, VOLUMES_IMAGE = "laila-node:dev", "laila-volumes:dev"
+UID = 10001
+"""The user of both images."""
+PACKAGE = PackageSpec("laila", "laila.cli.main", ("version",), VERSION, f"laila-kit=={VERSION}")
+STRANGER = "stranger"
+"""The name of the extra node that has the wrong secret, and of that secret."""
 MIN_REPLICAS = 3
 SMALL, READ_ONLY = "check-small", "check-read-only"
 """The volumes that a check adds: one to be filled, and a read-only mount of the shared volume."""
@@ -60,11 +68,59 @@ class LailaSystem(System):
     """Nodes that run `laila node`.
 
     Args:
+        nodes: The settings of nodes, by name.
+        default: The settings of all other nodes.
+        stranger: The settings of the extra node, which a step lets dial the others with the wrong secret.
         fixed_thresholds: Thresholds to use instead of those that suit the topology.
     """
 
     name: ClassVar[str] = "laila"
+    nodes: Mapping[str, LailaNode] = field(default_factory=dict)
+    default: LailaNode = field(default_factory=LailaNode)
+    stranger: LailaNode = field(default_factory=lambda: LailaNode(secret=STRANGER))
     fixed_thresholds: LailaThresholds | None = None
+
+    def node(self, topology: Topology, name: str) -> LailaNode:
+        """Return the settings of a node. Raises BadConfig for an unknown node."""
+        if topology.node(name) in topology.extra_nodes:
+            return self.stranger
+        return self.nodes.get(name, self.default)
+
+    def complete(self, topology: Topology) -> Topology:
+        """Add the stranger, and configure the nodes. Services of the user's own compose project stay as they are."""
+        if len(topology.nodes) < 2:
+            raise BadConfig(
+                f"a topology of laila nodes must have 2 to {MAX_NODES} nodes, not {len(topology.nodes)}"
+            )
+        if not topology.extra_nodes:
+            names = (STRANGER, *(f"{STRANGER}-{number}" for number in range(MAX_NODES)))
+            unused = next(name for name in names if name not in topology.names)
+            topology = replace(topology, extra_nodes=(NodeSpec(unused),))
+        services = bool(topology.compose or topology.attach)
+        has_replicas = any(self.node(topology, name).replicas for name in topology.names)
+        no_locks = {"kill-holder": f"the nodes of {topology.name} share no volume, so no client holds a lock"}
+        return replace(
+            topology,
+            nodes=tuple(
+                as_service(node) if services else as_command(topology, node) for node in topology.nodes
+            ),
+            extra_nodes=(replace(as_command(topology, topology.extra_nodes[0]), label="wrong secret"),),
+            image=topology.image or IMAGE,
+            volumes_image=topology.volumes_image or VOLUMES_IMAGE,
+            user=topology.user or UID,
+            package=PACKAGE,
+            compose_variables={
+                "LAILA_SECRET_FILE": "{random:main}",
+                "LAILA_IMAGE": "{image}",
+                **topology.compose_variables,
+            },
+            failover=False,  # there is no leader
+            data_files=topology.data_files or ("replica/*.maif" if has_replicas else ""),
+            excluded_faults={
+                **{kind: why for kind, why in topology.excluded_faults.items() if kind not in no_locks},
+                **({} if topology.volumes else no_locks),
+            },
+        )
 
     def for_check(self, topology: Topology) -> Topology:
         """Give a shared volume a small volume to be filled, and a read-only mount.
@@ -144,7 +200,9 @@ class LailaSystem(System):
 
 
 def serves_a_store(topology: Topology) -> bool:
-    return len(topology.nodes) >= MIN_REPLICAS and all(node.replica(STORE) for node in topology.nodes)
+    return len(topology.nodes) >= MIN_REPLICAS and all(
+        laila_node(topology, name).replica(STORE) for name in topology.names
+    )
 
 
 def offered_workloads(topology: Topology) -> dict[str, str]:

@@ -1,46 +1,112 @@
-"""The two topologies that laila ships."""
+"""The two topologies that laila ships, and laila's keys in a topology file."""
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
-from laila.errors import BadConfig
-from laila.lab.topology import (
-    DEFAULT_POOLS,
-    DEFAULT_REPLICAS,
-    MAX_NODES,
-    PLAIN,
-    NodeSpec,
-    ReplicaSpec,
-    Topology,
-    VolumeSpec,
-)
-from laila.selfcheck.system import LailaSystem
+from laila.common.tables import build
+from laila.errors import BadConfig, BadValue
+from laila.lab import topology_file
+from laila.lab.topology import MAX_NODES, PLAIN, NodeSpec, Topology, VolumeSpec
+from laila.lab.topology_file import Table
+from laila.selfcheck.nodes import DEFAULT_POOLS, PORTS, STORE, LailaNode, ReplicaSpec
+from laila.selfcheck.system import STRANGER, LailaSystem
 
-
-def _mesh(count: int, replicas: tuple[ReplicaSpec, ...] = ()) -> dict[str, Any]:
-    """`count` nodes that all dial each other, and a stranger that dials all of them."""
-    if not 2 <= count <= MAX_NODES:
-        raise BadConfig(f"--nodes must be 2 to {MAX_NODES}, not {count}")
-    names = [f"node{number}" for number in range(1, count + 1)]
-    nodes = tuple(
-        NodeSpec(name, peers=tuple(n for n in names if n != name), replicas=replicas) for name in names
-    )
-    stranger = NodeSpec("stranger", pools=DEFAULT_POOLS[:1], secret="stranger", peers=tuple(names))  # noqa: S106
-    return {"nodes": nodes, "stranger": stranger, "system": LailaSystem()}
+COMPOSE_DIRECTORY = Path(__file__).parents[2] / "compose"
+"""laila's compose files. Like the Dockerfile of the node image, they are part of the sources, not of the package."""
+_MARKER = "LAILA_NAME"
+"""A service that sets this environment variable is a laila node."""
+_LAILA_KEYS = frozenset(field.name for field in dataclasses.fields(LailaNode))
 
 
 def replicated(nodes: int = 3) -> Topology:
     """Nodes that each have their own volume, with a replica of one store. They synchronise only over their links."""
-    return Topology("replicated", **_mesh(nodes, DEFAULT_REPLICAS))
+    return _mesh("replicated", nodes, LailaNode(replicas=(ReplicaSpec(STORE, "{state}/replica"),)))
 
 
 def shared_volume(nodes: int = 3, kind: str = PLAIN) -> Topology:
     """Nodes that all mount one volume at /mnt/shared. `kind` is one of VOLUME_KINDS."""
-    return Topology(
-        "shared-volume", volumes=(VolumeSpec("shared", "/mnt/shared", kind=kind),), **_mesh(nodes)
-    )
+    return _mesh("shared-volume", nodes, LailaNode(), VolumeSpec("shared", "/mnt/shared", kind=kind))
 
 
 SHIPPED: Mapping[str, Callable[[int], Topology]] = {"replicated": replicated, "shared-volume": shared_volume}
+
+
+def _mesh(name: str, count: int, settings: LailaNode, *volumes: VolumeSpec) -> Topology:
+    if not 2 <= count <= MAX_NODES:
+        raise BadConfig(f"--nodes must be 2 to {MAX_NODES}, not {count}")
+    nodes = tuple(NodeSpec(f"node{number}") for number in range(1, count + 1))
+    system = LailaSystem(default=settings, stranger=LailaNode(pools=DEFAULT_POOLS[:1], secret=STRANGER))
+    template = str(COMPOSE_DIRECTORY / f"{name}.yaml")
+    return Topology(name, nodes, volumes=volumes, system=system, compose_template=template).completed()
+
+
+def runs_laila(table: Table, services: Table) -> bool:
+    """Whether any service that the table names as a node, or any service if it names none, is a laila node."""
+    nodes = table.get("nodes") or ()
+    named = [_service_name(node) for node in nodes if isinstance(node, dict)]
+    return any(name in _laila_services(services) for name in named or services)
+
+
+def from_table(table: Table, services: Table, source: str) -> Topology:
+    """Build a topology of laila nodes from a resolved table. `services` are those of its compose project, if any.
+
+    Besides the lab's keys, `[[nodes]]` and the optional `[stranger]` take the fields of `LailaNode`. Raises BadConfig.
+    """
+    fields = dict(table)
+    if services and not fields.get("nodes"):
+        fields["nodes"] = topology_file.nodes_of(_laila_services(services))
+    stranger = fields.pop("stranger", {})
+    if not isinstance(stranger, dict):
+        raise BadConfig(f"{source}: [stranger] must be a table, not {stranger!r}")
+    if fields.get("extra_nodes"):
+        raise BadConfig(f"{source}: the only extra node of laila is its [stranger]")
+    settings: dict[str, LailaNode] = {}
+    if isinstance(fields.get("nodes"), list):
+        tables = [node for node in fields["nodes"] if isinstance(node, dict)]
+        if any("command" in node for node in tables):
+            raise BadConfig(f"{source}: laila nodes run `laila node`, and cannot have a `command`")
+        settings = {str(node.get("name")): _settings(node, source) for node in tables}
+        fields["nodes"] = [_lab_keys(node, services) for node in fields["nodes"]]
+    if stranger or STRANGER not in settings:
+        fields["extra_nodes"] = [_lab_keys({"name": STRANGER, **stranger}, {})]
+    topology = topology_file.from_dict(fields, source=source)
+    if topology.name in SHIPPED and not topology.compose_template:
+        topology = replace(topology, compose_template=str(COMPOSE_DIRECTORY / f"{topology.name}.yaml"))
+    system = LailaSystem(nodes=settings, stranger=_settings({"secret": STRANGER, **stranger}, source))
+    return replace(topology, system=system).completed()
+
+
+def _laila_services(services: Table) -> dict[str, Any]:
+    return {name: service for name, service in services.items() if _MARKER in service["environment"]}
+
+
+def _service_name(node: Table) -> str:
+    return str(node.get("service") or node.get("name"))
+
+
+def _settings(node: Table, source: str) -> LailaNode:
+    try:
+        return build(LailaNode, {key: node[key] for key in node.keys() & _LAILA_KEYS}, source)
+    except BadValue as error:
+        raise BadConfig(str(error)) from error
+
+
+def _lab_keys(node: Any, services: Table) -> Any:
+    """Return a node's table without laila's keys, and with the ports and paths that its service configures."""
+    if not isinstance(node, dict):
+        return node
+    own = {key: value for key, value in node.items() if key not in _LAILA_KEYS}
+    if (service := services.get(_service_name(node))) is None:
+        return own
+    environment = service["environment"]
+    ports = {
+        name: int((environment.get(variable) or "").rpartition(":")[2] or PORTS[name])
+        for name, variable in (("peers", "LAILA_LISTEN"), ("status", "LAILA_STATUS"))
+    }
+    state, advertise = (environment.get(name) or "" for name in ("LAILA_STATE_DIR", "LAILA_ADVERTISE"))
+    return {"ports": ports, "state": state, "advertise": advertise, **own}

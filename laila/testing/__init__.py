@@ -19,15 +19,21 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from laila.lab.run.client import ClientResult, fail, ok, unknown
+    from laila.lab.run.session import Session
+    from laila.lab.run.steps import Step
+    from laila.lab.run.system import System
     from laila.lab.workloads.base import Invocation
     from laila.testing.lab import Lab
     from laila.testing.node import Node, TrialResult
 
-__all__ = ["ClientResult", "Invocation", "Lab", "Node", "TrialResult", "fail", "ok", "unknown"]
+__all__ = ["ClientResult", "Invocation", "Lab", "Node", "Session", "Step", "System", "TrialResult", "fail", "ok", "unknown"]
 
 _WHERE = {
     "Invocation": "laila.lab.workloads.base",
     "Lab": "laila.testing.lab",
+    "Session": "laila.lab.run.session",
+    "Step": "laila.lab.run.steps",
+    "System": "laila.lab.run.system",
     "Node": "laila.testing.node",
     "TrialResult": "laila.testing.node",
 }

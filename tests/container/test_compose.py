@@ -15,6 +15,7 @@ import pytest
 
 import laila
 from laila.lab.topology import Topology
+from laila.selfcheck.nodes import laila_node, peers_of
 from laila.selfcheck.topologies import replicated, shared_volume
 
 ROOT = Path(__file__).parents[2]
@@ -121,8 +122,12 @@ def test_files_and_topologies_say_the_same(name: str, secret: Path) -> None:
         environment = service["environment"]
         assert environment["LAILA_NAME"] == node.name
         assert environment["LAILA_ADVERTISE"] == f"{node.name}:7400"  # the address that a store records
-        assert set(environment["LAILA_POOLS"].split(",")) == {pool.text(places) for pool in node.pools}
-        assert {peer.split(":")[0] for peer in environment["LAILA_PEERS"].split(",")} == set(node.peers)
+        assert set(environment["LAILA_POOLS"].split(",")) == {
+            pool.text(places) for pool in laila_node(topology, node.name).pools
+        }
+        assert {peer.split(":")[0] for peer in environment["LAILA_PEERS"].split(",")} == set(
+            peers_of(topology, node.name)
+        )
         limits = service["deploy"]["resources"]["limits"]
         assert float(limits["cpus"]) == topology.resources.cpus
         assert int(limits["memory"]) == topology.resources.memory_mib << 20
@@ -132,7 +137,7 @@ def test_files_and_topologies_say_the_same(name: str, secret: Path) -> None:
         shared = [volume.at for volume in topology.volumes_of(node.name)]
         assert mounted == {"/var/lib/laila", *shared}
         assert environment.get("LAILA_VOLUMES", "") == ",".join(shared)
-        replicas = [replica.text(places) for replica in node.replicas]
+        replicas = [replica.text(places) for replica in laila_node(topology, node.name).replicas]
         assert environment.get("LAILA_REPLICAS", "") == ",".join(replicas)
         assert service["read_only"] is True
         assert service["cap_drop"] == ["ALL"]

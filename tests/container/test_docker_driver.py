@@ -10,6 +10,7 @@ import pytest
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.docker.driver import DockerDriver
 from tests.support.driver_conformance import DriverConformance
+from tests.support.labs import secret_file
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 
@@ -55,6 +56,6 @@ class TestDockerDriver(DriverConformance):
         assert b"unreachable" in output.stderr.lower()
 
     def test_the_secret_is_not_in_what_the_engine_tells(self, driver: Driver, engine: Any, node: str) -> None:
-        secret = driver.exec(node, ["cat", driver.inside(node).secret_file]).stdout.strip().decode()
+        secret = driver.exec(node, ["cat", secret_file(driver, node)]).stdout.strip().decode()
         assert secret
         assert secret not in json.dumps(self.settings(driver, engine, node))

@@ -7,8 +7,9 @@ import pytest
 from policies import config_of
 from rendering import ROOT, Manifests, quantity
 
-from laila.lab.drivers.docker.run_engine import NODE_UID
 from laila.lab.topology import Topology
+from laila.selfcheck.nodes import laila_node
+from laila.selfcheck.system import UID
 from laila.selfcheck.topologies import replicated, shared_volume
 
 pytestmark = pytest.mark.real
@@ -24,8 +25,12 @@ def test_overlays_and_topologies_say_the_same(clusters: dict[str, Manifests], na
     assert m.nodes["replicas"] == len(topology.nodes)
     assert m.node["image"] == topology.image
     for node in topology.nodes:
-        assert set(settings["LAILA_POOLS"].split(",")) == {pool.text(places) for pool in node.pools}
-        assert settings.get("LAILA_REPLICAS", "") == ",".join(one.text(places) for one in node.replicas)
+        assert set(settings["LAILA_POOLS"].split(",")) == {
+            pool.text(places) for pool in laila_node(topology, node.name).pools
+        }
+        assert settings.get("LAILA_REPLICAS", "") == ",".join(
+            one.text(places) for one in laila_node(topology, node.name).replicas
+        )
     assert settings.get("LAILA_VOLUMES", "") == ",".join(volume.at for volume in topology.volumes)
     assert quantity(m.node["resources"]["limits"]["memory"]) == topology.resources.memory_mib << 20
     assert quantity(m.node["resources"]["limits"]["cpu"]) == topology.resources.cpus
@@ -50,7 +55,7 @@ def test_the_image_is_made_for_these_places(clusters: dict[str, Manifests]) -> N
 
 def test_the_user_is_one_everywhere(clusters: dict[str, Manifests]) -> None:
     for m in clusters.values():
-        assert m.pod["securityContext"]["runAsUser"] == image.user()[0] == NODE_UID
+        assert m.pod["securityContext"]["runAsUser"] == image.user()[0] == UID
 
 
 def test_the_guide_names_files_that_are_there() -> None:

@@ -19,8 +19,9 @@ from laila.lab import client_connection, drivers, faults, workloads
 from laila.lab.client_connection import Outcome, RemoteClient
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Clients, Pausing
-from laila.lab.drivers.compose.clients import FILES_DIR, ContainerClients, read_files
+from laila.lab.drivers.clients import read_files
 from laila.lab.drivers.compose.driver import ComposeDriver
+from laila.lab.drivers.docker.clients import CLIENT_DIR, ContainerClients
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.schedule import FaultSpec
@@ -215,7 +216,7 @@ def test_a_client_is_told_where_its_node_is(driver: Driver, tmp_path: Path) -> N
     argv = ("python3", "-c", program, "{node}", "{number}", "{address}", "{files}", "{x} {}")
     for where, address, files in [
         (HERE, str(driver.address(REDIS)), str(tmp_path)),
-        (BESIDE, "127.0.0.1:6379", FILES_DIR),
+        (BESIDE, "127.0.0.1:6379", CLIENT_DIR),
     ]:
         other = elsewhere(driver, where=where, argv=argv, directory=str(tmp_path))
         channel = other.require(Clients).open(REDIS, 3)
@@ -274,11 +275,7 @@ def test_a_file_that_is_not_there(driver: Driver) -> None:
 
 def test_laila_is_not_looked_for(driver: Driver) -> None:
     """No stranger, no secret, no environment of laila's."""
-    assert driver.state("stranger") is NodeState.ABSENT
-    with pytest.raises(LabError, match="stranger"):
-        driver.start("stranger")
-    with pytest.raises(BadConfig, match="redis is not a laila node"):
-        driver.inside(REDIS)
+    assert driver.topology.all_names == (REDIS,)
     assert b"LAILA_NAME" not in driver.exec(REDIS, ["env"]).stdout
     assert driver.peer_address(REDIS) == "redis:6379"
     assert driver.describe()["image"] == "laila-lab-redis:dev"

@@ -11,7 +11,10 @@ import pytest
 from laila import topologies
 from laila.errors import BadConfig
 from laila.lab import topology, topology_file
-from laila.lab.topology import NodeSpec, PoolSpec, ReplicaSpec, Resources, Topology, VolumeSpec
+from laila.lab.drivers import launch
+from laila.lab.topology import NodeSpec, Resources, Topology, VolumeSpec
+from laila.selfcheck.nodes import LailaNode, PoolSpec, ReplicaSpec, laila_node, peers_of
+from laila.selfcheck.system import LailaSystem
 from laila.selfcheck.topologies import SHIPPED, replicated, shared_volume
 
 COMPOSE = Path(__file__).parents[2] / "compose"
@@ -20,10 +23,10 @@ COMPOSE = Path(__file__).parents[2] / "compose"
 def test_replicated_is_a_full_mesh_of_three() -> None:
     made = topologies.load("replicated")
     assert made.names == ("node1", "node2", "node3")
-    assert {node.name: node.peers for node in made.nodes}["node2"] == ("node1", "node3")
+    assert peers_of(made, "node2") == ("node1", "node3")
     assert len(made.directed_links()) == 6
-    assert made.stranger.secret != made.nodes[0].secret
-    assert made.stranger.peers == made.names
+    assert laila_node(made, "stranger").secret != laila_node(made, "node1").secret
+    assert peers_of(made, "stranger") == made.names
 
 
 def test_the_number_of_nodes_can_be_chosen() -> None:
@@ -83,7 +86,7 @@ def test_a_file_needs_little(tmp_path: Path) -> None:
     path.write_text('[[nodes]]\nname = "a"\n[[nodes]]\nname = "b"\npeers = []\n', encoding="utf-8")
     made = topologies.load(str(path))
     assert (made.name, made.names) == ("mine", ("a", "b"))
-    assert (made.nodes[0].peers, made.nodes[1].peers, made.stranger.peers) == (("b",), (), ("a", "b"))
+    assert [peers_of(made, name) for name in made.all_names] == [("b",), (), ("a", "b")]
 
 
 def test_a_file_can_say_everything() -> None:
@@ -113,28 +116,79 @@ def test_a_file_can_say_everything() -> None:
     memory_mib = 256
     """
     made = topologies.from_toml(text)
-    assert made == Topology(
+    settings = LailaNode(
+        pools=(PoolSpec("durable", "sqlite", "{state}/d.sqlite"),),
+        secret="other",  # noqa: S106  a name
+        access=("deny * durable",),
+        replicas=(ReplicaSpec("store", "{state}/r"),),
+    )
+    assert [laila_node(made, name) for name in ("a", "b")] == [settings, LailaNode()]
+    expected = Topology(
         name="full",
         image="mine:1",
         dead_after=3.5,
-        nodes=(
-            NodeSpec(
-                "a",
-                pools=(PoolSpec("durable", "sqlite", "{state}/d.sqlite"),),
-                secret="other",  # noqa: S106  a name
-                peers=("b",),
-                access=("deny * durable",),
-                replicas=(ReplicaSpec("store", "{state}/r"),),
-            ),
-            NodeSpec("b", peers=("a",)),
-        ),
-        stranger=NodeSpec("eve", secret="stranger", peers=("a", "b")),  # noqa: S106  a name
+        nodes=(NodeSpec("a"), NodeSpec("b")),
+        extra_nodes=(NodeSpec("eve"),),
+        system=LailaSystem(nodes={"a": settings}),
         volumes=(
             VolumeSpec("common", "/mnt/common", ("a",)),
             VolumeSpec("far", "/mnt/far", kind="glusterfs"),
         ),
         resources=Resources(memory_mib=256),
     )
+    assert made == expected.completed() == made.completed()
+
+
+def test_a_node_may_be_called_stranger(tmp_path: Path) -> None:
+    nodes = '[[nodes]]\nname = "friend"\n[[nodes]]\nname = "stranger"\n'
+    (tmp_path / "compose.yaml").write_text("services:\n  friend: {image: x}\n  stranger: {image: x}\n")
+    (tmp_path / "app.toml").write_text(f'compose = "compose.yaml"\n[client]\nargv = ["true"]\n{nodes}')
+    assert topologies.load(str(tmp_path / "app.toml")).all_names == ("friend", "stranger")
+    of_laila = topologies.from_toml(nodes)
+    assert (of_laila.names, of_laila.all_names[2:]) == (("friend", "stranger"), ("stranger-0",))
+    assert laila_node(of_laila, "stranger").secret == laila_node(of_laila, "friend").secret
+
+
+def test_a_node_of_another_system_gets_nothing_of_laila() -> None:
+    made = topologies.from_toml('[[nodes]]\nname = "a"\ncommand = ["sleep", "9"]')
+    assert made == Topology("topology", (NodeSpec("a", ("sleep", "9")),))
+    assert "laila" not in json.dumps(made.to_dict()).lower()
+
+
+def test_placeholders_are_replaced_and_other_braces_stay() -> None:
+    argv = (
+        "{node}",
+        "{port}",
+        "{host}:{port:admin}",
+        "{address:b}",
+        "{state}",
+        "{volume:v}",
+        "{x} {} ${HOME}",
+    )
+    nodes = (
+        NodeSpec("a", argv, ports={"api": 1, "admin": 2}),
+        NodeSpec("b", ("{port:api}",), ports={"db": 3}),
+    )
+    made = Topology("t", nodes, volumes=(VolumeSpec("v", "/v"),))
+    layout = launch.Layout("/files", "to-{}".format, state="/s", ports={"admin": 7}, host="::1")
+    assert launch.command(made, "a", layout) == ["a", "1", "::1:7", "to-b", "/s", "/v", "{x} {} ${HOME}"]
+    with pytest.raises(BadConfig, match="node 'b' uses {port:api}, but its ports are: db"):
+        launch.command(made, "b", launch.Layout("/files", str))
+
+
+@pytest.mark.parametrize(
+    ("system", "message"),
+    [
+        ("redis", "must be generic, laila or FILE.py:CLASS"),
+        ("none.py:Mine", "cannot load the system none.py:Mine: FileNotFoundError"),
+        ("mine.py:Other", "AttributeError"),
+        ("mine.py:Mine", "is not a subclass of laila.testing.System"),
+    ],
+)
+def test_a_system_that_cannot_be_loaded_is_refused(tmp_path: Path, system: str, message: str) -> None:
+    (tmp_path / "mine.py").write_text("class Mine: ...")
+    with pytest.raises(BadConfig, match=message):
+        topologies.from_toml(f'system = "{system}"\n[[nodes]]\nname = "a"', source=str(tmp_path / "t.toml"))
 
 
 @pytest.mark.parametrize(
@@ -152,10 +206,10 @@ def test_a_file_can_say_everything() -> None:
         ('colour = "red"\n[[nodes]]\nname = "a"\n[[nodes]]\nname = "b"', "unknown key colour"),
         ('[[nodes]]\nname = "a"\ncolour = 1\n[[nodes]]\nname = "b"', "unknown key colour; NodeSpec has"),
         ('dead_after = 0\n[[nodes]]\nname = "a"\n[[nodes]]\nname = "b"', "dead_after"),
-        ('stranger = 3\n[[nodes]]\nname = "a"\n[[nodes]]\nname = "b"', r"\[stranger\] is a table"),
+        ('stranger = 3\n[[nodes]]\nname = "a"\n[[nodes]]\nname = "b"', r"\[stranger\] must be a table"),
         (
             '[[nodes]]\nname = "a"\npools = [{name = "p", kind = "tape"}]\n[[nodes]]\nname = "b"',
-            "none of memory",
+            "not one of memory",
         ),
         (
             '[[nodes]]\nname = "a"\npools = [{name = "p", kind = "sqlite"}]\n[[nodes]]\nname = "b"',
@@ -163,7 +217,7 @@ def test_a_file_can_say_everything() -> None:
         ),
         (
             'volumes = [{name = "v", at = "/v", kind = "nfs"}]\n[[nodes]]\nname = "a"\n[[nodes]]\nname = "b"',
-            "kind 'nfs' is none of docker, glusterfs, glusterfs-default, sshfs, s3fs",
+            "kind 'nfs' is not one of docker, glusterfs, glusterfs-default, sshfs, s3fs",
         ),
         (
             'volumes = [{name = "v", at = "/v", kind = "sshfs"}, {name = "w", at = "/w", kind = "s3fs"}]\n'
@@ -216,14 +270,17 @@ def test_a_pool_on_a_volume_that_is_not_there_is_refused() -> None:
 
 def test_every_node_of_replicated_serves_a_replica_of_one_store() -> None:
     made = replicated()
-    texts = {node.name: [one.text({"state": "/s"}) for one in node.replicas] for node in made.nodes}
+    texts = {
+        node.name: [one.text({"state": "/s"}) for one in laila_node(made, node.name).replicas]
+        for node in made.nodes
+    }
     assert texts == {
         "node1": ["store=/s/replica"],
         "node2": ["store=/s/replica"],
         "node3": ["store=/s/replica"],
     }
-    assert made.stranger.replicas == ()
-    assert shared_volume().nodes[0].replica("store") is None
+    assert laila_node(made, "stranger").replicas == ()
+    assert laila_node(shared_volume(), "node1").replica("store") is None
     with pytest.raises(BadConfig, match="replica 'r': no volume 'far'"):
         ReplicaSpec("r", "{far}/r").text({"state": "/s"})
 
@@ -234,11 +291,11 @@ def test_the_compose_files_say_the_same(name: str) -> None:
     made = topologies.load(name)
     whole = (COMPOSE / "replicated.yaml").read_text(encoding="utf-8")
     places = {"state": "/var/lib/laila"}
-    pools = ",".join(pool.text(places) for pool in made.nodes[0].pools)
+    pools = ",".join(pool.text(places) for pool in laila_node(made, "node1").pools)
     assert f"LAILA_POOLS: {pools}" in whole
     for node in made.nodes:
         assert re.search(rf"LAILA_NAME: {node.name}\n", whole)
-        assert f"LAILA_PEERS: {','.join(f'{peer}:7400' for peer in node.peers)}\n" in whole
+        assert f"LAILA_PEERS: {','.join(f'{peer}:7400' for peer in peers_of(made, node.name))}\n" in whole
     assert f"memory: {made.resources.memory_mib}M" in whole
     assert f"pids: {made.resources.pids}" in whole
     assert f'cpus: "{made.resources.cpus}"' in whole
@@ -249,5 +306,5 @@ def test_the_compose_files_say_the_same(name: str) -> None:
         assert own.count(f'"{volume.name}:{volume.at}"') == len(made.nodes)
     mounted = ",".join(volume.at for volume in made.volumes)
     assert own.count(f"LAILA_VOLUMES: {mounted}") == (len(made.nodes) if mounted else 0)
-    replicas = ",".join(replica.text(places) for replica in made.nodes[0].replicas)
+    replicas = ",".join(replica.text(places) for replica in laila_node(made, "node1").replicas)
     assert f"LAILA_REPLICAS: {replicas}" in own

@@ -368,7 +368,7 @@ class TestKubernetesLock(LeasedLock):
         wait_until(lambda: threading.active_count() <= before)
 
     def test_the_lab_takes_such_locks(self, own):
-        """Its program for locks (`laila lab subject locks --set service=URL`) takes this address as any other."""
+        """Its program for locks (`laila lab client locks --set service=URL`) takes this address as any other."""
         from laila.selfcheck.clients.volume import Locks
 
         one, two = Locks({"service": own.at()}), Locks({"service": own.at()})

@@ -42,7 +42,7 @@ def test_any_text_is_a_name_and_back(text: str) -> None:
 
 
 def test_every_operation_of_the_workloads_for_laila_has_a_subject() -> None:
-    offered = {op for name in clients.MODULES for op in clients.kind(name).ops}
+    offered = {op for name in clients.KINDS for op in clients.kind(name).ops}
     others = {name for name, workload in WORKLOADS.items() if not set(workload.ops) <= offered}
     assert others == {"transactions", "queue", "bank"}
 

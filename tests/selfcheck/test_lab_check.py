@@ -137,7 +137,7 @@ def test_a_durable_pool_that_forgets_is_caught(tmp_path: Path) -> None:
 
 def test_a_node_that_lets_the_stranger_in_is_caught(tmp_path: Path) -> None:
     open_house = replicated()
-    open_house = replace(open_house, stranger=replace(open_house.stranger, secret="main"))  # noqa: S106  a name
+    open_house = with_node(open_house, "stranger", secret="main")  # noqa: S106  a name
     result, _ = run_check(open_house, "process", tmp_path, steps=only("stranger"))
     assert result.verdict is RunVerdict.FAILED
     assert states(result) == {
@@ -261,7 +261,7 @@ def test_a_lab_that_stays_is_served_by_other_commands(monkeypatch: pytest.Monkey
     ]
     with persistent_labs.attached(run_registry.load(status["run_id"])) as driver:
         with monkeypatch.context() as patch:  # no command is started while the pages answer
-            patch.setattr(status, "PAGE_TIMEOUT", 60.0)
+            patch.setattr("laila.selfcheck.status.PAGE_TIMEOUT", 60.0)
             patch.setattr(type(driver), "exec", None)
             assert [node["peers"] for node in persistent_labs.view(driver, LailaSystem())] == [
                 ("node2",),

@@ -27,7 +27,7 @@ from laila.lab.topology import Topology
 from laila.selfcheck.commands import client_argv
 from laila.selfcheck.topologies import replicated, shared_volume
 from tests.support.fault_holder import is_ready
-from tests.support.labs import break_nodes
+from tests.support.labs import break_nodes, open_client
 from tests.support.waiting import wait_until
 
 POOLS = ("durable", "files")
@@ -97,7 +97,7 @@ def write(driver: Driver) -> Acknowledged:
 
 def connected(driver: Driver) -> RemoteClient:
     """A client beside node1, which sees both others."""
-    client = driver.client("node1")
+    client = open_client(driver, "node1")
     peers = {name for name in driver.topology.names if name != "node1"}
 
     def seen() -> set[str]:
@@ -114,7 +114,9 @@ def at(name: str) -> dict[str, str]:
 
 def opened(driver: Driver) -> RemoteClient:
     """A program beside node1 with the replicated store open."""
-    return driver.client("node1", argv=client_argv(driver, "node1", "replicas", variant="3", timeout=10))
+    return open_client(
+        driver, "node1", argv=client_argv(driver, "node1", "replicas", variant="3", timeout=10)
+    )
 
 
 def lost(driver: Driver, acknowledged: Acknowledged) -> list[str]:
@@ -209,4 +211,4 @@ def test_a_shared_volume_loses_power_with_all_who_mount_it() -> None:
 def beside(driver: Driver, name: str) -> RemoteClient:
     """A worker beside a node, on the shared volume."""
     volume = driver.files.volume_path(name, "shared")
-    return driver.client(name, argv=["laila", "lab", "worker", "--volume", volume])
+    return open_client(driver, name, argv=["laila", "lab", "client", "files", "--set", f"directory={volume}"])

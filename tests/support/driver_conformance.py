@@ -24,6 +24,7 @@ from laila.lab.process_id import ProcessId
 from laila.lab.run import persistent_labs
 from laila.selfcheck.topologies import replicated
 from tests.support.fault_holder import is_ready
+from tests.support.labs import open_client, secret_file
 from tests.support.waiting import wait_until
 
 
@@ -102,7 +103,6 @@ class DriverConformance:
             driver.kill,
             driver.logs,
             driver.address,
-            driver.inside,
             driver.peer_address,
         ):
             with pytest.raises(BadConfig, match="it has node1, node2"):
@@ -202,7 +202,7 @@ class DriverConformance:
         wait_until(lambda: driver.logs(node).count(b'"ready"') == before + 1, "another ready in its log")
 
     def test_a_paused_node_does_nothing_until_it_is_resumed(self, driver: Driver, node: str) -> None:
-        client = driver.client(node)
+        client = open_client(driver, node)
         assert client.call("hello", timeout=30).ok
         driver.require(Pausing).pause(node)
         assert driver.state(node) is NodeState.PAUSED
@@ -256,7 +256,7 @@ class DriverConformance:
         assert driver.exec(node, ["cat", f"{driver.files.state_path(node)}/found"]).stdout == b"here"
 
     def test_the_secret_is_a_file_and_nowhere_else(self, driver: Driver, node: str) -> None:
-        secret = driver.exec(node, ["cat", driver.inside(node).secret_file]).stdout.strip()
+        secret = driver.exec(node, ["cat", secret_file(driver, node)]).stdout.strip()
         assert len(secret) > 20
         assert secret not in driver.exec(node, ["env"]).stdout
         assert secret not in driver.logs(node)
@@ -264,7 +264,7 @@ class DriverConformance:
 
     def test_nodes_reach_each_other_at_their_peer_addresses(self, driver: Driver, node: str) -> None:
         other = self.healthy(driver, "node2")
-        client = driver.client(node)
+        client = open_client(driver, node)
         wait_until(lambda: [item["peer_name"] for item in self.up(client)] == [other], "node1 to list node2")
         client.close()
 

@@ -54,7 +54,7 @@ def is_ready(driver: Driver, node: str) -> bool:
     require_state(driver, node, NodeState.RUNNING, "wait for")
     address = driver.address(node)
     try:
-        answer = get(ListenAddress(address.host, address.status_port), "/readyz", timeout=5)
+        answer = get(ListenAddress(address.host, address.ports["status"]), "/readyz", timeout=5)
     except LailaError:
         time.sleep(0.1)
         return False

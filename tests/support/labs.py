@@ -20,7 +20,9 @@ import pytest
 from laila.cli.main import main
 from laila.common.line_channel import LineChannel
 from laila.errors import LabError
+from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers import Choice
+from laila.lab.drivers.base import Driver
 from laila.lab.remote import supervisor
 from laila.lab.report.result import RunResult
 from laila.lab.run import trial_steps
@@ -29,7 +31,9 @@ from laila.lab.run.lab import Lab
 from laila.lab.run.plan import Plan, RunOptions, plan_check
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.steps import Step
-from laila.lab.topology import PoolSpec, Topology
+from laila.lab.topology import Topology
+from laila.selfcheck import commands
+from laila.selfcheck.nodes import PoolSpec, laila_node
 from laila.selfcheck.steps import INSIDE, PEERING, READY
 from laila.selfcheck.system import LailaSystem
 from laila.selfcheck.thresholds import LailaThresholds
@@ -125,13 +129,28 @@ def evidence(result: RunResult, key: str) -> str:
 
 
 def with_pools(topology: Topology, pools: tuple[PoolSpec, ...]) -> Topology:
-    return replace(topology, nodes=tuple(replace(node, pools=pools) for node in topology.nodes))
+    for name in topology.names:
+        topology = with_node(topology, name, pools=pools)
+    return topology
 
 
-def with_node(topology: Topology, name: str, **changes: object) -> Topology:
-    """The topology with one node changed."""
-    nodes = tuple(replace(n, **changes) if n.name == name else n for n in topology.nodes)  # type: ignore[arg-type]  # fields of NodeSpec
-    return replace(topology, nodes=nodes)
+def with_node(topology: Topology, name: str, **changes: Any) -> Topology:
+    """The topology with other settings for one laila node, or for the stranger."""
+    system, changed = topology.system, replace(laila_node(topology, name), **changes)
+    assert isinstance(system, LailaSystem)
+    if name in topology.names:
+        return replace(topology, system=replace(system, nodes={**system.nodes, name: changed})).completed()
+    return replace(topology, system=replace(system, stranger=changed)).completed()
+
+
+def open_client(driver: Driver, node: str, argv: Sequence[str] = ()) -> RemoteClient:
+    """A client program on a laila node; by default the client of its memory."""
+    return RemoteClient(driver.open(node, argv or commands.command("node", wait="30")), node)
+
+
+def secret_file(driver: Driver, node: str) -> str:
+    """The path of a running laila node's secret, as the node sees it."""
+    return driver.exec(node, ["printenv", "LAILA_SECRET_FILE"]).stdout.decode().strip()
 
 
 def forgetful() -> Topology:

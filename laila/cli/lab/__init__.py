@@ -9,15 +9,12 @@ from __future__ import annotations
 import argparse
 import io
 import json
-import os
 import sys
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 
 from laila.cli.command import Command, Option, Run, command, group, option
-from laila.errors import BadConfig, LailaError
-from laila.selfcheck import clients
-from laila.selfcheck.clients.base import run as run_client
+from laila.errors import LailaError
 
 COMMANDS: Mapping[str, tuple[str, str]] = {
     "check": ("check.check", "start a topology, inject faults under load, and check the results"),
@@ -35,17 +32,8 @@ COMMANDS: Mapping[str, tuple[str, str]] = {
     "judge": ("histories.judge", "check a history file from laila, Jepsen or Porcupine"),
     "report": ("histories.report", "regenerate the HTML report of a run"),
     "doctor": ("doctor.doctor", "show which drivers and faults this machine supports"),
-    "client": ("client", "work beside a node: JSON lines in, JSON lines out (see docs/lab/guide.md)"),
-    "worker": (
-        "worker",
-        "work on a shared volume beside a node: JSON lines in, JSON lines out (see docs/lab/guide.md)",
-    ),
-    "subject": (
-        "subject",
-        "take the operations of workloads beside a node: JSON lines in, JSON lines out (see docs/lab/clients.md)",
-    ),
 }
-"""Each command's function, in a module of this package or in this one, and its help. A group has no function."""
+"""Each command's function, in a module of this package, and its help. A group has no function."""
 
 EXAMPLES: Mapping[str, str] = {
     "lab": """\
@@ -109,20 +97,9 @@ exit codes: 0 ok, 1 illegal, 2 unknown or error
 
 exit codes: 0 at least one driver can run the topology, 2 none can
 """,
-    "client": '  echo \'{"op": "peers"}\' | laila lab client',
-    "worker": '  echo \'{"op": "names", "path": "."}\' | laila lab worker --volume /mnt/shared',
-    "subject": '  echo \'{"id": 1, "op": "acquire", "key": "a", "wait": 1}\' | '
-    "laila lab subject locks --set service=/mnt/shared/locks",
 }
 
 
-def _near(variable: str, otherwise: str) -> str:
-    """An address of the node beside this program, from the node's own configuration. 0.0.0.0 becomes loopback."""
-    return os.environ.get(variable, otherwise).replace("0.0.0.0", "127.0.0.1")  # noqa: S104  no bind
-
-
-_OWN, _STATUS = _near("LAILA_LISTEN", "127.0.0.1:7400"), _near("LAILA_STATUS", "127.0.0.1:7480")
-_SECRET = os.environ.get("LAILA_SECRET_FILE", "/run/secrets/laila_secret")
 _RUN = option("--run RUN", "id of the lab (default: the only persistent lab)", dest="run_id")
 _RUN_ARGUMENT = option("[RUN]", "id of the lab (default: the only persistent lab)", dest="run_id")
 _DIRECTORY = option("DIRECTORY", "output directory of a run, such as lab-runs/RUN")
@@ -211,17 +188,6 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
     ],
     "report": [_DIRECTORY, option("--out FILE", "output file (default: DIRECTORY/report.html)")],
     "doctor": [option("[TOPOLOGY]", "a .toml file or a built-in topology (default: replicated)")],
-    "client": [
-        option(f"--connect HOST:PORT={_OWN}", "the node (default: %(default)s)"),
-        option(f"--status HOST:PORT={_STATUS}", "its status port (default: %(default)s)"),
-        option(f"--secret-file FILE={_SECRET}", "its secret (default: %(default)s)"),
-        option("--wait SECONDS=0", "for a node that is starting"),
-    ],
-    "worker": [option("--volume DIR", "the volume, as this node sees it", required=True)],
-    "subject": [
-        option("SUBJECT", ", ".join(clients.MODULES)),
-        option("--set", "an option of the subject", action="append", default=[], metavar="NAME=VALUE"),
-    ],
 }
 
 
@@ -234,8 +200,9 @@ def _command(path: str) -> Command:
     if not run:
         actions = [_command(one) for one in COMMANDS if one.startswith(f"{path} ")]
         return group(name, description, examples, actions, summary)
-    as_json = "print the result as JSON" if "." in run else ""  # programs beside nodes speak JSON anyway
-    declare = command(description, examples, *OPTIONS[path], name=name, summary=summary, json=as_json)
+    declare = command(
+        description, examples, *OPTIONS[path], name=name, summary=summary, json="print the result as JSON"
+    )
     return declare(guarded(run))
 
 
@@ -247,7 +214,7 @@ def guarded(run: str) -> Run:
             sys.stdout.reconfigure(errors="backslashreplace")  # client output may contain lone surrogates
         module, _, function = run.rpartition(".")
         try:
-            return int(getattr(import_module(f"{__name__}.{module}".strip(".")), function)(options) or 0)
+            return int(getattr(import_module(f"{__name__}.{module}"), function)(options) or 0)
         except LailaError as error:
             if getattr(options, "json", False):
                 details = {"kind": type(error).__name__, "message": str(error)}
@@ -260,30 +227,20 @@ def guarded(run: str) -> Run:
     return guarded
 
 
+_CLIENT = command(
+    "Run one of laila's client programs on a node: JSON lines in, JSON lines out. The lab starts this itself.",
+    'examples:\n  echo \'{"op": "peers"}\' | laila lab client node\n'
+    "  laila lab client locks --set service=/mnt/shared/locks",
+    option("KIND", "node, memory, replicas, shared, locks, agents or files"),
+    option("--set", "an option of the client", action="append", default=[], metavar="NAME=VALUE"),
+    name="client",
+    json="",
+)(guarded("client.client"))
+"""It has no summary, so `laila lab --help` does not list it."""
+
 GROUP = group(
     "lab",
     "Start real nodes, inject faults while clients use them, and check the results.",
     "examples:\n" + EXAMPLES["lab"],
-    [_command(path) for path in COMMANDS if " " not in path],
+    [*(_command(path) for path in COMMANDS if " " not in path), _CLIENT],
 )
-
-
-# -- programs that run beside nodes and speak JSON lines; each imports only its own packages --------------------
-
-
-def client(options: argparse.Namespace) -> int:
-    from laila.selfcheck.clients.node import NodeClient
-
-    names = {"connect": options.connect, "secret": options.secret_file, "status": options.status}
-    return run_client(NodeClient, {**names, "wait": str(options.wait)})
-
-
-def worker(options: argparse.Namespace) -> int:
-    return run_client(clients.kind("files"), {"directory": options.volume})
-
-
-def subject(options: argparse.Namespace) -> int:
-    pairs = [word.partition("=") for word in options.set]
-    if wrong := [name for name, sign, _ in pairs if not sign or not name]:
-        raise BadConfig(f"--set takes NAME=VALUE, not {wrong[0]!r}")
-    return run_client(clients.kind(options.subject), {name: value for name, _, value in pairs})

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from importlib import util
+from pathlib import Path
 
 from laila import topologies
 from laila.cli.output import tell
@@ -17,7 +18,6 @@ from laila.common.display.formatting import table
 from laila.common.system.macos import IS_MACOS
 from laila.errors import LailaError
 from laila.lab import drivers, faults, run_registry
-from laila.lab.drivers.compose.project import SHIPPED_FILES
 from laila.lab.drivers.ssh import connection
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology
@@ -106,7 +106,9 @@ def _drivers(shape: Topology) -> Iterator[Diagnosis]:
                 remedy = "pass a topology that names hosts: laila lab doctor mine.toml"
                 yield Diagnosis("driver", name, None, text, remedy)
                 continue
-            if name == "compose" and not (shape.compose or shape.attach or SHIPPED_FILES.is_dir()):
+            if name == "compose" and not (
+                shape.compose or shape.attach or Path(shape.compose_template).is_file()
+            ):
                 remedy = "pass a topology that names your compose file: laila lab doctor app.toml"
                 yield Diagnosis("driver", name, None, text, remedy)
                 continue

@@ -16,9 +16,7 @@ from typing import Any, ClassVar, TypeVar
 
 from laila.common.host_port import format_address
 from laila.common.line_channel import LineChannel, Output
-from laila.common.secret import new_secret
 from laila.errors import BadConfig, LabError
-from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.capabilities import Capability, Storage, Unsupported
 from laila.lab.run_registry import Run
 from laila.lab.topology import PLAIN, Topology, VolumeSpec
@@ -28,8 +26,6 @@ Capabilities = dict[type[Capability], Capability | str]
 """For each interface, its implementation, or the reason why a driver never has one."""
 
 LOOPBACK = "127.0.0.1"
-PEER_PORT = 7400
-STATUS_PORT = 7480
 SHARED_NETWORK = "nodes share this machine's network"
 SHARED_FILES = "nodes share this machine's files"
 NO_RESOURCE_LIMITS = "the topology's memory, CPU and process limits are not applied"
@@ -49,23 +45,18 @@ DOWN = (NodeState.ABSENT, NodeState.EXITED)
 
 @dataclass(frozen=True, slots=True)
 class NodeAddress:
-    """The address of a node, and the port of its status page. An IPv6 `host` has no brackets."""
+    """The address of a node, and the ports that it actually has, by name. An IPv6 `host` has no brackets."""
 
     host: str
-    port: int
-    status_port: int
+    ports: Mapping[str, int]
+
+    @property
+    def port(self) -> int:
+        """The first port; 0 if none is known."""
+        return next(iter(self.ports.values()), 0)
 
     def __str__(self) -> str:
         return format_address(self.host, self.port)
-
-
-@dataclass(frozen=True, slots=True)
-class Inside:
-    """The addresses and the secret file with which a program on a node reaches it, as that program sees them."""
-
-    peer: str
-    status: str
-    secret_file: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +96,7 @@ class Driver(abc.ABC):
 
     def __init__(self, run: Run, topology: Topology) -> None:
         self.run = run
-        self.topology = topology
+        self.topology = topology.completed()
         self.start_hooks: list[Callable[[], AbstractContextManager[None]]] = []
         """Context managers that are entered around every start of a node, so that faults can be reapplied."""
         self._capabilities: Capabilities = {}
@@ -126,7 +117,7 @@ class Driver(abc.ABC):
 
     @abc.abstractmethod
     def prepare(self) -> None:
-        """Create what the nodes share, such as secrets, volumes and a network. Starts no node."""
+        """Create what the nodes share, such as files, volumes and a network. Starts no node."""
 
     @abc.abstractmethod
     def remove(self) -> list[str]:
@@ -216,25 +207,6 @@ class Driver(abc.ABC):
     @abc.abstractmethod
     def files(self) -> Files:
         """The nodes' state directories and volumes."""
-
-    # -- laila's client
-
-    places: ClassVar[Mapping[str, str]]
-    """The paths of `state` and `secret` in a node with files of its own."""
-
-    def inside(self, name: str) -> Inside:
-        self.topology.node(name)
-        return Inside(f"127.0.0.1:{PEER_PORT}", f"127.0.0.1:{STATUS_PORT}", self.places["secret"])
-
-    def client(self, name: str, argv: Sequence[str] = (), wait: float = 30.0) -> RemoteClient:
-        """Start a client program on a node: `argv`, or by default laila's, which waits `wait` seconds for the node."""
-        return RemoteClient(self.open(name, argv or self.client_argv(name, wait)), name)
-
-    def client_argv(self, name: str, wait: float, connect: str = "") -> list[str]:
-        """The command of laila's client program on a node. `connect` replaces the node's own address."""
-        inside = self.inside(name)
-        node = ["--connect", connect or inside.peer, "--secret-file", inside.secret_file]
-        return ["laila", "lab", "client", *node, "--status", inside.status, "--wait", f"{wait:g}"]
 
 
 class Files(abc.ABC):
@@ -338,46 +310,3 @@ def topology_storage(driver: Driver, names: Collection[str]) -> list[Storage]:
 def shared_with(others: Collection[str]) -> str:
     """Return `Storage.why` for a volume that these other nodes or services mount; empty if there are none."""
     return f"is also mounted by {', '.join(sorted(others))}, whose power stays on" if others else ""
-
-
-def new_secrets(topology: Topology, *more: str) -> dict[str, str]:
-    """Generate the contents of a secret file for each secret of the topology and each name in `more`."""
-    names = {*more, *(node.secret for node in topology.all_nodes)}
-    return {name: new_secret() + "\n" for name in sorted(names)}
-
-
-def node_environment(
-    topology: Topology,
-    name: str,
-    peer_address: Callable[[str], str],
-    places: Mapping[str, str],
-    *,
-    advertise: str = "",
-    interface: str = "0.0.0.0",  # noqa: S104  its peers are elsewhere
-    ports: tuple[int, int] = (PEER_PORT, STATUS_PORT),
-) -> dict[str, str]:
-    """The environment variables that configure `laila node`. `peer_address` returns the address of a peer;
-    its own one is advertised, if there is no other. `places` has the paths of `state` and `secret`, and of volumes that
-    are not where the topology has them.
-    """
-    spec, volumes = topology.node(name), topology.volumes_of(name)
-    places = {**{volume.name: volume.at for volume in volumes}, **places}
-    ping = min(2.0, topology.dead_after / 3)
-    environment = {
-        "LAILA_NAME": spec.name,
-        "LAILA_LISTEN": f"{interface}:{ports[0]}",
-        "LAILA_ADVERTISE": advertise or peer_address(name),
-        "LAILA_STATUS": f"{interface}:{ports[1]}",
-        "LAILA_SECRET_FILE": places["secret"],
-        "LAILA_STATE_DIR": places["state"],
-        "LAILA_PEERS": ",".join(map(peer_address, spec.peers)),
-        "LAILA_POOLS": ",".join(pool.text(places) for pool in spec.pools),
-        "LAILA_LIMITS": f"dead_after={topology.dead_after:g},ping_interval={ping:g}",
-    }
-    if volumes:
-        environment["LAILA_VOLUMES"] = ",".join(places[volume.name] for volume in volumes)
-    if spec.replicas:
-        environment["LAILA_REPLICAS"] = ",".join(replica.text(places) for replica in spec.replicas)
-    if spec.access:
-        environment["LAILA_ACCESS"] = ";".join(spec.access)
-    return environment

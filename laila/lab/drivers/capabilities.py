@@ -67,7 +67,7 @@ class Restarts(Capability):
 class Clients(Capability):
     """Starts the client program that the topology's `[client]` table describes."""
 
-    missing = "a topology with a [client] needs the compose driver, not the {driver} driver"
+    missing = "a topology with a [client] cannot use the {driver} driver"
 
     @abc.abstractmethod
     def open(self, name: str, number: int = 0) -> LineChannel:

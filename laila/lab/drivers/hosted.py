@@ -7,32 +7,30 @@ from __future__ import annotations
 
 import abc
 import base64
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 from laila.common.host_port import format_address
 from laila.common.line_channel import LineChannel, Output, Program
+from laila.lab.drivers import launch
 from laila.lab.drivers.address_cache import AddressCache
 from laila.lab.drivers.base import (
     ALIVE,
     DOWN,
-    PEER_PORT,
-    STATUS_PORT,
     Driver,
     ExitStatus,
     Files,
-    Inside,
     NodeState,
-    node_environment,
     require_state,
     starting_node,
 )
-from laila.lab.drivers.capabilities import Clocks, Pausing
+from laila.lab.drivers.capabilities import Clients, Clocks, Pausing
+from laila.lab.drivers.clients import LocalPrograms, ProgramClients, read_files
 from laila.lab.drivers.linux import clock_shift
-from laila.lab.drivers.supervised import Request, SupervisedFiles, SupervisedNodes, read_chunks
+from laila.lab.drivers.supervised import Request, SupervisedFiles, SupervisedNodes, read_chunks, with_marks
 from laila.lab.run_registry import Run
-from laila.lab.topology import Topology, VolumeSpec
+from laila.lab.topology import BESIDE, Topology, VolumeSpec
 
 
 class HostedDriver(Driver):
@@ -42,7 +40,12 @@ class HostedDriver(Driver):
         super().__init__(run, topology)
         self._nodes = SupervisedNodes(self, self._request, self._spawn)
         self._addresses = AddressCache()
-        self._capabilities = {Pausing: self._nodes, Clocks: HostedClocks(self, self._request)}
+        self._local_clients = LocalPrograms(run.run_id)
+        self._capabilities = {
+            Clients: HostedClients(self, self._local_clients, self._root, self._actual_port),
+            Pausing: self._nodes,
+            Clocks: HostedClocks(self, self._request),
+        }
 
     # -- for subclasses to implement
 
@@ -66,6 +69,10 @@ class HostedDriver(Driver):
     def _interface(self, name: str) -> str:
         """The address on which a node listens."""
 
+    @abc.abstractmethod
+    def _python(self, name: str) -> str:
+        """The Python interpreter on a node's machine."""
+
     def _local_pid(self, name: str) -> int:
         """The pid of a node's main process if it runs on this machine, else 0."""
         return 0
@@ -74,17 +81,20 @@ class HostedDriver(Driver):
 
     def start(self, name: str) -> None:
         require_state(self, name, DOWN, "start")
+        argv = self._argv(name, launch.command(self.topology, name, self._layout(name)))
         with starting_node(self):
-            self._request(name, "start", environment=self._environment(name))
+            self._request(name, "start", command=argv, environment=self._environment(name))
 
     def stop(self, name: str, grace: float = 10.0) -> int:
         code = self._nodes.stop(name, grace)
         self._addresses.drop(name)
+        self._local_clients.kill(name)
         return code
 
     def kill(self, name: str) -> None:
         self._nodes.kill(name)
         self._addresses.drop(name)
+        self._local_clients.kill(name)
 
     def state(self, name: str) -> NodeState:
         self.topology.node(name)
@@ -108,54 +118,93 @@ class HostedDriver(Driver):
 
     def _resolve(self, name: str, port: int) -> str:
         require_state(self, name, ALIVE, "reach")
-        address = self.address(name)
-        assigned = {PEER_PORT: address.port, STATUS_PORT: address.status_port}
-        return format_address(address.host, assigned.get(port, port))
+        return format_address(self.address(name).host, self._actual_port(name, port))
 
     def exec(self, name: str, argv: Sequence[str], *, timeout: float = 30.0) -> Output:
-        return self._nodes.exec(name, argv, timeout)
+        return self._nodes.exec(name, self._argv(name, argv), timeout)
 
     def open(self, name: str, argv: Sequence[str]) -> LineChannel:
-        return self._nodes.open(name, argv)
+        return self._nodes.open(name, self._argv(name, argv))
 
     @property
     def files(self) -> Files:
         return SupervisedFiles(self, self._request, self._state_path, self._volume_path)
 
-    def inside(self, name: str) -> Inside:
-        peer, status = self._ports(name)
-        return Inside(f"127.0.0.1:{peer}", f"127.0.0.1:{status}", self._places(name)["secret"])
-
     def _state_path(self, name: str) -> str:
         return f"{self._root(name)}/nodes/{name}/state"
 
-    def _ports(self, name: str) -> tuple[int, int]:
-        """The ports for peers and for the status page."""
+    def _ports(self, name: str) -> dict[str, int]:
+        """The ports that were assigned to a node, by their names."""
         self._root(name)
-        peer, status = self.run.facts["ports"][name]
-        return peer, status
+        return dict(zip(self.topology.node(name).ports, self.run.facts["ports"][name], strict=False))
 
-    def _places(self, name: str) -> dict[str, str]:
-        root, node = self._root(name), self.topology.node(name)
-        volumes = {spec.name: self._volume_path(name, spec) for spec in self.topology.volumes_of(name)}
-        return {**volumes, "state": self._state_path(name), "secret": f"{root}/secrets/{node.secret}"}
+    def _actual_port(self, name: str, port: int) -> int:
+        """The number that was assigned to a declared port. Other numbers are returned as they are."""
+        declared, assigned = self.topology.node(name).ports, self._ports(name)
+        return next((assigned[key] for key, number in declared.items() if number == port), port)
+
+    def _node_files(self) -> dict[str, dict[str, tuple[str, int]]]:
+        """The files of each node and of its client, as `Supervisor.make` takes them."""
+        contents, client, found = launch.RunFiles(), self.topology.client, {}
+        of_client = read_files(client) if client is not None and client.where == BESIDE else {}
+        for node in self.topology.all_nodes:
+            files = {f"files/{name}": file for name, file in contents.of(node).items()}
+            files |= {f"client/{name}": launch.NodeFile(data, True) for name, data in of_client.items()}
+            found[node.name] = {
+                path: (base64.b64encode(file.data).decode(), 0o700 if file.executable else 0o600)
+                for path, file in files.items()
+            }
+        return found
+
+    def _argv(self, name: str, argv: Sequence[str]) -> list[str]:
+        """Run the command of the topology's package as a module, because a host need not have it on its PATH."""
+        package = self.topology.package
+        if package is None or argv[0] != package.command:
+            return list(argv)
+        return [self._python(name), "-m", package.module, *argv[1:]]
+
+    def _layout(self, name: str) -> launch.Layout:
+        return launch.Layout(
+            files=f"{self._root(name)}/nodes/{name}/files",
+            peer_address=partial(self.peer_address, seen_from=name),
+            state=self._state_path(name),
+            volumes={spec.name: self._volume_path(name, spec) for spec in self.topology.volumes_of(name)},
+            ports=self._ports(name),
+            host=self._interface(name),
+            address=self.peer_address(name),
+            python=self._python(name),
+        )
 
     def _environment(self, name: str) -> dict[str, str]:
         root = self._root(name)
-        environment = node_environment(
-            self.topology,
-            name,
-            partial(self.peer_address, seen_from=name),
-            self._places(name),
-            advertise=self.peer_address(name),
-            interface=self._interface(name),
-            ports=self._ports(name),
-        )
+        environment = launch.environment(self.topology, name, self._layout(name))
         if clock_shift.enabled(self.run):
             environment |= clock_shift.environment(
                 f"{root}/{clock_shift.LIBRARY}", f"{root}/nodes/{name}/clock"
             )
         return environment
+
+
+class HostedClients(ProgramClients):
+    def __init__(
+        self,
+        driver: Driver,
+        local: LocalPrograms,
+        root: Callable[[str], str],
+        actual_port: Callable[[str, int], int],
+    ) -> None:
+        super().__init__(driver, local)
+        self._root = root
+        self._port = actual_port
+
+    def _actual_port(self, name: str, port: int) -> int:
+        return self._port(name, port)
+
+    def _place_files(self, name: str, files: Mapping[str, bytes]) -> str:
+        return f"{self._root(name)}/nodes/{name}/client"  # `prepare` has put them there
+
+    def _open_on_node(self, name: str, argv: Sequence[str], environment: Mapping[str, str]) -> LineChannel:
+        return self._driver.open(name, with_marks(environment, argv))
 
 
 class HostedClocks(Clocks):

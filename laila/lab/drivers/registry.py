@@ -71,6 +71,11 @@ def choose(wanted: str, topology: Topology) -> Choice:
     required = _required_driver(topology)
     if required and wanted not in ("auto", required.name):
         raise BadConfig(f"{required.reason}: use --driver {required.name}, not {wanted}")
+    if not required and not topology.image:
+        if wanted in ("docker", "kubernetes"):
+            raise BadConfig(f"the {wanted} driver needs an `image` in the topology {topology.name!r}")
+        if wanted == "auto":
+            required = Choice("process", f"the topology {topology.name!r} names no image")
     if required or wanted not in ("auto", "docker"):
         choice = required if required and wanted == "auto" else Choice(wanted, "asked for")
         _require_volumes(choice.name, topology)
@@ -104,10 +109,10 @@ def _required_driver(topology: Topology) -> Choice | None:
         return Choice(
             "compose", f"the topology {topology.name!r} is made of the services of a compose project"
         )
-    if topology.foreign:
+    if idle := [node.name for node in topology.all_nodes if not node.command]:
         raise BadConfig(
-            f"the nodes of the topology {topology.name!r} are not laila's: "
-            'say where they come from with `compose = "FILE"`'
+            f"the topology {topology.name!r} does not say how to run {', '.join(idle)}: give each node a `command`, "
+            'or say where they come from with `compose = "FILE"`'
         )
     if any(node.host is not None for node in topology.nodes):
         return Choice("ssh", f"the topology {topology.name!r} names the machines of its nodes")

@@ -163,7 +163,6 @@ class FileEdit(NamedTuple):
     what: str
 
 
-_FILES = "replica/*.maif"
 _WATCHED = 64
 """Maximum number of files of a node that are copied: the last changed ones, which will soon change again."""
 _DAMAGED, _INTACT, _CHANGED, _REMOVED = "damaged", "intact", "changed", "removed"
@@ -172,7 +171,7 @@ _DAMAGED, _INTACT, _CHANGED, _REMOVED = "damaged", "intact", "changed", "removed
 class Damage(NodeFault):
     """Base class of faults that damage files."""
 
-    files = Option(_FILES, "which files may be damaged: a pattern below the node's state directory")
+    files = Option("", "the files to damage, as a pattern below the state directory; by default `data_files`")
     count = Option(1, "how many of them on each node", "", 1, 10_000)
     damages_files = True
 
@@ -181,15 +180,16 @@ class Damage(NodeFault):
         self._edits: dict[str, list[FileEdit]] = {name: [] for name in self.nodes}
         self._not_started: set[str] = set()
         """The nodes that have been down since they were damaged."""
-        if self.files.startswith("/") or ".." in self.files.split("/"):
-            raise BadConfig(f"{spec}: files={self.files} is not below the state directory of a node")
+        self._pattern = self.files or context.driver.topology.data_files
+        if self._pattern.startswith("/") or ".." in self._pattern.split("/"):
+            raise BadConfig(f"{spec}: files={self._pattern} is not below the state directory of a node")
 
     @classmethod
     def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
-        """See Fault.hindrance. Without a replica, the default files do not exist."""
-        if spec is None or "files" in spec.options or any(node.replicas for node in driver.topology.nodes):
+        """The files must be named, by the fault or by the topology."""
+        if spec is None or "files" in spec.options or driver.topology.data_files:
             return ""
-        return f"the nodes serve no replicas of laila; say which files: {cls.kind}:files=PATTERN"
+        return f"the topology has no `data_files`; name the files: {cls.kind}:files=PATTERN"
 
     def _facts(self) -> dict[str, Any]:
         return {"fault": self.id}
@@ -210,11 +210,11 @@ class Damage(NodeFault):
             resume_if_paused(self.driver, name)
             self.remember(paused="")
         if not self._edits[name]:
-            raise FaultHadNoEffect(f"{self.spec}: {name} has no file {self.files} that could be damaged")
+            raise FaultHadNoEffect(f"{self.spec}: {name} has no file {self._pattern} that could be damaged")
 
     def _measure_before(self, name: str) -> list[str]:
         """The files that may be damaged."""
-        return _ask(self.driver, name, _LIST, self.files)
+        return _ask(self.driver, name, _LIST, self._pattern)
 
     def pause_with_files(self, name: str) -> list[str]:
         """Pause a running node at a moment at which it has files to damage, and return them. A segment of a log may
@@ -337,8 +337,10 @@ class Rollback(Damage, kind="rollback"):
     def _inject_into(self, name: str) -> None:
         """Copy files, wait, and put back old versions of files that have changed since."""
         if not self._before[name]:
-            raise FaultHadNoEffect(f"{self.spec}: {name} has no file {self.files} that could be rolled back")
-        watched = sorted(_ask(self.driver, name, _NEWEST, self.files, str(_WATCHED)))
+            raise FaultHadNoEffect(
+                f"{self.spec}: {name} has no file {self._pattern} that could be rolled back"
+            )
+        watched = sorted(_ask(self.driver, name, _NEWEST, self._pattern, str(_WATCHED)))
         old, edits = f"{KEPT}/{self.id}/old", self._edits[name]
         began = time.monotonic()
         were = _ask(self.driver, name, _COPIES, old, *watched)
@@ -354,7 +356,7 @@ class Rollback(Damage, kind="rollback"):
                     self._damage(name, watched[number], _AGE, f"{old}/{number}", age)
             return len(edits) == self.count
 
-        what = f"{self.count} of the {len(watched)} files {self.files} of {name} to change"
+        what = f"{self.count} of the {len(watched)} files {self._pattern} of {name} to change"
         self.until(done, FaultHadNoEffect, what)
 
 

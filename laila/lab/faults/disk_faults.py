@@ -172,12 +172,12 @@ class DiskFull(_WriteFault, kind="disk-full"):
             return
         if self.volume:
             why = self.driver.files.volume_caveat(self.volume) or "give it size_mib"
-            foreign = f"the volume {self.volume!r} has no limited size ({why})"
+            problem = f"the volume {self.volume!r} has no limited size ({why})"
         else:
             why = unsupported_reason(self.driver, Disks)
-            foreign = f"the state of {self._fillers[0]} is on no disk of its own ({why})"
+            problem = f"the state of {self._fillers[0]} is on no disk of its own ({why})"
         raise BadConfig(
-            f"{self.spec}: {foreign}; the lab fills only disks that it made, unless you set really=1"
+            f"{self.spec}: {problem}; the lab fills only disks that it made, unless you set really=1"
         )
 
     def _fill(self, name: str) -> None:

@@ -210,10 +210,7 @@ class KillHolder(KillClient, kind="kill-holder"):
 
     @classmethod
     def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
-        topology = driver.topology
-        if topology.foreign or topology.volumes:
-            return ""
-        return f"the nodes of {topology.name} share no volume, so no client holds a lock"
+        return driver.topology.excluded_faults.get(cls.kind, "")
 
     def _targets(self) -> Mapping[str, tuple[str, int]]:
         return self.context.holders()

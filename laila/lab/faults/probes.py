@@ -181,10 +181,12 @@ class PeerProbe:
             address = driver.address(node)
         except LabError:
             return None  # it has ended, or is on no network
-        port = address.port if driver.topology.foreign else address.status_port
+        spec = driver.topology.node(node)
+        port = address.ports.get(spec.probe, address.port)
+        declared = spec.ports.get(spec.probe, spec.port or port)
         probes = [cls(driver, address.host, port, name) for name in driver.topology.names if name != node]
         with suppress(LailaError):  # this machine does not reach the port, or the node has none
-            probes.insert(0, cls(driver, *split_address(driver.reach(node, port)), _HERE))
+            probes.insert(0, cls(driver, *split_address(driver.reach(node, declared)), _HERE))
         for probe in probes:
             answer = probe._connect(patience)
             if answer is not None and not answer[1]:

@@ -94,7 +94,7 @@ class ProcessFault(NodeFault):
         self._until_it_runs(name)
         who = incarnation(self.driver, name)
         text = f"{name} runs" + (f" as {who}" if who else "")
-        if name not in self._ports and self.driver.topology.foreign:
+        if name not in self._ports and not self.driver.topology.node(name).probe:
             return text
         what = f"the port of {name} to answer"
         port = self.until(lambda: PeerProbe.of(self.driver, name), NotHealed, what)
@@ -251,7 +251,9 @@ class PodFault(ProcessFault):
     def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
         if unsupported_reason(driver, Pods):
             advice = (
-                "only laila's nodes run as pods" if driver.topology.foreign else "use --driver kubernetes"
+                "use --driver kubernetes"
+                if driver.topology.image
+                else "only nodes with an `image` run as pods"
             )
             return f"nodes of the {driver.name} driver are not pods; {advice}"
         try:

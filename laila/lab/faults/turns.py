@@ -339,7 +339,8 @@ class _Turn:
             record.healing = time.monotonic()
             if record.entry is not None:
                 _attempt(partial(fault_journal.heal, record.fault, record.entry), troubles)
-        later = self._affected and self.context.driver.topology.foreign and len(self.context.names) > 1
+        needs_peers = any(node.needs_peers for node in self.context.driver.topology.nodes)
+        later = self._affected and needs_peers and len(self.context.names) > 1
         if not later:
             unready = fault_journal.affected(self.context.driver.run, fault_journal.KEEP_UNREADY)
             for node in dict.fromkeys(self._started):

@@ -37,15 +37,17 @@ RUN, NODE, TOKEN, HELPER = "LAILA_LAB_RUN", "LAILA_LAB_NODE", "LAILA_LAB_TOKEN",
 """Environment variables that mark processes. HELPER is 1 for this program, `agent` for a fault agent."""
 PLACE = "LAILA_LAB_PLACE"
 """In a pod, the variable with the directory for this program's files."""
+STATE = "LAILA_LAB_STATE"
+"""In a pod, the variable with the node's state directory."""
 POD = PLACE in os.environ
 FOLDER = "laila-lab"
 IDLE = 900
 """Seconds without a request after which `serve` ends: its connection is gone, and it got no notice."""
 INHERITED = ("HOME", "LANG", "LC_ALL", "LOGNAME", "PATH", "TMPDIR", "TZ", "USER")
 WATCHED = {signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGUSR1}
-FIRST_PEER, FIRST_STATUS, NUMBERED = 7400, 7480, 80
-"""A node gets the ports 7400 and 7480 if they are free, else 7401 and 7481, and so on. After 80 such pairs it gets any
-free ports.
+PORT_OFFSETS = 80
+"""A node gets the ports that it declares if they are free, else each plus 1, and so on. After this many attempts it
+gets any free ports.
 """
 PROC = Path("/proc")
 _EXECVE = 2.0
@@ -246,15 +248,18 @@ class Supervisor:
         self.root = root
         self.run = run or os.environ.get(RUN, root.name)
 
-    def make(self, programs: dict[str, str], nodes: list[str], secrets: dict[str, str]) -> None:
-        """Make the directories of nodes, and write files: programs of the lab, and secrets, by their names."""
-        for part in ("", "nodes", "secrets", "volumes", "faults"):
+    def make(self, programs: dict[str, str], nodes: dict[str, dict[str, tuple[str, int]]]) -> None:
+        """Write the lab's programs, and create the nodes' directories with their files: base64 and mode, by path."""
+        for part in ("", "nodes", "volumes", "faults"):
             (self.root / part).mkdir(mode=0o700, parents=True, exist_ok=True)
-        for name, text in [*programs.items(), *((f"secrets/{name}", text) for name, text in secrets.items())]:
+        for name, text in programs.items():
             write_whole(self.root / name, text)
-        for name in nodes:
-            for directory in (self.node(name), self.node(name) / "state"):
-                directory.mkdir(mode=0o700, exist_ok=True)
+        for name, files in nodes.items():
+            for part in ("", "state", "files", "client"):
+                (self.node(name) / part).mkdir(mode=0o700, exist_ok=True)
+            for path, (data, mode) in files.items():
+                write_whole(self.node(name) / path, base64.b64decode(data))
+                (self.node(name) / path).chmod(mode)
 
     def end_all(self) -> list[int]:
         """End every process of this run here, keepers before their nodes. Returns the pids that are left."""
@@ -267,7 +272,7 @@ class Supervisor:
     def inside(self, name: str, path: str) -> Path:
         """A path in a node's state directory; links that lead out of it are refused too."""
         settings = read_json(self.node(name) / "environment")
-        state = Path(settings.get("LAILA_STATE_DIR") or self.node(name) / "state").resolve()
+        state = Path(settings.get(STATE) or self.node(name) / "state").resolve()
         target = (state / path).resolve()
         if target != state and state not in target.parents:
             raise SupervisorError(f"{path!r} is not inside the state directory of {name}")
@@ -306,7 +311,7 @@ class Supervisor:
     def op_state(self, node: str) -> dict[str, Any]:
         return {"state": self.state(node), "pid": self.pid(node)}
 
-    def op_start(self, node: str, environment: dict[str, str]) -> None:
+    def op_start(self, node: str, command: list[str], environment: dict[str, str]) -> None:
         """Start a node by its keeper. In a pod the keeper runs already, and has the node's environment."""
         directory, state = self.node(node), self.state(node)
         if state not in ("absent", "exited"):
@@ -326,7 +331,7 @@ class Supervisor:
                 directory / "environment", json.dumps({**inherited, "PATH": path, **environment, **marks})
             )
             subprocess.run(  # it goes on as an orphan, so that it is nobody's task to wait for it
-                [sys.executable, "-BIS", str(self.root / "supervisor.py"), "keep", node, "laila", "node"],
+                [sys.executable, "-BIS", str(self.root / "supervisor.py"), "keep", node, *command],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
@@ -417,26 +422,26 @@ class Host(Supervisor):
         self._held: list[socket.socket] = []
         """Sockets that are bound and never listen. They reserve the nodes' ports as long as this program runs."""
 
-    def op_laila(self) -> dict[str, Any]:
-        """The version of laila on this host."""
-        done = run_program([sys.executable, "-m", "laila.cli.main", "version"], 60, cwd="/")
+    def op_version(self, name: str, arguments: list[str]) -> dict[str, Any]:
+        """Return the version of a Python package: the second word that Python prints with these arguments."""
+        done = run_program([sys.executable, *arguments], 60, cwd="/")
         if done.returncode:
             why = last_line(done.stderr, "it printed nothing")
-            raise SupervisorError(f"{sys.executable} has no laila that works: {why}")
+            raise SupervisorError(f"{sys.executable} has no {name} that works: {why}")
         return {"version": done.stdout.split()[1]}
 
     def op_make(
         self,
         programs: dict[str, str],
-        nodes: list[str],
-        secrets: dict[str, str],
+        nodes: dict[str, dict[str, tuple[str, int]]],
+        ports: dict[str, list[int]],
         volumes: list[dict[str, Any]],
         ipv6: bool,
     ) -> dict[str, Any]:
-        self.make(programs, nodes, secrets)
+        self.make(programs, nodes)
         hindrances = {spec["name"]: make_volume(spec) for spec in volumes}
         return {
-            "ports": self._choose_ports(nodes, ipv6),
+            "ports": self._choose_ports(ports, ipv6),
             "hindrances": {name: why for name, why in hindrances.items() if why},
         }
 
@@ -471,7 +476,7 @@ class Host(Supervisor):
 
     # -- ports, chosen under a lock for all runs of this user, whose files reserve theirs
 
-    def _choose_ports(self, names: list[str], ipv6: bool) -> dict[str, list[int]]:
+    def _choose_ports(self, declared: dict[str, list[int]], ipv6: bool) -> dict[str, list[int]]:
         chosen: dict[str, list[int]] = {}
         lock = os.open(self.root.parent, os.O_RDONLY)
         try:
@@ -479,24 +484,24 @@ class Host(Supervisor):
                 fcntl.flock(lock, fcntl.LOCK_EX)
             files = self.root.parent.glob("*/nodes/*/ports")
             taken = {port for file in files for port in read_json(file).get("ports", [])}
-            for name in names:
-                chosen[name] = self._pair(taken, ipv6)
+            for name, ports in declared.items():
+                chosen[name] = self._free_ports(ports, taken, ipv6)
                 taken.update(chosen[name])
                 write_whole(self.node(name) / "ports", json.dumps({"ports": chosen[name]}))
         finally:
             os.close(lock)
         return chosen
 
-    def _pair(self, taken: set[int], ipv6: bool) -> list[int]:
-        for step in range(NUMBERED):
-            pair = [FIRST_PEER + step, FIRST_STATUS + step]
-            if not taken & set(pair) and self._hold(pair, ipv6):
-                return pair
+    def _free_ports(self, declared: list[int], taken: set[int], ipv6: bool) -> list[int]:
+        for offset in range(min(PORT_OFFSETS, 65536 - max(declared, default=0))):
+            ports = [port + offset for port in declared]
+            if not taken & set(ports) and self._hold(ports, ipv6):
+                return ports
         for _ in range(100):
-            if self._hold([0, 0], ipv6):
-                pair = [held.getsockname()[1] for held in self._held[-2:]]
-                if not taken & set(pair):
-                    return pair
+            if self._hold([0] * len(declared), ipv6):
+                ports = [held.getsockname()[1] for held in self._held[-len(declared) :]]
+                if not taken & set(ports):
+                    return ports
         raise SupervisorError("no free ports are left here")
 
     def _hold(self, ports: list[int], ipv6: bool) -> bool:
@@ -620,13 +625,11 @@ def say(line: str) -> None:
         data = data[os.write(1, data) :]
 
 
-def program_of(argv: list[str], environment: dict[str, str]) -> tuple[str, list[str]]:
-    """The path and the arguments of a program. On a host, `laila` is run by the Python that runs this."""
-    if argv[0] == "laila" and not POD:
-        return sys.executable, [sys.executable, "-m", "laila.cli.main", *argv[1:]]
-    if (found := shutil.which(argv[0], path=environment.get("PATH"))) is None:
-        raise SupervisorError(f"there is no program {argv[0]!r}")
-    return found, argv
+def find_program(name: str, environment: dict[str, str]) -> str:
+    """Return the path of a program, searching the PATH of this environment."""
+    if (found := shutil.which(name, path=environment.get("PATH"))) is None:
+        raise SupervisorError(f"there is no program {name!r}")
+    return found
 
 
 def beside(nodes: Supervisor, node: str, argv: list[str]) -> None:
@@ -639,7 +642,7 @@ def beside(nodes: Supervisor, node: str, argv: list[str]) -> None:
     if not POD:
         os.chdir(nodes.node(node))
     try:
-        program, argv = program_of(argv, environment)
+        program = find_program(argv[0], environment)
     except SupervisorError as error:
         return say(f"! {error}")
     with contextlib.suppress(OSError):  # it leads a session already
@@ -688,7 +691,7 @@ def launch(directory: Path, argv: list[str]) -> int:
     try:
         if not POD:
             os.chdir(directory)
-        program, argv = program_of(argv, environment)
+        program = find_program(argv[0], environment)
         spawn = functools.partial(
             os.posix_spawn, program, argv, environment, file_actions=outputs, setsigmask=[]
         )

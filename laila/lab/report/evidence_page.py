@@ -49,15 +49,16 @@ def page_data(run: SavedRun) -> dict[str, Any]:
     end = max([result.seconds, *(event["t"] for event in events)])
     injected = faults(result.faults, events, end)
     ops = operations(run.history)
-    stranger = str((environment.get("topology") or {}).get("stranger", {}).get("name", "stranger"))
-    named = [*result.nodes, *(event["node"] for event in events if event.get("node") == stranger)]
+    extra_nodes = (environment.get("topology") or {}).get("extra_nodes", ())
+    extra = {node["name"]: node.get("label") or "extra" for node in extra_nodes}
+    named = [*result.nodes, *(event["node"] for event in events if event.get("node") in extra)]
     named += [node for fault in injected for node in fault["nodes"]] + ops["tables"]["node"]
     names = list(dict.fromkeys(named))
     lanes = [
-        {**lane(name, names, name in result.nodes, events, end), "stranger": name == stranger}
+        {**lane(name, names, name in result.nodes, events, end), "extra": extra.get(name, "")}
         for name in names
     ]
-    logs = [f"logs/{one['name']}.log" for one in lanes if one["life"] or not one["stranger"]]
+    logs = [f"logs/{one['name']}.log" for one in lanes if one["life"] or not one["extra"]]
     fields = {key: value for key, value in result.to_dict().items() if key not in _DRAWN_SEPARATELY}
     return {
         "result": fields,
@@ -242,7 +243,7 @@ def tile(number: str, text: str, bad: bool = False) -> dict[str, Any]:
 def lane(
     name: str, names: Sequence[str], member: bool, events: Sequence[Mapping[str, Any]], end: float
 ) -> dict[str, Any]:
-    """One node over time. Its view of its peers is drawn for members only, because a stranger has no peers."""
+    """One node over time. Its view of its peers is drawn for members only, not for extra nodes."""
     own = [event for event in events if event.get("node") == name]
     return {
         "name": name,

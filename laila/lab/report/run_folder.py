@@ -49,7 +49,7 @@ def write_json(path: Path, data: dict[str, Any]) -> None:
 def save_logs(folder: Path, driver: Driver) -> None:
     """Save every node's log, also of nodes that failed to start. A missing log is replaced by the reason."""
     topology = driver.topology
-    for node in topology.nodes if topology.foreign else topology.all_nodes:
+    for node in topology.all_nodes:
         try:
             text = driver.logs(node.name, timestamps=True)
         except Exception as error:

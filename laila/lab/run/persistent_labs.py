@@ -17,7 +17,7 @@ from laila.lab.run.system import System
 from laila.lab.signals import uninterruptible
 from laila.lab.topology import NodeSpec, Topology
 
-_UNRECORDED = Topology("unrecorded", (NodeSpec("node"),), NodeSpec("stranger"), theirs=True)
+_UNRECORDED = Topology("unrecorded", (NodeSpec("node"),))
 """Stands in for the topology of a run without a record. Removing a run needs only its labels."""
 
 

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from laila.common.concurrency import wait_until
+from laila.common.host_port import split_address
+from laila.errors import LabError
 from laila.lab.client_connection import RemoteClient
-from laila.lab.drivers.base import Driver
+from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Clients
 from laila.lab.report.result import Summary
 from laila.lab.run.client import Client
@@ -63,8 +67,29 @@ class Session:
         self.wait_ready(node)
 
     def wait_ready(self, node: str) -> None:
-        """Wait until a node that was started is ready. Raises LabError if it does not become ready."""
+        """Wait until a node that was started is ready. Raises LabError if it does not become ready.
+
+        A service is ready when its health check passes, and a command when its first port accepts connections.
+        """
+        spec = self.driver.topology.node(node)
+        if spec.command and spec.ports:
+            what = f"{node} to listen on its port {next(iter(spec.ports))!r}"
+            wait_until(lambda: self._listens(node, spec.port), self.thresholds.ready_within, what=what)
         self.driver.wait_ready(node, self.thresholds.ready_within)
+
+    def _listens(self, node: str, port: int) -> bool:
+        if self.driver.state(node) is NodeState.EXITED:
+            last = self.driver.logs(node).decode("utf-8", "replace").strip().rpartition("\n")[2]
+            raise LabError(f"{node} exited before it was ready; its last output: {last or 'nothing'}")
+        try:
+            address = split_address(self.driver.reach(node, port))
+        except LabError:  # it has just exited, or this machine has no route to it and cannot tell
+            return self.driver.state(node) is NodeState.RUNNING
+        try:
+            socket.create_connection(address, 1.0).close()
+        except OSError:
+            return False
+        return True
 
     def attach(self, nodes: Sequence[str], *, healthy: bool) -> None:
         """Connect to nodes that were running before this session began. `healthy` is true if no fault is active."""

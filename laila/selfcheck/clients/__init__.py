@@ -1,4 +1,4 @@
-"""Client programs by name: `laila lab subject NAME` runs one beside a node."""
+"""laila's client programs by kind. The hidden command `laila lab client KIND` runs one on a node."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from importlib import import_module
 from laila.errors import BadConfig
 from laila.selfcheck.clients.base import ClientBase
 
-MODULES = {
-    "memory": "node",
-    "replicas": "replicas",
-    "shared": "volume",
-    "locks": "volume",
-    "agents": "volume",
-    "files": "files",
+KINDS = {
+    "node": "node.NodeClient",
+    "memory": "node.Memory",
+    "replicas": "replicas.Replicas",
+    "shared": "volume.Shared",
+    "locks": "volume.Locks",
+    "agents": "volume.Agents",
+    "files": "files.Files",
 }
 
 
 def kind(name: str) -> type[ClientBase]:
-    """The class of a client program. Imports only its own module. Raises BadConfig, which lists the known names."""
-    if name not in MODULES:
-        raise BadConfig(f"unknown subject {name!r}; there are {', '.join(MODULES)}")
-    found: type[ClientBase] = getattr(
-        import_module(f"laila.selfcheck.clients.{MODULES[name]}"), name.capitalize()
-    )
+    """Return the class of a client program, importing only its own module. Raises BadConfig for an unknown kind."""
+    if name not in KINDS:
+        raise BadConfig(f"unknown kind of client {name!r}; choose from {', '.join(KINDS)}")
+    module, _, class_name = KINDS[name].partition(".")
+    found: type[ClientBase] = getattr(import_module(f"{__name__}.{module}"), class_name)
     return found

@@ -1,4 +1,4 @@
-"""Files of a directory beside a node, and the artifacts in them: `laila lab worker`.
+"""Files of a directory beside a node, and the artifacts in them: the kind `files`.
 
 The program reads, copies, damages and forges files, and carries out the steps of a volume check. It
 needs no link to its node: it works as the node's user, with the node's identity and secret. The text of each version

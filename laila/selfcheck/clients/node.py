@@ -1,5 +1,4 @@
-"""The memory of the node beside this program, and of other nodes through it: `laila lab client`, and for workloads
-`laila lab subject memory`.
+"""The memory of the node that this program runs on, and of other nodes through it: the kinds `node` and `memory`.
 
 The program connects to its own node over loopback, as a peer. `at` names another node, whose memory it then works on
 *through its own node*. docs/lab/guide.md describes the protocol.
@@ -26,9 +25,18 @@ CLIENT_NAME = "lab-client"
 """The peer name of these programs, for access rules. They are not nodes, so lists of peers leave them out."""
 
 
+def own_address(variable: str = "LAILA_LISTEN", default_port: int = 7400) -> str:
+    """Return the loopback address of a port of the node that this program runs on, whose environment it has."""
+    return f"127.0.0.1:{os.environ.get(variable, '').rpartition(':')[2] or default_port}"
+
+
+def own_secret_file() -> str:
+    return os.environ.get("LAILA_SECRET_FILE", "/run/secrets/laila_secret")
+
+
 class NodeClient(ClientBase):
     """Options: `connect` (host:port of the node), `secret` (its file), `status` (host:port), `wait` (seconds for a node
-    that is starting).
+    that is starting). The first three default to the configuration of the node that this program runs on.
     """
 
     ops: tuple[str, ...] = (
@@ -42,11 +50,11 @@ class NodeClient(ClientBase):
 
         codec.register(values.Colour)
         codec.register(values.Point)
-        self._status = options.get("status", "")
+        self._status = options.get("status") or own_address("LAILA_STATUS", 7480)
         self.policy = self.resources.enter_context(Policy(name=CLIENT_NAME))
-        secret = Path(option(options, "secret")).read_text(encoding="ascii").strip()
+        secret = Path(options.get("secret") or own_secret_file()).read_text(encoding="ascii").strip()
         until = time.monotonic() + float(options.get("wait", "0"))
-        self.own = self._dial(option(options, "connect"), secret, until)
+        self.own = self._dial(options.get("connect") or own_address(), secret, until)
 
     def _dial(self, address: str, secret: str, until: float) -> str:
         """Connect to the node. Tries again until `until`, because a node that has just started may not listen yet."""
@@ -155,7 +163,7 @@ class Memory(NodeClient):
     def open(self, options: Mapping[str, str]) -> None:
         self._names = sorted(option(options, "nodes").split(","))
         self._own, self._pool = option(options, "own"), options.get("pool", "durable")
-        super().open({"secret": os.environ.get("LAILA_SECRET_FILE", ""), "wait": "40", **options})
+        super().open({"wait": "40", **options})
 
     def write(self, words: Words, timeout: float) -> dict[str, Any]:
         key = text(words, "key")

@@ -25,7 +25,7 @@ from laila.common.host_port import split_address
 from laila.common.system.durable_files import sync_directory
 from laila.errors import ArtifactNotFound, BadValue, DeadlineExceeded, QuorumLost
 from laila.selfcheck.clients.base import ClientBase, Words, found, named, option, text, valued
-from laila.selfcheck.clients.node import CLIENT_NAME
+from laila.selfcheck.clients.node import CLIENT_NAME, own_address
 
 JOIN = 40.0
 """Seconds until the links must be up."""
@@ -38,8 +38,9 @@ class _Stopped(Exception):
 
 
 class Replicas(ClientBase):
-    """Options: `nodes` (NAME=HOST:PORT, by commas), `links` (how many of them must be linked first; by default more
-    than half), `replicas` (places, by commas), `patience` (seconds), `directory` (of the node's own replica),
+    """Options: `nodes` (NAME=HOST:PORT, comma-separated; the address of the program's own node may be empty)
+    , `links` (how many of them must be linked first; by default more
+    than half), `replicas` (places, by commas), `timeout` (seconds), `directory` (of the node's own replica),
     `background` (`no`: the program delivers no hints, so that only nodes repair).
     """
 
@@ -52,14 +53,15 @@ class Replicas(ClientBase):
         from laila.peering.policy import Policy
         from laila.stores.replicated.store import ReplicatedStore
 
-        self._nodes = dict(word.split("=", 1) for word in option(options, "nodes").split(",") if word)
+        pairs = (pair.split("=", 1) for pair in option(options, "nodes").split(",") if pair)
+        self._nodes = {name: address or own_address() for name, address in pairs}
         places = option(options, "replicas").split(",")
         self._directory = Path(option(options, "directory"))
         policy = self.resources.enter_context(Policy(name=CLIENT_NAME))
         self._communication = policy.communication
         self._join(self._nodes, int(options.get("links", len(self._nodes) // 2 + 1)))
-        patience, background = float(options.get("patience", "5")), options.get("background") != "no"
-        open_store = partial(ReplicatedStore, places, timeout=patience, policy=policy, background=background)
+        timeout, background = float(options.get("timeout", "5")), options.get("background") != "no"
+        open_store = partial(ReplicatedStore, places, timeout=timeout, policy=policy, background=background)
         try:
             store = open_store()
         except QuorumLost as error:

@@ -30,7 +30,9 @@ from laila.lab.client_connection import Outcome
 from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import Pausing
 from laila.lab.polling import in_threads
+from laila.selfcheck.commands import command
 from laila.selfcheck.link_monitor import EVERY, Observation
+from laila.selfcheck.nodes import laila_node
 from laila.selfcheck.session import LailaSession
 
 LINK_ERRORS = frozenset({"PeerLost", "Unreachable", "UnknownPeer"})
@@ -101,7 +103,7 @@ class Load:
                 time.sleep(0.05)  # its node is down: try again, but do not use all of the CPU
 
     def _do(self, client: str, target: str, op: str, known: Op | None = None, **words: Any) -> Op:
-        pool = self.pool or self.session.topology.node(target).pools[0].name
+        pool = self.pool or laila_node(self.session.topology, target).pools[0].name
         ended = self.session.op(client, op, at=target, pool=pool, phase=self.phase, **words)
         got = ended.result["prints"][0] if ended.ok else None
         key = known.key if known else ended.result["ids"][0] if ended.ok else ""
@@ -131,7 +133,7 @@ def kill_and_heal(session: LailaSession) -> str:
     once, so a read of its id returns either the written value or a wrong one.
     """
     victim = session.rng.choice(session.names)
-    if session.topology.node(victim).pool("durable") is None:
+    if laila_node(session.topology, victim).pool("durable") is None:
         raise LabError(f"{victim} has no pool named durable, so its death cannot be judged")
     survivors = [name for name in session.names if name != victim]
     load = Load(session, "durable", phase="before")
@@ -322,7 +324,7 @@ _CALM = 2.0
 
 
 def stranger_is_refused(session: LailaSession) -> str:
-    name = session.topology.stranger.name
+    name = session.stranger
     links_before = _settled(session)
     refused_before = {node: refusals(session, node) for node in session.names}
     load = Load(session, rest=0.02)
@@ -389,9 +391,7 @@ def _knock(session: LailaSession, name: str) -> None:
     """Connect a client beside the stranger, with its secret, to each node; each must refuse it with the right error."""
     wrong = []
     for node in session.names:
-        argv = session.driver.client_argv(
-            name, 0.0, connect=session.driver.peer_address(node, seen_from=name)
-        )
+        argv = command("node", connect=session.driver.peer_address(node, seen_from=name))
         try:
             left = session.driver.exec(name, argv, timeout=20)
         except DeadlineExceeded as error:

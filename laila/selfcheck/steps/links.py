@@ -12,6 +12,7 @@ from typing import Any
 from laila.errors import LabError
 from laila.lab.topology import Topology
 from laila.selfcheck import values
+from laila.selfcheck.nodes import laila_node
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.thresholds import LailaThresholds
 
@@ -50,7 +51,7 @@ def both_ends_list(session: LailaSession) -> str:
 def no_node_crashed_inside(session: LailaSession) -> str:
     """Search all log lines of all nodes for crashes."""
     found, lines = [], 0
-    for name in (*session.names, session.topology.stranger.name):
+    for name in (*session.names, session.stranger):
         said = session.driver.logs(name).decode("utf-8", "replace").splitlines()
         lines += len(said)
         crashes = [line for line in said if CRASH.search(line)]
@@ -149,7 +150,7 @@ def _loads(session: LailaSession, owner: str) -> Iterator[tuple[str, str, Descri
     """Entries that go together in one call: small ones and all types in every pool of the owner, the large array in its
     first.
     """
-    thresholds, pools = session.thresholds, session.topology.node(owner).pools
+    thresholds, pools = session.thresholds, laila_node(session.topology, owner).pools
     for pool in pools:
         yield "small", pool.name, [{"kind": "small", "seed": _seed(session)} for _ in range(thresholds.small)]
         yield "typed", pool.name, [{"kind": "typed", "name": name} for name in values.TYPED]

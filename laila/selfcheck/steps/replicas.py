@@ -19,7 +19,7 @@ from laila.common.concurrency import wait_until
 from laila.errors import LabError
 from laila.lab.checkers.operations import short
 from laila.lab.run.client import ProgramClient
-from laila.lab.topology import STORE
+from laila.selfcheck.nodes import STORE, laila_node
 from laila.selfcheck.session import LailaSession
 
 _LONGEST = 2000
@@ -261,7 +261,7 @@ def damage_is_repaired(session: LailaSession) -> str:
     scrub and repair. Damaged files must be in quarantine.
     """
     victim = session.rng.choice(session.names)
-    surgeon, spec = session.programs.at(victim, "files"), session.topology.node(victim).replica(STORE)
+    surgeon, spec = session.programs.at(victim, "files"), laila_node(session.topology, victim).replica(STORE)
     place = "" if spec is None else spec.path.removeprefix("{state}/")
     good = _save_everywhere(session, victim, surgeon, place)
     digests = digests_of_all(session)[victim]

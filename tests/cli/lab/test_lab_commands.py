@@ -182,7 +182,9 @@ def on_hosts(address: str) -> Topology:
     def moved(node: NodeSpec) -> NodeSpec:
         return replace(node, host=HostSpec(address, known_hosts="/dev/null"))
 
-    return replace(found, nodes=tuple(map(moved, found.nodes)), stranger=moved(found.stranger))
+    return replace(
+        found, nodes=tuple(map(moved, found.nodes)), extra_nodes=tuple(map(moved, found.extra_nodes))
+    )
 
 
 # -- what falls away
@@ -342,7 +344,7 @@ def test_doctor_asks_for_a_topology_where_laila_has_no_compose_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after `pip install`."""
-    monkeypatch.setattr(doctor, "SHIPPED_FILES", tmp_path / "none")
+    monkeypatch.setattr("laila.selfcheck.topologies.COMPOSE_DIRECTORY", tmp_path / "none")
     monkeypatch.setattr("laila.lab.drivers.DRIVERS", {"compose": ""})
     (found,) = doctor._drivers(replicated())
     assert (found.fine, found.remedy.endswith("laila lab doctor app.toml")) == (None, True)
@@ -658,7 +660,7 @@ def test_these_are_all_commands() -> None:
         "lab doctor",
     }
     faults_ = {"lab fault", "lab fault inject", "lab fault heal", "lab fault list"}
-    others = {"lab recheck", "lab report", "lab judge", "lab client", "lab worker", "lab subject"}
+    others = {"lab recheck", "lab report", "lab judge", "lab client"}
     assert set(every_command()) == groups | faults_ | others
 
 
@@ -667,6 +669,11 @@ def test_every_help_has_examples(words: str) -> None:
     """--help of each command shows how it is used."""
     examples = every_command()[words].format_help().partition("\nexamples:\n")[2]
     assert f"laila {words}" in examples
+
+
+def test_the_command_of_client_programs_is_hidden() -> None:
+    assert not re.search(r"^ +client\b", every_command()["lab"].format_help(), re.MULTILINE)
+    assert re.search(r"^ +doctor\b", every_command()["lab"].format_help(), re.MULTILINE)
 
 
 def test_help_is_what_a_person_gets() -> None:

@@ -80,7 +80,7 @@ def test_every_volume_loses_power_or_is_named(tmp_path: Path) -> None:
     """`db` has several volumes, `web` writes to none, and `backup` is no node."""
     need_engine()
     (tmp_path / "here").mkdir()
-    nodes = 'state_mib = 16\ntheirs = true\n[[nodes]]\nname = "db"\n[[nodes]]\nname = "web"\n'
+    nodes = 'state_mib = 16\nsystem = "generic"\n[[nodes]]\nname = "db"\n[[nodes]]\nname = "web"\n'
     with running(write(tmp_path, SERVICES, nodes)) as driver:
         context = FaultContext(driver, ("db", "web"), random.Random(1))  # noqa: S311  repeatable on purpose
         for name in context.names:

@@ -19,12 +19,13 @@ from laila.lab.drivers.compose.driver import ComposeDriver
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.containers import copy_files
 from laila.lab.run import persistent_labs
+from laila.lab.run.system import system_of
 from laila.selfcheck.system import LailaSystem
 from laila.selfcheck.topologies import replicated, shared_volume
 from laila.topologies import load
 from tests.support.compose_projects import IMAGE, ROOT, need_engine, new_run, project, running, write
 from tests.support.driver_conformance import DriverConformance
-from tests.support.labs import collects, only, run_check
+from tests.support.labs import collects, only, open_client, run_check
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("_engine")]
@@ -123,14 +124,14 @@ def test_nodes_of_laila_in_a_file_of_somebody(tmp_path: Path) -> None:
     text = (ROOT / "compose" / "replicated.yaml").read_text().replace("7400", "7411")
     text = text.replace("services:\n", f"services:\n  proxy: {{image: '{IMAGE}', {ASLEEP}}}\n")
     shape = load(str(write(tmp_path, text)))
-    assert (shape.names, shape.foreign) == (("node1", "node2", "node3"), False)
+    assert (shape.names, system_of(shape).name) == (("node1", "node2", "node3"), "laila")
     driver = drivers.make(new_run(shape), shape)
     try:
         driver.prepare()
         for name in ("node1", "node2", "stranger"):
             driver.start(name)
-        assert (driver.peer_address("node1"), driver.inside("node1").peer) == ("node1:7411", "127.0.0.1:7411")
-        client = driver.client("node1")
+        assert (driver.peer_address("node1"), driver.address("node1").port) == ("node1:7411", 7411)
+        client = open_client(driver, "node1")
         wait_until(
             lambda: [one["peer_name"] for one in up_peers(client)] == ["node2"],
             "node1 to see node2, and only it",
@@ -153,7 +154,7 @@ def up_peers(client: RemoteClient) -> list[dict[str, str]]:
 def test_services_of_somebody_are_somebodys() -> None:
     """The example for users of pytest has no client program: its test is the client."""
     shape = load(str(ROOT / "docs" / "examples" / "keyvalue" / "app.toml"))
-    assert (shape.client, shape.foreign) == (None, True)
+    assert (shape.client, system_of(shape).name) == (None, "generic")
 
 
 def test_more_nodes_than_the_file_has() -> None:

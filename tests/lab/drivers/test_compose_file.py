@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -278,8 +279,8 @@ def test_a_client_without_nodes_of_its_own_is_refused() -> None:
 
 @pytest.mark.parametrize(("key", "value"), [("compose", 3), ("compose", ["x", 3]), ("attach", ["x"])])
 def test_keys_are_texts(key: str, value: object) -> None:
-    with pytest.raises(BadConfig, match=f"{key} is a text"):
-        from_dict({key: value})
+    with pytest.raises(BadConfig, match=f"`{key}` must be a string"):
+        from_toml(f"{key} = {json.dumps(value)}")
 
 
 def test_profiles_need_a_compose_file() -> None:
@@ -290,7 +291,7 @@ def test_profiles_need_a_compose_file() -> None:
 def test_a_topology_that_names_no_file_is_not_for_compose(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compose_file, "unavailable_reason", lambda: "")
     shape = from_toml('name = "pair"\n[[nodes]]\nname = "a"\n[[nodes]]\nname = "b"\n')
-    with pytest.raises(BadConfig, match='names no compose file: write `compose = "FILE"` into it, or take'):
+    with pytest.raises(BadConfig, match='names no compose file: add `compose = "FILE"` to it'):
         drivers.choose("compose", shape)
 
 

@@ -20,7 +20,8 @@ import yaml
 from laila import topologies
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers, faults, run_registry, topology, topology_file
-from laila.lab.drivers.base import node_environment, unsupported_reason
+from laila.lab.drivers import launch
+from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import Clocks, Disks, Limits, Links, Mounts, Packets, Pods, Unsupported
 from laila.lab.drivers.kubernetes import objects
 from laila.lab.drivers.kubernetes.cluster import Cluster, error_summary, exit_code
@@ -79,6 +80,7 @@ def test_a_node_is_guarded_as_in_the_manifests() -> None:
         assert our_node[key] == their_node[key], key
     our_mounts = {one["mountPath"]: one.get("readOnly", False) for one in our_node["volumeMounts"]}
     their_mounts = {one["mountPath"]: one.get("readOnly", False) for one in their_node["volumeMounts"]}
+    their_mounts[objects.FILES_DIR] = their_mounts.pop("/run/secrets/laila")
     assert their_mounts.items() <= our_mounts.items()
     assert set(our_mounts) - set(their_mounts) == {objects.CODE_DIR, objects.PLACE}, "the lab's own"
     assert "livenessProbe" not in our_node, "what the lab killed stays dead"
@@ -86,25 +88,25 @@ def test_a_node_is_guarded_as_in_the_manifests() -> None:
 
 def test_the_service_names_pods_that_are_not_ready() -> None:
     theirs = yaml.safe_load((BASE / "service.yaml").read_text())["spec"]
-    ours = objects.service(run_of(replicated()))["spec"]
+    ours = objects.service(run_of(replicated()), replicated())["spec"]
     assert (ours["clusterIP"], ours["publishNotReadyAddresses"]) == ("None", True)
     assert ours["ports"] == theirs["ports"]
 
 
 def test_a_node_dials_its_peers_by_names_that_stay() -> None:
-    environment = node_environment(replicated(), "node1", objects.peer_address, objects.PLACES)
+    environment = launch.environment(replicated(), "node1", objects.layout(replicated()))
     assert environment["LAILA_ADVERTISE"] == "node1-0.nodes:7400"
     assert environment["LAILA_PEERS"] == "node2-0.nodes:7400,node3-0.nodes:7400"
-    assert environment["LAILA_SECRET_FILE"] == objects.SECRET_FILE
+    assert environment["LAILA_SECRET_FILE"] == f"{objects.FILES_DIR}/laila_secret"
 
 
 def test_everything_bears_the_run_and_lies_in_its_namespace() -> None:
     shape = shared_volume()
     run = run_of(shape)
     made = [
-        objects.secret(run, "main", "x" * 40),
+        objects.node_files(run, "node1", {"token": launch.NodeFile(b"x" * 40)}),
         objects.code(run, {"supervisor.py": b"1"}),
-        objects.service(run),
+        objects.service(run, shape),
         objects.service_account(run),
         objects.budget(run),
         objects.policy(run),
@@ -353,7 +355,7 @@ class Kept:
     """A supervisor and its node, a program that lives for long."""
 
     def __init__(self, place: Path) -> None:
-        environment = {**os.environ, supervisor.PLACE: str(place), "LAILA_STATE_DIR": str(place)}
+        environment = {**os.environ, supervisor.PLACE: str(place), supervisor.STATE: str(place)}
         self.place, self.environment = place, environment
         self.words = [sys.executable, "-BIS", supervisor.__file__]
         self.process = subprocess.Popen([*self.words, "keep", "node1", "sleep", "300"], env=environment)
@@ -393,7 +395,7 @@ def test_a_killed_node_is_dead_until_it_is_started_again(kept: Kept) -> None:
     assert kept.ask("kill")["result"] == {"left": []}
     assert kept.ask("exit_code")["result"] == {"code": -9}
     assert kept.ask("state")["result"] == {"state": "exited", "pid": None}
-    assert kept.ask("start", environment={})["ok"]
+    assert kept.ask("start", command=[], environment={})["ok"]
     assert kept.ask("state")["result"]["state"] == "running"
     assert kept.ask("state")["result"]["pid"] != first
     assert kept.process.poll() is None
@@ -408,4 +410,7 @@ def test_the_files_of_a_node_in_a_pod(kept: Kept) -> None:
     assert "missing" in missing["error"]["message"]
     outside = kept.ask("read", path="../outside", offset=0, limit=1)
     assert "not inside the state directory of node1" in outside["error"]["message"]
-    assert kept.ask("start", environment={})["error"]["message"] == "cannot start node1: it is running"
+    assert (
+        kept.ask("start", command=[], environment={})["error"]["message"]
+        == "cannot start node1: it is running"
+    )

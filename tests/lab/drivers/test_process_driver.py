@@ -11,6 +11,7 @@ import pytest
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.process.driver import ProcessDriver
 from tests.support.driver_conformance import DriverConformance
+from tests.support.labs import secret_file
 
 pytestmark = pytest.mark.real
 
@@ -43,5 +44,5 @@ class TestProcessDriver(DriverConformance):
 
     def test_secrets_and_state_are_for_their_owner_only(self, driver: Driver, node: str) -> None:
         assert isinstance(driver, ProcessDriver)
-        assert stat.S_IMODE(Path(driver.inside(node).secret_file).stat().st_mode) == 0o600
+        assert stat.S_IMODE(Path(secret_file(driver, node)).stat().st_mode) == 0o600
         assert stat.S_IMODE(driver.run.path.stat().st_mode) == 0o700

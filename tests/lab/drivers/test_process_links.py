@@ -27,7 +27,7 @@ from laila.lab.process_id import ProcessId
 from laila.lab.run import persistent_labs
 from laila.lab.topology import Topology
 from laila.selfcheck.topologies import replicated
-from tests.support.labs import processes_of
+from tests.support.labs import open_client, processes_of
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -61,7 +61,7 @@ class Nodes:
         for name in NAMES:
             self.driver.start(name)
         for name in NAMES:
-            self.clients[name] = self.driver.client(name)
+            self.clients[name] = open_client(self.driver, name)
         self.wait(dict.fromkeys(NAMES, 2))
 
     def up(self, name: str) -> list[str]:
@@ -147,7 +147,7 @@ def test_what_a_node_tells_others_of_itself_leads_over_the_links(nodes: Nodes) -
         assert [other for other in NAMES if own[other] in told] == [name]
     addresses = [driver.peer_address(a, seen_from=b) for a in NAMES for b in ("", *NAMES)]
     assert len(set(addresses)) == len(addresses)
-    assert driver.peer_address("node1", seen_from="node1") == driver.inside("node1").peer
+    assert driver.peer_address("node1", seen_from="node1") == str(driver.address("node1"))
     with pytest.raises(BadConfig, match="it has node1, node2, node3"):
         driver.peer_address("node1", seen_from="nope")
 
@@ -181,7 +181,7 @@ def test_a_node_that_is_down_refuses_at_every_address(nodes: Nodes) -> None:
     with socket.socket() as other, pytest.raises(OSError, match="in use"):
         other.bind(("127.0.0.1", int(address.rpartition(":")[2])))
     driver.start("node3")
-    nodes.clients["node3"] = driver.client("node3")
+    nodes.clients["node3"] = open_client(driver, "node3")
     nodes.wait(dict.fromkeys(NAMES, 2))
 
 

@@ -45,7 +45,7 @@ from tests.support import fault_holder
 from tests.support.driver_conformance import DriverConformance
 from tests.support.fault_conformance import FaultConformance, holding
 from tests.support.killed_controller import DIAL, breaking, collected, kill_when, run_of
-from tests.support.labs import collects, run_check, states
+from tests.support.labs import collects, open_client, run_check, secret_file, states
 from tests.support.ssh_machines import CHECKOUT, Key, Machine, Machines, machines
 from tests.support.waiting import wait_until
 
@@ -135,8 +135,8 @@ class TestSshDriver(DriverConformance):
         driver.kill(node)
         with self.make() as other:
             other.prepare()
-            assert {mine.port, mine.status_port}.isdisjoint(
-                {other.address(node).port, other.address(node).status_port}
+            assert {mine.port, mine.ports["status"]}.isdisjoint(
+                {other.address(node).port, other.address(node).ports["status"]}
             )
         take = f"import socket; socket.socket().bind(('', {mine.port}))"
         code, said = machine.container.exec_run(["python3", "-c", take])
@@ -146,7 +146,7 @@ class TestSshDriver(DriverConformance):
         assert driver.address(node) == mine
 
     def test_secrets_and_state_are_for_their_owner_only(self, driver: Driver, node: str) -> None:
-        secret, state = driver.inside(node).secret_file, driver.files.state_path(node)
+        secret, state = secret_file(driver, node), driver.files.state_path(node)
         root = state.partition("/nodes/")[0]
         modes = self.hosts.each[0].run("stat", "-c", "%a", secret, state, root).split()
         assert modes == ["600", "700", "700"]
@@ -265,7 +265,7 @@ class TestSshFaults(FaultConformance):
     def test_a_partition_ends_when_the_connection_is_lost_without_a_word(self, driver: Driver) -> None:
         """Only the lease can tell the agent; the controller is told too, and works with the machine again later."""
         machine, context = self.hosts.each[0], fault_holder.context_of(driver, 1)
-        client = driver.client("node1")
+        client = open_client(driver, "node1")
         assert client.call("hello", timeout=30).ok
         rules = [f"-s {ip} -j DROP" for ip in driver.require(Packets).ips("node2")]
         context.agent("node1").must("filter", fault="silent", rules=rules)
@@ -719,5 +719,5 @@ def test_sockets_take_the_address_of_a_host_with_ipv6(monkeypatch: pytest.Monkey
     driver.run = replace(run, facts={"roots": {"node1": "/run"}, "ports": {"node1": [7400, 7480]}})
     monkeypatch.setattr(driver, "state", lambda name: NodeState.RUNNING)
     address = driver.address("node1")
-    assert socket.getaddrinfo(address.host, address.status_port, flags=socket.AI_NUMERICHOST)
+    assert socket.getaddrinfo(address.host, address.ports["status"], flags=socket.AI_NUMERICHOST)
     assert str(address) == driver.peer_address("node1") == driver.reach("node1", 7400) == "[fd00::5]:7400"

@@ -10,7 +10,8 @@ import pytest
 
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers, run_registry
-from laila.lab.drivers.base import Driver, node_environment
+from laila.lab.drivers import launch
+from laila.lab.drivers.base import Driver
 from laila.lab.drivers.docker.driver import DockerDriver
 from laila.lab.drivers.process.driver import ProcessDriver
 from laila.lab.process_id import ProcessId
@@ -75,6 +76,5 @@ def test_a_volume_that_a_node_does_not_mount_is_refused(lab: Driver) -> None:
 
 @pytest.mark.parametrize(("shape", "told"), [(shared_volume(2), "/mnt/shared"), (replicated(2), None)])
 def test_a_node_is_told_of_the_volumes_that_it_mounts(shape: Topology, told: str | None) -> None:
-    places = {"state": "/state", "secret": "/secret"}
-    environment = node_environment(shape, shape.names[0], "{}:1".format, places)
+    environment = launch.environment(shape, shape.names[0], launch.Layout("/files", "{}:1".format))
     assert environment.get("LAILA_VOLUMES") == told

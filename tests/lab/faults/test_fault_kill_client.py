@@ -23,13 +23,14 @@ from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology
 from laila.selfcheck.topologies import shared_volume
 from tests.support.fault_conformance import SEED, FaultConformance, holding, interrupt
+from tests.support.labs import open_client
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
 
 def locks_on(place: str) -> list[str]:
-    return ["laila", "lab", "subject", "locks", "--set", f"service={place}"]
+    return ["laila", "lab", "client", "locks", "--set", f"service={place}"]
 
 
 class Contenders:
@@ -39,7 +40,9 @@ class Contenders:
         self.holders: dict[str, tuple[str, int]] = {}
         self._over = threading.Event()
         self._clients = {
-            f"client of {node}": driver.client(node, argv=locks_on(driver.files.volume_path(node, "shared")))
+            f"client of {node}": open_client(
+                driver, node, argv=locks_on(driver.files.volume_path(node, "shared"))
+            )
             for node in driver.topology.names
         }
         self.pids = {name: client.must("hello", timeout=60)["pid"] for name, client in self._clients.items()}
@@ -137,7 +140,7 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
 
     @pytest.fixture
     def client(self, driver: Driver) -> Iterator[tuple[RemoteClient, int]]:
-        made = driver.client("node1", argv=locks_on(driver.files.volume_path("node1", "shared")))
+        made = open_client(driver, "node1", argv=locks_on(driver.files.volume_path("node1", "shared")))
         yield made, made.must("hello", timeout=60)["pid"]
         made.close()
 

@@ -73,7 +73,7 @@ class LifeFaults(FaultConformance):
     def test_a_door_is_knocked_at_from_beside_another_node(self, driver: Driver) -> None:
         """Where this machine does not reach it."""
         address = driver.address("node1")
-        beside = PeerProbe(driver, address.host, address.status_port, "node2", before=0.0)
+        beside = PeerProbe(driver, address.host, address.ports["status"], "node2", before=0.0)
         wait_until(lambda: not beside.silence(), "an answer")
         driver.require(Pausing).pause("node1")
         assert "is silent for" in beside.silence()

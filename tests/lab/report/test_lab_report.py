@@ -62,7 +62,9 @@ def page(made: RunResult, folder: Path) -> Path:
         )
     (folder / "logs").mkdir()
     (folder / "logs" / "a.log").touch()
-    report.publish(folders.SavedRun(folder, made, history, {"topology": {"stranger": {"name": "stranger"}}}))
+    report.publish(
+        folders.SavedRun(folder, made, history, {"topology": {"extra_nodes": [{"name": "stranger"}]}})
+    )
     return folder / "report.html"
 
 

@@ -24,7 +24,7 @@ from laila.lab.checkers.operations import OK, UNKNOWN
 from laila.lab.checkers.verdict import Verdict
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import NodeState
-from laila.lab.drivers.compose.clients import LocalPrograms
+from laila.lab.drivers.clients import LocalPrograms
 from laila.lab.faults.base import FaultContext, FaultRecord
 from laila.lab.history.record import History
 from laila.lab.run import trial as trials

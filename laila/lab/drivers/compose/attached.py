@@ -217,15 +217,12 @@ def topology_of(containers: Mapping[str, Any]) -> tuple[Topology, dict[str, str]
     """Return a topology for these containers, and the id of each. Raises BadConfig or LabError."""
     if not containers:
         raise BadConfig("no containers were given; call, for example, Lab.adopt({'redis': container})")
-    nodes = tuple(
-        NodeSpec(name, peers=tuple(other for other in containers if other != name)) for name in containers
-    )
-    stranger = NodeSpec("stranger", secret="stranger")  # noqa: S106  a name
+    nodes = tuple(NodeSpec(name) for name in containers)
     with closing(connect()) as client:
         ids = {name: _container_id(client, name, container) for name, container in containers.items()}
     if duplicates := [name for name, one in ids.items() if list(ids.values()).count(one) > 1]:
         raise BadConfig(f"{' and '.join(duplicates)} are the same container")
-    return Topology(ADOPTED, nodes, stranger, theirs=True), ids
+    return Topology(ADOPTED, nodes), ids
 
 
 def _container_id(client: Any, name: str, container: Any) -> str:

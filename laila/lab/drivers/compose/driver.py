@@ -7,23 +7,24 @@ left alone afterwards.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from laila.common.line_channel import LineChannel, Output
 from laila.errors import BadConfig, LabError
-from laila.lab.drivers.base import LOOPBACK, Driver, ExitStatus, Files, Inside, NodeAddress, NodeState
+from laila.lab.drivers.base import Driver, ExitStatus, Files, NodeAddress, NodeState
 from laila.lab.drivers.capabilities import Clients, Clocks, Disks, DiskThrottling
+from laila.lab.drivers.clients import LocalPrograms
 from laila.lab.drivers.compose import attached
 from laila.lab.drivers.compose import file as compose_file
-from laila.lab.drivers.compose.clients import ContainerClients, LocalPrograms
 from laila.lab.drivers.compose.health import READY_TIMEOUT
 from laila.lab.drivers.compose.lifecycle import OwnedServices
-from laila.lab.drivers.compose.project import ComposeProject, compose_files, ports_of, read_services
-from laila.lab.drivers.compose.services import environment_of, running_services, service_of
+from laila.lab.drivers.compose.nodes import compose_files, peer_address
+from laila.lab.drivers.compose.project import ComposeProject, read_services
+from laila.lab.drivers.compose.services import running_services
 from laila.lab.drivers.compose.source import ContainerSource
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.capabilities import container_capabilities
-from laila.lab.drivers.docker.driver import SECRET_FILE, STATE_DIR
+from laila.lab.drivers.docker.clients import ContainerClients
 from laila.lab.drivers.docker.nodes import ContainerFiles, NodeContainers
 from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, RunEngine
 from laila.lab.drivers.linux import disks
@@ -35,6 +36,10 @@ from laila.lab.topology import Topology
 def check(topology: Topology) -> None:
     """Raise BadConfig or LabError if compose, the engine, an image or a service is missing."""
     if topology.attach:
+        if any(node.command or node.environment or node.files for node in topology.completed().nodes):
+            raise BadConfig(
+                "the nodes of a running project cannot have a `command`, an `environment` or `files`"
+            )
         running_services(topology.attach)
     elif reason := compose_file.unavailable_reason():
         raise LabError(f"the compose driver cannot work here: {reason}")
@@ -129,14 +134,13 @@ class ComposeDriver(Driver):
         return self._nodes.logs(name, timestamps=timestamps)
 
     def address(self, name: str) -> NodeAddress:
-        """A node that is not laila's has the port of the topology's client, and no status page."""
-        return NodeAddress(self._nodes.host(name), *self._ports(name))
+        return NodeAddress(self._nodes.host(name), self._ports(name))
 
     def peer_address(self, name: str, seen_from: str = "") -> str:
-        port = self._ports(name)[0]
+        port = next(iter(self._ports(name).values()), 0)
         if isinstance(self._source, attached.AdoptedContainers):
             return f"{self._nodes.host(name)}:{port}"
-        return self._environment(name).get("LAILA_ADVERTISE") or f"{service_of(self.topology, name)}:{port}"
+        return peer_address(self.topology, name, port)
 
     def reach(self, name: str, port: int) -> str:
         return self._nodes.reach(name, port)
@@ -151,18 +155,10 @@ class ComposeDriver(Driver):
     def files(self) -> Files:
         return ContainerFiles(self._nodes, self._state_path)
 
-    def inside(self, name: str) -> Inside:
-        self.topology.node(name)
-        if self.topology.foreign:
-            raise BadConfig(f"{name} is not a laila node: only the topology's [client] works on it")
-        peer, status = self._ports(name)
-        secret = self._environment(name).get("LAILA_SECRET_FILE", SECRET_FILE)
-        return Inside(f"{LOOPBACK}:{peer}", f"{LOOPBACK}:{status}", secret)
-
     def _state_path(self, name: str) -> str:
         node = self.topology.node(name)
-        if node.state or not self.topology.foreign:
-            return node.state or self._environment(name).get("LAILA_STATE_DIR", STATE_DIR)
+        if node.state:
+            return node.state
         if on_disk := self.run.facts.get(disks.FACT, {}).get("states", {}).get(name):
             return str(on_disk)
         writable = [
@@ -179,14 +175,10 @@ class ComposeDriver(Driver):
             )
         return str(writable[0])
 
-    def _ports(self, name: str) -> tuple[int, int]:
-        """The port for clients or peers, and the port of the status page."""
+    def _ports(self, name: str) -> Mapping[str, int]:
+        """The ports that the node declares, or else the one port that the lab knows of."""
+        if ports := self.topology.node(name).ports:
+            return ports
         if isinstance(self._source, attached.AdoptedContainers):
-            return self._source.probe_port(name), 0
-        if self.topology.foreign:
-            return (0 if self.topology.client is None else self.topology.client.port), 0
-        return ports_of(self._environment(name))
-
-    def _environment(self, name: str) -> dict[str, str]:
-        container = self._nodes.find(name)
-        return {} if container is None else environment_of(container)
+            return {"exposed": self._source.probe_port(name)}
+        return {} if self.topology.client is None else {"client": self.topology.client.port}

@@ -43,8 +43,6 @@ RESTART = "x-laila-restart"
 """The key of a node's service that keeps its restart policy."""
 BY_COMPOSE = "x-laila-started-by-compose"
 """The key that marks a service with start hooks or inline files. `create` and the engine omit these."""
-MARK = "LAILA_NAME"
-"""The environment variable that marks a service as a laila node."""
 
 _DEFAULT_NAMES = [f"{stem}.{end}" for stem in ("compose", "docker-compose") for end in ("yml", "yaml")]
 """The names of files that compose finds by itself, in the order in which it looks for their overrides."""

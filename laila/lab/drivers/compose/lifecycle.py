@@ -21,7 +21,8 @@ from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose import health
 from laila.lab.drivers.compose.file import COMPLETED, HEALTHY, STARTED
 from laila.lab.drivers.compose.health import POLL_INTERVAL, READY_TIMEOUT
-from laila.lab.drivers.compose.project import STRANGER, ComposeProject, compose_files
+from laila.lab.drivers.compose.nodes import compose_files
+from laila.lab.drivers.compose.project import ComposeProject
 from laila.lab.drivers.compose.services import service_of
 from laila.lab.drivers.compose.source import ContainerSource
 from laila.lab.drivers.docker.nodes import NodeContainers
@@ -63,10 +64,10 @@ class OwnedServices(ContainerSource):
     def prepare(self) -> None:
         """Create the project, and start the services that are not nodes and have nothing to wait for."""
         self._project.create()
-        foreign = self._topology.foreign
+        extra = {service_of(self._topology, node.name) for node in self._topology.extra_nodes}
         services = compose_file.in_order(self._project.services)
-        self._unstarted = [one for one in services if foreign or one != STRANGER]
-        self._never_ready = set(self._topology.names if foreign else ())
+        self._unstarted = [one for one in services if one not in extra]
+        self._never_ready = {node.name for node in self._topology.nodes if node.needs_peers}
         self._start_unblocked(set(self._unstarted) - set(self._node_names), {})
 
     def release(self) -> list[str]:
@@ -78,7 +79,7 @@ class OwnedServices(ContainerSource):
             "nodes are": "services of a compose project",
             "project": self._project.name,
             "file": ", ".join(compose_files(self._topology)),
-            **self._engine.describe(images or (() if self._topology.foreign else self._topology.images)),
+            **self._engine.describe(images or self._topology.images),
         }
 
     def find(self, name: str) -> Any | None:

@@ -8,53 +8,30 @@ from __future__ import annotations
 
 import ipaddress
 import json
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
-from pathlib import Path
 from typing import Any
 
 from laila.errors import BadConfig, LabError
-from laila.lab.drivers.base import PEER_PORT, STATUS_PORT, Driver, new_secrets, node_environment, record
+from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.capabilities import Storage
 from laila.lab.drivers.compose import disks as compose_disks
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose import ports as compose_ports
 from laila.lab.drivers.compose.file import PROJECT_LABEL, SERVICE_LABEL, Table
+from laila.lab.drivers.compose.nodes import NodeServices, compose_files
 from laila.lab.drivers.compose.services import containers_of, service_of
 from laila.lab.drivers.docker import podman
-from laila.lab.drivers.docker.driver import PLACES, SECRET_FILE, STATE_DIR
 from laila.lab.drivers.docker.engine import NODE_LABEL, has_start_interval, tar_of
 from laila.lab.drivers.docker.job_container import in_container
-from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, NODE_UID, RunEngine, tmpfs_options
+from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, RunEngine
 from laila.lab.drivers.linux import clock_shift, disks
 from laila.lab.remote import supervisor
 from laila.lab.topology import HERE, Topology
 
-_FOR_THE_FILE = "main"
-"""The name of the secret that compose files get by the variable LAILA_SECRET_FILE."""
 _CLOCKS = "laila-lab-clocks"
 _PRELOAD = "LD_PRELOAD"
-SHIPPED_FILES = Path(__file__).parents[4] / "compose"
-"""The directory of laila's compose files. It is part of laila's sources, not of the package, like the Dockerfile of the
-nodes' image.
-"""
-SHIPPED = ("replicated", "shared-volume")
-STRANGER = "stranger"
-_STATE = "laila-lab-stranger"
-_KEPT = (
-    "image",
-    "networks",
-    "read_only",
-    "tmpfs",
-    "cap_drop",
-    "security_opt",
-    "deploy",
-    "user",
-    "init",
-    "healthcheck",
-)
-"""The settings that the stranger copies from another node."""
 
 
 class ComposeProject:
@@ -174,24 +151,14 @@ class ComposeProject:
 
     def _adapted_table(self) -> Table:
         """Read the compose files, and adapt them to this run."""
-        topology, own, engine = self._topology, not self._topology.foreign, self._engine
-        keys = self._make_keys() if own else {}
-        said = {"LAILA_SECRET_FILE": str(keys[_FOR_THE_FILE]), "LAILA_IMAGE": topology.image} if own else {}
-        table = read_services(compose_files(topology), topology, said)
-        names = {service_of(topology, name): name for name in topology.names}
-        if own:
-            if not topology.compose:
-                engine.require_images()
-                table = compose_file.without(table, set(table["services"]) - set(names))
-                agree(table, topology)
-            add_stranger(
-                table, topology, service_of(topology, topology.names[0]), partial(_door, table, names)
-            )
-            for name, path in keys.items():
-                table.setdefault("secrets", {})[f"laila-lab-{name}"] = {"file": str(path)}
-            names[STRANGER] = topology.stranger.name
+        topology, engine = self._topology, self._engine
+        nodes = NodeServices(topology, self._driver.run.path / "files")
+        table = nodes.apply(read_services(compose_files(topology), topology, nodes.variables()))
+        if not topology.compose:
+            engine.require_images()
+        names = {service_of(topology, name): name for name in topology.all_names}
         client = topology.client
-        publish = client.port if client is not None and client.where == HERE else 0
+        publish = client.port or topology.nodes[0].port if client is not None and client.where == HERE else 0
         labels = {service: {NODE_LABEL: name} for service, name in names.items()}
         directory = compose_file.directory(compose_files(topology))
         self._host_reference = compose_ports.host_reference(table, directory, engine.client.endpoint.machine)
@@ -222,15 +189,11 @@ class ComposeProject:
         topology, engine = self._topology, self._engine
         if not topology.state_mib:
             return
-        foreign = topology.foreign
-        for service in names if foreign else ():
+        for service in names:
             compose_disks.name_volumes(table, service, self._image_volumes(table, service), engine.labels())
-        nodes = {
-            service: (name, topology.node(name).state if foreign else STATE_DIR)
-            for service, name in names.items()
-        }
+        nodes = {service: (name, topology.node(name).state) for service, name in names.items()}
         plan = compose_disks.plan(table, nodes)
-        owner = (0, 0, 0o777) if foreign else (NODE_UID, 0, 0o770)
+        owner = (topology.user, 0, 0o770 if topology.user else 0o777)
         disk_names = list(plan.disks.values())
         if (
             why := engine.remote_reason
@@ -265,30 +228,12 @@ class ComposeProject:
             settings["environment"] |= environment
             compose_file.mount(table, settings, _CLOCKS, CLOCKS_DIR)
 
-    def _make_keys(self) -> dict[str, Path]:
-        """Make a file for each secret of the topology, and one for compose files. All users can read them, because
-        nodes run as another user.
-        """
-        folder = self._driver.run.path / "secrets"
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        found = {}
-        for name, text in new_secrets(self._topology, _FOR_THE_FILE).items():
-            found[name] = folder / name
-            found[name].write_text(text, encoding="ascii")
-            found[name].chmod(0o444)
-        return found
-
 
 def _subnets(pools: Sequence[Mapping[str, str]] | None, key: str) -> list[Any]:
     """The subnets of a network's address pools. Compose reports those that are invalid."""
     with suppress(ValueError):
         return [ipaddress.ip_network(pool[key], strict=False) for pool in pools or () if pool.get(key)]
     return []
-
-
-def compose_files(topology: Topology) -> tuple[str, ...]:
-    """The compose files of a topology. Raises BadConfig where it has none."""
-    return topology.compose or (shipped_file(topology),)
 
 
 def read_services(
@@ -320,82 +265,3 @@ def adapt_to_engine(table: Table, client: Any) -> None:
     for volume in (table.get("volumes") or {}).values():
         if volume and volume.get("driver_opts"):
             volume["driver_opts"] = podman.volume_options(client, volume["driver_opts"])
-
-
-def ports_of(settings: Mapping[str, str]) -> tuple[int, int]:
-    listen, status = settings.get("LAILA_LISTEN", ""), settings.get("LAILA_STATUS", "")
-    return int(listen.rpartition(":")[2] or PEER_PORT), int(status.rpartition(":")[2] or STATUS_PORT)
-
-
-def _door(table: Table, names: Mapping[str, str], name: str) -> str:
-    """The address at which a node will be dialed, according to the file; the stranger is not in it yet."""
-    service = next((service for service, node in names.items() if node == name), STRANGER)
-    settings = table["services"].get(service, {}).get("environment", {})
-    return settings.get("LAILA_ADVERTISE") or f"{service}:{ports_of(settings)[0]}"
-
-
-# -- services that are laila nodes
-#
-# The shipped files and the shipped topologies state the same facts, which a test compares. A run may ask for fewer
-# nodes, other pools or more volumes; then the topology decides. The user's own files are not changed, except that the
-# stranger is added, which no file has.
-
-
-def shipped_file(topology: Topology) -> str:
-    """The compose file of a shipped topology. Raises BadConfig where there is none."""
-    if topology.name not in SHIPPED:
-        raise BadConfig(
-            f'the topology {topology.name!r} names no compose file: write `compose = "FILE"` into it, or take one of '
-            f"{', '.join(SHIPPED)}"
-        )
-    file = SHIPPED_FILES / f"{topology.name}.yaml"
-    if not file.is_file():
-        raise BadConfig(
-            f"{file} is not there: laila's compose files come with its sources; name one in a topology file with "
-            '`compose = "FILE"`'
-        )
-    return str(file)
-
-
-def agree(table: Table, topology: Topology) -> None:
-    """Change the services of a shipped file so that they agree with the topology."""
-    for node in topology.nodes:
-        service = table["services"][node.name]
-        service["environment"] |= node_environment(
-            topology, node.name, lambda peer: f"{peer}:{PEER_PORT}", PLACES
-        )
-        service["secrets"] = [_secret(node.secret)]
-        service["healthcheck"]["start_interval"] = (
-            "1s"  # the file has none, so that it starts on every engine
-        )
-        _mount(table, service, topology, node.name)
-
-
-def add_stranger(table: Table, topology: Topology, like: str, door: Callable[[str], str]) -> None:
-    """Add the stranger: a service like `like`, but with another secret, its own state, and the volumes that the
-    topology gives it.
-    """
-    stranger, model = topology.stranger, table["services"][like]
-    service: Table = {key: model[key] for key in _KEPT if key in model}
-    service["hostname"] = STRANGER
-    service["environment"] = model["environment"] | node_environment(topology, stranger.name, door, PLACES)
-    service["volumes"] = []
-    service["secrets"] = [_secret(stranger.secret)]
-    if service.get("networks"):  # the addresses and aliases there belong to the other node
-        service["networks"] = dict.fromkeys(service["networks"])
-    compose_file.mount(table, service, _STATE, STATE_DIR)
-    _mount(table, service, topology, STRANGER)
-    table["services"][STRANGER] = service
-
-
-def _secret(name: str) -> dict[str, Any]:
-    return {"source": f"laila-lab-{name}", "target": SECRET_FILE}
-
-
-def _mount(table: Table, service: Table, topology: Topology, name: str) -> None:
-    """Mount the topology's volumes that the file does not mount."""
-    for volume in topology.volumes_of(name):
-        source = volume.read_only_of or volume.name
-        compose_file.mount(table, service, source, volume.at, read_only=bool(volume.read_only_of))
-        if volume.size_mib:  # in memory: no engine can limit a volume on its disk
-            compose_file.set_driver_options(table, source, tmpfs_options(volume.size_mib))

@@ -1,8 +1,8 @@
 """The docker driver: one container per node, created from the topology through the Docker SDK.
 
-The containers are read-only, have no capabilities, have resource limits, and are on an internal network. Secrets are
-stored in a volume, so the engine does not need to see this machine's files. A node that is killed and restarted keeps
-its container, and with it its volume.
+The containers are read-only, have no capabilities, have resource limits, and are on an internal network. A node's files
+are stored in a volume, so the engine does not need to see this machine's files. A node that is killed and restarted
+keeps its container, and with it its volume.
 
 A node that mounts a network volume runs the image from images/volumes and is allowed to mount. Root in its container
 serves and mounts the volume, and then starts the node as an ordinary user. The served data is in a Docker volume.
@@ -11,39 +11,36 @@ serves and mounts the volume, and then starts the node as an ordinary user. The 
 from __future__ import annotations
 
 import importlib
+import io
+import tarfile
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any
 
 from laila.common.line_channel import LineChannel, Output
+from laila.lab.drivers import launch
 from laila.lab.drivers.base import (
     DOWN,
-    PEER_PORT,
-    STATUS_PORT,
     Driver,
     ExitStatus,
     Files,
     NodeAddress,
     NodeState,
-    new_secrets,
-    node_environment,
     record,
     require_state,
     topology_storage,
 )
+from laila.lab.drivers.capabilities import Clients
+from laila.lab.drivers.clients import LocalPrograms
 from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.capabilities import container_capabilities
+from laila.lab.drivers.docker.clients import ContainerClients
 from laila.lab.drivers.docker.engine import NODE_LABEL, tar_of
 from laila.lab.drivers.docker.nodes import ContainerFiles, NodeContainers
-from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, NODE_UID, RunEngine, tmpfs_options
+from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, FILES_DIR, RunEngine, tmpfs_options
 from laila.lab.drivers.linux import clock_shift, disks
 from laila.lab.run_registry import Run
-from laila.lab.topology import VOLUME_KINDS, Topology, VolumeSpec
-
-STATE_DIR = "/var/lib/laila"
-SECRETS_DIR = "/run/secrets"
-SECRET_FILE = f"{SECRETS_DIR}/laila_secret"
-PLACES = {"state": STATE_DIR, "secret": SECRET_FILE}
+from laila.lab.topology import VOLUME_KINDS, NodeSpec, Topology, VolumeSpec
 
 
 class DockerDriver(Driver):
@@ -51,13 +48,14 @@ class DockerDriver(Driver):
 
     name = "docker"
     volume_kinds = VOLUME_KINDS
-    places: ClassVar[Mapping[str, str]] = PLACES
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
         self._engine = RunEngine(self)
-        self._nodes = NodeContainers(self, self._engine, self._find)
+        self._local_clients = LocalPrograms(run.run_id)
+        self._nodes = NodeContainers(self, self._engine, self._find, on_start=self._local_clients.kill)
         self._capabilities = container_capabilities(self._nodes, partial(topology_storage, self))
+        self._capabilities[Clients] = ContainerClients(self._nodes, self._local_clients)
 
     # -- the run
 
@@ -68,9 +66,12 @@ class DockerDriver(Driver):
         engine.request(f"create network {name}", lambda: engine.client.networks.create(
             name, driver="bridge", internal=True, check_duplicate=True, labels=engine.labels()
         ))  # fmt: skip
-        for secret, text in new_secrets(self.topology).items():
-            packed = tar_of("laila_secret", text.encode("ascii"), 0o400, NODE_UID)
-            self._fill(engine.create_volume(f"secret-{secret}"), packed)
+        contents = launch.RunFiles()
+        for node in self.topology.all_nodes:
+            if node.files and self._files_volume(node) == f"files-{node.name}":
+                self._fill(
+                    engine.create_volume(f"files-{node.name}"), _pack(contents.of(node), self.topology.user)
+                )
         self._prepare_state(self.topology.all_names)
         for spec in self.topology.volumes:
             self._prepare_volume(spec)
@@ -78,6 +79,7 @@ class DockerDriver(Driver):
             self._fill(volume, tar_of(clock_shift.LIBRARY, clock_shift.library(), 0o755, 0))
 
     def remove(self) -> list[str]:
+        self._local_clients.kill_all()
         return self._engine.remove()
 
     def leftovers(self) -> list[str]:
@@ -100,10 +102,13 @@ class DockerDriver(Driver):
         self._nodes.launch(name, container.start)
 
     def stop(self, name: str, grace: float = 10.0) -> int:
-        return self._nodes.stop(name, grace)
+        code = self._nodes.stop(name, grace)
+        self._local_clients.kill(name)
+        return code
 
     def kill(self, name: str) -> None:
         self._nodes.kill(name)
+        self._local_clients.kill(name)
 
     def state(self, name: str) -> NodeState:
         return self._nodes.state(name)
@@ -118,11 +123,10 @@ class DockerDriver(Driver):
         return self._nodes.logs(name, timestamps=timestamps)
 
     def address(self, name: str) -> NodeAddress:
-        return NodeAddress(self._nodes.host(name), PEER_PORT, STATUS_PORT)
+        return NodeAddress(self._nodes.host(name), self.topology.node(name).ports)
 
     def peer_address(self, name: str, seen_from: str = "") -> str:
-        self.topology.node(name)
-        return f"{name}:{PEER_PORT}"
+        return f"{name}:{self.topology.node(name).port}"
 
     def reach(self, name: str, port: int) -> str:
         return self._nodes.reach(name, port)
@@ -135,7 +139,7 @@ class DockerDriver(Driver):
 
     @property
     def files(self) -> Files:
-        return ContainerFiles(self._nodes, lambda name: STATE_DIR)
+        return ContainerFiles(self._nodes, lambda name: launch.container_state(self.topology.node(name)))
 
     # -- creating volumes
 
@@ -150,10 +154,12 @@ class DockerDriver(Driver):
         why = (
             engine.remote_reason
             or disks.unavailable_reason()
-            or engine.disks.create([*names, *shared], NODE_UID, 0, 0o770)
+            or engine.disks.create([*names, *shared], self.topology.user, 0, 0o770)
         )
         for name in names:
-            engine.create_volume(f"state-{name}", tmpfs_options(size) if why else engine.disk_options(name))
+            engine.create_volume(
+                f"state-{name}", tmpfs_options(size, self.topology.user) if why else engine.disk_options(name)
+            )
         if why:
             self._keep_mounted([engine.name(f"state-{name}") for name in names])
         record(self, disks={"kind": disks.TMPFS if why else disks.EXT4, "why": why})
@@ -173,11 +179,11 @@ class DockerDriver(Driver):
         if spec.read_only_of:
             create(suffix)  # a mount point, for nodes that mount the volume themselves
         elif spec.size_mib:  # in memory, because no engine can limit the size of a volume on its disk
-            create(suffix, tmpfs_options(spec.size_mib))
+            create(suffix, tmpfs_options(spec.size_mib, self.topology.user))
         elif spec in self.topology.disk_volumes and not disks.no_disks_reason(self.run, self.topology):
             create(suffix, self._engine.disk_options(spec.disk))
         elif not spec.networked:  # it must belong to the node's user, who is not root
-            self._fill(create(suffix), tar_of(".", b"", 0o755, NODE_UID))
+            self._fill(create(suffix), tar_of(".", b"", 0o755, self.topology.user))
         else:
             for name in self.topology.names:
                 if spec.mounted_by(name):
@@ -212,6 +218,7 @@ class DockerDriver(Driver):
             name=engine.name(name),
             hostname=name,
             labels=engine.labels(**{NODE_LABEL: name}),
+            **self._command_options(name),
             environment=self._environment(name),
             volumes=self._mounts(name),
             network=network,
@@ -224,13 +231,24 @@ class DockerDriver(Driver):
             healthcheck={"test": ["NONE"]},
         )
 
+    def _command_options(self, name: str) -> dict[str, Any]:
+        """The node's command replaces the image's entrypoint, unless the image already ends up running it."""
+        argv = launch.command(self.topology, name, launch.Layout(FILES_DIR, self.peer_address))
+        config = self._engine.client.images.get(self.topology.image_of(name)).attrs["Config"]
+        default = [*(config.get("Entrypoint") or ()), *(config.get("Cmd") or ())]
+        return {} if default[-len(argv) :] == argv else {"entrypoint": argv, "command": []}
+
+    def _files_volume(self, node: NodeSpec) -> str:
+        """Nodes with the same files share a volume, because filling one takes a container."""
+        first = next(other for other in self.topology.all_nodes if other.files == node.files)
+        return f"files-{first.name}"
+
     def _mounts(self, name: str) -> list[str]:
         """The volumes of a node's container, each as `VOLUME:PATH:MODE`."""
-        named = self._engine.name
-        mounts = [
-            f"{named(f'state-{name}')}:{STATE_DIR}:rw",
-            f"{named(f'secret-{self.topology.node(name).secret}')}:{SECRETS_DIR}:ro",
-        ]
+        named, node = self._engine.name, self.topology.node(name)
+        mounts = [f"{named(f'state-{name}')}:{launch.container_state(node)}:rw"]
+        if node.files:
+            mounts.append(f"{named(self._files_volume(node))}:{FILES_DIR}:ro")
         if clock_shift.enabled(self.run):
             mounts.append(f"{named('clocks')}:{CLOCKS_DIR}:rw")
         for volume in self.topology.volumes_of(name):
@@ -257,6 +275,18 @@ class DockerDriver(Driver):
         return {**options, "cap_add": ["SYS_ADMIN"], "devices": ["/dev/fuse"]}
 
     def _environment(self, name: str) -> dict[str, str]:
-        environment = node_environment(self.topology, name, self.peer_address, PLACES)
+        environment = launch.environment(self.topology, name, launch.Layout(FILES_DIR, self.peer_address))
         environment |= containers.volume_environment(self.topology, name)
         return environment | self._engine.clock_environment(name)
+
+
+def _pack(files: Mapping[str, launch.NodeFile], uid: int) -> bytes:
+    """Return an archive of read-only files. Only their owner can read them, unless the image's user is unknown."""
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as archive:
+        for name, file in files.items():
+            info = tarfile.TarInfo(name)
+            info.size, info.uid, info.gid = len(file.data), uid, uid
+            info.mode = (0o555 if file.executable else 0o444) & (0o700 if uid else 0o777)
+            archive.addfile(info, io.BytesIO(file.data))
+    return buffer.getvalue()

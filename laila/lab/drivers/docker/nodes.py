@@ -29,7 +29,7 @@ from laila.lab.drivers.base import (
 from laila.lab.drivers.capabilities import Disks
 from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.engine import archive
-from laila.lab.drivers.docker.run_engine import NODE_UID, RunEngine
+from laila.lab.drivers.docker.run_engine import RunEngine
 
 _STATES = {
     "running": NodeState.RUNNING,
@@ -199,7 +199,7 @@ class NodeContainers:
 
     def user(self, name: str) -> str:
         """Return the node's user if its container runs as root to mount a network volume, else an empty string."""
-        return f"{NODE_UID}:0" if self._has_network_volume(name) else ""
+        return f"{self.driver.topology.user}:0" if self._has_network_volume(name) else ""
 
     def _exec_as_root(self, name: str, argv: Sequence[str]) -> int:
         program = self.spawn(name, argv, stdin=False, user=containers.ROOT)
@@ -230,7 +230,7 @@ class ContainerFiles(Files):
         return data
 
     def write(self, name: str, path: str, data: bytes) -> None:
-        """An existing file keeps its owner and mode. On a laila node, a new file belongs to the node's user."""
+        """An existing file keeps its owner and mode. A new file belongs to the topology's `user`, if it has one."""
         target, container = self._absolute(name, path), self._nodes.get(name)
         parent, _, file = target.rpartition("/")
 
@@ -239,8 +239,8 @@ class ContainerFiles(Files):
                 info, _ = containers.fetch(container, target)
             except self._engine.errors.NotFound:
                 info = tarfile.TarInfo(file)
-                if not self._driver.topology.foreign:
-                    info.uid, info.gid, info.mode = NODE_UID, NODE_UID, 0o600
+                if uid := self._driver.topology.user:
+                    info.uid, info.gid, info.mode = uid, uid, 0o600
             container.put_archive(parent, archive(info, data))
 
         self._engine.request(f"write {path} of {name}", put)

@@ -24,15 +24,16 @@ from laila.lab.drivers.linux import clock_shift, disks
 from laila.lab.remote import supervisor
 
 T = TypeVar("T")
-NODE_UID = 10001
+FILES_DIR = "/run/secrets"
+"""The directory of a node's `files`."""
 CLOCKS_DIR = "/run/laila-clocks"
 """The directory with the clock shift library, and with one file per node that holds its shift."""
 _REMOVE_OPTIONS = {"container": {"force": True, "v": True}, "network": {}, "volume": {"force": True}}
 
 
-def tmpfs_options(size_mib: int) -> dict[str, str]:
-    """Return the options of an in-memory volume of limited size that belongs to the node's user."""
-    return {"type": "tmpfs", "device": "tmpfs", "o": f"size={size_mib}m,uid={NODE_UID},gid=0,mode=0770"}
+def tmpfs_options(size_mib: int, uid: int) -> dict[str, str]:
+    """Return the options of an in-memory volume of limited size that belongs to this user."""
+    return {"type": "tmpfs", "device": "tmpfs", "o": f"size={size_mib}m,uid={uid},gid=0,mode=0770"}
 
 
 class RunEngine:

@@ -11,23 +11,21 @@ import contextlib
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any
 
 from laila.common.concurrency import wait_until
 from laila.common.line_channel import LineChannel, Output, Program, started
 from laila.errors import LabError
 from laila.lab import run_registry
+from laila.lab.drivers import launch
 from laila.lab.drivers.base import (
     DOWN,
-    PEER_PORT,
-    STATUS_PORT,
     Capabilities,
     Driver,
     ExitStatus,
     Files,
     NodeAddress,
     NodeState,
-    new_secrets,
     record,
     require_state,
     starting_node,
@@ -94,7 +92,6 @@ class KubernetesDriver(Driver):
     """Runs each node in a pod of a Kubernetes cluster."""
 
     name = "kubernetes"
-    places: ClassVar[Mapping[str, str]] = objects.PLACES
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
@@ -122,10 +119,12 @@ class KubernetesDriver(Driver):
         create, run, spec = self.cluster.create, self.run, self.topology.cluster
         record(self, context=self.cluster.context, kubeconfig=self.cluster.paths(), namespace=self.namespace)
         create(objects.namespace(run, run_registry.home_id(make=True)))
-        for name, text in new_secrets(self.topology).items():
-            create(objects.secret(run, name, text))
+        contents = launch.RunFiles()
+        for node in self.topology.all_nodes:
+            create(objects.node_files(run, node.name, contents.of(node)))
+        create(objects.service(run, self.topology))
         create(objects.code(run, {name: text.encode() for name, text in programs().items()}))
-        for shared in (objects.service_account, objects.service, objects.policy, objects.budget):
+        for shared in (objects.service_account, objects.policy, objects.budget):
             create(shared(run))
         state_class = self._state_class()
         for node in self.topology.all_nodes if state_class else ():
@@ -214,7 +213,7 @@ class KubernetesDriver(Driver):
         self._wait_for_pod(name)
         with starting_node(self):
             if NodeState(self._request(name, "state")["state"]) in DOWN:  # a new pod starts its node itself
-                self._request(name, "start", environment={})
+                self._request(name, "start", command=[], environment={})
 
     def stop(self, name: str, grace: float = 10.0) -> int:
         return self._nodes.stop(name, grace)
@@ -249,11 +248,11 @@ class KubernetesDriver(Driver):
         return self._placement.logs(name) if "namespace" in self.run.facts else b""
 
     def address(self, name: str) -> NodeAddress:
-        return NodeAddress(self._pod_ips(name)[0], PEER_PORT, STATUS_PORT)
+        return NodeAddress(self._pod_ips(name)[0], self.topology.node(name).ports)
 
     def peer_address(self, name: str, seen_from: str = "") -> str:
         self.topology.node(name)
-        return objects.peer_address(name)
+        return objects.peer_address(self.topology, name)
 
     def reach(self, name: str, port: int) -> str:
         """Always raises LabError, with the command that forwards the port."""
@@ -269,7 +268,9 @@ class KubernetesDriver(Driver):
 
     @property
     def files(self) -> Files:
-        return SupervisedFiles(self, self._request, lambda name: objects.STATE_DIR)
+        return SupervisedFiles(
+            self, self._request, lambda name: launch.container_state(self.topology.node(name))
+        )
 
     # -- pods
 

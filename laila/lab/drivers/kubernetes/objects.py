@@ -10,20 +10,19 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
-from laila.lab.drivers.base import PEER_PORT, STATUS_PORT, node_environment
+from laila.lab.drivers import launch
 from laila.lab.remote import supervisor
 from laila.lab.run_registry import Run
-from laila.lab.topology import Topology
+from laila.lab.topology import NodeSpec, Topology
 
-STATE_DIR = "/var/lib/laila"
-SECRETS_DIR = "/run/secrets/laila"
-SECRET_FILE = f"{SECRETS_DIR}/secret"
-PLACES = {"state": STATE_DIR, "secret": SECRET_FILE}
+FILES_DIR = "/run/secrets/node"
 CODE_DIR = "/opt/laila-lab"
 PLACE = "/run/laila-lab"
-UID = 10001
+NOBODY = 65534
+"""The uid of nodes whose topology names no `user`. Pods of the lab never run as root."""
 CONTAINER = "node"
 AGENT = "faults"
 AGENT_IMAGE = "laila-faults:dev"
@@ -92,12 +91,10 @@ def labelled_runs(namespaces: Iterable[Mapping[str, Any]], home: str) -> Iterato
             yield run_id, labels.get(MODE_LABEL, ""), annotations.get(CONTROLLER, "")
 
 
-def secret(run: Run, name: str, text: str) -> Object:
-    return {
-        **_head("v1", "Secret", run, f"secret-{name}"),
-        "immutable": True,
-        "stringData": {"secret": text},
-    }
+def node_files(run: Run, name: str, files: Mapping[str, launch.NodeFile]) -> Object:
+    """The `files` of a node. They may contain tokens, so they are a Secret."""
+    data = {file: base64.b64encode(content.data).decode() for file, content in files.items()}
+    return {**_head("v1", "Secret", run, f"files-{name}"), "immutable": True, "data": data}
 
 
 def code(run: Run, files: Mapping[str, bytes]) -> Object:
@@ -110,9 +107,9 @@ def service_account(run: Run) -> Object:
     return {**_head("v1", "ServiceAccount", run, "laila"), "automountServiceAccountToken": False}
 
 
-def service(run: Run) -> Object:
+def service(run: Run, topology: Topology) -> Object:
     """The service that gives every pod a name, also when it is not ready: nodes need each other to become ready."""
-    ports = [("peers", PEER_PORT), ("status", STATUS_PORT)]
+    ports = {name: port for node in topology.all_nodes for name, port in node.ports.items()}
     return {
         **_head("v1", "Service", run, SERVICE),
         "spec": {
@@ -120,7 +117,8 @@ def service(run: Run) -> Object:
             "publishNotReadyAddresses": True,
             "selector": {RUN_LABEL: run.run_id},
             "ports": [
-                {"name": name, "port": port, "targetPort": name, "protocol": "TCP"} for name, port in ports
+                {"name": name, "port": port, "targetPort": name, "protocol": "TCP"}
+                for name, port in ports.items()
             ],
         },
     }
@@ -155,8 +153,12 @@ def claim(run: Run, name: str, mode: str, size: str, storage_class: str) -> Obje
     return {**_head("v1", "PersistentVolumeClaim", run, name), "spec": spec}
 
 
-def peer_address(name: str) -> str:
-    return f"{pod_name(name)}.{SERVICE}:{PEER_PORT}"
+def peer_address(topology: Topology, name: str) -> str:
+    return f"{pod_name(name)}.{SERVICE}:{topology.node(name).port}"
+
+
+def layout(topology: Topology) -> launch.Layout:
+    return launch.Layout(FILES_DIR, partial(peer_address, topology))
 
 
 def stateful_set(run: Run, topology: Topology, name: str, *, claimed: bool) -> Object:
@@ -183,7 +185,7 @@ def stateful_set(run: Run, topology: Topology, name: str, *, claimed: bool) -> O
 
 
 def _pod(run: Run, topology: Topology, name: str, *, claimed: bool) -> Object:
-    secret_name = topology.node(name).secret
+    uid = topology.user or NOBODY
     memory = {"medium": "Memory", "sizeLimit": "64Mi"}
     state: Object = (
         {"persistentVolumeClaim": {"claimName": f"state-{name}"}}
@@ -192,7 +194,7 @@ def _pod(run: Run, topology: Topology, name: str, *, claimed: bool) -> Object:
     )
     volumes = [
         {"name": "state", **state},
-        {"name": "secret", "secret": {"secretName": f"secret-{secret_name}", "defaultMode": 0o440}},
+        {"name": "files", "secret": {"secretName": f"files-{name}", "defaultMode": 0o550}},
         {"name": "tmp", "emptyDir": memory},
         {"name": "place", "emptyDir": memory},
         {"name": CODE, "configMap": {"name": CODE, "defaultMode": 0o444}},
@@ -209,9 +211,9 @@ def _pod(run: Run, topology: Topology, name: str, *, claimed: bool) -> Object:
         "terminationGracePeriodSeconds": GRACE,
         "securityContext": {
             "runAsNonRoot": True,
-            "runAsUser": UID,
-            "runAsGroup": UID,
-            "fsGroup": UID,
+            "runAsUser": uid,
+            "runAsGroup": uid,
+            "fsGroup": uid,
             "fsGroupChangePolicy": "OnRootMismatch",
             "seccompProfile": {"type": "RuntimeDefault"},
         },
@@ -231,13 +233,23 @@ def _anti_affinity() -> Object:
     return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": terms}}
 
 
+def _readiness(node: NodeSpec) -> Object:
+    if not node.ready_path:
+        return {}
+    request = {"path": node.ready_path, "port": node.probe or node.port}
+    return {
+        "readinessProbe": {"httpGet": request, "periodSeconds": 5, "timeoutSeconds": 7, "failureThreshold": 2}
+    }
+
+
 def _container(run: Run, topology: Topology, name: str) -> Object:
-    limits = topology.resources
-    settings = node_environment(topology, name, peer_address, PLACES)
-    settings |= {supervisor.PLACE: PLACE, supervisor.RUN: run.run_id}
+    limits, node = topology.resources, topology.node(name)
+    state = launch.container_state(node)
+    settings = launch.environment(topology, name, layout(topology))
+    settings |= {supervisor.PLACE: PLACE, supervisor.STATE: state, supervisor.RUN: run.run_id}
     mounts: list[Object] = [
-        {"name": "state", "mountPath": STATE_DIR},
-        {"name": "secret", "mountPath": SECRETS_DIR, "readOnly": True},
+        {"name": "state", "mountPath": state},
+        {"name": "files", "mountPath": FILES_DIR, "readOnly": True},
         {"name": "tmp", "mountPath": "/tmp"},  # noqa: S108  a tmpfs of the container's own
         {"name": "place", "mountPath": PLACE},
         {"name": CODE, "mountPath": CODE_DIR, "readOnly": True},
@@ -249,18 +261,19 @@ def _container(run: Run, topology: Topology, name: str) -> Object:
         "name": CONTAINER,
         "image": topology.image_of(name),
         "imagePullPolicy": "IfNotPresent",
-        "command": ["python3", "-BIS", f"{CODE_DIR}/supervisor.py", "keep", name, "laila", "node"],
+        "command": [
+            "python3",
+            "-BIS",
+            f"{CODE_DIR}/supervisor.py",
+            "keep",
+            name,
+            *launch.command(topology, name, layout(topology)),
+        ],
         "env": [{"name": key, "value": value} for key, value in settings.items()],
         "ports": [
-            {"name": "peers", "containerPort": PEER_PORT, "protocol": "TCP"},
-            {"name": "status", "containerPort": STATUS_PORT, "protocol": "TCP"},
+            {"name": key, "containerPort": port, "protocol": "TCP"} for key, port in node.ports.items()
         ],
-        "readinessProbe": {
-            "httpGet": {"path": "/readyz", "port": "status"},
-            "periodSeconds": 5,
-            "timeoutSeconds": 7,
-            "failureThreshold": 2,
-        },
+        **_readiness(node),
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "securityContext": {
             "allowPrivilegeEscalation": False,

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import platform
 import subprocess
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -25,7 +26,6 @@ from laila.lab.drivers.base import (
     ExitStatus,
     NodeAddress,
     NodeState,
-    new_secrets,
     record,
 )
 from laila.lab.drivers.capabilities import Disks, DiskThrottling, Limits, Links, Mounts, Packets
@@ -87,8 +87,9 @@ class ProcessDriver(HostedDriver):
 
     def prepare(self) -> None:
         names, root = list(self.topology.all_names), self._supervisor.root
-        self._supervisor.make(programs(), names, new_secrets(self.topology))
-        self._proxy, hello = start_proxy(root / "links", names, self._base_environment())
+        self._supervisor.make(programs(), self._node_files())
+        most_ports = max(1, *(len(node.ports) for node in self.topology.all_nodes))
+        self._proxy, hello = start_proxy(root / "links", names, self._base_environment(), most_ports)
         self._link_ports.update(hello["link_ports"])
         record(
             self, proxy=str(ProcessId.of(self._proxy.pid)), ports=hello["ports"], link_ports=self._link_ports
@@ -111,6 +112,7 @@ class ProcessDriver(HostedDriver):
         return ""
 
     def remove(self) -> list[str]:
+        self._local_clients.kill_all()
         left = [f"process {pid}" for pid in self._supervisor.end_all()]
         if self._proxy is not None and not left:
             self._proxy.wait()
@@ -151,7 +153,7 @@ class ProcessDriver(HostedDriver):
         return ExitStatus(super().exit_status(name).code, control_group(self, name).oom_kills() > 0)
 
     def address(self, name: str) -> NodeAddress:
-        return NodeAddress(LOOPBACK, *self._ports(name))
+        return NodeAddress(LOOPBACK, self._ports(name))
 
     def peer_address(self, name: str, seen_from: str = "") -> str:
         """Programs on a node dial that node directly.
@@ -178,10 +180,10 @@ class ProcessDriver(HostedDriver):
     def _spawn(self, name: str, marks: Mapping[str, str], argv: Sequence[str], stdin: bool) -> Program:
         environment = {**self._environment(name), **marks}
         try:
-            program, arguments = supervisor.program_of(list(argv), environment)
+            program = supervisor.find_program(argv[0], environment)
         except supervisor.SupervisorError as error:
             raise LabError(str(error)) from error
-        command = control_group(self, name).wrap_command([program, *arguments[1:]])
+        command = control_group(self, name).wrap_command([program, *argv[1:]])
         return LocalProgram(command, environment, self._supervisor.node(name))
 
     def _root(self, name: str) -> str:
@@ -193,6 +195,9 @@ class ProcessDriver(HostedDriver):
 
     def _interface(self, name: str) -> str:
         return LOOPBACK
+
+    def _python(self, name: str) -> str:
+        return sys.executable
 
     def _local_pid(self, name: str) -> int:
         return self._supervisor.pid(self.topology.node(name).name) or 0

@@ -2,8 +2,8 @@
 
 Nodes do not dial each other: the proxy listens on its own port for every directed pair and forwards the data (`relay`).
 So two nodes can be disconnected although they share one machine's network. Each run has one proxy
-(`python -m laila.lab.drivers.process.proxy NAME…`). It keeps the run's ports and lives as long as the run, also when
-its controller ends. It listens on the unix socket `control` in its working directory, and ends when that file is
+(`python -m laila.lab.drivers.process.proxy PORTS NAME…`). It keeps the run's ports and lives as long as the run, even
+when its controller exits. It listens on the unix socket `control` in its working directory, and ends when that file is
 removed.
 
 Control clients send JSON lines, `{"id", "op", …}` → `{"id", "ok", "result" | "error"}`. A rule ends with the connection
@@ -90,13 +90,13 @@ def port_of(sock: socket.socket) -> int:
 class NodePorts:
     """A node, and whether it listens. The check needs no connection: the port of a listening node cannot be bound."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, ports: int) -> None:
         self.name = name
         self.listens = False
         self.forwarders: list[Forwarder] = []
-        self._reserved = (reserve(), reserve())
-        self.ports = port_of(self._reserved[0]), port_of(self._reserved[1])
-        """The port for its peers, and the port for its status page."""
+        self._reserved = [reserve() for _ in range(ports)]
+        self.ports = [port_of(sock) for sock in self._reserved]
+        """The ports that are reserved for it. Other nodes are forwarded to the first."""
 
     def poll(self) -> None:
         """Check whether the node listens, and repeat the check until it does."""
@@ -295,10 +295,10 @@ class ProxyRule:
 class ProxyProgram:
     """All nodes, listeners and rules. The methods named `op_…` are the operations of control clients."""
 
-    def __init__(self, names: Sequence[str]) -> None:
+    def __init__(self, names: Sequence[str], ports: int = 1) -> None:
         self.rules: dict[str, ProxyRule] = {}
         self.probes: dict[int, tuple[object, int]] = {}
-        self.nodes = {name: NodePorts(name) for name in names}
+        self.nodes = {name: NodePorts(name, ports) for name in names}
         sources = (ANY_CLIENT, *names)
         self.directions = {(a, b): Direction() for a in sources for b in sources if a != b}
         self.forwarders = {
@@ -408,14 +408,14 @@ class ProxyProgram:
                 rule.watch(forwarder, connection)
 
 
-async def carry(names: Sequence[str]) -> None:
+async def carry(names: Sequence[str], ports: int) -> None:
     """Carry the links of these nodes as long as the run exists. The working directory is the proxy's directory."""
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
-    await asyncio.start_unix_server(ProxyProgram(names).serve, CONTROL, limit=_MAX_LINE)
+    await asyncio.start_unix_server(ProxyProgram(names, ports).serve, CONTROL, limit=_MAX_LINE)
     while Path(CONTROL).exists():
         await asyncio.sleep(_LIVENESS_INTERVAL)
 
 
 if __name__ == "__main__":
-    asyncio.run(carry(sys.argv[1:]))
+    asyncio.run(carry(sys.argv[2:], int(sys.argv[1])))

@@ -250,7 +250,7 @@ def _time_left(deadline: float) -> float:
 
 
 def start_proxy(
-    path: Path, names: Sequence[str], environment: Mapping[str, str]
+    path: Path, names: Sequence[str], environment: Mapping[str, str], ports: int = 1
 ) -> tuple[subprocess.Popen[bytes], dict[str, Any]]:
     """Start the proxy for these nodes in a new directory. Returns the process and its `ProxyControlClient.hello`.
 
@@ -259,7 +259,7 @@ def start_proxy(
     path.mkdir(mode=0o700)
     with (path / LOG).open("ab") as log:
         process = subprocess.Popen(
-            [sys.executable, "-m", "laila.lab.drivers.process.proxy", *names],
+            [sys.executable, "-m", "laila.lab.drivers.process.proxy", str(ports), *names],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,

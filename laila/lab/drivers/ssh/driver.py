@@ -1,7 +1,7 @@
 """The ssh driver: nodes run on remote machines, virtual or bare metal, each with its own network and files.
 
 Each node runs as the login user on the host that the topology names for it. On every host, all files of a run are in
-`<home>/laila-lab/<run id>/`: secrets, the nodes' state and logs, and their process ids. A later command therefore needs
+`<home>/laila-lab/<run id>/`: the nodes' files, state and logs, and their process ids. A later command therefore needs
 only the run's record, which names the hosts. Nodes keep running when the connection closes. Fault agents undo their
 faults when it closes, or when their lease has not been renewed for ten seconds.
 """
@@ -16,7 +16,7 @@ from typing import Any
 from laila.common.host_port import format_address
 from laila.common.line_channel import Program, started
 from laila.errors import LabError
-from laila.lab.drivers.base import NO_RESOURCE_LIMITS, NodeAddress, new_secrets, record
+from laila.lab.drivers.base import NO_RESOURCE_LIMITS, NodeAddress, record
 from laila.lab.drivers.capabilities import Agents, Disks, DiskThrottling, Limits, Mounts, Packets
 from laila.lab.drivers.hosted import HostedDriver
 from laila.lab.drivers.linux import clock_shift
@@ -26,7 +26,6 @@ from laila.lab.drivers.ssh.host import SshHost, SshHosts, SshVolumes
 from laila.lab.drivers.supervised import programs
 from laila.lab.run_registry import Run
 from laila.lab.topology import Topology, VolumeSpec
-from laila.version import VERSION
 
 _NO_DISKS = "the ssh driver does not create disks on remote machines; use --driver docker or process"
 _NO_LIMITS = "the ssh driver does not set limits on remote machines; use --driver docker or process"
@@ -61,10 +60,10 @@ class SshDriver(HostedDriver):
     # -- the run
 
     def prepare(self) -> None:
-        self._hosts.on_all(_version)  # check every host before anything is created
+        self._hosts.on_all(self._check_host)  # check every host before anything is created
         record(self, roots={name: self._hosts.of(name).root for name in self.topology.all_names})
-        texts = new_secrets(self.topology)
-        results = self._hosts.on_all(lambda host: self._prepare_host(host, texts)).values()
+        files = self._node_files()
+        results = self._hosts.on_all(lambda host: self._prepare_host(host, files)).values()
         record(
             self,
             ports={name: ports for result in results for name, ports in result["ports"].items()},
@@ -74,13 +73,28 @@ class SshDriver(HostedDriver):
         if self.topology.clocks:
             record(self, clocks=self._install_clock_library())
 
-    def _prepare_host(self, host: SshHost, texts: dict[str, str]) -> dict[str, Any]:
+    def _check_host(self, host: SshHost) -> str:
+        """Return the version of the topology's package on a host, if it has one. Raises LabError if it is missing."""
+        if (system := host.hello()["system"]) != "Linux":
+            raise LabError(f"{host.where} is {system}; the ssh driver works with Linux")
+        if (package := self.topology.package) is None:
+            return ""
+        arguments = ["-m", package.module, *package.version_arguments]
+        try:
+            return str(
+                host.request("version", name=package.command, arguments=arguments, timeout=90)["version"]
+            )
+        except LabError as error:
+            how = f"install it there (pip install {package.requirement}), or name the Python that has it by `python`"
+            raise LabError(f"{error}; {how}") from error
+
+    def _prepare_host(self, host: SshHost, files: Mapping[str, Any]) -> dict[str, Any]:
         names = self._hosts.names(host)
         return host.request(
             "make",
             programs=programs(),
-            nodes=names,
-            secrets={secret: texts[secret] for secret in {self.topology.node(name).secret for name in names}},
+            nodes={name: files[name] for name in names},
+            ports={name: list(self.topology.node(name).ports.values()) for name in names},
             volumes=self._volumes.to_create(host),
             ipv6=any(":" in self._hosts.peer_host(name) for name in names),
             timeout=60,
@@ -98,6 +112,7 @@ class SshDriver(HostedDriver):
         return ""
 
     def remove(self) -> list[str]:
+        self._local_clients.kill_all()
         if "roots" not in self.run.facts:
             return []  # nothing was created
         sudo = bool(self.run.facts.get("sudo"))
@@ -118,16 +133,19 @@ class SshDriver(HostedDriver):
         return sorted(_leftovers(results, "found"))
 
     def describe(self) -> dict[str, str]:
-        results = self._hosts.on_all(lambda host: (host.hello(), _version(host)))
+        results = self._hosts.on_all(lambda host: (host.hello(), self._check_host(host)))
+        package = self.topology.package
         description = {"nodes are": "processes on machines that are reached by SSH"}
         for host, (hello, version) in results.items():
             python = ".".join(map(str, hello["version"]))
             system = f"{hello['system']} {hello['kernel']} ({hello['machine']})"
             nodes = " and ".join(self._hosts.names(host))
-            description[nodes] = f"{host.where}: laila {version}, Python {python}, {system}"
-        versions = {version for _, version in results.values()} | {VERSION}
-        if len(versions) > 1:
-            description["versions differ"] = f"{', '.join(sorted(versions))}; this machine has {VERSION}"
+            installed = "" if package is None else f"{package.command} {version}, "
+            description[nodes] = f"{host.where}: {installed}Python {python}, {system}"
+        versions = {version for _, version in results.values()}
+        if package is not None and versions != {package.version}:
+            listed = ", ".join(sorted({*versions, package.version}))
+            description["versions differ"] = f"{listed}; this machine has {package.version}"
         return description
 
     def close(self) -> None:
@@ -138,10 +156,10 @@ class SshDriver(HostedDriver):
 
     def address(self, name: str) -> NodeAddress:
         """This is the address that this machine uses. Peers may use another: see `peer_address`."""
-        return NodeAddress(self._hosts.spec(name).address, *self._ports(name))
+        return NodeAddress(self._hosts.spec(name).address, self._ports(name))
 
     def peer_address(self, name: str, seen_from: str = "") -> str:
-        return format_address(self._hosts.peer_host(name), self._ports(name)[0])
+        return format_address(self._hosts.peer_host(name), self.address(name).port)
 
     # -- the hooks of HostedDriver
 
@@ -162,21 +180,11 @@ class SshDriver(HostedDriver):
     def _volume_path(self, name: str, volume: VolumeSpec) -> str:
         return self._volumes.path(volume, self._root(name))
 
+    def _python(self, name: str) -> str:
+        return str(self._hosts.of(name).hello()["python"])
+
     def _interface(self, name: str) -> str:
         return "[::]" if ":" in self._hosts.peer_host(name) else "0.0.0.0"  # noqa: S104  its peers are remote
-
-
-def _version(host: SshHost) -> str:
-    """The version of laila on a host. Raises LabError that says how to install it."""
-    if (system := host.hello()["system"]) != "Linux":
-        raise LabError(f"{host.where} is {system}; the ssh driver works with Linux")
-    try:
-        return str(host.request("laila", timeout=90)["version"])
-    except LabError as error:
-        how = (
-            f"install it there (pip install laila-kit=={VERSION}), or name the Python that has it by `python`"
-        )
-        raise LabError(f"{error}; {how}") from error
 
 
 def _leftovers(results: dict[SshHost, Any], key: str) -> list[str]:

@@ -125,7 +125,7 @@ class SshHost:
         found = self.supervisor.hello()
         if tuple(found["version"]) < OLDEST_PYTHON:
             has, needed = (".".join(map(str, one)) for one in (found["version"], OLDEST_PYTHON))
-            raise LabError(f"{self.spec.python} on {self.where} is Python {has}; laila needs {needed}")
+            raise LabError(f"{self.spec.python} on {self.where} is Python {has}; the lab needs {needed}")
         return found
 
     @property
@@ -263,8 +263,8 @@ def _skip_login_output(program: Program, marker: bytes, where: str) -> None:
 
 
 class SshHosts:
-    """The hosts of a topology, each of them once, also when it has several nodes. A stranger without a host of its own
-    is on the first node's host.
+    """The hosts of a topology, each listed once even if it has several nodes. An extra node without its own host
+    runs on the first node's host.
     """
 
     def __init__(self, topology: Topology, run_id: str) -> None:
@@ -294,7 +294,7 @@ class SshHosts:
         return self.spec(name).inner or self.spec(name).address
 
     def names(self, host: SshHost) -> list[str]:
-        """The names of the nodes on a host, including the stranger."""
+        """The names of the nodes on a host, including extra nodes."""
         return [name for name in self._topology.all_names if self.of(name) is host]
 
     def try_each(

@@ -29,7 +29,7 @@ function readTheme() {
     "alive",
     "link",
     "gap",
-    "stranger",
+    "extra",
     "failed",
     "ok",
     "unknown",
@@ -280,7 +280,7 @@ function drawUptime(ctx, lane, place) {
     const from = xOf(span.from),
       to = xOf(span.to),
       next = lane.life[index + 1];
-    ctx.fillStyle = lane.stranger ? colours.stranger : colours.alive;
+    ctx.fillStyle = lane.extra ? colours.extra : colours.alive;
     ctx.fillRect(from, place.life, Math.max(2, to - from), BAR);
     if (!span.ended || span.ended === "stopped") return;
     const back = xOf(next ? next.from : data.end);
@@ -462,7 +462,7 @@ function drawPeers(ctx, lane, place) {
       }
     });
   });
-  ctx.fillStyle = colours.stranger;
+  ctx.fillStyle = colours.extra;
   for (const t of lane.refused) ctx.fillRect(xOf(t) - 3, place.bottom - PEER_ROW, 6, 5);
 }
 
@@ -505,7 +505,7 @@ function drawGutter(ctx, bins) {
     ctx.fillStyle = colours.soft;
     ctx.font = FONT(10.5);
     ctx.textAlign = "right";
-    if (lane.stranger) ctx.fillText("wrong secret", g.left - 10, place.life + BAR + 14);
+    if (lane.extra) ctx.fillText(lane.extra, g.left - 10, place.life + BAR + 14);
     if (bins && place.height) {
       ctx.fillText(`up to ${Math.round(bins.up / bins.width).toLocaleString("en")}/s`, g.left - 10, place.work + 9);
     } else if (place.row >= 10) {
@@ -523,7 +523,7 @@ function drawGutter(ctx, bins) {
       ),
     );
     if (lane.refused.length)
-      ctx.fillText("refuses the stranger", g.left - 10, place.bottom - PEER_ROW + 7, g.left - 14);
+      ctx.fillText("refuses a peer", g.left - 10, place.bottom - PEER_ROW + 7, g.left - 14);
   });
 }
 

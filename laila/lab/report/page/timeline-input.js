@@ -402,7 +402,7 @@
         key("background:var(--link);height:5px", "peer connected"),
       some((lane) => Object.values(lane.sees).some((spans) => spans.some((span) => span.ended === "lost"))) &&
         key("background:var(--gap);height:2px;vertical-align:4px", "peer lost"),
-      some((lane) => lane.stranger) && key("background:var(--stranger)", "node with the wrong secret"),
+      some((lane) => lane.extra) && key("background:var(--extra)", "extra node"),
       invalidOps.length &&
         key("background:var(--failed);width:11px;height:11px;border-radius:6px", "invalid operation"),
     ].filter(Boolean),

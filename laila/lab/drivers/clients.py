@@ -1,49 +1,57 @@
-"""Starts the client program of a topology's `[client]` table, in the node's container or on this machine.
+"""Starts the client program of a topology's `[client]` table, on the node or on this machine.
 
 The program learns about its node from placeholders in its arguments, and from LAB_NODE, LAB_NUMBER and LAB_ADDRESS.
 """
 
 from __future__ import annotations
 
+import abc
 import os
 from collections.abc import Mapping, Sequence
-from functools import partial
 from pathlib import Path
 
 from laila.common.line_channel import LineChannel, LocalProgram
 from laila.errors import BadConfig
-from laila.lab.drivers.base import LOOPBACK, NodeState, require_state
+from laila.lab.drivers.base import LOOPBACK, Driver, NodeState, require_state
 from laila.lab.drivers.capabilities import Clients
-from laila.lab.drivers.docker import containers
-from laila.lab.drivers.docker.nodes import NodeContainers
 from laila.lab.remote import supervisor
 from laila.lab.topology import HERE, ClientSpec
 
-FILES_DIR = "/tmp/laila-lab"  # noqa: S108  inside a container
 
+class ProgramClients(Clients):
+    """Starts clients on this machine. A subclass starts those that run on the node itself."""
 
-class ContainerClients(Clients):
-    def __init__(self, nodes: NodeContainers, local: LocalPrograms) -> None:
-        self._nodes = nodes
+    def __init__(self, driver: Driver, local: LocalPrograms) -> None:
+        self._driver = driver
         self._local = local
 
     def open(self, name: str, number: int = 0) -> LineChannel:
-        driver = self._nodes.driver
+        driver = self._driver
         if (spec := driver.topology.client) is None:
             raise BadConfig(
                 f"the topology {driver.topology.name!r} has no [client], which says how to talk to its nodes"
             )
         require_state(driver, name, NodeState.RUNNING, "start a client of")
-        files = read_files(spec)
+        port, files = spec.port or driver.topology.node(name).port, read_files(spec)
         if spec.where == HERE:
-            address = driver.reach(name, spec.port)
-            argv, environment = client_command(spec, name, number, address, spec.directory)
+            argv, environment = client_command(spec, name, number, driver.reach(name, port), spec.directory)
             return self._local.open(name, argv, environment, spec.directory)
-        engine = self._nodes.engine
-        copy = partial(containers.copy_files, engine.client, self._nodes.get(name), FILES_DIR, files)
-        engine.request(f"copy files into {name}", copy)
-        argv, environment = client_command(spec, name, number, f"{LOOPBACK}:{spec.port}", FILES_DIR)
-        return LineChannel(self._nodes.spawn(name, argv, stdin=True, environment=environment))
+        address = f"{LOOPBACK}:{self._actual_port(name, port)}"
+        argv, environment = client_command(spec, name, number, address, self._place_files(name, files))
+        return self._open_on_node(name, argv, environment)
+
+    def _actual_port(self, name: str, port: int) -> int:
+        """The number that a declared port has on the node."""
+        return port
+
+    @abc.abstractmethod
+    def _place_files(self, name: str, files: Mapping[str, bytes]) -> str:
+        """Make the client's files available on a node, and return their directory."""
+
+    @abc.abstractmethod
+    def _open_on_node(
+        self, name: str, argv: Sequence[str], environment: Mapping[str, str]
+    ) -> LineChannel: ...
 
 
 def read_files(spec: ClientSpec) -> dict[str, bytes]:

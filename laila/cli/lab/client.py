@@ -1,0 +1,16 @@
+"""The hidden command `laila lab client`. It runs on nodes, so it must not import the lab's optional dependencies."""
+
+from __future__ import annotations
+
+import argparse
+
+from laila.errors import BadConfig
+from laila.selfcheck import clients
+from laila.selfcheck.clients.base import run
+
+
+def client(options: argparse.Namespace) -> int:
+    pairs = [setting.partition("=") for setting in options.set]
+    if invalid := [name for name, sign, _ in pairs if not sign or not name]:
+        raise BadConfig(f"--set takes NAME=VALUE, not {invalid[0]!r}")
+    return run(clients.kind(options.kind), {name: value for name, _, value in pairs})

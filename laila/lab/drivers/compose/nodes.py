@@ -1,0 +1,142 @@
+"""Applies a topology's nodes to the services of a compose file.
+
+A node that has a `command`, an `environment` or `files` changes its service accordingly, and also mounts the topology's
+volumes. Other services stay as the file has them. An extra node that has no service gets a new one, modelled on that of
+the first node.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from laila.errors import BadConfig
+from laila.lab.drivers import launch
+from laila.lab.drivers.compose import file as compose_file
+from laila.lab.drivers.compose.file import Table
+from laila.lab.drivers.compose.services import service_of
+from laila.lab.drivers.docker.run_engine import FILES_DIR, tmpfs_options
+from laila.lab.topology import NodeSpec, Topology
+
+_TOKEN = re.compile(r"\{random:([a-z][a-z0-9-]*)\}")
+_COPIED = (
+    "image",
+    "networks",
+    "read_only",
+    "tmpfs",
+    "cap_drop",
+    "security_opt",
+    "deploy",
+    "user",
+    "init",
+    "healthcheck",
+)
+"""The settings that the service of an extra node copies from its model."""
+
+
+def compose_files(topology: Topology) -> tuple[str, ...]:
+    """Return the compose files of a topology. Raises BadConfig if it has none."""
+    if topology.compose:
+        return topology.compose
+    if not topology.compose_template:
+        raise BadConfig(f'the topology {topology.name!r} names no compose file: add `compose = "FILE"` to it')
+    if not Path(topology.compose_template).is_file():
+        raise BadConfig(
+            f"{topology.compose_template} does not exist: it comes with the sources, not with the package; name a "
+            'compose file in a topology file with `compose = "FILE"`'
+        )
+    return (topology.compose_template,)
+
+
+def peer_address(topology: Topology, name: str, port: int = 0) -> str:
+    """Return the address at which other services dial a node. `port` replaces its first port."""
+    node = topology.node(name)
+    return node.advertise or f"{service_of(topology, name)}:{port or node.port}"
+
+
+class NodeServices:
+    """Configures the services of one run. `directory` receives the files that they mount."""
+
+    def __init__(self, topology: Topology, directory: Path) -> None:
+        self._topology = topology
+        self._directory = directory
+        self._files = launch.RunFiles()
+
+    def variables(self) -> dict[str, str]:
+        """Return the variables with which the compose files are read."""
+
+        def token_path(match: re.Match[str]) -> str:
+            return self._write(f"token.{match[1]}", self._files.token(match[1]))
+
+        return {
+            name: _TOKEN.sub(token_path, value.replace("{image}", self._topology.image))
+            for name, value in self._topology.compose_variables.items()
+        }
+
+    def apply(self, table: Table) -> Table:
+        """Return the table with a configured service for every node."""
+        topology = self._topology
+        services = [service_of(topology, name) for name in topology.names]
+        if not topology.compose:
+            table = compose_file.without(table, set(table["services"]) - set(services))
+            for service in table["services"].values():
+                if (
+                    "healthcheck" in service
+                ):  # a template has no start_interval, so that every engine accepts it
+                    service["healthcheck"]["start_interval"] = "1s"
+        for node in topology.extra_nodes:
+            if service_of(topology, node.name) not in table["services"]:
+                self._add_service(table, node, table["services"][services[0]])
+        for node in topology.all_nodes:
+            if node.command or node.environment or node.files:
+                self._configure(table, node)
+        return table
+
+    def _add_service(self, table: Table, node: NodeSpec, model: Table) -> None:
+        service: Table = {key: model[key] for key in _COPIED if key in model}
+        service |= {"hostname": node.name, "environment": dict(model["environment"]), "volumes": []}
+        if service.get("networks"):  # the addresses and aliases there belong to the model
+            service["networks"] = dict.fromkeys(service["networks"])
+        compose_file.mount(table, service, f"laila-lab-{node.name}", launch.container_state(node))
+        table["services"][service_of(self._topology, node.name)] = service
+
+    def _configure(self, table: Table, node: NodeSpec) -> None:
+        topology, service = self._topology, table["services"][service_of(self._topology, node.name)]
+        layout = launch.Layout(FILES_DIR, lambda peer: peer_address(topology, peer))
+        if node.command:
+            service["entrypoint"] = [_literal(one) for one in launch.command(topology, node.name, layout)]
+            service["command"] = []
+        environment = launch.environment(topology, node.name, layout)
+        service["environment"] |= {name: _literal(value) for name, value in environment.items()}
+        self._mount_files(table, service, node)
+        for volume in topology.volumes_of(node.name):
+            source = volume.read_only_of or volume.name
+            compose_file.mount(table, service, source, volume.at, read_only=bool(volume.read_only_of))
+            if volume.size_mib:  # in memory, because no engine can limit the size of a volume on its disk
+                compose_file.set_driver_options(table, source, tmpfs_options(volume.size_mib, topology.user))
+
+    def _mount_files(self, table: Table, service: Table, node: NodeSpec) -> None:
+        """Mount the node's files as secrets. They replace the service's own secrets of the same names."""
+        files = self._files.of(node)
+        own = service.get("secrets") or ()
+        service["secrets"] = [
+            one for one in own if Path(one.get("target") or one["source"]).name not in files
+        ]
+        for name, file in files.items():
+            source = f"laila-lab-{node.name}.{name}"
+            table.setdefault("secrets", {})[source] = {"file": self._write(source, file)}
+            service["secrets"].append({"source": source, "target": f"{FILES_DIR}/{name}"})
+
+    def _write(self, name: str, file: launch.NodeFile) -> str:
+        """Write a file that all users can read, because nodes run as another user. Its directory is private."""
+        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        path = self._directory / name
+        if not path.exists():
+            path.write_bytes(file.data)
+            path.chmod(0o555 if file.executable else 0o444)
+        return str(path)
+
+
+def _literal(text: str) -> str:
+    """Protect a string from compose's interpolation."""
+    return text.replace("$", "$$")
