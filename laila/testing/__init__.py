@@ -26,7 +26,19 @@ if TYPE_CHECKING:
     from laila.testing.lab import Lab
     from laila.testing.node import Node, TrialResult
 
-__all__ = ["ClientResult", "Invocation", "Lab", "Node", "Session", "Step", "System", "TrialResult", "fail", "ok", "unknown"]
+__all__ = [
+    "ClientResult",
+    "Invocation",
+    "Lab",
+    "Node",
+    "Session",
+    "Step",
+    "System",
+    "TrialResult",
+    "fail",
+    "ok",
+    "unknown",
+]
 
 _WHERE = {
     "Invocation": "laila.lab.workloads.base",

@@ -13,13 +13,15 @@ from laila import topologies
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver, record
-from laila.lab.report.result import RunResult
+from laila.lab.report.result import RunResult, RunVerdict
 from laila.lab.report.run_folder import REPORT
 from laila.lab.run.client import Client, ObjectClient, describe_error
 from laila.lab.run.lab import ALREADY_RUNNING
 from laila.lab.run.lab import Lab as CoreLab
 from laila.lab.run.manual import ManualActions
 from laila.lab.run.plan import NONE, Plan, RunOptions, equip
+from laila.lab.run.steps import Step
+from laila.lab.run.system import system_of
 from laila.lab.topology import Topology
 from laila.lab.workloads.base import Workload
 from laila.testing.node import Node, TrialResult
@@ -241,6 +243,29 @@ class Lab:
         self.runs.append(self._trial_result(self.core.run(plan)))
         if errors:
             raise errors[0]
+        return self.runs[-1]
+
+    def run_steps(self, *steps: Step) -> TrialResult:
+        """Run steps instead of workloads: the given ones, or by default those of the topology's `System`.
+
+        Example:
+            lab.run_steps().check()
+
+        Returns:
+            The result, whose verdict is `illegal` if a step failed. Call `TrialResult.check`.
+
+        Raises:
+            BadConfig: No steps are given, and the system has none.
+        """
+        if not (selected := steps or tuple(system_of(self.topology).steps(self.topology))):
+            raise BadConfig(f"the system of the topology {self.topology.name!r} has no steps; pass some")
+        result = self.core.run(Plan(steps=selected, trial=False))
+        bad = [step for step in result.steps if step.state != "ok" and not step.excused]
+        error = "; ".join((f"{bad[0].title}: {bad[0].detail}", *bad[0].evidence[:3])) if bad else ""
+        failed = result.verdict is RunVerdict.FAILED
+        self.runs.append(
+            TrialResult(result, summary="" if bad else result.sentence, error=error, step_failed=failed)
+        )
         return self.runs[-1]
 
     def keep(self) -> str:

@@ -93,7 +93,7 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class TrialResult:
-    """The result of `Lab.run`.
+    """The result of `Lab.run` or `Lab.run_steps`.
 
     Example:
         result = lab.run("register", client=Client, faults="kill")
@@ -105,12 +105,14 @@ class TrialResult:
         judgements: The checkers' results, one for each check and key.
         summary: A sentence that describes the trial; empty if it ended with an error.
         error: Why the trial proves nothing, or that the system did not recover; otherwise empty.
+        step_failed: Whether a step of `Lab.run_steps` found a violation.
     """
 
     result: RunResult = field(repr=False)
     judgements: tuple[Judgement, ...] = ()
     summary: str = ""
     error: str = ""
+    step_failed: bool = False
     _read: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
 
     @property
@@ -136,7 +138,7 @@ class TrialResult:
     @property
     def verdict(self) -> str:
         """`ok`, `illegal` or `unknown`."""
-        found = worst(self.judgements)
+        found = Verdict.ILLEGAL if self.step_failed else worst(self.judgements)
         self._read.add("verdict")
         return Verdict.UNKNOWN.value if self.error and found is Verdict.OK else found.value
 
