@@ -1,7 +1,7 @@
-"""Long work that a caller waits for in another thread or on another node.
+"""Progress reporting and cancellation for long work whose caller waits in another thread or on another node.
 
-The work calls `checkpoint()` between two pieces. That tells the caller that the work advances, so that it goes on
-waiting, and it ends the work when the caller has gone.
+The work calls `checkpoint()` between steps. That tells the caller that the work is advancing, so that it keeps waiting,
+and it stops the work once the caller has gone.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 
 class Abandoned(BaseException):
-    """The caller of this work has gone. It is not an `Exception`, so that no handler takes it for damaged data."""
+    """The caller of this work has gone. It is not an `Exception`, so no handler mistakes it for damaged data."""
 
 
 class Activity:

@@ -1,4 +1,4 @@
-"""Programs that run beside a node: their input and outputs as lines, or collected until they end.
+"""Helper programs that run next to a node: line-based channels to them, and running one to completion.
 
 A `Program` carries bytes. `LocalProgram` runs on this machine; each driver of the lab has its own kind for its nodes.
 """
@@ -55,8 +55,9 @@ class Program(abc.ABC):
         """Output that `started` has read too early."""
 
     def read(self) -> tuple[int, bytes]:
-        """STDOUT or STDERR, and the next bytes of it; no bytes when the program has ended. Stderr is returned before
-        stdout that the program wrote later. Raises LabError when the connection is lost.
+        """Return STDOUT or STDERR and the next bytes from that stream; the bytes are empty once the program has exited.
+
+        Stderr is returned before stdout that the program wrote later. Raises LabError if the connection is lost.
         """
         return self.unread.pop(0) if self.unread else self.receive()
 
@@ -70,18 +71,18 @@ class Program(abc.ABC):
 
     @abc.abstractmethod
     def receive(self) -> tuple[int, bytes]:
-        """See `read`, which calls it."""
+        """Read from the underlying streams. Subclasses implement this, and callers use `read`."""
 
     @abc.abstractmethod
     def wait(self, timeout: float) -> bool:
-        """Wait for its end. Returns whether it has ended."""
+        """Wait for the program to exit, at most `timeout` seconds, and return whether it has."""
 
     @abc.abstractmethod
     def code(self) -> int:
-        """Its exit code after its end. Raises LabError with the reason when there is none."""
+        """Return the exit code of the finished program. Raises LabError with the reason if there is none."""
 
     def end(self) -> None:
-        """Kill it, with all that it started. Raises LabError."""
+        """Kill the program and everything that it started. Raises LabError."""
         self._end()
 
     @abc.abstractmethod
@@ -89,13 +90,14 @@ class Program(abc.ABC):
         """Unblock the thread that reads."""
 
     def close(self) -> None:
-        """Free the connection to it, after `unblock` or its end."""
+        """Release the connection to the program, after `unblock` or after it has exited."""
         self.unblock()
 
 
 class LocalProgram(Program):
-    """A program of this machine in its own session. Every wait has a limit, even for a program that reads nothing, or
-    for one that ended and left its outputs to a child.
+    """A program on this machine, in its own session.
+
+    Every wait is bounded, even if the program reads nothing, or has exited and left its outputs open in a child.
     """
 
     def __init__(
@@ -188,7 +190,7 @@ class LocalProgram(Program):
         self.process.wait()
 
     def end_children(self) -> None:
-        """After its end, SIGKILL the rest of its session, unless both outputs were read to their end."""
+        """After the program has exited, SIGKILL the rest of its session, unless both outputs have reached EOF."""
         if self._open:
             self._open = set()
             self._kill_session()
@@ -361,8 +363,9 @@ class JsonLineClient:
 
 
 def started(program: Program, timeout: float = 20.0) -> Program:
-    """Read the first line of a program that a supervisor starts, which says whether it runs. Returns the program.
-    Raises LabError with the reason why it does not run.
+    """Read the status line of a program that a supervisor starts, and return the program.
+
+    Raises LabError with the reason if it did not start.
     """
     timer = threading.Timer(timeout, program.unblock)
     timer.daemon = True
@@ -389,9 +392,7 @@ def started(program: Program, timeout: float = 20.0) -> Program:
 
 
 def run_to_end(program: Program, timeout: float, what: str) -> Output:
-    """Collect a program's outputs until it ends. When it does not end in time, it is killed, and DeadlineExceeded is
-    raised.
-    """
+    """Collect a program's output until it exits. After `timeout` seconds, kill it and raise DeadlineExceeded."""
     deadline = time.monotonic() + timeout
     outputs: dict[int, list[bytes]] = {STDOUT: [], STDERR: []}
     lost: list[LabError] = []

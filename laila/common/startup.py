@@ -1,5 +1,7 @@
-"""Garbage collection in the `laila` program. Imports make many objects that stay. Collecting among them, at the start
-and at the exit, took a quarter of the processor time of a node's imports.
+"""Garbage collection tuning for the `laila` command.
+
+Imports create many long-lived objects. Scanning them, at startup and at exit, took a quarter of the processor time of a
+node's imports.
 """
 
 from __future__ import annotations

@@ -31,8 +31,14 @@ BOUNDS = (
 
 
 class Stats:
-    """The counters: of peers' requests that were answered `requests[op, outcome]` ("ok" or "error"), and `latency[op]`
-    and `seconds[op]`, the buckets and the sum of their durations; `refused[reason]`; `errors[kind]`.
+    """The counters of one node.
+
+    Attributes:
+        requests: The number of requests served, by operation and outcome ("ok" or "error").
+        latency: For each operation, the number of requests in each bucket of `BOUNDS`.
+        seconds: For each operation, the total time spent.
+        refused: The number of refused connections, by reason.
+        errors: The number of failed requests, by error class.
     """
 
     def __init__(self) -> None:

@@ -16,10 +16,17 @@ _types = functools.cache(get_type_hints)
 
 
 def build(kind: type[T], table: object, source: str, *, others: bool = False, defaults: bool = True) -> T:
-    """Make a dataclass from a table, with the dataclasses in its fields. `source`: where it is, for messages.
+    """Build a dataclass, including nested ones, from a table.
 
-    `others`: ignore unknown keys. `defaults`: fields with a default may be missing. Raises BadValue for a key that is
-    unknown or missing and for a value of another type, and the errors of the dataclass itself.
+    Args:
+        kind: The dataclass.
+        table: The mapping that was read from JSON or TOML.
+        source: Where the table came from, for messages.
+        others: Ignore unknown keys.
+        defaults: Allow fields that have a default to be missing.
+
+    Raises:
+        BadValue: A key is unknown or missing, or a value has the wrong type. The dataclass may raise errors too.
     """
     if not isinstance(table, Mapping):
         raise BadValue(f"{source}: {kind.__name__} is a table, not {table!r:.200}")

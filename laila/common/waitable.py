@@ -1,6 +1,6 @@
-"""The end of a future, as asyncio, trio and `concurrent.futures` wait for it. anyio runs on asyncio or trio.
+"""How asyncio, trio and `concurrent.futures` wait for a laila future. anyio runs on asyncio or trio.
 
-Each wait is a callback on the future. A wait that ends early removes it, so polling does not collect callbacks.
+Each wait is a callback on the future. A wait that ends early removes its callback, so polling does not leak any.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class _NoLock(contextlib.nullcontext[None]):
 
 
 class Waitable(Wrapper, HtmlRepr):
-    """What a future and a group of futures share: they are awaited, become tasks, and go to `concurrent.futures`."""
+    """The base of futures and groups: they can be awaited, run as tasks, and passed to `concurrent.futures`."""
 
     __slots__ = ()
     _value_hint = "its `.data` waits for the value and returns it"

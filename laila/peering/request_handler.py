@@ -330,8 +330,10 @@ class AnswerBudget:
                     self._release(taken[1])  # what is still in use was counted by itself
 
     def _take(self, taken: list[int], size: int, end: float | None) -> None:
-        """`taken`: the bytes that this call has read, and those that are kept free for its answer. Raises Postponed
-        without `end` when it must wait: a peer that takes no answers must not hold up the calls of others.
+        """Reserve `size` bytes. `taken` holds the bytes that this call has read, and those reserved for its answer.
+
+        If it would have to wait and `end` is None, it raises Postponed: a peer that does not read its answers must not
+        block the calls of others.
         """
         if taken[0] + size > self._max_answer:
             raise LimitExceeded(

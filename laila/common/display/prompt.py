@@ -1,4 +1,4 @@
-"""Mixins for objects that people handle at a prompt: tab completion, HTML, and errors that name `.data`."""
+"""Mixins for objects that people use interactively: tab completion, HTML, and errors that point to `.data`."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ MAX_ROWS = 50
 
 
 class Completable:
-    """`dir`, and so tab completion, gives only the names that are meant for users.
+    """Restricts `dir`, and so tab completion, to the names that are meant for users.
 
-    Special names such as `__getitem__` stay: completers hide them, and `MagicMock(spec=pool)` needs them.
+    Special names such as `__getitem__` remain: completers hide them, and `MagicMock(spec=pool)` needs them.
     """
 
     __slots__ = ()
@@ -47,7 +47,7 @@ def _complete(listed: Completable, offered: list[str]) -> list[str]:
 
 
 class HtmlRepr(Completable):
-    """Notebooks show the object's facts and tables. To find them, a subclass must not wait or change anything."""
+    """Shows the object's facts and tables in notebooks. A subclass must provide them without blocking or changes."""
 
     __slots__ = ()
 

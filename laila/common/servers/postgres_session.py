@@ -284,10 +284,10 @@ class PostgresSessions:
         self._idle: list[PostgresSession] = []
 
     def use(self, operation: Callable[[PostgresSession], Result], *, repeatable: bool = True) -> Result:
-        """Return the result of `operation`, which has a session for itself. Raises Failed.
+        """Run `operation` with a session of its own, and return its result. Raises Failed.
 
-        The operation is repeated once, on a new connection, when the old one was lost and it is `repeatable`, and up to
-        MAX_TRIES times when the server ended its transaction because of another one.
+        A `repeatable` operation is retried once, on a new connection, if the old one was lost. Any operation is retried
+        up to MAX_TRIES times after a serialization failure or a deadlock.
         """
         lost, ended = False, 0
         while True:

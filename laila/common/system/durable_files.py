@@ -1,5 +1,6 @@
-"""Durable files and directories, and directories that only this user can write. System errors become a StorageError
-that says what to do.
+"""Durable files and directories, and directories that only this user can write.
+
+System errors are translated into a StorageError that says what to do.
 """
 
 from __future__ import annotations
@@ -57,8 +58,12 @@ def identity(path: Path) -> tuple[int, int]:
 
 
 def make_directory(path: Path, *, private: bool = False, below: Path | None = None) -> None:
-    """Create the directory and its parents durably; change nothing if it exists. `private`: only this user gets access,
-    not the group of the parent directory. The parent `below` is never created: FileNotFoundError if it is missing.
+    """Create a directory and its parents durably. Does nothing if it exists.
+
+    Args:
+        path: The directory.
+        private: Give access only to this user, instead of also to the parent directory's group.
+        below: An ancestor that is never created. If it is missing, FileNotFoundError is raised.
     """
     missing = list(itertools.takewhile(lambda one: one != below and not one.exists(), [path, *path.parents]))
     for directory in reversed(missing):
@@ -194,13 +199,17 @@ def sync_directory(path: Path) -> None:
 
 
 class AtomicWrite:
-    """One new file in `directory`, which gets its final name when it is whole and on disk. Raises OSError.
+    """A new file that gets its final name only once it is complete and on disk. Its methods raise OSError.
 
-    Leaving the context removes it, unless it was published. `name`: its name until then. Without one the file is locked
-    (flock) while its writer lives, so that `sweep` recognises the files of killed writers. `private`: only this user
-    gets access, not the group of the directory.
-    `unnamed`: a descriptor of a file that was written there without a name (O_TMPFILE). If it can be given a name,
-    `taken` is true and nothing has to be written. No other process may have the file open.
+    Leaving the `with` block removes the file, unless it was published.
+
+    Args:
+        directory: Where the temporary file is created.
+        unnamed: The descriptor of a file that was already written there without a name (O_TMPFILE), and that no other
+            process has open. If it can be given a name, `taken` is true and nothing needs to be written.
+        name: The temporary name. Without one, the file is locked (flock) while its writer lives, so that `sweep` can
+            recognize the files of killed writers.
+        private: Give access only to this user, instead of also to the directory's group.
     """
 
     def __init__(self, directory: Path, unnamed: int = -1, *, name: str = "", private: bool = False) -> None:
@@ -269,10 +278,10 @@ class AtomicWrite:
 def replace_durably(
     path: Path, data: Buffer, mode: int | None = 0o644, *, directory: Path | None = None
 ) -> None:
-    """Replace a small file atomically and durably: after a crash it has the old bytes or the new ones.
+    """Replace a small file atomically and durably: after a crash it has either the old or the new content.
 
-    It is written in `directory`, by default beside the old one. `mode` None: as the umask and its directory say.
-    Raises OSError.
+    The temporary file is written in `directory`, by default next to `path`. With `mode=None`, the permissions come
+    from the umask and the directory. Raises OSError.
     """
     beside = "" if directory else f"{path.name}.{secrets.token_hex(6)}{TEMPORARY}"
     with AtomicWrite(directory or path.parent, name=beside) as file:
@@ -332,7 +341,7 @@ def move_durably(path: Path, new: Path) -> bool:
 
 @contextlib.contextmanager
 def reported(doing: str, passing: tuple[type[Exception], ...] = (LailaError,)) -> Iterator[None]:
-    """Raise an OSError of the block as StorageError, with the name of the errno as its reason, and what to do."""
+    """Translate an OSError in the block into a StorageError with advice. The errors in `passing` propagate."""
     try:
         yield
     except passing:
@@ -373,11 +382,13 @@ def cache_home() -> Path:
 
 
 def private_directory(base: Path, name: str) -> Path:
-    """`base/name`, made if it is not there with mode 0700. Its content is trusted, so only this user may write there.
+    """Return `base/name`, creating it with mode 0700 if needed. Its content is trusted, so only this user may write.
 
-    A directory that others could change is refused instead of repaired: they may have changed its content already.
+    A directory that others can modify is refused rather than repaired, because they may already have changed it.
 
-    Raises BadConfig when others may write there or another user owns it, StorageError when it cannot be made.
+    Raises:
+        BadConfig: Others may write to the directory, or another user owns it.
+        StorageError: The directory cannot be created.
     """
     advice = "give a local_cache, or set LAILA_STATE_DIR or XDG_CACHE_HOME, where this user may write"
     with reported(f"make the private directory {base} ({advice})"):

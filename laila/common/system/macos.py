@@ -1,4 +1,4 @@
-"""The facts that Linux has in /proc, as macOS gives them, and its small limit of open files.
+"""macOS equivalents of what Linux provides in /proc, and a fix for its low limit on open files.
 
 The layouts and names are those of `sys/mount.h`, fcntl(2) and sysctl(3) of macOS 11 and later.
 """
@@ -48,7 +48,7 @@ def path_of(descriptor: int) -> str:
 
 
 def raise_file_limit() -> None:
-    """Raise the default limit of macOS, 256 open files, to 10,240 (OPEN_MAX). Any other limit was chosen, and stays.
+    """Raise the default limit of macOS, 256 open files, to 10,240 (OPEN_MAX). A non-default limit is left alone.
 
     Three directory replicas keep up to 384 lock files open, and a node takes 4,096 links.
     """

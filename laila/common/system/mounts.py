@@ -70,8 +70,15 @@ _TRANSLATORS = (
 
 @dataclass(frozen=True, slots=True)
 class Mount:
-    """One mounted file system. `options`: those that change locking or caching, sorted; `device`: major:minor; `root`:
-    the mounted part of the file system (not `/` for bind mounts); `point`: the mount point.
+    """One mounted file system.
+
+    Attributes:
+        fstype: The type, such as "ext4" or "nfs4".
+        source: The device or server path that is mounted.
+        options: The options that affect locking or caching, sorted.
+        device: The device number, as "major:minor".
+        root: The mounted part of the file system. It differs from `/` for bind mounts.
+        point: The mount point.
     """
 
     fstype: str
@@ -272,7 +279,7 @@ def remember(root: Path, home: Path | None = None) -> None:
 
 
 class Disk:
-    """The disk on which `path` is, to notice that another one, or the same one again, was mounted in its place."""
+    """The disk that holds `path`. It detects when a disk, another or the same one, is mounted anew in its place."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

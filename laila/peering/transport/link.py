@@ -140,9 +140,7 @@ class Link(Multiplexer):
             entry[0].failed(lost)
 
     def refuse(self, error: LailaError) -> None:
-        """Send a goodbye with the reason, then close the link. For a side that broke a rule or is no longer
-        accepted.
-        """
+        """Send a goodbye with the reason and close the link, because the peer broke a rule or is no longer allowed."""
         with self.lock:
             if self.state is not LinkState.CLOSED and self.established:
                 self.session.goodbye(type(error).__name__, error.message)
@@ -239,8 +237,9 @@ class Link(Multiplexer):
             self.flush_locked()
 
     def retire_duplicate(self) -> bool:
-        """Say goodbye because the two nodes have another link, but not before all calls have their answers. Return
-        whether this link takes no more calls.
+        """Retire this link because the two nodes have another one, and return whether it takes no more calls.
+
+        The goodbye is sent only once all calls have been answered.
         """
         with self.lock:
             if self.state is not LinkState.OPEN or self.session.said_goodbye:
