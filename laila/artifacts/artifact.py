@@ -23,10 +23,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from laila.artifacts import layout, provenance
 from laila.artifacts.contents import PendingBlock
-from laila.artifacts.encryption import ItemKey, check_switch
+from laila.artifacts.encryption import ItemKey, check_bool
 from laila.artifacts.file_writer import FileIdentity, FileOutput, FileWriter, Saved
 from laila.artifacts.input_buffer import READ_UP_TO, InputBuffer
-from laila.artifacts.items import ItemList, also_named, now
+from laila.artifacts.items import ItemList, keyword_aliases, now_us
 from laila.artifacts.layout import Version, Versioned
 from laila.artifacts.reading import ParsedFile, read
 from laila.artifacts.signing import Signer, ascii_agent_id, check_agent_id, default_identity
@@ -60,15 +60,17 @@ class Artifact(ItemList, Versioned):
         secret: str | EllipsisType = ...,
     ) -> None:
         if not isinstance(agent_id, FileIdentity):
-            agent_id = FileIdentity(check_agent_id(agent_id), uuid.uuid4().bytes, uuid.uuid4().bytes, now())
+            agent_id = FileIdentity(
+                check_agent_id(agent_id), uuid.uuid4().bytes, uuid.uuid4().bytes, now_us()
+            )
         super().__init__(agent_id)
-        self._next: Version | None = None
+        self._next_version: Version | None = None
         self._findings: list[Finding] | None = None
         self._unusual: list[Finding] = []
         self._written_valid = False
         """Whether this object made its document in memory while it was `known_valid`."""
         private = (
-            secret is not ... if enable_privacy is None else check_switch("enable_privacy", enable_privacy)
+            secret is not ... if enable_privacy is None else check_bool("enable_privacy", enable_privacy)
         )
         if secret is not ...:
             if not private:
@@ -83,7 +85,7 @@ class Artifact(ItemList, Versioned):
         return cls(agent_id)
 
     @classmethod
-    @also_named(filepath="path")
+    @keyword_aliases(filepath="path")
     def load(
         cls, path: str | os.PathLike[str], *, trust: TrustSet | None = None, read_up_to: int = READ_UP_TO
     ) -> Artifact:
@@ -93,17 +95,17 @@ class Artifact(ItemList, Versioned):
         Raises: OSError unchanged (FileNotFoundError, …), NotAnArtifact, UnsupportedVersion, ArtifactCorrupt; with
         `trust` also Unsigned and UntrustedSigner.
         """
-        return cls._of(InputBuffer.open(path, read_up_to=read_up_to), trust)
+        return cls._from_buffer(InputBuffer.open(path, read_up_to=read_up_to), trust)
 
     @classmethod
     def from_bytes(
         cls, data: bytes | bytearray | memoryview, *, trust: TrustSet | None = None, path: str = ""
     ) -> Artifact:
         """The artifact in a buffer, which must not change while it is used. `path` is for messages."""
-        return cls._of(InputBuffer(memoryview(data).toreadonly(), path), trust)
+        return cls._from_buffer(InputBuffer(memoryview(data).toreadonly(), path), trust)
 
     @classmethod
-    def _of(cls, source: InputBuffer, trust: TrustSet | None) -> Artifact:
+    def _from_buffer(cls, source: InputBuffer, trust: TrustSet | None) -> Artifact:
         document = read(source)
         header = document.header
         did, signer = header.did.rstrip(b"\0").decode("utf-8", "replace"), document.security.get("signer_id")
@@ -176,7 +178,7 @@ class Artifact(ItemList, Versioned):
         """The versions in its lineage, oldest first. Raises ArtifactCorrupt when verification fails."""
         if self._document is None:
             return ()
-        self._require_checked()
+        self._require_verified()
         return tuple(version for _, version in self._parsed("a lineage block", self._document.versions))
 
     @property
@@ -184,7 +186,7 @@ class Artifact(ItemList, Versioned):
         """The signed entries that say which agent did what, as loaded or saved last. Raises ArtifactCorrupt."""
         if self._document is None:
             return []
-        self._require_checked()
+        self._require_verified()
         return self._parsed("its provenance", partial(provenance.parse, self._document.provenance))
 
     @property
@@ -197,7 +199,7 @@ class Artifact(ItemList, Versioned):
         return (
             (old is None or ((self._written_valid or self._findings == []) and not old.source.mapped))
             and all(draft.source is None for draft in self._drafts)
-            and provenance.plain(self.agent_id)
+            and provenance.is_plain_agent_id(self.agent_id)
         )
 
     def __repr__(self) -> str:
@@ -214,8 +216,8 @@ class Artifact(ItemList, Versioned):
         try:
             return parse()
         except ValueError as error:
-            words = f"{self.path or 'the artifact'}: {what} cannot be read: {error}"
-            raise ArtifactCorrupt(words, path=self.path or "") from error
+            message = f"{self.path or 'the artifact'}: {what} cannot be read: {error}"
+            raise ArtifactCorrupt(message, path=self.path or "") from error
 
     # ---- versions and copies ----
 
@@ -229,7 +231,7 @@ class Artifact(ItemList, Versioned):
         """
         version = Version(name, sequence, parent, fence, tombstone=tombstone)
         with self._lock:
-            self._next = version
+            self._next_version = version
 
     def copy(self, agent_id: str | None = None) -> Artifact:
         """A new artifact with this one's items, without its history: to continue under another name or agent.
@@ -239,7 +241,7 @@ class Artifact(ItemList, Versioned):
         other = Artifact(ascii_agent_id(self.agent_id) if agent_id is None else agent_id)
         other._key = self._key
         for item in self._items():
-            other._drafts.append(replace(item, block_id=uuid.uuid4().bytes, timestamp=now()))
+            other._drafts.append(replace(item, block_id=uuid.uuid4().bytes, timestamp=now_us()))
         return other
 
     def as_loaded(self) -> Artifact:
@@ -258,7 +260,7 @@ class Artifact(ItemList, Versioned):
         document = self._document
         if document is None:
             return [Finding(UNSIGNED, "the artifact", "was never saved, so it is not signed", 0)]
-        findings = list(self._checked(document))
+        findings = list(self._verify_once(document))
         if self._drafts:
             findings.append(
                 Finding(
@@ -267,13 +269,13 @@ class Artifact(ItemList, Versioned):
             )
         if any(finding.kind == UNSIGNED for finding in findings):
             return findings
-        key, who = document.public_key, document.security.get("signer_id")
+        key, signer_id = document.public_key, document.security.get("signer_id")
         try:
             version = document.newest()
         except ValueError:
             version = None
         return findings + untrusted(
-            trust, key, version, document.header.security_at, f"{str(who)[:80]!r} with "
+            trust, key, version, document.header.security_at, f"{str(signer_id)[:80]!r} with "
         )
 
     @property
@@ -283,10 +285,10 @@ class Artifact(ItemList, Versioned):
         They are read nevertheless. `copy` makes an artifact without them.
         """
         if self._document is not None:
-            self._checked(self._document)
+            self._verify_once(self._document)
         return list(self._unusual)
 
-    def _checked(self, document: ParsedFile) -> list[Finding]:
+    def _verify_once(self, document: ParsedFile) -> list[Finding]:
         with self._lock:
             if self._findings is None:
                 check = Verification(document)
@@ -305,7 +307,7 @@ class Artifact(ItemList, Versioned):
         """Whether the file that was loaded or saved last fails `verify`. An unsigned file does: it proves nothing."""
         if self._document is None:
             return False
-        self._checked(self._document)
+        self._verify_once(self._document)
         return not self.as_loaded().verify(trust)  # without what was added since
 
     def require(self, trust: TrustSet | None = None) -> None:
@@ -315,18 +317,18 @@ class Artifact(ItemList, Versioned):
                 findings, self.path or "", None if self._document is None else self._document.public_key
             )
 
-    def _require_checked(self) -> None:
+    def _require_verified(self) -> None:
         """Verify it before content is returned; an unsigned file is accepted. Raises ArtifactCorrupt."""
         assert self._document is not None
-        if findings := self._checked(self._document):
-            self._refuse_damage(findings)
+        if findings := self._verify_once(self._document):
+            self._raise_for_damage(findings)
 
-    def _refuse_damage(self, findings: list[Finding]) -> None:
+    def _raise_for_damage(self, findings: list[Finding]) -> None:
         raise_for([finding for finding in findings if finding.kind != UNSIGNED], self.path or "", None)
 
     # ---- saving ----
 
-    @also_named(filepath="path")
+    @keyword_aliases(filepath="path")
     def save(
         self,
         path: str | os.PathLike[str],
@@ -350,18 +352,18 @@ class Artifact(ItemList, Versioned):
         target = Path(path)
         if not target.name or "\0" in str(target):
             raise BadValue(f"{os.fspath(path)!r} names no file; give the path of the .maif file to write")
-        signer = self._signer(sign, key, stacklevel=4)  # `also_named` adds a frame
-        with self._lock, FileOutput(target, read_up_to) as sheet:
-            added, asked = len(self._drafts), self._next
-            writing = self._writing(signer)
-            if writing is None:
+        signer = self._signer(sign, key, stacklevel=4)  # `keyword_aliases` adds a frame
+        with self._lock, FileOutput(target, read_up_to) as output:
+            added, requested = len(self._drafts), self._next_version
+            writer = self._make_writer(signer)
+            if writer is None:
                 assert self._document is not None
-                sheet.place(0, [self._document.source.view(0, self._document.source.size)])
+                output.write_at(0, [self._document.source.view(0, self._document.source.size)])
             else:
-                written = read(writing.write(sheet))  # before it replaces the old version: it may be damaged
-            sheet.publish(durable=durable, before=before_publish)
-            if writing is not None:
-                self._become(written, added, asked)
+                written = read(writer.write(output))  # before it replaces the old version: it may be damaged
+            output.publish(durable=durable, before=before_publish)
+            if writer is not None:
+                self._adopt_written(written, added, requested)
             assert self._document is not None
             size = self._document.source.size
             return Saved(os.fspath(target), self.root, self.digest, size, self.sequence)
@@ -370,13 +372,13 @@ class Artifact(ItemList, Versioned):
         """The file that `save` would write. Afterwards the artifact is in the same state as after a save."""
         signer = self._signer(sign, key)
         with self._lock:
-            added, asked = len(self._drafts), self._next
-            writing = self._writing(signer)
-            if writing is None:
+            added, requested = len(self._drafts), self._next_version
+            writer = self._make_writer(signer)
+            if writer is None:
                 assert self._document is not None
                 return self._document.source.read(0, self._document.source.size)
-            known_valid, data = self.known_valid and signer is not None, writing.to_bytes()
-            self._become(read(InputBuffer(data, self.path or "")), added, asked)
+            known_valid, data = self.known_valid and signer is not None, writer.to_bytes()
+            self._adopt_written(read(InputBuffer(data, self.path or "")), added, requested)
             self._written_valid = known_valid
             return data
 
@@ -393,10 +395,10 @@ class Artifact(ItemList, Versioned):
         )
         return None
 
-    def _writing(self, signer: Signer | None) -> FileWriter | None:
+    def _make_writer(self, signer: Signer | None) -> FileWriter | None:
         """The writer for the next version; None when nothing changed."""
         old = self._document
-        same = (
+        same_signer = (
             old is not None
             and old.signed == (signer is not None)
             and old.public_key == (None if signer is None else signer.public_key)
@@ -404,11 +406,11 @@ class Artifact(ItemList, Versioned):
         drafts = [*self._drafts]
         version = self._version(signer)
         if old is not None:
-            if same and self._findings is None:  # its blocks are copied with their signatures
-                self._refuse_damage(Verification(old).content())
+            if same_signer and self._findings is None:  # its blocks are copied with their signatures
+                self._raise_for_damage(Verification(old).content())
             else:
-                self._require_checked()
-            if same and not drafts and version is None:
+                self._require_verified()
+            if same_signer and not drafts and version is None:
                 return None
             if old.header.did.rstrip(b"\0") != (layout.DID_PREFIX + ascii_agent_id(self.agent_id)).encode():
                 raise BadValue(
@@ -416,11 +418,13 @@ class Artifact(ItemList, Versioned):
                     "form that is only read here: go on with a copy()"
                 )
         if version is not None:
-            drafts.append(PendingBlock(b"META", version.encode(), layout.LINEAGE, uuid.uuid4().bytes, now()))
-        return FileWriter(self._identity, signer, drafts, old, again=old is not None and not same)
+            drafts.append(
+                PendingBlock(b"META", version.encode(), layout.LINEAGE, uuid.uuid4().bytes, now_us())
+            )
+        return FileWriter(self._identity, signer, drafts, old, sign_again=old is not None and not same_signer)
 
     def _version(self, signer: Signer | None) -> Version | None:
-        version, before = self._next, self.version
+        version, before = self._next_version, self.version
         if version is None:
             if before is None or not self._drafts:
                 return None
@@ -435,18 +439,18 @@ class Artifact(ItemList, Versioned):
                 f"{before.name!r}, which this artifact is; to go on under another name, copy() it"
             )
         certificate = "" if signer is None or signer.certificate is None else signer.certificate.hex()
-        facts = version.name, version.sequence, version.parent, version.fence
-        return Version(*facts, time.time(), certificate, tombstone=version.tombstone)
+        fields = version.name, version.sequence, version.parent, version.fence
+        return Version(*fields, time.time(), certificate, tombstone=version.tombstone)
 
-    def _become(self, written: ParsedFile, added: int, asked: Version | None) -> None:
+    def _adopt_written(self, written: ParsedFile, added: int, requested: Version | None) -> None:
         """Continue from the file that was just written. It is not trusted: it is verified when it is used.
 
-        It has the first `added` drafts, and the version `asked`. Blocks that were added during the write are kept for
+        It has the first `added` drafts, and the version `requested`. Blocks that were added during the write are kept for
         the next save.
         """
         self._document = written
         self._drafts = self._drafts[added:]
-        self._next = None if self._next is asked else self._next
+        self._next_version = None if self._next_version is requested else self._next_version
         self._findings, self._written_valid = None, False
 
 

@@ -24,10 +24,10 @@ MAX_DEPTH = 64
 """The deepest nesting of JSON in a file."""
 
 
-def json_bytes(what: str, value: Any, **form: Any) -> bytes:
+def json_bytes(what: str, value: Any, **options: Any) -> bytes:
     """The value as JSON text. Raises UnsupportedType for other types, BadValue for what JSON or UTF-8 cannot hold."""
     try:
-        return _encoder(**form).encode(value).encode()
+        return _encoder(**options).encode(value).encode()
     except TypeError as error:
         raise UnsupportedType(
             f"{what} must be JSON: texts, numbers, lists, maps with text keys; {error}"
@@ -39,8 +39,8 @@ def json_bytes(what: str, value: Any, **form: Any) -> bytes:
 
 
 @functools.cache
-def _encoder(**form: Any) -> json.JSONEncoder:
-    return json.JSONEncoder(allow_nan=False, **form)
+def _encoder(**options: Any) -> json.JSONEncoder:
+    return json.JSONEncoder(allow_nan=False, **options)
 
 
 def canonical(value: Any) -> bytes:
@@ -59,7 +59,7 @@ def load_json(raw: bytes, *, constant: Callable[[str], Any] | None = None) -> An
         if constant is None:
             value = _DECODER.decode(raw.decode(json.detect_encoding(raw), "surrogatepass"))  # as `json.loads`
         else:
-            value = json.loads(raw, parse_constant=constant, object_pairs_hook=_object)
+            value = json.loads(raw, parse_constant=constant, object_pairs_hook=_object_without_duplicates)
     except RecursionError as error:
         raise ValueError("it is nested too deeply") from error
     _check_depth(value, raw)
@@ -72,22 +72,22 @@ def _check_depth(value: Any, raw: bytes) -> None:
         return
     layer = [value]
     for _ in range(MAX_DEPTH):
-        layer = [inner for outer in layer for inner in _inside(outer)]
+        layer = [inner for outer in layer for inner in _children(outer)]
         if not layer:
             return
     raise BadValue(f"its JSON is nested more than {MAX_DEPTH} deep")
 
 
-def _inside(value: Any) -> list[Any]:
+def _children(value: Any) -> list[Any]:
     inner = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else ()
     return [one for one in inner if isinstance(one, dict | list | tuple)]
 
 
-def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    made = dict(pairs)
-    if len(made) != len(pairs):
+def _object_without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    result = dict(pairs)
+    if len(result) != len(pairs):
         raise ValueError("a key stands twice in one object")
-    return made
+    return result
 
 
 def check_keys(raw: bytes) -> None:
@@ -98,11 +98,11 @@ def check_keys(raw: bytes) -> None:
         raise BadValue(f"this value could not be read again: {error}; use texts as keys") from error
 
 
-def _no_number(word: str) -> None:
-    raise ValueError(f"{word} is no number of JSON")
+def _reject_constant(token: str) -> None:
+    raise ValueError(f"{token} is no number of JSON")
 
 
-_DECODER = json.JSONDecoder(parse_constant=_no_number, object_pairs_hook=_object)
+_DECODER = json.JSONDecoder(parse_constant=_reject_constant, object_pairs_hook=_object_without_duplicates)
 
 
 def load_object(raw: bytes, *, constant: Callable[[str], Any] | None = None) -> dict[str, Any]:

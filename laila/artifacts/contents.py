@@ -14,7 +14,7 @@ from typing import Any
 
 from laila.artifacts.canonical import MAX_METADATA, canonical, check_keys, json_bytes, parse_metadata
 from laila.artifacts.input_buffer import InputBuffer
-from laila.artifacts.layout import BLOCK_HEADER, MAX_BLOCK, NO_HASH, word_of
+from laila.artifacts.layout import BLOCK_HEADER, MAX_BLOCK, NO_HASH, type_name
 from laila.errors import BadValue, NotAnArtifact, UnsupportedType
 
 JSON = "application/json"
@@ -53,7 +53,7 @@ class PendingBlock:
         return self.offset + BLOCK_HEADER
 
 
-def labels(title: Title, metadata: Metadata) -> dict[str, Any]:
+def merge_title(title: Title, metadata: Metadata) -> dict[str, Any]:
     """The caller's metadata, with the title under "title". `maif_api` has the metadata in the place of the title."""
     if metadata is not None and not isinstance(metadata, Mapping):
         raise UnsupportedType(
@@ -66,12 +66,12 @@ def labels(title: Title, metadata: Metadata) -> dict[str, Any]:
     raise UnsupportedType(f"a title is text, not {type(title).__name__}")
 
 
-def metadata_of(title: Title, metadata: Metadata, **more: Any) -> bytes:
-    """A block's metadata as stored: the caller's `labels`, and the fields of the kind of block."""
-    whole = labels(title, metadata) | more
-    if wrong := [key for key in whole if not isinstance(key, str)]:
-        raise UnsupportedType(f"metadata is a map with text keys, not {wrong[0]!r}")
-    raw = canonical(whole)
+def metadata_of(title: Title, metadata: Metadata, **extra: Any) -> bytes:
+    """A block's metadata as stored: the caller's `merge_title`, and the fields of the kind of block."""
+    combined = merge_title(title, metadata) | extra
+    if invalid := [key for key in combined if not isinstance(key, str)]:
+        raise UnsupportedType(f"metadata is a map with text keys, not {invalid[0]!r}")
+    raw = canonical(combined)
     if len(raw) > MAX_METADATA:
         raise BadValue(
             f"metadata of {len(raw)} bytes; at most {MAX_METADATA} fit, the rest belongs into the data"
@@ -164,21 +164,21 @@ def compressed(floats: bytes) -> bytes | None:
     The first bytes of all values come first, then the second ones, and so on. Each of these planes gets its own Huffman
     code, because only sign and exponent are predictable.
     """
-    packer = zlib.compressobj(strategy=zlib.Z_HUFFMAN_ONLY)
-    planes = [packer.compress(floats[plane::4]) + packer.flush(zlib.Z_BLOCK) for plane in range(4)]
-    data = b"".join([*planes, packer.flush()])
+    compressor = zlib.compressobj(strategy=zlib.Z_HUFFMAN_ONLY)
+    planes = [compressor.compress(floats[plane::4]) + compressor.flush(zlib.Z_BLOCK) for plane in range(4)]
+    data = b"".join([*planes, compressor.flush()])
     return data if len(data) + len(CONTENT_TYPE) + len(COMPRESSED) + 8 < len(floats) else None
 
 
 def _decompressed(data: memoryview) -> memoryview | None:
     """The values that `compressed` was given; None for bytes that it cannot have made."""
-    unpacker = zlib.decompressobj()
+    decompressor = zlib.decompressobj()
     try:
-        planes = unpacker.decompress(data, MAX_RATIO * len(data))
+        planes = decompressor.decompress(data, MAX_RATIO * len(data))
     except zlib.error:
         return None
-    count, odd = divmod(len(planes), 4)
-    if odd or not unpacker.eof:
+    count, remainder = divmod(len(planes), 4)
+    if remainder or not decompressor.eof:
         return None
     floats = bytearray(len(planes))
     for plane in range(4):
@@ -200,19 +200,19 @@ def item(index: int, block: PendingBlock) -> dict[str, Any]:
     `content` is the text, the parsed value of a JSON block, a (rows, dimensions) view of float32, or the bytes (a view
     above 1 MiB). `text` has the text of texts and JSON, else it is empty.
     """
-    word, data, metadata = word_of(block.kind), memoryview(block.data), parse_metadata(block.metadata)
+    item_type, data, metadata = type_name(block.kind), memoryview(block.data), parse_metadata(block.metadata)
     text, content = "", _bytes(data)
-    if word == "text":
+    if item_type == "text":
         text = content = bytes(data).decode("utf-8", "replace")
         if metadata.get(CONTENT_TYPE) == JSON:
-            word, content = "json", _parsed(text)
-    elif word == "embeddings":
+            item_type, content = "json", _parsed(text)
+    elif item_type == "embeddings":
         content = _matrix(data, metadata)
     elif metadata.get(CONTENT_TYPE) == COMPRESSED and (floats := _decompressed(data)) is not None:
-        word, content = "embeddings", _matrix(floats, metadata)
+        item_type, content = "embeddings", _matrix(floats, metadata)
     return {
         "index": index,
-        "type": word,
+        "type": item_type,
         "title": str(metadata.get("title", "")),
         "text": text,
         "content": content,

@@ -22,7 +22,7 @@ PRIVATE = canonical({"type": "laila.private"})
 MAX_ENCRYPTED = (1 << 31) - 64
 """Bytes of one item; `cryptography` takes less than 2 GiB in one call."""
 _SCHEME = b"laila items, version 1"
-_NONCE, _TAG, _FRONT = 12, 16, 8
+_NONCE, _TAG, _HEADER = 12, 16, 8
 _METADATA = b'{"cipher": "AES-256-GCM", "key_id": "%b", "type": "laila.encrypted"}'
 _ENCRYPTED = re.compile(_METADATA % b"([0-9a-f]{16})")
 
@@ -33,7 +33,7 @@ def key_id_of(block: PendingBlock) -> bytes | None:
     return None if found is None else found[1]
 
 
-def check_switch(name: str, value: object) -> bool:
+def check_bool(name: str, value: object) -> bool:
     """Return True or False. Raises UnsupportedType: a secret in its place would select the identity's key."""
     if not isinstance(value, bool):
         raise UnsupportedType(
@@ -84,11 +84,11 @@ class ItemKey:
         from cryptography.exceptions import InvalidTag
 
         try:
-            if not _NONCE + _FRONT + _TAG <= len(block.data) < 1 << 31:
+            if not _NONCE + _HEADER + _TAG <= len(block.data) < 1 << 31:
                 raise ValueError("no encrypted item has its size")
             plain = memoryview(self._cipher.decrypt(block.data[:_NONCE], block.data[_NONCE:], _SCHEME))
-            end = _FRONT + int.from_bytes(plain[4:_FRONT], "big")
-            metadata = bytes(plain[_FRONT : min(end, _FRONT + MAX_METADATA)])
+            end = _HEADER + int.from_bytes(plain[4:_HEADER], "big")
+            metadata = bytes(plain[_HEADER : min(end, _HEADER + MAX_METADATA)])
             parse_metadata(metadata)
         except (InvalidTag, ValueError) as error:
             raise ArtifactCorrupt(

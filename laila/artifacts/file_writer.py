@@ -29,21 +29,21 @@ from laila.artifacts.canonical import MAX_ALL_METADATA, MerkleTree, content_hash
 from laila.artifacts.contents import PendingBlock, check_size
 from laila.artifacts.input_buffer import READ_UP_TO, InputBuffer, private_map
 from laila.artifacts.layout import FILE_HEADER, FOOTER, NO_HASH, NO_SIGNATURE, Block, FileHeader
-from laila.artifacts.provenance import Chain, resigned
+from laila.artifacts.provenance import Chain, sign_again
 from laila.artifacts.reading import MAX_PROVENANCE, ParsedFile
-from laila.artifacts.signing import SIGNATURE, Signer, did_of, in_parallel
+from laila.artifacts.signing import SIGNATURE_COST, Signer, did_of, run_jobs
 from laila.codec import Buffer
 from laila.common import buffers
 from laila.common.system.durable_files import TEMPORARY, fsync, reported, sync_directory
 from laila.common.system.mounts import mount_of
 from laila.errors import ArtifactCorrupt, BadValue
 
-LARGE = 1 << 20
+LARGE_BLOCK = 1 << 20
 """Blocks of at least this many bytes are signed in place."""
-TOGETHER = 16 << 20
+IN_MEMORY_LIMIT = 16 << 20
 """Smaller blocks are joined in memory when together they have fewer bytes than this."""
 _CHUNK = 8 << 20
-_MOST_PIECES = 512
+_MAX_BUFFERS = 512
 """The most pieces in one system call; the kernel accepts 1024."""
 
 
@@ -73,7 +73,7 @@ class FileOutput:
             undo.pop_all()
         return self
 
-    def may_map(self) -> None:
+    def check_mappable(self) -> None:
         """Find out whether this file may be mapped. Small files do not need it."""
         with contextlib.suppress(OSError):  # StorageError is an OSError; without /proc the file is not mapped
             self.signs_in_place = mount_of(self.path.parent).one_kernel
@@ -85,11 +85,11 @@ class FileOutput:
             with contextlib.suppress(OSError):
                 self._temporary.unlink()
 
-    def place(self, at: int, pieces: Sequence[Buffer]) -> None:
+    def write_at(self, at: int, pieces: Sequence[Buffer]) -> None:
         with reported(f"write {self.path}"):
-            for begin in range(0, len(pieces), _MOST_PIECES):
+            for begin in range(0, len(pieces), _MAX_BUFFERS):
                 at = self._write(
-                    at, [memoryview(piece).cast("B") for piece in pieces[begin : begin + _MOST_PIECES]]
+                    at, [memoryview(piece).cast("B") for piece in pieces[begin : begin + _MAX_BUFFERS]]
                 )
 
     def _write(self, at: int, views: list[memoryview]) -> int:
@@ -171,53 +171,56 @@ class Saved:
 
 @dataclass(slots=True)
 class FileWriter:
-    """Writes one file. The blocks of the document `old` come first; `again`: sign them with this key."""
+    """Writes one file. The blocks of the document `old` come first; `sign_again`: sign them with this key."""
 
     identity: FileIdentity
     signer: Signer | None
     drafts: Sequence[PendingBlock]
     old: ParsedFile | None = None
-    again: bool = False
+    sign_again: bool = False
     blocks: list[PendingBlock] = field(default_factory=list)
-    """Those that are signed: `drafts`, and with `again` the old ones before them."""
+    """Those that are signed: `drafts`, and with `sign_again` the old ones before them."""
     body_end: int = 0
     """The offset of the end of the blocks."""
     root: bytes = NO_HASH
 
     @property
-    def _new_at(self) -> int:
+    def _append_offset(self) -> int:
         return FILE_HEADER if self.old is None else self.old.header.provenance_at
 
     @property
     def small(self) -> bool:
         """Whether the file is built in memory."""
-        if any(map(_large, self.drafts)):
+        if any(map(_is_large, self.drafts)):
             return False
-        return sum(draft.size for draft in self.drafts) + (self._new_at if self.again else 0) < TOGETHER
+        return (
+            sum(draft.size for draft in self.drafts) + (self._append_offset if self.sign_again else 0)
+            < IN_MEMORY_LIMIT
+        )
 
     def to_bytes(self) -> bytes:
         """The whole file."""
         self._sign()
         return b"".join(self._pieces())
 
-    def write(self, sheet: FileOutput) -> InputBuffer:
-        """Write the whole file to `sheet`, and return its bytes."""
+    def write(self, output: FileOutput) -> InputBuffer:
+        """Write the whole file to `output`, and return its bytes."""
         if self.small and self.old is None:
             data = self.to_bytes()
-            sheet.place(0, [data])
-            return InputBuffer(data, str(sheet.path))
-        sheet.may_map()
-        self._sign(None if self.small else sheet)
+            output.write_at(0, [data])
+            return InputBuffer(data, str(output.path))
+        output.check_mappable()
+        self._sign(None if self.small else output)
         pieces = self._pieces()
         if self.small:
-            sheet.place(0, pieces)
+            output.write_at(0, pieces)
         else:
-            sheet.place(0, pieces[: 1 if self.old is None or self.again else 2])
+            output.write_at(0, pieces[: 1 if self.old is None or self.sign_again else 2])
             for block in self.blocks:  # `_sign` has written the bodies of the large ones
-                body = [] if _large(block) else [block.data, block.metadata]
-                sheet.place(block.offset, [block.header, *body])
-            sheet.place(self.body_end, pieces[-4:])
-        return sheet.source()
+                body = [] if _is_large(block) else [block.data, block.metadata]
+                output.write_at(block.offset, [block.header, *body])
+            output.write_at(self.body_end, pieces[-4:])
+        return output.source()
 
     # ---- blocks ----
 
@@ -229,8 +232,8 @@ class FileWriter:
             raise BadValue(
                 f"more than {MAX_ALL_METADATA} bytes of metadata in one artifact; put it into the data"
             )
-        self.blocks, at = [*self.drafts], self._new_at
-        if self.old is not None and self.again:
+        self.blocks, at = [*self.drafts], self._append_offset
+        if self.old is not None and self.sign_again:
             self.blocks, at = [*map(self.old.content, old), *self.drafts], FILE_HEADER
         for block in self.blocks:
             check_size(block.size)
@@ -243,7 +246,7 @@ class FileWriter:
 
     def _chain(self) -> None:
         """Link each block to the one before it, and compute the Merkle root."""
-        kept = [] if self.old is None or self.again else self.old.blocks
+        kept = [] if self.old is None or self.sign_again else self.old.blocks
         tree = MerkleTree(block.content_hash for block in kept)
         previous = kept[-1].content_hash if kept else NO_HASH
         for block in self.blocks:
@@ -251,21 +254,21 @@ class FileWriter:
             tree.add(block.digest)
         self.root = tree.root
 
-    def _sign(self, sheet: FileOutput | None = None) -> None:
-        """Hash, chain and sign the blocks. With `sheet`, the bodies of large ones are written there meanwhile."""
+    def _sign(self, output: FileOutput | None = None) -> None:
+        """Hash, chain and sign the blocks. With `output`, the bodies of large ones are written there meanwhile."""
         self._plan()
-        weight = sum(block.size for block in self.blocks)
+        cost = sum(block.size for block in self.blocks)
         jobs = [partial(self._hash, block) for block in self.blocks]
-        large = [] if sheet is None else list(filter(_large, self.blocks))
-        if sheet is not None:
-            jobs += [partial(sheet.place, one.data_at, [one.data, one.metadata]) for one in large]
+        large = [] if output is None else list(filter(_is_large, self.blocks))
+        if output is not None:
+            jobs += [partial(output.write_at, one.data_at, [one.data, one.metadata]) for one in large]
         with self._trimming():
-            in_parallel(jobs, weight=weight)
+            run_jobs(jobs, cost=cost)
         self._chain()
-        written = sheet.mapped() if sheet is not None and large else None
-        heads = [partial(self._head, block, written) for block in self.blocks]
+        written = output.mapped() if output is not None and large else None
+        heads = [partial(self._sign_header, block, written) for block in self.blocks]
         with self._trimming(written):
-            in_parallel(heads, weight=weight + SIGNATURE * len(heads))
+            run_jobs(heads, cost=cost + SIGNATURE_COST * len(heads))
 
     def _unsigned(self, block: PendingBlock) -> Block:
         """The fields of a block's header, without its signature."""
@@ -273,11 +276,11 @@ class FileWriter:
         ids = (block.timestamp, block.block_id, block.previous, block.digest)
         return Block(block.offset, block.size, block.kind, flags, 1, *ids, NO_SIGNATURE, len(block.metadata))
 
-    def _head(self, block: PendingBlock, written: InputBuffer | None) -> None:
+    def _sign_header(self, block: PendingBlock, written: InputBuffer | None) -> None:
         """Sign a block and make its header. `written` has the bodies of large blocks."""
         fields = self._unsigned(block)
         if self.signer is not None:
-            if written is None or not _large(block):
+            if written is None or not _is_large(block):
                 raw = self.signer.sign(b"".join((fields.signed_header, block.data, block.metadata)))
             else:
                 with written.message(fields.signed_header, fields.data_at, fields.body_size) as message:
@@ -290,16 +293,20 @@ class FileWriter:
     def _pieces(self) -> list[Buffer]:
         """The whole file, in order."""
         pieces: list[Buffer] = []
-        if self.old is not None and not self.again:
-            pieces.append(self.old.source.view(FILE_HEADER, self._new_at - FILE_HEADER))
+        if self.old is not None and not self.sign_again:
+            pieces.append(self.old.source.view(FILE_HEADER, self._append_offset - FILE_HEADER))
         for block in self.blocks:
             pieces += [block.header, block.data, block.metadata]
         now = max(
             time.time_ns() // 1000, self.identity.created, *(block.timestamp for block in self.blocks), 0
         )
-        before = b"" if self.old is None or self.again else self.old.index
+        before = b"" if self.old is None or self.sign_again else self.old.index
         index = (self._unsigned(block).index_entry for block in self.blocks)
-        sections = [_sized(self._provenance(now)), _sized(self._security(now)), before + b"".join(index)]
+        sections = [
+            _length_prefixed(self._provenance(now)),
+            _length_prefixed(self._security(now)),
+            before + b"".join(index),
+        ]
         pieces = [self._file_header(now, sections), *pieces, *sections]
         digest = hashlib.sha256()
         with self._trimming():
@@ -311,20 +318,20 @@ class FileWriter:
     def _provenance(self, now: int) -> bytes:
         sign = None if self.signer is None else self.signer.sign
         if self.old is None:
-            chain = Chain(self._acting, sign)
+            chain = Chain(self._signer_id, sign)
             chain.genesis(self.identity.created, self.identity.file_id, self.identity.creator_id)
         else:
             try:
-                raw = resigned(self.old.provenance, sign) if self.again else self.old.provenance
-                chain = Chain(self._acting, sign, raw)
+                raw = sign_again(self.old.provenance, sign) if self.sign_again else self.old.provenance
+                chain = Chain(self._signer_id, sign, raw)
             except ValueError as error:
                 raise ArtifactCorrupt(
                     f"{self.old.path or 'the artifact'} must not be used: its provenance cannot be read: {error}",
                     path=self.old.path,
                 ) from error
         for draft in self.drafts:
-            word = layout.word_of(draft.kind)
-            chain.added(draft.timestamp, word, draft.digest, draft.block_id, len(draft.data))
+            block_type = layout.type_name(draft.kind)
+            chain.added(draft.timestamp, block_type, draft.digest, draft.block_id, len(draft.data))
         chain.finalized(now, self.root, self._count)
         raw = chain.finish()
         if len(raw) > MAX_PROVENANCE:
@@ -334,7 +341,7 @@ class FileWriter:
         return raw
 
     @property
-    def _acting(self) -> str:
+    def _signer_id(self) -> str:
         return (self.signer.agent_id if self.signer is not None else None) or self.identity.agent_id
 
     @property
@@ -344,8 +351,8 @@ class FileWriter:
     def _security(self, now: int) -> bytes:
         algorithm = "none" if self.signer is None else "Ed25519"
         section: dict[str, Any] = {
-            "signer_id": self._acting,
-            "signer_did": did_of(self._acting),
+            "signer_id": self._signer_id,
+            "signer_did": did_of(self._signer_id),
             "public_key": "" if self.signer is None else self.signer.public_key.hex(),
             "key_algorithm": algorithm,
             "signature_algorithm": algorithm,
@@ -385,9 +392,9 @@ class FileWriter:
         return stack
 
 
-def _large(block: PendingBlock) -> bool:
-    return block.size >= LARGE
+def _is_large(block: PendingBlock) -> bool:
+    return block.size >= LARGE_BLOCK
 
 
-def _sized(section: bytes) -> bytes:
+def _length_prefixed(section: bytes) -> bytes:
     return len(section).to_bytes(4, "big") + section

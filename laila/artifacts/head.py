@@ -15,7 +15,7 @@ from itertools import pairwise
 
 from laila.artifacts import layout, provenance
 from laila.artifacts.canonical import content_hash, load_object
-from laila.artifacts.input_buffer import regular
+from laila.artifacts.input_buffer import regular_file_size
 from laila.artifacts.layout import (
     BLOCK_HEADER,
     FILE_HEADER,
@@ -33,7 +33,7 @@ from laila.errors import ArtifactCorrupt
 
 _TAIL = 4096
 """Bytes that are read first from the end of the provenance; some five entries."""
-_MOST = BLOCK_HEADER + layout.MAX_LINEAGE + len(layout.LINEAGE)
+_MAX_LINEAGE_BLOCK = BLOCK_HEADER + layout.MAX_LINEAGE + len(layout.LINEAGE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,17 +63,17 @@ class Head(Versioned):
         Raises: ArtifactCorrupt, Unsigned, UntrustedSigner.
         """
         key = None if self.signer is None else bytes.fromhex(self.signer)
-        found: list[Finding] = []
+        findings: list[Finding] = []
         flags = layout.unpack_file_header(self.header).flags
         if not flags & layout.FILE_SIGNED:
-            found.append(Finding("unsigned", "the file", "is not signed", 8))
+            findings.append(Finding("unsigned", "the file", "is not signed", 8))
         elif key is None or not self._signed(key):
-            found.append(
+            findings.append(
                 Finding("signature", "the head", "was not signed by the key that the file names", SIGNED_PART)
             )
         else:
-            found = untrusted(trust, key, self.version)
-        raise_for(found, self.path, key)
+            findings = untrusted(trust, key, self.version)
+        raise_for(findings, self.path, key)
 
     def _signed(self, key: bytes) -> bool:
         raw = layout.raw_signature(self.header[SIGNED_PART : SIGNED_PART + layout.SIGNATURE_FIELD])
@@ -84,19 +84,19 @@ class Head(Versioned):
         block = layout.unpack_block(0, self.meta)
         raw = layout.raw_signature(block.signature)
         message = block.signed_header + self.meta[BLOCK_HEADER:]
-        return raw is not None and verify_signature(key, raw, message) and self._bound(key, block)
+        return raw is not None and verify_signature(key, raw, message) and self._matches_header(key, block)
 
-    def _bound(self, key: bytes, block: layout.Block) -> bool:
+    def _matches_header(self, key: bytes, block: layout.Block) -> bool:
         """Whether the lineage block is the last block of the version that the header describes."""
         try:
             entries = provenance.last_entries(self.end)
-            whole = all(provenance.entry_hash(entry) == entry["entry_hash"] for entry in entries)
+            hashes_match = all(provenance.entry_hash(entry) == entry["entry_hash"] for entry in entries)
         except ValueError:
             return False
         linked = all(b["previous_entry_hash"] == a["entry_hash"] for a, b in pairwise(entries))
         ends = [entry for entry in entries if not provenance.finalizes(entry, self.root)]
         return (
-            whole
+            hashes_match
             and linked
             and bool(ends)
             and provenance.finalizes(entries[-1], self.root)
@@ -112,9 +112,9 @@ def read_head(path: str | os.PathLike[str]) -> Head:
     name = os.fspath(path)
     descriptor = os.open(name, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     try:
-        size = regular(descriptor, name)
-        front = os.pread(descriptor, FILE_HEADER, 0)
-        header = check_header(front, size, name)
+        size = regular_file_size(descriptor, name)
+        raw_header = os.pread(descriptor, FILE_HEADER, 0)
+        header = check_header(raw_header, size, name)
         section = os.pread(
             descriptor, min(header.index_at - header.security_at, MAX_SECURITY), header.security_at
         )
@@ -129,7 +129,7 @@ def read_head(path: str | os.PathLike[str]) -> Head:
     finally:
         os.close(descriptor)
     signer = None if key is None else key.hex()
-    return Head(front, end[-FOOTER:], meta, name, size, header.root.hex(), version, signer, tail)
+    return Head(raw_header, end[-FOOTER:], meta, name, size, header.root.hex(), version, signer, tail)
 
 
 def _end_of_provenance(descriptor: int, header: layout.FileHeader) -> bytes:
@@ -146,7 +146,9 @@ def _end_of_provenance(descriptor: int, header: layout.FileHeader) -> bytes:
 def _lineage_block(descriptor: int, entry: bytes, header: layout.FileHeader) -> bytes:
     """The last block, if it is a lineage block. Raises ValueError when index and block disagree."""
     offset, size, kind, _ = layout.unpack_index(entry)
-    block = os.pread(descriptor, min(max(size, BLOCK_HEADER), _MOST), min(offset, header.provenance_at))
+    block = os.pread(
+        descriptor, min(max(size, BLOCK_HEADER), _MAX_LINEAGE_BLOCK), min(offset, header.provenance_at)
+    )
     if offset + size != header.provenance_at or len(block) < BLOCK_HEADER:
         raise ValueError("its index does not point to its last block")
     if layout.unpack_block(offset, block).index_entry != entry:

@@ -54,19 +54,19 @@ class InputBuffer:
 
     @classmethod
     def open(
-        cls, path: str | os.PathLike[str], *, read_up_to: int = READ_UP_TO, most: int = sys.maxsize
+        cls, path: str | os.PathLike[str], *, read_up_to: int = READ_UP_TO, max_size: int = sys.maxsize
     ) -> InputBuffer:
         """Read or map a file.
 
-        Raises OSError unchanged, NotAnArtifact when it is no regular file, ArtifactCorrupt for more than `most` bytes.
+        Raises OSError unchanged, NotAnArtifact when it is no regular file, ArtifactCorrupt for more than `max_size` bytes.
         """
         name = os.fspath(path)
         descriptor = os.open(name, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
         try:
-            size = regular(descriptor, name)
-            if size > most:
+            size = regular_file_size(descriptor, name)
+            if size > max_size:
                 raise ArtifactCorrupt(
-                    f"{name} has {size} bytes; at most {most} are read: check its origin", path=name
+                    f"{name} has {size} bytes; at most {max_size} are read: check its origin", path=name
                 )
             if size > read_up_to:
                 if not mount_of(descriptor).one_kernel:
@@ -76,7 +76,7 @@ class InputBuffer:
                 return source
             memory = buffers.read(descriptor, size)
             if len(memory) < size:
-                raise _shortened(name)
+                raise _truncated_error(name)
             return cls(memory, name)
         finally:
             if descriptor >= 0:
@@ -86,7 +86,7 @@ class InputBuffer:
         if self._descriptor >= 0:
             os.close(self._descriptor)
 
-    def _require(self, at: int, size: int) -> None:
+    def _check_readable(self, at: int, size: int) -> None:
         """Read these bytes of a map, each time: the disk may have failed since the last time. Raises StorageError."""
         if self._descriptor < 0:
             return
@@ -94,7 +94,7 @@ class InputBuffer:
             for begin in range(at, at + size, len(_scratch)):
                 checkpoint()
                 if not os.preadv(self._descriptor, [_scratch[: at + size - begin]], begin):
-                    raise _shortened(self.path)
+                    raise _truncated_error(self.path)
 
     @property
     def mapped(self) -> bool:
@@ -102,32 +102,32 @@ class InputBuffer:
 
     def view(self, at: int, size: int) -> memoryview:
         """A read-only view of these bytes, without a copy."""
-        self._require(at, size)
+        self._check_readable(at, size)
         return self._view[at : at + size].toreadonly()
 
     def read(self, at: int, size: int) -> bytes:
-        self._require(at, size)
+        self._check_readable(at, size)
         return bytes(self._view[at : at + size])
 
     @contextmanager
-    def message(self, front: bytes, at: int, size: int) -> Iterator[bytes | memoryview]:
-        """`front` and the `size` bytes from `at` on, in one piece."""
-        begin = at - len(front)
-        self._require(begin, len(front) + size)
+    def message(self, prefix: bytes, at: int, size: int) -> Iterator[bytes | memoryview]:
+        """`prefix` and the `size` bytes from `at` on, in one piece."""
+        begin = at - len(prefix)
+        self._check_readable(begin, len(prefix) + size)
         if size <= JOINED_UP_TO or self._view.readonly:
-            yield front + self._view[at : at + size]
+            yield prefix + self._view[at : at + size]
             return
-        place = (begin // _PAGE * _PAGE, -(-at // _PAGE) * _PAGE, begin)
+        patch = (begin // _PAGE * _PAGE, -(-at // _PAGE) * _PAGE, begin)
         before = bytes(self._view[begin:at])
         with self._guard:  # `_trim` in between would drop the changed page
-            self._patched.add(place)
-            self._view[begin:at] = front
+            self._patched.add(patch)
+            self._view[begin:at] = prefix
         try:
             yield self._view[begin : at + size]
         finally:
             with self._guard:
                 self._view[begin:at] = before
-                self._patched.discard(place)
+                self._patched.discard(patch)
 
     @contextmanager
     def trimming(self) -> Iterator[None]:
@@ -135,10 +135,10 @@ class InputBuffer:
         if self._map is None or self.size < _TRIM_FROM or not hasattr(mmap, "MADV_DONTNEED"):
             yield
             return
-        over = threading.Event()
+        stop = threading.Event()
 
         def work() -> None:
-            while not over.wait(TRIM_EVERY):
+            while not stop.wait(TRIM_EVERY):
                 self._trim()
 
         thread = threading.Thread(target=work, name="laila-artifact-trim", daemon=True)
@@ -146,7 +146,7 @@ class InputBuffer:
         try:
             yield
         finally:
-            over.set()
+            stop.set()
             thread.join()
 
     def _trim(self) -> None:
@@ -175,7 +175,7 @@ def _mapped_copy(descriptor: int, size: int, name: str) -> mmap.mmap:
             else:
                 count = os.sendfile(copy.fileno(), descriptor, done, min(size - done, 64 << 20))
             if not count:
-                raise _shortened(name)
+                raise _truncated_error(name)
             done += count
         return private_map(copy.fileno(), size)
 
@@ -186,7 +186,7 @@ def private_map(descriptor: int, size: int) -> mmap.mmap:
     return mmap.mmap(descriptor, size, flags=flags, prot=mmap.PROT_READ | mmap.PROT_WRITE)
 
 
-def regular(descriptor: int, name: str) -> int:
+def regular_file_size(descriptor: int, name: str) -> int:
     """The size of an open file. Raises NotAnArtifact for pipes, devices and directories."""
     status = os.fstat(descriptor)
     if not stat.S_ISREG(status.st_mode):
@@ -194,5 +194,5 @@ def regular(descriptor: int, name: str) -> int:
     return status.st_size
 
 
-def _shortened(name: str) -> ArtifactCorrupt:
+def _truncated_error(name: str) -> ArtifactCorrupt:
     return ArtifactCorrupt(f"{name} was shortened while it was read; load it again", path=name)

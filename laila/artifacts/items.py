@@ -22,7 +22,7 @@ from typing import Any, ParamSpec, Self, TypeVar
 from laila.artifacts import contents, layout
 from laila.artifacts.canonical import parse_metadata
 from laila.artifacts.contents import Metadata, PendingBlock, Title
-from laila.artifacts.encryption import CIPHER, PRIVATE, ItemKey, check_switch, key_id_of
+from laila.artifacts.encryption import CIPHER, PRIVATE, ItemKey, check_bool, key_id_of
 from laila.artifacts.file_writer import FileIdentity
 from laila.artifacts.input_buffer import InputBuffer
 from laila.artifacts.reading import ParsedFile
@@ -33,17 +33,19 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def also_named(**ours: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
+def keyword_aliases(**aliases: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Let a function take keyword arguments under other names too, given as `other="ours"`."""
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         @functools.wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> T:
-            for other in ours:
-                if other in kwargs:
-                    if ours[other] in kwargs:
-                        raise BadValue(f"{other}= is another name for {ours[other]}=; give only one of them")
-                    kwargs[ours[other]] = kwargs.pop(other)
+            for alias in aliases:
+                if alias in kwargs:
+                    if aliases[alias] in kwargs:
+                        raise BadValue(
+                            f"{alias}= is another name for {aliases[alias]}=; give only one of them"
+                        )
+                    kwargs[aliases[alias]] = kwargs.pop(alias)
             return function(*args, **kwargs)
 
         return call
@@ -51,7 +53,7 @@ def also_named(**ours: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
     return decorate
 
 
-def now() -> int:
+def now_us() -> int:
     """Microseconds of the epoch."""
     return time.time_ns() // 1000
 
@@ -73,7 +75,7 @@ class ItemList(ABC):
         self._lock = threading.RLock()
 
     @abstractmethod
-    def _require_checked(self) -> None:
+    def _require_verified(self) -> None:
         """Verify the document. Raises ArtifactCorrupt."""
 
     @property
@@ -89,8 +91,8 @@ class ItemList(ABC):
     @property
     def estimated_size(self) -> int:
         """The bytes that a save would write, without the few hundred that each version adds."""
-        kept = 0 if self._document is None else self._document.source.size
-        return kept + sum(draft.size for draft in self._drafts)
+        saved_size = 0 if self._document is None else self._document.source.size
+        return saved_size + sum(draft.size for draft in self._drafts)
 
     @property
     def changed(self) -> bool:
@@ -99,7 +101,7 @@ class ItemList(ABC):
 
     # ---- adding ----
 
-    @also_named(content="text")
+    @keyword_aliases(content="text")
     def add_text(
         self,
         text: str,
@@ -125,7 +127,7 @@ class ItemList(ABC):
         raw = contents.metadata_of(title, metadata, **{contents.CONTENT_TYPE: contents.JSON})
         return self._add(b"TEXT", InputBuffer(contents.json_data(value)), raw, encrypt)
 
-    @also_named(name="title")
+    @keyword_aliases(name="title")
     def add_binary(
         self, data: Any, title: Title = None, metadata: Metadata = None, *, encrypt: bool | None = None
     ) -> str:
@@ -134,7 +136,7 @@ class ItemList(ABC):
         """
         return self._add(b"BINA", contents.binary_data(data), contents.metadata_of(title, metadata), encrypt)
 
-    @also_named(path="data", image_path="data")
+    @keyword_aliases(path="data", image_path="data")
     def add_image(
         self,
         data: Any,
@@ -149,9 +151,11 @@ class ItemList(ABC):
         The metadata gets `filename`; with `extract_metadata=True` also `format`, `mime_type`, `width` and `height`,
         which Pillow reads. That raises BadConfig without Pillow, and BadValue when they cannot be read.
         """
-        return self._add_media(b"IMAG", data, contents.labels(title, metadata), extract_metadata, encrypt)
+        return self._add_media(
+            b"IMAG", data, contents.merge_title(title, metadata), extract_metadata, encrypt
+        )
 
-    @also_named(path="data", video_path="data")
+    @keyword_aliases(path="data", video_path="data")
     def add_video(
         self,
         data: Any,
@@ -162,22 +166,24 @@ class ItemList(ABC):
         encrypt: bool | None = None,
     ) -> str:
         """Add an encoded video, like `add_image`. PyAV extracts `codec`, `width`, `height` and `duration` (seconds)."""
-        return self._add_media(b"VIDE", data, contents.labels(title, metadata), extract_metadata, encrypt)
+        return self._add_media(
+            b"VIDE", data, contents.merge_title(title, metadata), extract_metadata, encrypt
+        )
 
     def _add_media(
         self, kind: bytes, data: Any, labels: dict[str, Any], extract: bool, encrypt: bool | None
     ) -> str:
         file = Path(data) if isinstance(data, str | os.PathLike) else None
         source = contents.binary_data(data if file is None else file)
-        facts = {} if file is None else {"filename": file.name}
+        fields = {} if file is None else {"filename": file.name}
         if extract:
             from laila.artifacts.media import describe  # few programs need it
 
             with io.BytesIO(source.view(0, source.size)) if file is None else file.open("rb") as opened:
-                facts |= describe(opened, video=kind == b"VIDE")
-        return self._add(kind, source, contents.metadata_of(None, facts | labels), encrypt)
+                fields |= describe(opened, video=kind == b"VIDE")
+        return self._add(kind, source, contents.metadata_of(None, fields | labels), encrypt)
 
-    @also_named(embeddings="vectors")
+    @keyword_aliases(embeddings="vectors")
     def add_embeddings(
         self,
         vectors: Any,
@@ -194,13 +200,13 @@ class ItemList(ABC):
         the item smaller; other MAIF programs then see a binary block.
         """
         data, rows, dimensions = contents.embedding_data(vectors)
-        facts = {"count": rows, "dimensions": dimensions, "dtype": "float32", "byte_order": "little"}
+        fields = {"count": rows, "dimensions": dimensions, "dtype": "float32", "byte_order": "little"}
         if model_name is not None:
-            facts["model"] = model_name
+            fields["model"] = model_name
         kind = b"EMBD"
         if compress and (smaller := contents.compressed(data)) is not None:
-            kind, data, facts[contents.CONTENT_TYPE] = b"BINA", smaller, contents.COMPRESSED
-        return self._add(kind, InputBuffer(data), contents.metadata_of(title, metadata, **facts), encrypt)
+            kind, data, fields[contents.CONTENT_TYPE] = b"BINA", smaller, contents.COMPRESSED
+        return self._add(kind, InputBuffer(data), contents.metadata_of(title, metadata, **fields), encrypt)
 
     def add_multimodal(
         self,
@@ -227,7 +233,9 @@ class ItemList(ABC):
                 f"add_multimodal takes a map such as {{'text': …}}, not {type(content).__name__}"
             )
         rest = dict(content)
-        shared = contents.labels(title, metadata) | contents.labels(None, rest.pop("metadata", None))
+        shared = contents.merge_title(title, metadata) | contents.merge_title(
+            None, rest.pop("metadata", None)
+        )
         shared["multimodal"] = uuid.uuid4().hex
         if _is_vector(rest.get("embeddings")):
             rest["embeddings"] = [rest["embeddings"]]
@@ -252,11 +260,13 @@ class ItemList(ABC):
     def _add(self, kind: bytes, data: InputBuffer, metadata: bytes, encrypt: bool | None = None) -> str:
         contents.check_size(data.size)  # a view reads the whole file
         view: Any = data.view(0, data.size)
-        draft = PendingBlock(kind, view, metadata, uuid.uuid4().bytes, now(), data if data.mapped else None)
+        draft = PendingBlock(
+            kind, view, metadata, uuid.uuid4().bytes, now_us(), data if data.mapped else None
+        )
         contents.check_size(draft.size)
         if encrypt is None:  # also after `unlock`: any writer of the file can remove its first block
             encrypt = self._private or (self._key is not None and self._key.origin == "secret")
-        if check_switch("encrypt", encrypt):
+        if check_bool("encrypt", encrypt):
             draft = self._own_key().encrypt(draft)
         with self._lock:
             self._drafts.append(draft)
@@ -293,7 +303,7 @@ class ItemList(ABC):
 
     def _make_private(self, key: ItemKey) -> None:
         """Begin a new artifact with the block that names its key."""
-        self._key, self._drafts = key, [PendingBlock(b"META", key.id, PRIVATE, uuid.uuid4().bytes, now())]
+        self._key, self._drafts = key, [PendingBlock(b"META", key.id, PRIVATE, uuid.uuid4().bytes, now_us())]
 
     @property
     def _private(self) -> bool:
@@ -349,7 +359,7 @@ class ItemList(ABC):
         """The blocks of the file, which is verified first, without its lineage; then those that were added since."""
         document = self._document
         if document is not None:
-            self._require_checked()
+            self._require_verified()
             yield from (
                 document.content(block) for block in document.blocks if not document.is_lineage(block)
             )
@@ -377,7 +387,7 @@ class ItemList(ABC):
         """
         if (document := self._document) is None:
             return []
-        self._require_checked()
+        self._require_verified()
         return [
             {
                 "index": index,

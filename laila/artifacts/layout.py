@@ -34,7 +34,7 @@ FILE_HEADER = 444
 SIGNED_PART = 184
 """The number of bytes of the file header that the file signature covers."""
 BLOCK_HEADER = 372
-BLOCK_FRONT = 104
+BLOCK_SIGNATURE_OFFSET = 104
 """A block's header up to its signature."""
 SIGNATURE_FIELD = 256
 INDEX_ENTRY = 24
@@ -68,7 +68,7 @@ TYPES = {
 """The eight block types, and the word in `add_<word>_block`."""
 
 
-def word_of(kind: bytes) -> str:
+def type_name(kind: bytes) -> str:
     """The word for a block type; "unknown" for other types, as other programs also write."""
     return TYPES.get(kind, "unknown")
 
@@ -185,7 +185,7 @@ LINEAGE = canonical({"type": "laila.lineage"})
 """The metadata that marks a lineage block."""
 SCHEME = 1
 MAX_LINEAGE = 4096
-_MOST = 1 << 63
+_INT_LIMIT = 1 << 63
 _HASH = re.compile("(?:[0-9a-f]{64})?")
 _CERTIFICATE = re.compile("(?:[0-9a-f]{128})?")
 _FIELDS = {"name": str, "sequence": int, "parent": str, "fence": int, "at": int, "voucher": str}
@@ -212,9 +212,11 @@ class Version:
 
     def __post_init__(self) -> None:
         check_name("artifact", self.name)
-        for what, number, least in (("sequence", self.sequence, 1), ("fencing token", self.fence, 0)):
-            if type(number) is not int or not least <= number < _MOST:
-                raise BadValue(f"the {what} of {self.name!r} is a whole number from {least}, not {number!r}")
+        for what, number, minimum in (("sequence", self.sequence, 1), ("fencing token", self.fence, 0)):
+            if type(number) is not int or not minimum <= number < _INT_LIMIT:
+                raise BadValue(
+                    f"the {what} of {self.name!r} is a whole number from {minimum}, not {number!r}"
+                )
         if type(self.parent) is not str or not _HASH.fullmatch(self.parent):
             raise BadValue(
                 f"the parent of a version of {self.name!r} is a Merkle root, 64 hex digits, or empty"
@@ -274,6 +276,6 @@ def decode_version(data: bytes, root: str = "") -> Version:
         raise ValueError("a field is missing or of the wrong type")
     if value.get("gone", 1) != 1:
         raise ValueError("its field 'gone' is not 1")
-    if not 0 <= at < _MOST or not _CERTIFICATE.fullmatch(certificate_hex):
+    if not 0 <= at < _INT_LIMIT or not _CERTIFICATE.fullmatch(certificate_hex):
         raise ValueError("its time or its certificate is not valid")
     return Version(name, sequence, parent, fence, at / 1e6, certificate_hex, root, "gone" in value)

@@ -25,8 +25,8 @@ def describe(file: BinaryIO, *, video: bool) -> dict[str, Any]:
                 return kind | {"width": image.width, "height": image.height}
         with library.open(file, "r", container_options={"format_whitelist": _VIDEOS}) as movie:
             codec = movie.streams.video[0].codec_context
-            facts = {"codec": codec.name, "width": codec.width, "height": codec.height}
-            return facts | ({"duration": movie.duration / library.time_base} if movie.duration else {})
+            details = {"codec": codec.name, "width": codec.width, "height": codec.height}
+            return details | ({"duration": movie.duration / library.time_base} if movie.duration else {})
     except Exception as error:  # neither library has one class for the errors of a damaged file
         raise BadValue(
             f"the metadata cannot be extracted ({error}): laila reads {_VIDEOS if video else ','.join(_IMAGES)}; "

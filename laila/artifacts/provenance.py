@@ -13,9 +13,16 @@ from json.encoder import encode_basestring_ascii as _quoted
 from typing import Any
 
 from laila.artifacts.canonical import MerkleTree, canonical, load_json
-from laila.artifacts.layout import Block, FileHeader, word_of
+from laila.artifacts.layout import Block, FileHeader, type_name
 from laila.artifacts.reading import ParsedFile
-from laila.artifacts.signing import SIGNATURE, WORTH_IT, did_of, in_parallel, shares, verify_signature
+from laila.artifacts.signing import (
+    PARALLEL_THRESHOLD,
+    SIGNATURE_COST,
+    did_of,
+    run_jobs,
+    split_by_cores,
+    verify_signature,
+)
 
 FORMAT_VERSION = "2.1"
 _FIELDS = {
@@ -30,9 +37,9 @@ _FIELDS = {
     "chain_position": int,
     "metadata": dict,
 }
-_TEXTS = tuple(name for name, kind in _FIELDS.items() if kind is str)
-_MOST = 1 << 63
-_TAIL = b', {"timestamp": '
+_STRING_FIELDS = tuple(name for name, kind in _FIELDS.items() if kind is str)
+_INT_LIMIT = 1 << 63
+_ENTRY_START = b', {"timestamp": '
 """The beginning of an entry. In a JSON text its quotes would be escaped, so it can be found without parsing."""
 
 Sign = Callable[[bytes], bytes]
@@ -50,30 +57,30 @@ def parse(raw: bytes) -> list[dict[str, Any]]:
     for position, entry in enumerate(entries):
         if entry.keys() != _FIELDS.keys():
             raise ValueError(f"entry {position} has other fields than it must have")
-        if wrong := [name for name, kind in _FIELDS.items() if type(entry[name]) is not kind]:
-            raise ValueError(f"entry {position}: {wrong[0]} is of the wrong type")
+        if invalid := [name for name, kind in _FIELDS.items() if type(entry[name]) is not kind]:
+            raise ValueError(f"entry {position}: {invalid[0]} is of the wrong type")
         # A lone surrogate raises UnicodeEncodeError, a ValueError.
-        "".join(entry[name] for name in _TEXTS).encode()
-        if not all(-_MOST < entry[name] < _MOST for name in ("timestamp", "chain_position")):
+        "".join(entry[name] for name in _STRING_FIELDS).encode()
+        if not all(-_INT_LIMIT < entry[name] < _INT_LIMIT for name in ("timestamp", "chain_position")):
             raise ValueError(f"entry {position}: a number is out of range")
     return entries
 
 
-def plain(agent_id: str) -> bool:
+def is_plain_agent_id(agent_id: str) -> bool:
     """Whether an agent's id has none of the characters that `parse` counts to limit the number of values."""
     return not any(character in agent_id for character in "{[,")
 
 
 def last_entries(end: bytes) -> list[dict[str, Any]]:
     """The complete entries in the last part of a chain's text. Raises ValueError."""
-    at = end.find(_TAIL)
+    at = end.find(_ENTRY_START)
     return parse(end) if end.startswith(b"[") or at < 0 else parse(b"[" + end[at + 2 :])
 
 
 def last_entry(raw: bytes) -> dict[str, Any]:
     """The last entry, if possible without parsing the others. Raises ValueError."""
     try:
-        entries = last_entries(raw[max(raw.rfind(_TAIL), 0) :])
+        entries = last_entries(raw[max(raw.rfind(_ENTRY_START), 0) :])
     except ValueError:  # the mark was within some entry's metadata
         entries = parse(raw)
     if not entries:
@@ -109,8 +116,8 @@ class Chain:
             front + signature + rest
             for (_, front, rest), signature in zip(self._entries, signatures, strict=True)
         ]
-        joint = b", " if len(self._before) > 1 and texts else b""
-        return self._before + joint + ", ".join(texts).encode("ascii") + b"]"
+        separator = b", " if len(self._before) > 1 and texts else b""
+        return self._before + separator + ", ".join(texts).encode("ascii") + b"]"
 
     def genesis(self, created: int, file_id: bytes, creator_id: bytes) -> None:
         """Append the first entry. `created` is the file's, in microseconds of the epoch."""
@@ -119,10 +126,13 @@ class Chain:
         hash = genesis_hash(self._agent_id, created)
         self._append(created, "genesis", hash, f"{creator}, {file}, {rest}", f"{file}, {creator}, {rest}")
 
-    def added(self, at: int, word: str, content_hash: bytes, block_id: bytes, size: int) -> None:
+    def added(self, at: int, block_type: str, content_hash: bytes, block_id: bytes, size: int) -> None:
         """Append the entry of a block; `size` is that of its data alone."""
         self._append(
-            at, f"add_{word}_block", content_hash.hex(), f'"block_id": "{block_id.hex()}", "size": {size}'
+            at,
+            f"add_{block_type}_block",
+            content_hash.hex(),
+            f'"block_id": "{block_id.hex()}", "size": {size}',
         )
 
     def finalized(self, at: int, root: bytes, blocks: int) -> None:
@@ -153,19 +163,19 @@ def _signatures(hashes: Sequence[str], sign: Sign | None) -> list[str]:
     if sign is None:
         return signatures
 
-    def work(places: Sequence[int]) -> None:
-        for place in places:
-            signatures[place] = sign(hashes[place].encode()).hex()
+    def work(indexes: Sequence[int]) -> None:
+        for index in indexes:
+            signatures[index] = sign(hashes[index].encode()).hex()
 
-    places, weight = range(len(hashes)), SIGNATURE * len(hashes)
-    if weight < WORTH_IT:
-        work(places)
+    indexes, cost = range(len(hashes)), SIGNATURE_COST * len(hashes)
+    if cost < PARALLEL_THRESHOLD:
+        work(indexes)
     else:
-        in_parallel([partial(work, part) for part in shares(places)], weight=weight)
+        run_jobs([partial(work, part) for part in split_by_cores(indexes)], cost=cost)
     return signatures
 
 
-def resigned(raw: bytes, sign: Sign | None) -> bytes:
+def sign_again(raw: bytes, sign: Sign | None) -> bytes:
     """The same entries, signed by another key or unsigned. Their hashes do not cover signatures, so they stay."""
     entries = parse(raw)
     signatures = _signatures([entry["entry_hash"] for entry in entries], sign)
@@ -197,7 +207,7 @@ def signed_by(entry: dict[str, Any], key: bytes) -> bool:
     return verify_signature(key, signature, entry["entry_hash"].encode("utf-8", "replace"))
 
 
-def faults(entries: list[dict[str, Any]], document: ParsedFile) -> Iterator[tuple[int, str]]:
+def chain_errors(entries: list[dict[str, Any]], document: ParsedFile) -> Iterator[tuple[int, str]]:
     """The errors in the chain of this file, as (position, words)."""
     blocks = document.blocks
     previous, added, tree = "", 0, MerkleTree()
@@ -213,7 +223,7 @@ def faults(entries: list[dict[str, Any]], document: ParsedFile) -> Iterator[tupl
         if (action == "genesis") != (position == 0):
             yield position, "genesis is the first entry, and the first entry only"
         elif action == "genesis":
-            yield from ((position, words) for words in _genesis_faults(entry, document.header))
+            yield from ((position, message) for message in _genesis_errors(entry, document.header))
         elif action == "finalize":
             if entry["block_hash"] != tree.root.hex() or entry["metadata"].get("block_count") != added:
                 yield position, "its root or count does not match the blocks before it"
@@ -231,14 +241,14 @@ def faults(entries: list[dict[str, Any]], document: ParsedFile) -> Iterator[tupl
 
 def _mismatch(entry: dict[str, Any], block: Block) -> bool:
     return bool(
-        entry["action"] != f"add_{word_of(block.kind)}_block"
+        entry["action"] != f"add_{type_name(block.kind)}_block"
         or entry["block_hash"] != block.content_hash.hex()
         or entry["metadata"].get("block_id") != block.block_id.hex()
         or entry["metadata"].get("size") != block.data_size
     )
 
 
-def _genesis_faults(entry: dict[str, Any], header: FileHeader) -> Iterator[str]:
+def _genesis_errors(entry: dict[str, Any], header: FileHeader) -> Iterator[str]:
     created, metadata = header.created, entry["metadata"]
     if entry["block_hash"] != genesis_hash(entry["agent_id"], created) or entry["timestamp"] != created:
         yield "genesis does not fit the time and agent of the file"

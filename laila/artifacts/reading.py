@@ -112,7 +112,7 @@ def read(source: InputBuffer) -> ParsedFile:
 
 
 def _blocks(source: InputBuffer, header: FileHeader) -> list[Block]:
-    found, at, end, described = [], FILE_HEADER, header.provenance_at, 0
+    found, at, end, metadata_size = [], FILE_HEADER, header.provenance_at, 0
     for number in range(header.blocks):  # `check_header` compared it with the index
         if end - at < BLOCK_HEADER:
             _fail(source.path, f"block {number}", at, f"begins {end - at} bytes before the provenance")
@@ -120,7 +120,7 @@ def _blocks(source: InputBuffer, header: FileHeader) -> list[Block]:
         if not BLOCK_HEADER + block.metadata_size <= block.size <= end - at:
             what = f"says that it has {block.size} bytes; {end - at} are there"
             _fail(source.path, f"block {number}", at, what)
-        if (described := described + block.metadata_size) > MAX_ALL_METADATA:
+        if (metadata_size := metadata_size + block.metadata_size) > MAX_ALL_METADATA:
             _too_large(source.path, "metadata", MAX_ALL_METADATA)
         found.append(block)
         at += block.size
@@ -141,10 +141,10 @@ def _section(source: InputBuffer, name: str, at: int, end: int) -> bytes:
     return source.read(at + 4, size)
 
 
-def _too_large(path: str, what: str, most: int) -> NoReturn:
+def _too_large(path: str, what: str, limit: int) -> NoReturn:
     """Refuse a file that may be valid, but whose JSON would take ten times its size in memory."""
     raise ArtifactError(
-        f"{path or 'the artifact'} has more than {most} bytes of {what}, which is not read; write the file again with "
+        f"{path or 'the artifact'} has more than {limit} bytes of {what}, which is not read; write the file again with "
         "that content in data blocks",
         path=path,
     )
@@ -174,8 +174,8 @@ def check_header(raw: bytes, size: int, path: str) -> FileHeader:
     if not FILE_HEADER <= sections[0] < sections[1] < sections[2] <= end:
         _fail(path, "the file header", 128, f"puts sections at {sections} in a file of {size} bytes")
     if header.index_at + INDEX_ENTRY * header.blocks != end:
-        words = f"of {header.blocks} blocks does not end where the footer begins"
-        _fail(path, "the index", header.index_at, words)
+        problem = f"of {header.blocks} blocks does not end where the footer begins"
+        _fail(path, "the index", header.index_at, problem)
     return header
 
 

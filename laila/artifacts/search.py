@@ -38,13 +38,15 @@ def ranked(items: list[Item], query: str, top_k: int) -> list[Item]:
         raise BadValue(f"top_k is the most results to return, a whole number from 0, not {top_k!r}")
     counted = [(item, words) for item in items if (words := Counter(_words_of(item)))]
     total = sum(words.total() for _, words in counted)
-    holders = {word: sum(word in words for _, words in counted) for word in _words(query)}
-    rarity = {word: math.log1p((len(counted) - n + 0.5) / (n + 0.5)) for word, n in holders.items() if n}
+    document_frequency = {word: sum(word in words for _, words in counted) for word in _words(query)}
+    idf = {
+        word: math.log1p((len(counted) - n + 0.5) / (n + 0.5)) for word, n in document_frequency.items() if n
+    }
     found = []
     for item, words in counted:
-        damping = K1 * (1 - B + B * words.total() * len(counted) / total)
+        length_norm = K1 * (1 - B + B * words.total() * len(counted) / total)
         if score := sum(
-            rare * words[word] * (K1 + 1) / (words[word] + damping) for word, rare in rarity.items()
+            weight * words[word] * (K1 + 1) / (words[word] + length_norm) for word, weight in idf.items()
         ):
             found.append(item | {"score": score})
     return sorted(found, key=lambda item: -item["score"])[:top_k]

@@ -36,7 +36,7 @@ class Signer:
     `certificate`: the key's certificate from the cluster's authority.
     """
 
-    __slots__ = ("_key", "agent_id", "certificate", "public_key", "sign_once")
+    __slots__ = ("_key", "agent_id", "certificate", "public_key", "sign_cached")
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class Signer:
         self.public_key = key.public_key().public_bytes_raw()
         self.agent_id = None if agent_id is None else check_agent_id(agent_id)
         self.certificate = certificate
-        self.sign_once: Callable[[bytes], bytes] = functools.lru_cache(maxsize=8)(key.sign)
+        self.sign_cached: Callable[[bytes], bytes] = functools.lru_cache(maxsize=8)(key.sign)
         """As `sign`, for a short message that is signed again and again."""
 
     @classmethod
@@ -97,8 +97,8 @@ def agent_id_of(name: str) -> str:
     """The agent id of an artifact that a store makes: its name, or a shortened name with a hash if it does not fit."""
     if name.isascii() and len(name) <= MAX_AGENT_ID:
         return name
-    word = "".join(letter if letter.isascii() and letter.isprintable() else "-" for letter in name)
-    return f"{word[: MAX_AGENT_ID - 17]}-{sha256(name.encode()).hexdigest()[:16]}"
+    prefix = "".join(letter if letter.isascii() and letter.isprintable() else "-" for letter in name)
+    return f"{prefix[: MAX_AGENT_ID - 17]}-{sha256(name.encode()).hexdigest()[:16]}"
 
 
 def certify(secret: str, public_key: bytes) -> bytes:
@@ -121,9 +121,9 @@ def default_identity() -> Identity:
 _identity_at = functools.lru_cache(maxsize=8)(Identity.load_or_create)
 _public = functools.lru_cache(maxsize=64)(Ed25519PublicKey.from_public_bytes)
 
-_REMEMBERED_UP_TO = 64 << 10
+_MAX_CACHED_MESSAGE = 64 << 10
 """The largest message, in bytes, whose verification is cached: hashing it again is faster than verifying."""
-_MOST_REMEMBERED = 1 << 16
+_MAX_CACHED_SIGNATURES = 1 << 16
 _valid: set[bytes] = set()
 """SHA-256 of key, signature and message of valid signatures. Without it, each load of a growing artifact would verify
 its old blocks again. Only successful verifications are kept."""
@@ -131,21 +131,21 @@ its old blocks again. Only successful verifications are kept."""
 
 def verify_signature(public_key: bytes, signature: bytes, message: Any) -> bool:
     """Whether this key made the signature for this message."""
-    mark = b""
-    if len(message) <= _REMEMBERED_UP_TO:
+    cache_key = b""
+    if len(message) <= _MAX_CACHED_MESSAGE:
         digest = sha256(public_key + signature)  # 32 and 64 bytes
         digest.update(message)
-        mark = digest.digest()
-        if mark in _valid:
+        cache_key = digest.digest()
+        if cache_key in _valid:
             return True
     try:
         _public(public_key).verify(signature, message)
     except (InvalidSignature, ValueError):
         return False
-    if mark:
-        if len(_valid) >= _MOST_REMEMBERED:
+    if cache_key:
+        if len(_valid) >= _MAX_CACHED_SIGNATURES:
             _valid.clear()
-        _valid.add(mark)
+        _valid.add(cache_key)
     return True
 
 
@@ -155,29 +155,29 @@ def did_of(agent_id: str) -> str:
 
 # -- work that releases the interpreter lock (hashing, signing, writing), on several cores if that is faster --
 
-WORTH_IT = 4 << 20
+PARALLEL_THRESHOLD = 4 << 20
 """Bytes of work below which threads cost more than they save."""
-SIGNATURE = 64 << 10
+SIGNATURE_COST = 64 << 10
 """Bytes that can be hashed in the time of one small signature."""
-MOST_CORES = 4
+MAX_CORES = 4
 
 
 def cores() -> int:
     return min(
-        MOST_CORES, len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        MAX_CORES, len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     )
 
 
-def shares(work: Sequence[T]) -> Iterator[Sequence[T]]:
+def split_by_cores(work: Sequence[T]) -> Iterator[Sequence[T]]:
     """Split the work into at most as many parts as there are cores."""
     size = max(1, -(-len(work) // cores()))
     for begin in range(0, len(work), size):
         yield work[begin : begin + size]
 
 
-def in_parallel(jobs: Sequence[Callable[[], object]], *, weight: int) -> None:
-    """Run all jobs, in parallel from `WORTH_IT` bytes of work (`weight`) on. Raises the first error at the end."""
-    in_threads(jobs, 1 if weight < WORTH_IT else cores(), "laila-artifact-work")
+def run_jobs(jobs: Sequence[Callable[[], object]], *, cost: int) -> None:
+    """Run all jobs, in parallel from `PARALLEL_THRESHOLD` bytes of work (`cost`) on. Raises the first error at the end."""
+    in_threads(jobs, 1 if cost < PARALLEL_THRESHOLD else cores(), "laila-artifact-work")
 
 
 def in_threads(jobs: Sequence[Callable[[], object]], most: int, name: str) -> None:

@@ -121,7 +121,7 @@ class TrustSet:
         if isinstance(node_ids, str | bytes):
             raise BadValue("node_ids is a collection of ids; put the one id in brackets")
         secrets = [*([] if secret is None else [secret]), *also_accept]
-        self._authorities = tuple(dict.fromkeys(_authority_of(check_secret(one)) for one in secrets))
+        self._authorities = tuple(dict.fromkeys(_authority_of(check_secret(value)) for value in secrets))
         self.learned = KeyCertificates()
         """The certificates that `learn` added. None is ever removed."""
         self._source: Callable[[], Iterable[CertifiedKey]] | None = None
@@ -164,7 +164,7 @@ class TrustSet:
                     "save it again, or add the key to the trust set"
                 )
             return (
-                f"neither its signer nor this program has the secret of a cluster{self._missing()}: name the same "
+                f"neither its signer nor this program has the secret of a cluster{self._missing_file_hint()}: name the same "
                 "secret's file in LAILA_SECRET_FILE for both, or add the key to the trust set"
             )
         if self._authorities:
@@ -173,12 +173,12 @@ class TrustSet:
                 "secret, name the file of the old one in LAILA_ALSO_ACCEPT"
             )
         return (
-            f"its signer belongs to a cluster, and this program does not have its secret{self._missing()}: name the "
+            f"its signer belongs to a cluster, and this program does not have its secret{self._missing_file_hint()}: name the "
             "secret's file in LAILA_SECRET_FILE, or add the key to the trust set"
         )
 
     @staticmethod
-    def _missing() -> str:
+    def _missing_file_hint() -> str:
         named = os.environ.get("LAILA_SECRET_FILE")
         return f" (LAILA_SECRET_FILE names {named}, which is not there or empty)" if named else ""
 
@@ -191,15 +191,15 @@ class TrustSet:
 
     def with_keys(self, *keys: Key) -> TrustSet:
         """A trust set with these keys added."""
-        more = copy.copy(self)
-        more._keys = self._keys | {raw_key(key) for key in keys}
-        return more
+        duplicate = copy.copy(self)
+        duplicate._keys = self._keys | {raw_key(key) for key in keys}
+        return duplicate
 
     def with_certificate_source(self, source: Callable[[], Iterable[CertifiedKey]]) -> TrustSet:
         """A copy that calls `source` for renewed certificates before it rejects a key."""
-        more = copy.copy(self)
-        more._source = source
-        return more
+        duplicate = copy.copy(self)
+        duplicate._source = source
+        return duplicate
 
     def _certifies(self, public_key: bytes, certificate: bytes) -> bool:
         """Whether an authority of this set made this certificate for this key."""

@@ -20,7 +20,7 @@ from laila.artifacts.canonical import MerkleTree, content_hash, parse_metadata
 from laila.artifacts.input_buffer import JOINED_UP_TO
 from laila.artifacts.layout import FILE_HEADER, FOOTER, NO_HASH, SIGNED_PART, TYPES, Version
 from laila.artifacts.reading import ParsedFile
-from laila.artifacts.signing import SIGNATURE, did_of, in_parallel, shares, verify_signature
+from laila.artifacts.signing import SIGNATURE_COST, did_of, run_jobs, split_by_cores, verify_signature
 from laila.artifacts.trust import TrustSet
 from laila.errors import ArtifactCorrupt, Unsigned, UntrustedSigner
 
@@ -49,7 +49,7 @@ class Verification:
 
     def __init__(self, document: ParsedFile) -> None:
         self._doc = document
-        self._found: list[Finding] = []
+        self._findings: list[Finding] = []
         self.unusual: list[Finding] = []
         """Unusual features that were found and accepted."""
         self._key = document.public_key
@@ -62,10 +62,10 @@ class Verification:
         self._check_index()
         self._check_chain()
         self._check_lineage()
-        jobs, weight = self._jobs()
+        jobs, cost = self._jobs()
         with doc.source.trimming():
-            in_parallel(jobs, weight=weight)
-        return sorted(self._found, key=lambda finding: (finding.offset, finding.where))
+            run_jobs(jobs, cost=cost)
+        return sorted(self._findings, key=lambda finding: (finding.offset, finding.where))
 
     def content(self) -> list[Finding]:
         """Only the checks that are needed before a new version is signed over the content.
@@ -76,26 +76,26 @@ class Verification:
         self._check_header()
         self._check_chain()
         with self._doc.source.trimming():
-            in_parallel([self._check_footer, self._check_hashes], weight=2 * self._doc.source.size)
+            run_jobs([self._check_footer, self._check_hashes], cost=2 * self._doc.source.size)
         self._check_end()
-        return self._found
+        return self._findings
 
     def _check_hashes(self) -> None:
         doc = self._doc
         for number, block in enumerate(doc.blocks):
             if content_hash(doc.data(block), doc.metadata(block)) != block.content_hash:
-                self._find("hash", f"block {number}", "does not match its hash", block.data_at)
+                self._report("hash", f"block {number}", "does not match its hash", block.data_at)
 
     def _check_end(self) -> None:
         doc = self._doc
         try:
             last = provenance.last_entry(doc.provenance)
-            good = provenance.finalizes(last, doc.header.root.hex())
-            good = good and provenance.entry_hash(last) == last["entry_hash"]
+            valid = provenance.finalizes(last, doc.header.root.hex())
+            valid = valid and provenance.entry_hash(last) == last["entry_hash"]
         except ValueError:
-            good, last = False, {}
-        if not good or not self._entry_signed(last):
-            self._find(
+            valid, last = False, {}
+        if not valid or not self._entry_signed(last):
+            self._report(
                 "provenance", "the provenance", "does not end with this version", doc.header.provenance_at
             )
 
@@ -108,38 +108,40 @@ class Verification:
             jobs += [partial(self._check_signatures, [number]) for number in large]
         jobs += [self._check_footer, self._check_contents]
         entries = self._check_provenance()
-        jobs += [partial(self._check_entries, part) for part in shares(entries)]
+        jobs += [partial(self._check_entries, part) for part in split_by_cores(entries)]
         if self._signed and self._key is not None:
             small = [n for n, block in enumerate(blocks) if block.body_size <= JOINED_UP_TO]
-            jobs += [partial(self._check_signatures, part) for part in shares(small)]
-        return jobs, 2 * self._doc.source.size + SIGNATURE * (len(entries) + len(blocks))
+            jobs += [partial(self._check_signatures, part) for part in split_by_cores(small)]
+        return jobs, 2 * self._doc.source.size + SIGNATURE_COST * (len(entries) + len(blocks))
 
     # ---- structure ----
 
     def _check_header(self) -> None:
         doc, header = self._doc, self._doc.header
         if any(doc.header_raw[FILE_HEADER - 4 : FILE_HEADER]):
-            self._find("structure", "the file header", "has bytes where zeros are reserved", FILE_HEADER - 4)
+            self._report(
+                "structure", "the file header", "has bytes where zeros are reserved", FILE_HEADER - 4
+            )
         expected = layout.FILE_FINAL | layout.FILE_PROVENANCE | (layout.FILE_SIGNED if self._signed else 0)
         if header.flags != expected:
-            self._find(
+            self._report(
                 "structure", "the file header", f"has flags {header.flags:#x} instead of {expected:#x}", 8
             )
         did = header.did.rstrip(b"\0")
-        words = did.decode("utf-8", "replace")
+        did_text = did.decode("utf-8", "replace")
         if not did:
-            self._find("structure", "the file header", "names no agent", 60)
-        elif not (words.startswith(layout.DID_PREFIX) and words.isascii() and words.isprintable()):
-            self._find(UNUSUAL, "the file header", f"names its agent {words!r}", 60)
+            self._report("structure", "the file header", "names no agent", 60)
+        elif not (did_text.startswith(layout.DID_PREFIX) and did_text.isascii() and did_text.isprintable()):
+            self._report(UNUSUAL, "the file header", f"names its agent {did_text!r}", 60)
         if header.modified < header.created:
-            self._find("structure", "the file header", "was modified before it was created", 20)
+            self._report("structure", "the file header", "was modified before it was created", 20)
         field = doc.header_raw[SIGNED_PART : SIGNED_PART + layout.SIGNATURE_FIELD]
         if not self._signed:
-            self._find(UNSIGNED, "the file", "is not signed: anybody may have written or changed it", 8)
+            self._report(UNSIGNED, "the file", "is not signed: anybody may have written or changed it", 8)
             if field != layout.NO_SIGNATURE:
-                self._find("signature", "the file header", "is unsigned but holds a signature", SIGNED_PART)
+                self._report("signature", "the file header", "is unsigned but holds a signature", SIGNED_PART)
             if doc.security.get("public_key") != "" or doc.security.get("key_algorithm") != "none":
-                self._find(
+                self._report(
                     "signature", "the security section", "names a key in an unsigned file", header.security_at
                 )
             return
@@ -149,34 +151,34 @@ class Verification:
     def _check_signature(self, where: str, field: bytes, message: bytes | memoryview, at: int) -> None:
         raw = layout.raw_signature(field)
         if raw is None:
-            self._find("signature", where, "has a signature field of another form", at)
+            self._report("signature", where, "has a signature field of another form", at)
         elif self._key is not None and not verify_signature(self._key, raw, message):
-            self._find("signature", where, "was not signed by the key that the file names", at)
+            self._report("signature", where, "was not signed by the key that the file names", at)
 
     def _check_security(self) -> None:
         at, security = self._doc.header.security_at, self._doc.security
         if self._key is None:
-            self._find("signature", "the security section", "names no Ed25519 key", at)
+            self._report("signature", "the security section", "names no Ed25519 key", at)
         for name in ("key_algorithm", "signature_algorithm"):
             if security.get(name) != "Ed25519":
-                self._find("signature", "the security section", f"has another {name} than Ed25519", at)
+                self._report("signature", "the security section", f"has another {name} than Ed25519", at)
         signer = security.get("signer_id")
         did = security.get("signer_did")
         if type(signer) is not str or type(did) is not str:
-            self._find("signature", "the security section", "does not name its signer", at)
+            self._report("signature", "the security section", "does not name its signer", at)
         elif did != did_of(signer):
-            self._find(UNUSUAL, "the security section", f"names its signer {signer!r} and {did!r}", at)
+            self._report(UNUSUAL, "the security section", f"names its signer {signer!r} and {did!r}", at)
         if type(security.get("signed_at")) is not int:
-            self._find("signature", "the security section", "does not say when it was signed", at)
+            self._report("signature", "the security section", "does not say when it was signed", at)
 
     def _check_index(self) -> None:
         doc = self._doc
         expected = b"".join(block.index_entry for block in doc.blocks)
         if doc.index != expected:
-            place = next(i for i in range(len(expected)) if doc.index[i] != expected[i])
-            number = place // layout.INDEX_ENTRY
-            self._find(
-                "index", f"index entry {number}", "does not match the block", doc.header.index_at + place
+            position = next(i for i in range(len(expected)) if doc.index[i] != expected[i])
+            number = position // layout.INDEX_ENTRY
+            self._report(
+                "index", f"index entry {number}", "does not match the block", doc.header.index_at + position
             )
 
     def _check_chain(self) -> None:
@@ -184,44 +186,44 @@ class Verification:
         for number, block in enumerate(self._doc.blocks):
             where = f"block {number}"
             if block.previous != previous:
-                self._find("chain", where, "does not follow the block before it", block.offset + 40)
+                self._report("chain", where, "does not follow the block before it", block.offset + 40)
             previous = block.content_hash
             tree.add(previous)
             if block.kind not in TYPES:
-                self._find(
+                self._report(
                     UNUSUAL,
                     where,
                     f"is of type {block.kind!r}, which the format does not name",
                     block.offset + 4,
                 )
             if block.version != 1 or any(block.reserved):
-                self._find(
+                self._report(
                     "structure", where, "has another version, or bytes where zeros are reserved", block.offset
                 )
-            wanted = layout.BLOCK_IMMUTABLE | (layout.BLOCK_SIGNED if self._signed else 0)
-            if block.flags != wanted:
-                what = f"has flags {block.flags:#x} instead of {wanted:#x}"
-                self._find("structure", where, what, block.offset + 8)
+            expected = layout.BLOCK_IMMUTABLE | (layout.BLOCK_SIGNED if self._signed else 0)
+            if block.flags != expected:
+                what = f"has flags {block.flags:#x} instead of {expected:#x}"
+                self._report("structure", where, what, block.offset + 8)
             if not self._signed and block.signature != layout.NO_SIGNATURE:
-                self._find("signature", where, "is unsigned but holds a signature", block.offset + 104)
+                self._report("signature", where, "is unsigned but holds a signature", block.offset + 104)
         if tree.root != self._doc.header.root:
-            self._find("root", "the file header", "has another Merkle root than the blocks make", 152)
+            self._report("root", "the file header", "has another Merkle root than the blocks make", 152)
 
     def _check_lineage(self) -> None:
         doc = self._doc
         try:
             versions = doc.versions()
         except ValueError as error:
-            self._find("lineage", "a lineage block", f"cannot be read: {error}", FILE_HEADER)
+            self._report("lineage", "a lineage block", f"cannot be read: {error}", FILE_HEADER)
             return
         for (_, before), (number, version) in pairwise(versions):
-            fits = version.parent == before.root and version.fence >= before.fence
-            if not fits or (version.name, version.sequence) != (before.name, before.sequence + 1):
+            linked = version.parent == before.root and version.fence >= before.fence
+            if not linked or (version.name, version.sequence) != (before.name, before.sequence + 1):
                 what = f"says version {version.sequence} of {version.name!r}, which does not follow the one before it"
-                self._find("lineage", f"block {number}", what, doc.blocks[number].offset)
+                self._report("lineage", f"block {number}", what, doc.blocks[number].offset)
         if versions and versions[-1][0] != len(doc.blocks) - 1:
             at = doc.blocks[versions[-1][0] + 1].offset
-            self._find("lineage", "the file", "has blocks that belong to no version", at)
+            self._report("lineage", "the file", "has blocks that belong to no version", at)
 
     # ---- bytes ----
 
@@ -229,28 +231,28 @@ class Verification:
         doc, named = self._doc, layout.footer_digest(self._doc.footer)
         at = doc.source.size - FOOTER
         if doc.footer != layout.pack_footer(doc.source.size, named):
-            self._find("footer", "the footer", "does not end a file of this size", at)
+            self._report("footer", "the footer", "does not end a file of this size", at)
         if named != digest(doc):
-            self._find("footer", "the footer", "has another hash than the bytes before it", at + 12)
+            self._report("footer", "the footer", "has another hash than the bytes before it", at + 12)
 
     def _check_contents(self) -> None:
         doc = self._doc
         for number, block in enumerate(doc.blocks):
-            at, words = block.offset + block.size - block.metadata_size, set[str]()
+            at, constants = block.offset + block.size - block.metadata_size, set[str]()
             try:
-                parse_metadata(doc.metadata(block), constant=words.add)
+                parse_metadata(doc.metadata(block), constant=constants.add)
             except ValueError as error:
-                self._find("structure", f"block {number}", f"has metadata that cannot be read: {error}", at)
-            if words:
-                self._find(
-                    UNUSUAL, f"block {number}", f"has {' and '.join(sorted(words))} in its metadata", at
+                self._report("structure", f"block {number}", f"has metadata that cannot be read: {error}", at)
+            if constants:
+                self._report(
+                    UNUSUAL, f"block {number}", f"has {' and '.join(sorted(constants))} in its metadata", at
                 )
         self._check_hashes()
 
     def _check_signatures(self, numbers: Sequence[int]) -> None:
         for number in numbers:
             block = self._doc.blocks[number]
-            where, at = f"block {number}", block.offset + layout.BLOCK_FRONT
+            where, at = f"block {number}", block.offset + layout.BLOCK_SIGNATURE_OFFSET
             with self._doc.source.message(block.signed_header, block.data_at, block.body_size) as message:
                 self._check_signature(where, block.signature, message, at)
 
@@ -260,28 +262,28 @@ class Verification:
         try:
             entries = provenance.parse(doc.provenance)
         except ValueError as error:
-            self._find("provenance", "the provenance", f"cannot be read: {error}", at)
+            self._report("provenance", "the provenance", f"cannot be read: {error}", at)
             return []
-        for position, words in provenance.faults(entries, doc):
-            self._find("provenance", f"provenance entry {position}", words, at)
+        for position, message in provenance.chain_errors(entries, doc):
+            self._report("provenance", f"provenance entry {position}", message, at)
         signer = [doc.security.get(name) for name in ("signer_id", "signer_did")]
         if entries and self._signed and [entries[-1]["agent_id"], entries[-1]["agent_did"]] != signer:
-            self._find("provenance", "the last provenance entry", "was made by another than the signer", at)
+            self._report("provenance", "the last provenance entry", "was made by another than the signer", at)
         return entries
 
     def _check_entries(self, entries: Sequence[dict[str, Any]]) -> None:
         for entry in entries:
             if not self._entry_signed(entry):
                 where = f"provenance entry {entry['chain_position']}"
-                self._find("provenance", where, "has no valid signature", self._doc.header.provenance_at)
+                self._report("provenance", where, "has no valid signature", self._doc.header.provenance_at)
 
     def _entry_signed(self, entry: dict[str, Any]) -> bool:
         if not self._signed:
             return not entry["signature"]
         return self._key is not None and provenance.signed_by(entry, self._key)
 
-    def _find(self, kind: str, where: str, what: str, offset: int) -> None:
-        (self.unusual if kind == UNUSUAL else self._found).append(Finding(kind, where, what, offset))
+    def _report(self, kind: str, where: str, what: str, offset: int) -> None:
+        (self.unusual if kind == UNUSUAL else self._findings).append(Finding(kind, where, what, offset))
 
 
 def digest(doc: ParsedFile) -> bytes:
@@ -303,13 +305,17 @@ def digest(doc: ParsedFile) -> bytes:
 
 
 def untrusted(
-    trust: TrustSet | None, key: bytes | None, version: Version | None, offset: int = 0, who: str = ""
+    trust: TrustSet | None,
+    key: bytes | None,
+    version: Version | None,
+    offset: int = 0,
+    signer_label: str = "",
 ) -> list[Finding]:
     """The finding that this key, which signed that version, is not trusted; none when it is, or `trust` is None."""
     certificate = None if version is None else version.certificate
     if trust is None or (key is not None and trust.trusts(key, certificate)):
         return []
-    name = "no key" if key is None else f"{who}key {key.hex()[:16]}…"
+    name = "no key" if key is None else f"{signer_label}key {key.hex()[:16]}…"
     what = f"was signed by {name}, which this reader does not trust: {trust.advice(certificate)}"
     return [Finding(UNTRUSTED, "the file", what, offset)]
 
@@ -319,11 +325,11 @@ def raise_for(findings: Sequence[Finding], path: str, public_key: bytes | None) 
     if not findings:
         return
     name = path or "the artifact"
-    broken = [finding for finding in findings if finding.kind not in (UNSIGNED, UNTRUSTED)]
-    if broken:
-        more = f" and {len(broken) - 1} more" if len(broken) > 1 else ""
-        words = f"{name} must not be used: {broken[0]}{more}; restore it from a replica or a copy"
-        raise ArtifactCorrupt(words, path=path, findings=tuple(map(str, broken[:20])))
+    damage = [finding for finding in findings if finding.kind not in (UNSIGNED, UNTRUSTED)]
+    if damage:
+        more = f" and {len(damage) - 1} more" if len(damage) > 1 else ""
+        message = f"{name} must not be used: {damage[0]}{more}; restore it from a replica or a copy"
+        raise ArtifactCorrupt(message, path=path, findings=tuple(map(str, damage[:20])))
     if any(finding.kind == UNSIGNED for finding in findings):
         raise Unsigned(
             f"{name} is not signed, so anybody may have changed it; have its author sign it", path=path

@@ -1,6 +1,6 @@
 """The interface of all lock services: locks by name, which exclude each other between threads, processes and nodes.
 
-Strategy: a backend implements `_take`, `_look`, `_shut` and `_after_fork` of LockService, `_find_loss` and `_give_back`
+Strategy: a backend implements `_acquire`, `_inspect`, `_disconnect` and `_after_fork` of LockService, `_check_loss` and `_unlock`
 of Hold, and states its guarantees in `capabilities`. Checking of names, re-entrancy, messages, context managers, the
 asynchronous side, closing and forks are implemented here once. So all backends behave alike, and one conformance suite
 (tests/locks/lock_conformance.py) tests them all.
@@ -58,18 +58,18 @@ class Hold(ABC):
     purpose: str
     _owner: object = field(default=None, init=False)  # the thread or task; None until `acquire` returns it
     _loss: str = field(default="", init=False)
-    _once: LockType = field(default_factory=allocate_lock, init=False)
+    _released: LockType = field(default_factory=allocate_lock, init=False)
     """Acquired by the first call of `release`, and never released."""
 
     @abstractmethod
-    def _find_loss(self) -> str:
+    def _check_loss(self) -> str:
         """Return why this hold was lost, as a clause such as "the lock file was replaced"; "" while it is held.
 
         Must be cheap (a few system calls, or local knowledge); called from any thread; must not raise.
         """
 
     @abstractmethod
-    def _give_back(self) -> None:
+    def _unlock(self) -> None:
         """Release the lock, also when it was lost, and keep nothing open for it. Called once; must not raise."""
 
     @property
@@ -81,11 +81,11 @@ class Hold(ABC):
     def loss(self) -> str:
         """Why the lock is no longer held; "" while it is held."""
         if not self._loss:
-            if self._once.locked():
+            if self._released.locked():
                 self._loss = "it was released"
-            elif found := self._find_loss():
+            elif found := self._check_loss():
                 # While another thread releases, the backend can report a loss that is none.
-                self._loss = "it was released" if self._once.locked() else found
+                self._loss = "it was released" if self._released.locked() else found
         return self._loss
 
     @property
@@ -102,20 +102,20 @@ class Hold(ABC):
 
     def release(self) -> None:
         """Release the lock. Idempotent; releasing a lost hold is no error."""
-        if not self._once.acquire(False):
+        if not self._released.acquire(False):
             return
-        self._give_back()  # first, because others wait for it
+        self._unlock()  # first, because others wait for it
         self._lock._holds.pop((self._lock.name, self._owner), None)
 
     async def release_async(self) -> None:
         """Release the lock without blocking the event loop. A cancelled call still releases."""
-        if not self._once.locked():
+        if not self._released.locked():
             await in_thread(self.release)
 
     def _orphan(self) -> None:
         """Mark this copy as lost in a forked child: the parent holds the lock. Sends nothing to the backend."""
-        self._once = allocate_lock()
-        self._once.acquire()
+        self._released = allocate_lock()
+        self._released.acquire()
         self._loss = "this process was forked from its holder"
 
     def __enter__(self) -> Self:
@@ -132,7 +132,7 @@ class Hold(ABC):
 
     def __repr__(self) -> str:
         mode = "shared" if self.shared else "exclusive"
-        state = "lost" if self._loss else "released" if self._once.locked() else "held"
+        state = "lost" if self._loss else "released" if self._released.locked() else "held"
         return f"<{type(self).__name__} {self.name!r} {mode} token={self.token} {state}>"
 
 
@@ -148,7 +148,7 @@ class Lock:
         self.service = service
         self.name = name
         self.timeout = timeout
-        self.place = service._place(name)
+        self.state = service._state_for(name)
         self._holds = service._holds
         self._entered: dict[object, Hold] = {}
 
@@ -158,7 +158,7 @@ class Lock:
         Raises LockUnavailable when the service does not answer, or was closed.
         """
         self.service._require_open()
-        return self.service._look(self)[0]
+        return self.service._inspect(self)[0]
 
     def acquire(self, timeout: float | None = None, *, shared: bool = False, purpose: str = "") -> Hold:
         """Acquire the lock: exclusively, or shared. `timeout` in seconds: None = no limit, 0 = do not wait.
@@ -166,37 +166,37 @@ class Lock:
         Raises LockTimeout (names the holder), LockReentered, LockUnavailable (the service or the volume cannot lock
         now), BadValue.
         """
-        hold = self._acquired(Deadline(timeout), shared, purpose)
+        hold = self._try_until(Deadline(timeout), shared, purpose)
         if hold is None:
-            raise self._timed_out(timeout)
+            raise self._timeout_error(timeout)
         return hold
 
     def try_acquire(self, *, shared: bool = False, purpose: str = "") -> Hold | None:
         """Return a hold if the lock is free now, else None. Raises as `acquire` does, except LockTimeout."""
-        return self._acquired(Deadline(0), shared, purpose)
+        return self._try_until(Deadline(0), shared, purpose)
 
-    def _acquired(self, wait: Deadline, shared: bool, purpose: str) -> Hold | None:
+    def _try_until(self, deadline: Deadline, shared: bool, purpose: str) -> Hold | None:
         owner = current_owner()
-        self._refuse(owner, purpose, wait.timeout != 0)
-        hold = self.service._take(self, wait, shared, purpose)
-        return None if hold is None else self._keep(hold, owner)
+        self._check_request(owner, purpose, deadline.timeout != 0)
+        hold = self.service._acquire(self, deadline, shared, purpose)
+        return None if hold is None else self._register(hold, owner)
 
     async def acquire_async(
         self, timeout: float | None = None, *, shared: bool = False, purpose: str = ""
     ) -> Hold:
         """`acquire` for coroutines: never blocks the event loop. Cancelling ends the wait and leaks no hold."""
         owner = current_owner()
-        self._refuse(owner, purpose, False)
-        given_up = threading.Event()
-        wait = Deadline(timeout, given_up)
+        self._check_request(owner, purpose, False)
+        cancelled = threading.Event()
+        deadline = Deadline(timeout, cancelled)
 
         def work() -> Hold:
-            hold = self.service._take(self, wait, shared, purpose)
+            hold = self.service._acquire(self, deadline, shared, purpose)
             if hold is None:
-                raise self._timed_out(timeout)
+                raise self._timeout_error(timeout)
             return hold
 
-        return self._keep(await in_thread(work, give_up=given_up.set, unwanted=Hold.release), owner)
+        return self._register(await in_thread(work, cancel=cancelled.set, discard=Hold.release), owner)
 
     def hold(
         self, timeout: float | EllipsisType | None = ..., *, shared: bool = False, purpose: str = ""
@@ -222,23 +222,23 @@ class Lock:
         hold = self.held
         return hold is None or hold.lost
 
-    def _refuse(self, owner: object, purpose: str, blocks: bool) -> None:
+    def _check_request(self, owner: object, purpose: str, blocks: bool) -> None:
         """Raise when the request is not allowed. `blocks`: the caller's thread will wait."""
         if not isinstance(purpose, str):
             raise BadValue(f"the purpose of a hold is text, not {type(purpose).__name__}")
         self.service._require_open()
         holds = self._holds
-        again = (self.name, owner) in holds
-        if not again and blocks and not isinstance(owner, threading.Thread):
-            again = any(name == self.name and shares_thread(other) for name, other in list(holds))
-        if again:
-            who = "thread" if isinstance(owner, threading.Thread) else "event loop"
+        reentered = (self.name, owner) in holds
+        if not reentered and blocks and not isinstance(owner, threading.Thread):
+            reentered = any(name == self.name and shares_thread(other) for name, other in list(holds))
+        if reentered:
+            caller = "thread" if isinstance(owner, threading.Thread) else "event loop"
             raise LockReentered(
-                f"lock {self.name!r} is held by this {who}"
+                f"lock {self.name!r} is held by this {caller}"
                 " already and is not re-entrant; release that hold first, or pass it on"
             )
 
-    def _keep(self, hold: Hold, owner: object) -> Hold:
+    def _register(self, hold: Hold, owner: object) -> Hold:
         hold._owner = owner
         self._holds[self.name, owner] = hold
         if self.service.closed:  # closed during the wait: `close` did not see this hold
@@ -246,10 +246,10 @@ class Lock:
             self.service._require_open()
         return hold
 
-    def _timed_out(self, timeout: float | None) -> LockTimeout:
+    def _timeout_error(self, timeout: float | None) -> LockTimeout:
         self.service._require_open()
         try:
-            exclusive, readers = self.service._look(self)
+            exclusive, readers = self.service._inspect(self)
             holder = str(exclusive) if exclusive else readers
         except LockError:
             holder = ""
@@ -321,13 +321,13 @@ class LockService(Closable):
         self._holds: dict[tuple[str, object], Hold] = {}
         forks.connected.add(self)
 
-    def _place(self, name: str) -> Any:
-        """Return what this service keeps for a name, for `place` of its locks."""
+    def _state_for(self, name: str) -> Any:
+        """Return what this service keeps for a name, for `state` of its locks."""
         return None
 
     @abstractmethod
-    def _take(self, lock: Lock, wait: Deadline, shared: bool, purpose: str) -> Hold | None:
-        """Return a hold, or None when `wait` is over; try at least once.
+    def _acquire(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> Hold | None:
+        """Return a hold, or None when `deadline` is over; try at least once.
 
         Called from any thread, also from several at once.
 
@@ -335,14 +335,14 @@ class LockService(Closable):
         """
 
     @abstractmethod
-    def _look(self, lock: Lock) -> tuple[Holder | None, str]:
+    def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:
         """Return the exclusive holder, and without one a description of the shared holders, "" when they are unknown.
 
         Raises LockUnavailable.
         """
 
     @abstractmethod
-    def _shut(self) -> None:
+    def _disconnect(self) -> None:
         """Close connections and descriptors. Called once, after all holds were released."""
 
     @abstractmethod
@@ -366,7 +366,7 @@ class LockService(Closable):
         self.closed = True
         for hold in list(self._holds.values()):
             hold.release()
-        self._shut()
+        self._disconnect()
 
     def _require_open(self) -> None:
         if self.closed:

@@ -3,7 +3,7 @@
 A caller is an asyncio task where one runs, else a thread. Locks are not re-entrant: a holder that asks again would wait
 for itself; `current_owner` and `shares_thread` detect that.
 
-A backend gets a `Deadline`: it checks `over` between attempts and sleeps by `pause`. `in_thread` runs blocking work in
+A backend gets a `Deadline`: it checks `expired` between attempts and sleeps by `sleep`. `in_thread` runs blocking work in
 a thread of its own, so the event loop continues, and waiters cannot use up a shared thread pool.
 
 Rule: when a coroutine was cancelled, the result that its thread obtained is released, exactly once.
@@ -49,7 +49,7 @@ class Holder:
         return f"pid {self.pid} on {self.host}{node}{since}{purpose}"
 
 
-def told(node: str, since: float, purpose: str) -> tuple[str, str, int, float, str]:
+def holder_record(node: str, since: float, purpose: str) -> tuple[str, str, int, float, str]:
     """Return the record of this process as a holder: all fields of Holder but the token."""
     return node, socket.gethostname(), os.getpid(), since, printable_line(purpose)
 
@@ -88,13 +88,13 @@ def shares_thread(owner: object) -> bool:
 class Deadline:
     """The time that a caller has left: `timeout` in seconds, None = no limit, 0 = one attempt without waiting.
 
-    Any thread may set `given_up` when the caller went away: pauses end then, and `over` is True.
+    Any thread may set `cancelled` when the caller went away: pauses end then, and `expired` is True.
     Raises BadValue for a timeout that is negative or not a number.
     """
 
-    __slots__ = ("_given_up", "deadline", "timeout")
+    __slots__ = ("_cancelled", "deadline", "timeout")
 
-    def __init__(self, timeout: float | None, given_up: threading.Event | None = None) -> None:
+    def __init__(self, timeout: float | None, cancelled: threading.Event | None = None) -> None:
         if timeout is not None:
             if not timeout >= 0:
                 raise BadValue(f"a timeout is None or a number of seconds from 0, not {timeout!r}")
@@ -102,48 +102,48 @@ class Deadline:
                 timeout = None
         self.timeout = timeout
         self.deadline = None if timeout is None else time.monotonic() + timeout
-        self._given_up = given_up
+        self._cancelled = cancelled
 
     @property
-    def endless(self) -> bool:
+    def unbounded(self) -> bool:
         """Whether only success can end this wait: it has no timeout and cannot be given up."""
-        return self.deadline is None and self._given_up is None
+        return self.deadline is None and self._cancelled is None
 
     @property
-    def given_up(self) -> bool:
+    def cancelled(self) -> bool:
         """Whether the caller went away."""
-        return self._given_up is not None and self._given_up.is_set()
+        return self._cancelled is not None and self._cancelled.is_set()
 
     @property
-    def over(self) -> bool:
+    def expired(self) -> bool:
         """Whether the time is up or the caller went away: make no further attempt."""
-        return self.given_up or (self.deadline is not None and time.monotonic() >= self.deadline)
+        return self.cancelled or (self.deadline is not None and time.monotonic() >= self.deadline)
 
-    def left(self, most: float) -> float:
-        """Return the seconds that may be waited now: at most `most`, at least 0."""
+    def remaining(self, maximum: float) -> float:
+        """Return the seconds that may be waited now: at most `maximum`, at least 0."""
         if self.deadline is None:
-            return most
-        return min(most, max(0.0, self.deadline - time.monotonic()))
+            return maximum
+        return min(maximum, max(0.0, self.deadline - time.monotonic()))
 
-    def pause(self, seconds: float) -> bool:
+    def sleep(self, seconds: float) -> bool:
         """Sleep for `seconds`, or less when the wait ends before. Return whether the wait continues."""
-        if self._given_up is None:
-            time.sleep(self.left(seconds))
+        if self._cancelled is None:
+            time.sleep(self.remaining(seconds))
         else:
-            self._given_up.wait(self.left(seconds))
-        return not self.over
+            self._cancelled.wait(self.remaining(seconds))
+        return not self.expired
 
 
 async def in_thread(
     work: Callable[[], T],
     *,
-    give_up: Callable[[], None] | None = None,
-    unwanted: Callable[[T], object] | None = None,
+    cancel: Callable[[], None] | None = None,
+    discard: Callable[[T], object] | None = None,
 ) -> T:
     """Return or raise the result of `work()`, which runs in a thread of its own while the event loop continues.
 
-    When the awaiting task is cancelled, `give_up` is called at once. If `work` still returns a result, it goes to
-    `unwanted`, outside the event loop's thread. Without `give_up` the work runs to its end, unobserved.
+    When the awaiting task is cancelled, `cancel` is called at once. If `work` still returns a result, it goes to
+    `discard`, outside the event loop's thread. Without `cancel` the work runs to its end, unobserved.
     """
     import asyncio
 
@@ -161,16 +161,16 @@ async def in_thread(
             release()
 
     def release() -> None:
-        if done.exception() is None and taken.acquire(False) and unwanted is not None:
-            unwanted(done.result())
+        if done.exception() is None and taken.acquire(False) and discard is not None:
+            discard(done.result())
 
     threading.Thread(target=run, name="laila-lock", daemon=True).start()
     try:
         result = await asyncio.wrap_future(done)
     except BaseException:
         if not done.done() or done.exception() is None:  # else the work itself raised this
-            if give_up is not None:
-                give_up()
+            if cancel is not None:
+                cancel()
             threading.Thread(target=release, name="laila-lock", daemon=True).start()
         raise
     taken.acquire(False)

@@ -31,12 +31,12 @@ _PARTS = re.compile(r"(?P<scheme>\w+)://(?P<authority>[^/?#]*)(?P<rest>.*)")
 _LOGIN_AGAIN = ("invalid auth token", "user name is empty", "revision of auth store is old")
 
 
-def text64(text: str) -> str:
+def to_base64(text: str) -> str:
     """Encode text for etcd's JSON."""
     return base64.b64encode(text.encode()).decode()
 
 
-def plain64(value: str) -> str:
+def from_base64(value: str) -> str:
     """Decode text from etcd's JSON."""
     return base64.b64decode(value).decode()
 
@@ -70,7 +70,7 @@ class EtcdAddress:
             what = f"option {min(unknown)!r}" if unknown else "path"
             raise BadConfig(f"an address of etcd has no {what}; write it as {EXAMPLE}")
         return cls(
-            tuple(_host(each) for each in hosts.split(",")), secure, unquote(user), unquote(password),
+            tuple(_host(host) for host in hosts.split(",")), secure, unquote(user), unquote(password),
             files.get("ca", ""), files.get("cert", ""), files.get("key", ""),
         )  # fmt: skip
 
@@ -146,7 +146,7 @@ class EtcdGateway:
 
     def wait(self, timeout: float, key: str, revision: int, seconds: float) -> None:
         """Wait until the key is deleted, at or after that revision; at most `seconds`. May return early."""
-        watch: dict[str, Any] = {"key": text64(key), "start_revision": revision, "filters": ["NOPUT"]}
+        watch: dict[str, Any] = {"key": to_base64(key), "start_revision": revision, "filters": ["NOPUT"]}
         url = self._client(self._first, timeout).get_url("/watch")
         pending = b""
         try:
@@ -176,22 +176,22 @@ class EtcdGateway:
         members = len(self._address.hosts)
         first = self._first
         # The first member is tried once more at the end: its idle connection may have been closed meanwhile.
-        for turn in range(members + 1):
-            member = (first + turn) % members
-            share = (until - now()) / max(1, members - turn)
-            client = self._client(member, max(share, 0.01))
+        for attempt in range(members + 1):
+            member = (first + attempt) % members
+            budget = (until - now()) / max(1, members - attempt)
+            client = self._client(member, max(budget, 0.01))
             try:
-                found = self._logged_in(client, work)
+                found = self._with_login(client, work)
             except self._failures as error:
                 failure = self.server.cannot_lock(error, _reason(error))
-                if _refused(error) or turn == members or now() >= until:
+                if _refused(error) or attempt == members or now() >= until:
                     break
             else:
                 self._first = member
                 return found
         raise failure
 
-    def _logged_in(self, client: Etcd3Client, work: Callable[[Etcd3Client], T]) -> T:
+    def _with_login(self, client: Etcd3Client, work: Callable[[Etcd3Client], T]) -> T:
         if not self._address.user:
             return work(client)
         known = self._session.headers.get("Authorization")
@@ -223,8 +223,8 @@ def _refused(error: BaseException) -> bool:
     """Whether a member answered with a refusal, which another member would repeat."""
     from etcd3gw import exceptions
 
-    gone = (exceptions.ConnectionFailedError, exceptions.ConnectionTimeoutError)
-    return isinstance(error, exceptions.Etcd3Exception) and not isinstance(error, gone)
+    unreachable = (exceptions.ConnectionFailedError, exceptions.ConnectionTimeoutError)
+    return isinstance(error, exceptions.Etcd3Exception) and not isinstance(error, unreachable)
 
 
 def _reason(error: BaseException) -> str:

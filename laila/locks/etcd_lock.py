@@ -30,11 +30,11 @@ from typing import Any
 
 from laila.common.servers.server_address import client_library
 from laila.locks.base import Deadline, Holder, Lock
-from laila.locks.callers import told
-from laila.locks.etcd_gateway import EtcdAddress, EtcdGateway, plain64, text64
+from laila.locks.callers import holder_record
+from laila.locks.etcd_gateway import EtcdAddress, EtcdGateway, from_base64, to_base64
 from laila.locks.served import Lease, LeasedHold, LeasedLockService, now
 
-PAUSE = 0.05
+WATCH_RETRY_INTERVAL = 0.05
 """Seconds before the same key is watched again: a watch may end at once when a server or a proxy cuts it."""
 
 
@@ -46,14 +46,14 @@ class EtcdLease(Lease):
         self.id = id
 
 
-class Queue:
+class QueueKeys:
     """The keys of one lock; `base` is their prefix."""
 
     def __init__(self, base: str) -> None:
         self.last = f"{base}last"
         self.first = f"{base}queue/"
-        self.all = {"key": text64(self.first), "range_end": text64(f"{base}queue0")}
-        self.writers = {"key": text64(f"{base}queue/x"), "range_end": text64(f"{base}queue/y")}
+        self.all = {"key": to_base64(self.first), "range_end": to_base64(f"{base}queue0")}
+        self.writers = {"key": to_base64(f"{base}queue/x"), "range_end": to_base64(f"{base}queue/y")}
 
 
 class EtcdHold(LeasedHold):
@@ -65,30 +65,30 @@ class EtcdHold(LeasedHold):
         super().__init__(service, lock, shared, purpose)
         self.queue = queue = service.queue(lock)
         self.key = ""
-        self.lasts = math.inf  # other holds renew the same lease
-        self._rivals = queue.writers if shared else queue.all
+        self.lifetime = math.inf  # other holds renew the same lease
+        self._conflicting = queue.writers if shared else queue.all
         self._created = self._revision = 0
-        self._before = self._watched = ""
+        self._blocker = self._watched = ""
         """The youngest key that blocked this one at the last request, and at the last watch."""
 
-    def ask(self, queue: bool) -> int | None:
+    def try_acquire(self, queue: bool) -> int | None:
         self.since = time.time()
         if self.queued:
-            return self._turn()
-        self.term = lease = self.service.valid_lease()
+            return self._check_turn()
+        self.lease = lease = self.service.valid_lease()
         self.key = f"{self.queue.first}{'r' if self.shared else 'x'}{secrets.token_hex(12)}"
         token = self._join(lease, queue)
-        return self._turn() if token is None and self.queued else token
+        return self._check_turn() if token is None and self.queued else token
 
     def _join(self, lease: EtcdLease, queue: bool) -> int | None:
         """Return the token if the lock is free; else, with `queue`, put the key into the queue. One round trip."""
         put = {"request_put": {**self._record(self.key), "lease": lease.id}}
         # Without `queue` too: an earlier attempt of this request may have run, and its answer may have been lost.
-        look = [_range(self.key)]
+        reads = [_range(self.key)]
         answer = self._transact(
-            [{**self._rivals, "target": "VERSION", "result": "EQUAL", "version": 0}],
-            [put, _range(self.queue.last) if self.shared else self._seal()],
-            [put, *look] if queue else look,
+            [{**self._conflicting, "target": "VERSION", "result": "EQUAL", "version": 0}],
+            [put, _range(self.queue.last) if self.shared else self._record_holder()],
+            [put, *reads] if queue else reads,
         )
         if answer.get("succeeded"):
             return self._token(answer)
@@ -97,62 +97,64 @@ class EtcdHold(LeasedHold):
         self.queued = bool(found)
         return None
 
-    def _turn(self) -> int | None:
+    def _check_turn(self) -> int | None:
         """Return the token if it is this request's turn.
 
         Else note the key that blocks it, or that its own key was deleted: then it joins the queue again.
         """
         own, before = self._created, self._created - 1
-        youngest = {"sort_target": "CREATE", "sort_order": "DESCEND", "limit": 1, "keys_only": True}
-        look: list[Any] = [
-            {"request_range": {**self._rivals, **youngest, "max_create_revision": before}},
+        newest = {"sort_target": "CREATE", "sort_order": "DESCEND", "limit": 1, "keys_only": True}
+        reads: list[Any] = [
+            {"request_range": {**self._conflicting, **newest, "max_create_revision": before}},
             _range(self.queue.last),
             _range(self.key, keys_only=True),
         ]
         if self.shared:  # reads only: no atomic write is needed
-            answer = self._transact([], look)
+            answer = self._transact([], reads)
         else:
-            mine = {"key": text64(self.key), "target": "CREATE", "result": "EQUAL", "create_revision": own}
-            first = {**self._rivals, "target": "CREATE", "result": "GREATER", "create_revision": before}
-            answer = self._transact([mine, first], [self._seal()], look)
+            mine = {"key": to_base64(self.key), "target": "CREATE", "result": "EQUAL", "create_revision": own}
+            first = {**self._conflicting, "target": "CREATE", "result": "GREATER", "create_revision": before}
+            answer = self._transact([mine, first], [self._record_holder()], reads)
             if answer.get("succeeded"):
                 return self._token(answer)
-        blocking, _, found = (_keys(answer, place) for place in range(3))
+        blocking, _, found = (_keys(answer, index) for index in range(3))
         self.queued = bool(found)
         if self.shared and found and not blocking:
             return self._token(answer)
-        self._before = plain64(blocking[0]["key"]) if found and blocking else ""
+        self._blocker = from_base64(blocking[0]["key"]) if found and blocking else ""
         self._revision = int(answer["header"]["revision"])
         return None
 
-    def doze(self, wait: Deadline) -> None:
+    def wait_for_turn(self, deadline: Deadline) -> None:
         """Wait until the key before this one is deleted."""
         if not self.queued:
             return
-        if self._before == self._watched:
-            wait.pause(PAUSE)
-        self._watched = self._before
-        if self._before and (seconds := wait.left(self.service.slice)) > 0:
+        if self._blocker == self._watched:
+            deadline.sleep(WATCH_RETRY_INTERVAL)
+        self._watched = self._blocker
+        if self._blocker and (seconds := deadline.remaining(self.service.poll_interval)) > 0:
             gateway, timeout = self.service.gateway, self.service.settings.timeout
-            gateway.wait(timeout, self._before, self._revision + 1, seconds)
+            gateway.wait(timeout, self._blocker, self._revision + 1, seconds)
 
-    def ask_loss(self, timeout: float) -> str:
+    def query_loss(self, timeout: float) -> str:
         answer = self.service.gateway.transact(timeout, [], [_range(self.key, keys_only=True)])
         return "" if _keys(answer, 0) else "its key is gone from the server"
 
     def remove(self, timeout: float) -> None:
-        if self.term is self.service.lease:  # else the end of the lease deletes the key
-            self.service.gateway.transact(timeout, [], [{"request_delete_range": {"key": text64(self.key)}}])
+        if self.lease is self.service.lease:  # else the end of the lease deletes the key
+            self.service.gateway.transact(
+                timeout, [], [{"request_delete_range": {"key": to_base64(self.key)}}]
+            )
 
     def _transact(self, compare: list[Any], success: list[Any], failure: list[Any] | None = None) -> Any:
         return self.service.gateway.transact(self.service.settings.timeout, compare, success, failure)
 
-    def _seal(self) -> dict[str, Any]:
+    def _record_holder(self) -> dict[str, Any]:
         return {"request_put": self._record(self.queue.last)}
 
     def _record(self, key: str) -> dict[str, str]:
-        record = [self.key, *told(self.service.node, self.since, self.purpose)]
-        return {"key": text64(key), "value": text64(json.dumps(record))}
+        record = [self.key, *holder_record(self.service.node, self.since, self.purpose)]
+        return {"key": to_base64(key), "value": to_base64(json.dumps(record))}
 
     def _token(self, answer: dict[str, Any]) -> int:
         if not self.shared:
@@ -170,7 +172,7 @@ class EtcdService(LeasedLockService):
 
     kind = "etcd"
     holds = EtcdHold
-    slice = 1.0
+    poll_interval = 1.0
 
     def _configure(self, address: str) -> None:
         client_library("the etcd lock service", "etcd3gw", "etcd")
@@ -193,9 +195,9 @@ class EtcdService(LeasedLockService):
         """Return a lease with enough time left: the present one, or a new one."""
         with self._opening:
             lease = self.lease
-            if lease is not None and lease.left < lease.ttl / 2:
+            if lease is not None and lease.remaining < lease.ttl / 2:
                 self._renew([], self.settings.timeout)
-            if lease is None or lease.left <= 0:
+            if lease is None or lease.remaining <= 0:
                 sent = now()
                 id, ttl = self.gateway.grant(self.settings.timeout, math.ceil(self.settings.ttl))
                 self.lease = lease = EtcdLease(id, sent, ttl)
@@ -205,14 +207,14 @@ class EtcdService(LeasedLockService):
         lease, sent = self.lease, now()
         if lease is None:
             return
-        if lease.left > 0 and self.gateway.renew(timeout, lease.id):
+        if lease.remaining > 0 and self.gateway.renew(timeout, lease.id):
             lease.renewed(sent)
         else:
-            self._give_up(lease, "its lease was not renewed in time, or the server ended it")
+            self._abandon_lease(lease, "its lease was not renewed in time, or the server ended it")
 
-    def _give_up(self, lease: EtcdLease, why: str) -> None:
+    def _abandon_lease(self, lease: EtcdLease, why: str) -> None:
         """End the lease, with all its holds and waiters."""
-        lease.broken(why)
+        lease.invalidate(why)
         with self._mutex:
             if self.lease is lease:
                 self.lease = None
@@ -220,42 +222,42 @@ class EtcdService(LeasedLockService):
 
     def _flush_pending_releases(self, timeout: float) -> None:
         if self.closed and not self._in_use and self.lease is not None:
-            self._give_up(self.lease, "the service was closed")
+            self._abandon_lease(self.lease, "the service was closed")
         super()._flush_pending_releases(timeout)
 
-    def queue(self, lock: Lock) -> Queue:
-        return Queue(f"{self.settings.prefix}{lock.name}/")
+    def queue(self, lock: Lock) -> QueueKeys:
+        return QueueKeys(f"{self.settings.prefix}{lock.name}/")
 
-    def _look(self, lock: Lock) -> tuple[Holder | None, str]:
+    def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:
         queue = self.queue(lock)
         oldest = {**queue.all, "sort_target": "CREATE", "sort_order": "ASCEND", "limit": 1}
         answer = self.gateway.transact(
             self.settings.timeout, [], [{"request_range": oldest}, _range(queue.last)]
         )
         for first in _keys(answer, 0):
-            key = plain64(first["key"])
+            key = from_base64(first["key"])
             if key.removeprefix(queue.first).startswith("r"):
                 return None, f"{_holder(first, 0)}, shared"
             for last in _keys(answer, 1):
                 # With another key there, the writer has its turn but did not write `last` yet.
-                if json.loads(plain64(last["value"]))[0] == key:
+                if json.loads(from_base64(last["value"]))[0] == key:
                     return _holder(last, int(last["mod_revision"])), ""
         return None, ""
 
-    def _shut(self) -> None:
-        super()._shut()
+    def _disconnect(self) -> None:
+        super()._disconnect()
         self.gateway.close()
 
 
 def _range(key: str, *, keys_only: bool = False) -> dict[str, Any]:
-    return {"request_range": {"key": text64(key), "keys_only": keys_only}}
+    return {"request_range": {"key": to_base64(key), "keys_only": keys_only}}
 
 
-def _keys(answer: dict[str, Any], place: int) -> list[dict[str, str]]:
+def _keys(answer: dict[str, Any], index: int) -> list[dict[str, str]]:
     """Return the keys that the range request at that index of a transaction found."""
-    found: list[dict[str, str]] = answer["responses"][place]["response_range"].get("kvs", [])
+    found: list[dict[str, str]] = answer["responses"][index]["response_range"].get("kvs", [])
     return found
 
 
 def _holder(entry: dict[str, str], token: int) -> Holder:
-    return Holder(*[*json.loads(plain64(entry["value"]))[1:], token])
+    return Holder(*[*json.loads(from_base64(entry["value"]))[1:], token])

@@ -35,7 +35,7 @@ from laila.locks.callers import Deadline
 from laila.locks.lock_file_state import LockFileState
 from laila.locks.lockfile import LockDirectory, LockFile
 
-_KEPT_NAMES = 128
+_MAX_CACHED_NAMES = 128
 """Names whose files stay open between acquisitions, per service."""
 
 
@@ -46,11 +46,11 @@ class FlockHold(Hold):
 
     file: LockFile
 
-    def _find_loss(self) -> str:
-        return str(self._lock.place.find_loss(self.file, self.token))
+    def _check_loss(self) -> str:
+        return str(self._lock.state.check_loss(self.file, self.token))
 
-    def _give_back(self) -> None:
-        self._lock.place.release(self.file)
+    def _unlock(self) -> None:
+        self._lock.state.release(self.file)
 
 
 class FlockService(LockService):
@@ -67,8 +67,8 @@ class FlockService(LockService):
         self.directory = Path(directory).absolute()
         self._directory = LockDirectory(self.directory)
         self._mutex = threading.Lock()
-        self._places: weakref.WeakValueDictionary[str, LockFileState] = weakref.WeakValueDictionary()
-        self._kept: collections.OrderedDict[str, LockFileState] = collections.OrderedDict()
+        self._states: weakref.WeakValueDictionary[str, LockFileState] = weakref.WeakValueDictionary()
+        self._recent: collections.OrderedDict[str, LockFileState] = collections.OrderedDict()
         super().__init__(node)
         if create:
             try:
@@ -80,46 +80,46 @@ class FlockService(LockService):
                 make_directory(self.directory)
         self._directory.require_mounted()  # remembers where
 
-    def _place(self, name: str) -> LockFileState:
+    def _state_for(self, name: str) -> LockFileState:
         with self._mutex:
-            place = self._places.get(name)
-            if place is None:
-                place = self._places[name] = LockFileState(name, self._directory, self.node)
-            self._kept[name] = place
-            self._kept.move_to_end(name)
-            old = self._kept.popitem(last=False)[1] if len(self._kept) > _KEPT_NAMES else None
+            state = self._states.get(name)
+            if state is None:
+                state = self._states[name] = LockFileState(name, self._directory, self.node)
+            self._recent[name] = state
+            self._recent.move_to_end(name)
+            old = self._recent.popitem(last=False)[1] if len(self._recent) > _MAX_CACHED_NAMES else None
         if old is not None:
             old.close_idle()
-        return place
+        return state
 
-    def _take(self, lock: Lock, wait: Deadline, shared: bool, purpose: str) -> FlockHold | None:
-        place: LockFileState = lock.place
-        file = place.take(wait, shared)
+    def _acquire(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> FlockHold | None:
+        state: LockFileState = lock.state
+        file = state.acquire(deadline, shared)
         if file is None:
             return None
         since = time.time()
-        token = place.last_token(file) if shared else place.stamp(file, since, purpose)
+        token = state.last_token(file) if shared else state.issue_token(file, since, purpose)
         hold = FlockHold(lock, token, shared, since, purpose)
         hold.file = file
         return hold
 
-    def _look(self, lock: Lock) -> tuple[Holder | None, str]:
+    def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:
         """Name the holder from its record, or from this kernel's list if a program here wrote none."""
-        holder = lock.place.holder()
-        pids = () if holder else sorted(lock.place.witnessed()[1])
+        holder = lock.state.holder()
+        pids = () if holder else sorted(lock.state.kernel_holders()[1])
         return holder, f"shared holders on this host: pid {', '.join(map(str, pids))}" if pids else ""
 
-    def _shut(self) -> None:
+    def _disconnect(self) -> None:
         with self._mutex:
-            places = list(self._places.values())
-            self._kept.clear()
-        for place in places:
-            place.close()
+            states = list(self._states.values())
+            self._recent.clear()
+        for state in states:
+            state.close()
 
     def _after_fork(self) -> None:
         self._mutex = threading.Lock()
-        for place in list(self._places.values()):
-            place.start()
+        for state in list(self._states.values()):
+            state.reset()
 
     def __repr__(self) -> str:
         return f"<FlockService {str(self.directory)!r}{' closed' if self.closed else ''}>"

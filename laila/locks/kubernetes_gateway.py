@@ -35,7 +35,7 @@ _BUSY = (429, 500, 502, 503, 504)
 _NAMESPACE = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
-class Expired(Exception):
+class WatchExpired(Exception):
     """The API server no longer has the changes since that version: read the object itself."""
 
 
@@ -83,7 +83,7 @@ class KubernetesGateway:
         import urllib3
 
         configuration = self._library.client.Configuration()
-        namespace = _configured(kubernetes.config, configuration, address)
+        namespace = _load_config(kubernetes.config, configuration, address)
         self.namespace = address.namespace or namespace or "default"
         configuration.retries = False  # `_call` decides what is repeated
         configuration.connection_pool_maxsize = 32
@@ -91,15 +91,15 @@ class KubernetesGateway:
         self._api = self._library.client.CustomObjectsApi(self._client)
         token = (configuration.api_key or {}).get("authorization", "")
         self.server = ServerAddress(
-            "Kubernetes API", _where(configuration.host), token.partition(" ")[2] or token
+            "Kubernetes API", _server_address(configuration.host), token.partition(" ")[2] or token
         )
         exceptions = self._library.client.exceptions
-        self._answered = exceptions.ApiException
+        self._api_error = exceptions.ApiException
         broken = (urllib3.exceptions.HTTPError, OSError)
         lost_login = kubernetes.config.ConfigException  # requests read the token file again; it may be gone
         # AttributeError: the client raises it after a TLS failure, which has no body to decode.
-        odd = (ValueError, TypeError, KeyError, AttributeError)
-        self._failures = (exceptions.OpenApiException, lost_login, *broken, *odd)
+        malformed = (ValueError, TypeError, KeyError, AttributeError)
+        self._failures = (exceptions.OpenApiException, lost_login, *broken, *malformed)
 
     def get(self, timeout: float, name: str) -> Object | None:
         """Return the current object, None if it does not exist."""
@@ -115,7 +115,7 @@ class KubernetesGateway:
         return self._call(timeout, replace, (404, 409), name=name, body=body)
 
     def watch(self, timeout: float, name: str, version: int, seconds: int) -> Any:
-        """Start a watch of at most `seconds`; return its answer, for `events` and `cut`."""
+        """Start a watch of at most `seconds`; return its answer, for `events` and `interrupt`."""
         return self._call(
             timeout,
             self._api.list_namespaced_custom_object,
@@ -127,16 +127,16 @@ class KubernetesGateway:
             timeout_seconds=seconds,
         )
 
-    def events(self, answer: Any) -> Iterator[tuple[bool, dict[str, Any]]]:
+    def events(self, response: Any) -> Iterator[tuple[bool, dict[str, Any]]]:
         """Yield at each change whether the object exists, and the object. Ends with the answer. Raises Expired."""
         pending = b""
         try:
-            for chunk in answer.stream(amt=None, decode_content=False):
+            for chunk in response.stream(amt=None, decode_content=False):
                 *lines, pending = (pending + chunk).split(b"\n")
                 for line in filter(None, lines):
                     event = json.loads(line)
                     if event["type"] == "ERROR":
-                        raise Expired(str(event["object"].get("message", "")))
+                        raise WatchExpired(str(event["object"].get("message", "")))
                     if event["type"] != "BOOKMARK":
                         yield event["type"] != "DELETED", event["object"]
         except self._failures as error:
@@ -144,14 +144,14 @@ class KubernetesGateway:
         else:
             return
         finally:
-            answer.close()
+            response.close()
         raise failure
 
     @staticmethod
-    def cut(answer: Any) -> None:
+    def interrupt(response: Any) -> None:
         """End an answer that another thread reads."""
         with contextlib.suppress(ValueError, RuntimeError, OSError, AttributeError):  # it has ended already
-            answer.shutdown()
+            response.shutdown()
 
     def failed(self, reason: str) -> LockUnavailable:
         """Return the error to raise for an answer that cannot be used."""
@@ -165,50 +165,56 @@ class KubernetesGateway:
         self._client.close()
 
     def _call(
-        self, timeout: float, ask: Callable[..., Object], lost: tuple[int, ...] = (), **words: Any
+        self,
+        timeout: float,
+        request: Callable[..., Object],
+        race_statuses: tuple[int, ...] = (),
+        **arguments: Any,
     ) -> Object | None:
-        """Return the answer, or None for a status in `lost`, which means a lost race."""
-        until, again = now() + timeout, True
+        """Return the answer, or None for a status in `race_statuses`, which means a lost race."""
+        until, may_retry = now() + timeout, True
         while True:
-            rest = max(until - now(), 0.01)
+            remaining = max(until - now(), 0.01)
             try:
-                return ask(namespace=self.namespace, **KIND, **{"_request_timeout": rest, **words})
+                return request(
+                    namespace=self.namespace, **KIND, **{"_request_timeout": remaining, **arguments}
+                )
             except self._failures as error:
                 status = getattr(error, "status", 0)
-                if status in lost and not _is_namespace(_details(error)):
+                if status in race_statuses and not _is_namespace(_details(error)):
                     return None
                 failure = self.server.cannot_lock(error, self._reason(error))
-                pause = _pause(error) if status in _BUSY else rest
-                if again and not status:  # an idle connection may have been closed: try a new one, once
-                    again, pause = False, 0.0
+                pause = _pause(error) if status in _BUSY else remaining
+                if may_retry and not status:  # an idle connection may have been closed: try a new one, once
+                    may_retry, pause = False, 0.0
             if now() + pause >= until:
                 raise failure
             time.sleep(pause)
 
     def _reason(self, error: BaseException) -> str:
         """Describe the failure: the server's message, else the first cause of the error."""
-        if not isinstance(error, self._answered) or not error.status:
+        if not isinstance(error, self._api_error) or not error.status:
             return first_cause(error)
         details = _details(error)
-        said = str(details.get("message") or error.reason or f"status {error.status}")
+        message = str(details.get("message") or error.reason or f"status {error.status}")
         causes = (details.get("details") or {}).get("causes") or []
         if error.status == 401:
-            return f"it does not know this user ({said}): the token or certificate is wrong or has expired"
-        if any(each.get("reason") == "NamespaceTerminating" for each in causes):
-            return f"the namespace {self.namespace!r} is being deleted ({said})"
-        if error.status == 403 and "quota" not in said:
+            return f"it does not know this user ({message}): the token or certificate is wrong or has expired"
+        if any(entry.get("reason") == "NamespaceTerminating" for entry in causes):
+            return f"the namespace {self.namespace!r} is being deleted ({message})"
+        if error.status == 403 and "quota" not in message:
             return (
-                f"{said}. This account needs a Role in namespace {self.namespace!r} that allows {VERBS} on "
+                f"{message}. This account needs a Role in namespace {self.namespace!r} that allows {VERBS} on "
                 f"leases of coordination.k8s.io; k8s/locks has one"
             )
         if error.status == 404 and _is_namespace(details):
             return f"there is no namespace {self.namespace!r}; create it, or name another one: {EXAMPLE}"
         if error.status == 404:
-            return f"it has no Leases ({said}): coordination.k8s.io/v1 came with Kubernetes 1.14"
-        return said
+            return f"it has no Leases ({message}): coordination.k8s.io/v1 came with Kubernetes 1.14"
+        return message
 
 
-def _configured(config: ModuleType, configuration: Any, address: KubernetesAddress) -> str:
+def _load_config(config: ModuleType, configuration: Any, address: KubernetesAddress) -> str:
     """Set how to reach the cluster; return the configured namespace, "" for none. Raises BadConfig."""
     file = address.file
     try:
@@ -218,7 +224,7 @@ def _configured(config: ModuleType, configuration: Any, address: KubernetesAddre
         named = {"config_file": file, "context": address.context or None}
         config.load_kube_config(**named, client_configuration=configuration, persist_config=False)
         contexts, active = config.list_kube_config_contexts(config_file=file)
-        used = [each for each in contexts if each["name"] == address.context] or [active]
+        used = [entry for entry in contexts if entry["name"] == address.context] or [active]
         return str(used[0]["context"].get("namespace") or "")
     except Exception as error:  # a broken file causes errors of the client, of yaml and of the system
         where = f"the kubeconfig {file}" if file else "the service account of this pod"
@@ -228,7 +234,7 @@ def _configured(config: ModuleType, configuration: Any, address: KubernetesAddre
         ) from None
 
 
-def _where(host: str) -> str:
+def _server_address(host: str) -> str:
     parts = urlsplit(host)
     return format_address(str(parts.hostname), parts.port or (80 if parts.scheme == "http" else 443))
 
@@ -248,5 +254,5 @@ def _is_namespace(details: Mapping[str, Any]) -> bool:
 
 def _pause(error: Any) -> float:
     """Return the seconds to wait for a busy server: its Retry-After, else 0.1 to 0.3."""
-    said = str((error.headers or {}).get("Retry-After", ""))
-    return float(said) if said.isdecimal() and 0 < int(said) < 60 else random.uniform(0.1, 0.3)  # noqa: S311
+    message = str((error.headers or {}).get("Retry-After", ""))
+    return float(message) if message.isdecimal() and 0 < int(message) < 60 else random.uniform(0.1, 0.3)  # noqa: S311

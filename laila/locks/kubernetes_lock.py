@@ -23,13 +23,13 @@ import time
 from collections import OrderedDict
 
 from laila.locks.base import Deadline, Holder, Lock
-from laila.locks.callers import told
+from laila.locks.callers import holder_record
 from laila.locks.kubernetes_gateway import KubernetesAddress, KubernetesGateway
 from laila.locks.kubernetes_queue import QueueEntry, QueueState
 from laila.locks.lease_cache import LeaseCache
 from laila.locks.served import LeasedHold, LeasedLockService, now
 
-VIEWS = 4096
+MAX_CACHED_LEASES = 4096
 """Number of names whose state is cached, in addition to those in use."""
 
 
@@ -40,8 +40,8 @@ class KubernetesHold(LeasedHold):
 
     def __init__(self, service: KubernetesService, lock: Lock, shared: bool, purpose: str) -> None:
         super().__init__(service, lock, shared, purpose)
-        self.view = service.view(lock.name)
-        self.who = secrets.token_hex(12)
+        self.cache = service.cache(lock.name)
+        self.request_id = secrets.token_hex(12)
         self.version = 0
         """resourceVersion of the object in which this request was last seen."""
         self._mutex = threading.Lock()
@@ -50,82 +50,86 @@ class KubernetesHold(LeasedHold):
         self._serial = 0
         self._state: QueueState | None = None  # None: nothing was asked, or the last answer did not arrive
 
-    def beat(self) -> int:
+    def next_beat(self) -> int:
         """Return a new beat, for a message that is sent after this call."""
         with self._mutex:
             self._last += 1
             self._sent[self._last] = now()
             return self._last
 
-    def saw(self, state: QueueState, version: int) -> None:
+    def observe(self, state: QueueState, version: int) -> None:
         """Renew the lease from the time when the beat in the object was sent."""
-        mine = state.find(self.who)
-        if mine is None:
+        own = state.find(self.request_id)
+        if own is None:
             return
         with self._mutex:
             self.version = max(self.version, version)
-            sent = self._sent.get(mine.beat)
-            self._sent = {beat: at for beat, at in self._sent.items() if beat >= mine.beat}
+            sent = self._sent.get(own.beat)
+            self._sent = {beat: at for beat, at in self._sent.items() if beat >= own.beat}
         if sent is not None:
-            self.term.renewed(sent)
+            self.lease.renewed(sent)
 
-    def ask(self, queue: bool) -> int | None:
+    def try_acquire(self, queue: bool) -> int | None:
         """Do what the state allows: join the queue, take the turn, remove dead entries."""
-        view = self.view
+        cache = self.cache
 
-        def wish(state: QueueState, version: int) -> QueueState | None:
-            living = state.without(view.dead(state, but=self.who))
-            turn = not living.ahead(self.who, self.shared)
-            mine = living.find(self.who)
-            if mine is None:
+        def update(state: QueueState, version: int) -> QueueState | None:
+            alive = state.without(cache.expired_entries(state, excluding=self.request_id))
+            turn = not alive.ahead(self.request_id, self.shared)
+            own = alive.find(self.request_id)
+            if own is None:
                 if not turn and not queue:
                     return None
-                described = told(self.service.node, time.time(), self.purpose)
-                entry = QueueEntry(self.who, self.shared, self.beat(), self.service.ttl, 0, *described)
-                living = living.joined(entry)
-            elif turn and self.shared and self.term.left < self.term.ttl / 4:
-                living = living.beaten({self.who: self.beat()})
-            if turn and not self.shared and not (mine and mine.token):
-                living = living.sealed(self.who, version, self.beat(), time.time())
-            return None if living == state else living
+                record = holder_record(self.service.node, time.time(), self.purpose)
+                entry = QueueEntry(
+                    self.request_id, self.shared, self.next_beat(), self.service.ttl, 0, *record
+                )
+                alive = alive.with_entry(entry)
+            elif turn and self.shared and self.lease.remaining < self.lease.ttl / 4:
+                alive = alive.with_beats({self.request_id: self.next_beat()})
+            if turn and not self.shared and not (own and own.token):
+                alive = alive.with_token(self.request_id, version, self.next_beat(), time.time())
+            return None if alive == state else alive
 
-        trusting, self._state = self._state is not None, None
-        self._serial = view.serial
-        state, version = view.change(self.service.settings.timeout, wish, trusting=trusting)
+        use_cached, self._state = self._state is not None, None
+        self._serial = cache.serial
+        state, version = cache.change(self.service.settings.timeout, update, use_cached=use_cached)
         self._state = state
-        self.saw(state, version)
-        self.queued = state.find(self.who) is not None
-        mine = state.holds(self.who)
-        if mine is None or self.term.left <= 0:
+        self.observe(state, version)
+        self.queued = state.find(self.request_id) is not None
+        own = state.holds(self.request_id)
+        if own is None or self.lease.remaining <= 0:
             return None
         self.since = time.time()
-        return mine.token or state.token
+        return own.token or state.token
 
-    def doze(self, wait: Deadline) -> None:
+    def wait_for_turn(self, deadline: Deadline) -> None:
         """Wait until the object has changed, or an entry before this one may be dead."""
-        view, service = self.view, self.service
-        longest = max(0.01, view.until_death(self._state or QueueState(), self.who, self.shared) + 0.01)
-        seconds = min(service.slice, longest, wait.left(service.slice))
-        view.wait(self._serial, seconds, service.settings.timeout)
+        cache, service = self.cache, self.service
+        longest = max(
+            0.01, cache.time_to_expiry(self._state or QueueState(), self.request_id, self.shared) + 0.01
+        )
+        seconds = min(service.poll_interval, longest, deadline.remaining(service.poll_interval))
+        cache.wait(self._serial, seconds, service.settings.timeout)
 
-    def ask_loss(self, timeout: float) -> str:
-        if self.view.look(timeout).holds(self.who) is None:
-            self.term.broken(
+    def query_loss(self, timeout: float) -> str:
+        if self.cache.refresh(timeout).holds(self.request_id) is None:
+            self.lease.invalidate(
                 "it is no longer in the Lease object: it was taken out, or the object was deleted"
             )
-        return self.term.loss
+        return self.lease.loss
 
     def remove(self, timeout: float) -> None:
         written = self._state is not None
 
-        def wish(state: QueueState, version: int) -> QueueState | None:
+        def update(state: QueueState, version: int) -> QueueState | None:
             nonlocal written
-            if written and state.find(self.who) is None:
+            if written and state.find(self.request_id) is None:
                 return None
             written = True  # else a request that is still on its way could join the queue later
-            return state.without({self.who})
+            return state.without({self.request_id})
 
-        self.view.change(timeout, wish, create=False)
+        self.cache.change(timeout, update, create=False)
 
 
 class KubernetesService(LeasedLockService):
@@ -146,65 +150,71 @@ class KubernetesService(LeasedLockService):
         super()._after_fork()
         self.gateway = KubernetesGateway(self._address)
         self.server = self.gateway.server
-        self._views: OrderedDict[str, LeaseCache] = OrderedDict()
+        self._caches: OrderedDict[str, LeaseCache] = OrderedDict()
 
     @property
     def ttl(self) -> int:
         return math.ceil(self.settings.ttl)
 
-    def view(self, name: str) -> LeaseCache:
+    def cache(self, name: str) -> LeaseCache:
         """Return the cached state of a lock's object."""
-        full = self.settings.prefix + name
+        full_name = self.settings.prefix + name
         with self._mutex:
-            found = self._views.get(full)
+            found = self._caches.get(full_name)
             if found is None:
-                found = self._views[full] = LeaseCache(self.gateway, full)
-            self._views.move_to_end(full)
-            if len(self._views) > VIEWS:
-                oldest = next(iter(self._views))
-                if not self._views[oldest].busy:
-                    del self._views[oldest]
+                found = self._caches[full_name] = LeaseCache(self.gateway, full_name)
+            self._caches.move_to_end(full_name)
+            if len(self._caches) > MAX_CACHED_LEASES:
+                oldest = next(iter(self._caches))
+                if not self._caches[oldest].busy:
+                    del self._caches[oldest]
             return found
 
-    def _look(self, lock: Lock) -> tuple[Holder | None, str]:
-        view = self.view(lock.name)
-        state = view.look(self.settings.timeout)
-        state = state.without(view.dead(state))
+    def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:
+        cache = self.cache(lock.name)
+        state = cache.refresh(self.settings.timeout)
+        state = state.without(cache.expired_entries(state))
         writer, readers = state.writer(), state.readers()
         others = f"{len(readers)} shared holders, one is {readers[0].holder()}" if readers else ""
         return writer.holder() if writer else None, others
 
     def _renew(self, requests: list[KubernetesHold], timeout: float) -> None:
-        by_view: dict[LeaseCache, dict[str, KubernetesHold]] = {}
-        for each in requests:
-            if each.held and each.term.loss:
-                each.term.broken(each.term.loss)
-                self.release_later(each)
-            elif each.queued:
-                by_view.setdefault(each.view, {})[each.who] = each
-        for view, mine in by_view.items():
-            self._renew_in(view, mine, timeout)
+        by_cache: dict[LeaseCache, dict[str, KubernetesHold]] = {}
+        for request in requests:
+            if request.held and request.lease.loss:
+                request.lease.invalidate(request.lease.loss)
+                self.release_later(request)
+            elif request.queued:
+                by_cache.setdefault(request.cache, {})[request.request_id] = request
+        for cache, own in by_cache.items():
+            self._renew_in(cache, own, timeout)
 
-    def _renew_in(self, view: LeaseCache, mine: dict[str, KubernetesHold], timeout: float) -> None:
-        held = [each for each in mine.values() if each.held]
+    def _renew_in(self, cache: LeaseCache, own: dict[str, KubernetesHold], timeout: float) -> None:
+        held = [request for request in own.values() if request.held]
 
-        def wish(state: QueueState, version: int) -> QueueState | None:
-            beats = {who: each.beat() for who, each in mine.items() if state.find(who)}
-            return state.without(view.dead(state) - mine.keys()).beaten(beats) if beats else None
+        def update(state: QueueState, version: int) -> QueueState | None:
+            beats = {
+                request_id: request.next_beat()
+                for request_id, request in own.items()
+                if state.find(request_id)
+            }
+            return (
+                state.without(cache.expired_entries(state) - own.keys()).with_beats(beats) if beats else None
+            )
 
-        state, version = view.change(timeout, wish, create=False)
-        for each in mine.values():
-            each.saw(state, version)
-        for each in held:
-            if state.find(each.who) is None and (version >= each.version or not state.queue):
-                each.term.broken(
+        state, version = cache.change(timeout, update, create=False)
+        for request in own.values():
+            request.observe(state, version)
+        for request in held:
+            if state.find(request.request_id) is None and (version >= request.version or not state.queue):
+                request.lease.invalidate(
                     "its lease ended: it was removed from the Lease object, or the object was deleted"
                 )
 
-    def _shut(self) -> None:
-        for view in list(self._views.values()):
-            view.close()  # wakes the waiters, which leave their queues
-        super()._shut()
+    def _disconnect(self) -> None:
+        for cache in list(self._caches.values()):
+            cache.close()  # wakes the waiters, which leave their queues
+        super()._disconnect()
         self.gateway.close()
 
     def __repr__(self) -> str:

@@ -37,7 +37,7 @@ MAX_BYTES = 200_000
 
 About 500 can wait, with the longest names.
 """
-MOST = 2**31 - 1
+MAX_TRANSITIONS = 2**31 - 1
 """Maximum of leaseTransitions, which has 32 bits."""
 
 
@@ -45,7 +45,7 @@ MOST = 2**31 - 1
 class QueueEntry:
     """A holder or a waiter. `token` is 0 for readers, and for writers that do not hold yet."""
 
-    who: str
+    request_id: str
     shared: bool
     beat: int
     seconds: int
@@ -59,16 +59,19 @@ class QueueEntry:
     @classmethod
     def of(cls, row: list[Any]) -> QueueEntry:
         """Parse a row. Raises ValueError or TypeError for an invalid one."""
-        who, mode, beat, seconds, token, node, host, pid, since, purpose = row
+        request_id, mode, beat, seconds, token, node, host, pid, since, purpose = row
         if mode not in ("x", "r") or int(seconds) < 1:
             raise ValueError(f"no member of a queue: {row}")
-        texts, numbers = (str(who), str(node), str(host), str(purpose)), (int(beat), int(seconds), int(token))
+        texts, numbers = (
+            (str(request_id), str(node), str(host), str(purpose)),
+            (int(beat), int(seconds), int(token)),
+        )
         return cls(texts[0], mode == "r", *numbers, texts[1], texts[2], int(pid), float(since), texts[3])
 
     def row(self) -> list[Any]:
         mode = "r" if self.shared else "x"
-        described = (self.node, self.host, self.pid, self.since, self.purpose)
-        return [self.who, mode, self.beat, self.seconds, self.token, *described]
+        record = (self.node, self.host, self.pid, self.since, self.purpose)
+        return [self.request_id, mode, self.beat, self.seconds, self.token, *record]
 
     def holder(self) -> Holder:
         return Holder(self.node, self.host, self.pid, self.since, self.purpose, self.token)
@@ -76,7 +79,7 @@ class QueueEntry:
     @property
     def identity(self) -> str:
         """The text for `holderIdentity`."""
-        return f"{self.node}_{self.host}_{self.pid}_{self.who}{'_shared' if self.shared else ''}"
+        return f"{self.node}_{self.host}_{self.pid}_{self.request_id}{'_shared' if self.shared else ''}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,26 +101,26 @@ class QueueState:
         )
 
     def text(self) -> str:
-        found = {"writes": self.writes, "token": self.token, "queue": [each.row() for each in self.queue]}
+        found = {"writes": self.writes, "token": self.token, "queue": [entry.row() for entry in self.queue]}
         return json.dumps(found, ensure_ascii=False, separators=(",", ":"))
 
-    def find(self, who: str) -> QueueEntry | None:
-        return next((each for each in self.queue if each.who == who), None)
+    def find(self, request_id: str) -> QueueEntry | None:
+        return next((entry for entry in self.queue if entry.request_id == request_id), None)
 
-    def ahead(self, who: str, shared: bool) -> tuple[QueueEntry, ...]:
-        """Return the members that block `who`: all before it, or for a reader the writers before it.
+    def ahead(self, request_id: str, shared: bool) -> tuple[QueueEntry, ...]:
+        """Return the members that block `request_id`: all before it, or for a reader the writers before it.
 
-        `who` need not be in the queue yet.
+        `request_id` need not be in the queue yet.
         """
-        before = itertools.takewhile(lambda each: each.who != who, self.queue)
-        return tuple(each for each in before if not (shared and each.shared))
+        before = itertools.takewhile(lambda entry: entry.request_id != request_id, self.queue)
+        return tuple(entry for entry in before if not (shared and entry.shared))
 
-    def holds(self, who: str) -> QueueEntry | None:
-        """Return the member `who`, if it holds the lock."""
-        mine = self.find(who)
-        if mine is None or (self.ahead(who, True) if mine.shared else not mine.token):
+    def holds(self, request_id: str) -> QueueEntry | None:
+        """Return the member `request_id`, if it holds the lock."""
+        own = self.find(request_id)
+        if own is None or (self.ahead(request_id, True) if own.shared else not own.token):
             return None
-        return mine
+        return own
 
     def writer(self) -> QueueEntry | None:
         """Return the exclusive holder."""
@@ -125,40 +128,46 @@ class QueueState:
 
     def readers(self) -> tuple[QueueEntry, ...]:
         """Return the shared holders."""
-        return tuple(each for each in self.queue if each.shared and not self.ahead(each.who, True))
+        return tuple(entry for entry in self.queue if entry.shared and not self.ahead(entry.request_id, True))
 
-    def joined(self, member: QueueEntry) -> QueueState:
+    def with_entry(self, member: QueueEntry) -> QueueState:
         return dataclasses.replace(self, queue=(*self.queue, member))
 
-    def without(self, whos: Collection[str]) -> QueueState:
-        return dataclasses.replace(self, queue=tuple(each for each in self.queue if each.who not in whos))
+    def without(self, request_ids: Collection[str]) -> QueueState:
+        return dataclasses.replace(
+            self, queue=tuple(entry for entry in self.queue if entry.request_id not in request_ids)
+        )
 
-    def beaten(self, beats: Mapping[str, int]) -> QueueState:
+    def with_beats(self, beats: Mapping[str, int]) -> QueueState:
         """Return a copy with the new beats of those members."""
-        queue = tuple(dataclasses.replace(each, beat=beats.get(each.who, each.beat)) for each in self.queue)
+        queue = tuple(
+            dataclasses.replace(entry, beat=beats.get(entry.request_id, entry.beat)) for entry in self.queue
+        )
         return dataclasses.replace(self, queue=queue)
 
-    def sealed(self, who: str, version: int, beat: int, since: float) -> QueueState:
+    def with_token(self, request_id: str, version: int, beat: int, since: float) -> QueueState:
         """Return a copy in which that writer holds the lock.
 
         Its token is above all earlier ones, also if `version` is not.
         """
         token = max(version, self.token + 1)
         queue = tuple(
-            dataclasses.replace(each, token=token, beat=beat, since=since) if each.who == who else each
-            for each in self.queue
+            dataclasses.replace(entry, token=token, beat=beat, since=since)
+            if entry.request_id == request_id
+            else entry
+            for entry in self.queue
         )
         return dataclasses.replace(self, token=token, queue=queue)
 
 
-def object_name(full: str) -> str:
+def object_name(full_name: str) -> str:
     """Return the name of the Lease for a lock: its readable characters, and a hash that makes it unique."""
-    plain = re.sub(r"[^a-z0-9]+", "-", full.lower())[-32:].strip("-")
-    digest = b32encode(hashlib.blake2b(full.encode(), digest_size=15).digest()).decode().lower()
+    plain = re.sub(r"[^a-z0-9]+", "-", full_name.lower())[-32:].strip("-")
+    digest = b32encode(hashlib.blake2b(full_name.encode(), digest_size=15).digest()).decode().lower()
     return f"laila-{plain}-{digest}" if plain else f"laila-{digest}"
 
 
-def fresh(namespace: str, name: str, full: str) -> dict[str, Any]:
+def new_lease(namespace: str, name: str, full_name: str) -> dict[str, Any]:
     """Return a new Lease without a holder."""
     return {
         "apiVersion": "coordination.k8s.io/v1",
@@ -167,21 +176,21 @@ def fresh(namespace: str, name: str, full: str) -> dict[str, Any]:
             "name": name,
             "namespace": namespace,
             "labels": dict(LABELS),
-            "annotations": {NAME: full, QUEUE: QueueState().text()},
+            "annotations": {NAME: full_name, QUEUE: QueueState().text()},
         },
         "spec": {"leaseTransitions": 0},
     }
 
 
-def state_of(lease: Mapping[str, Any], full: str) -> QueueState:
+def state_of(lease: Mapping[str, Any], full_name: str) -> QueueState:
     """Return the queue in a Lease. Raises ValueError with a readable clause when the Lease is not of this lock."""
-    notes = lease["metadata"].get("annotations") or {}
-    if notes.get(NAME) != full:
+    annotations = lease["metadata"].get("annotations") or {}
+    if annotations.get(NAME) != full_name:
         raise ValueError(
-            f"it is not laila's Lease of {full!r}: its annotation {NAME} says {notes.get(NAME)!r}"
+            f"it is not laila's Lease of {full_name!r}: its annotation {NAME} says {annotations.get(NAME)!r}"
         )
     try:
-        return QueueState.of(notes[QUEUE])
+        return QueueState.of(annotations[QUEUE])
     except (ValueError, KeyError, TypeError, AttributeError):
         raise ValueError(
             f"its annotation {QUEUE} was changed by another program, and cannot be read"
@@ -196,7 +205,7 @@ def version_of(lease: Mapping[str, Any]) -> int:
     return int(text)
 
 
-def written(lease: Mapping[str, Any], old: QueueState, new: QueueState, at: float) -> dict[str, Any]:
+def updated_lease(lease: Mapping[str, Any], old: QueueState, new: QueueState, at: float) -> dict[str, Any]:
     """Return the changed object; `at` in seconds since the epoch. Raises ValueError when the queue is too long."""
     text = dataclasses.replace(new, writes=old.writes + 1).text()
     if len(text.encode()) > MAX_BYTES:
@@ -206,15 +215,15 @@ def written(lease: Mapping[str, Any], old: QueueState, new: QueueState, at: floa
         spec.pop(key, None)
     shown = new.writer() or next(iter(new.readers()), None)
     if shown is not None:
-        times = {"acquireTime": moment(shown.since), "renewTime": moment(at)}
+        times = {"acquireTime": micro_time(shown.since), "renewTime": micro_time(at)}
         spec.update(holderIdentity=shown.identity, leaseDurationSeconds=shown.seconds, **times)
     if new.token != old.token:
-        spec["leaseTransitions"] = min(MOST, int(spec.get("leaseTransitions") or 0) + 1)
+        spec["leaseTransitions"] = min(MAX_TRANSITIONS, int(spec.get("leaseTransitions") or 0) + 1)
     metadata = {key: value for key, value in lease["metadata"].items() if key != "managedFields"}
     metadata["annotations"] = {**metadata["annotations"], QUEUE: text}
     return {**lease, "metadata": metadata, "spec": spec}
 
 
-def moment(at: float) -> str:
+def micro_time(at: float) -> str:
     """Format a time as a Kubernetes MicroTime."""
     return datetime.datetime.fromtimestamp(at, datetime.UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")

@@ -5,7 +5,7 @@ own monotonic clock, since we first *saw* this beat. The beat was written before
 it sent it. A dead member is removed by compare-and-swap on the same version of the object in which it was seen.
 
 A watch wakes the waiters; one thread keeps it for all waiters of this process. Without a watch, because it broke or is
-not allowed, the object is read every BLIND seconds; and every POLL seconds in any case.
+not allowed, the object is read every FALLBACK_POLL_INTERVAL seconds; and every POLL_INTERVAL seconds in any case.
 """
 
 from __future__ import annotations
@@ -18,34 +18,34 @@ from collections.abc import Callable
 from typing import Any
 
 from laila.errors import LockUnavailable
-from laila.locks.kubernetes_gateway import Expired, KubernetesGateway
+from laila.locks.kubernetes_gateway import KubernetesGateway, WatchExpired
 from laila.locks.kubernetes_queue import (
     QueueEntry,
     QueueState,
-    fresh,
+    new_lease,
     object_name,
     state_of,
+    updated_lease,
     version_of,
-    written,
 )
 from laila.locks.served import now
 
-WATCH = 20
+WATCH_SECONDS = 20
 """Seconds of one watch: the thread ends after a watch when no waiter is left."""
-POLL, BLIND = 5.0, 0.5
-CALM = 0.02
+POLL_INTERVAL, FALLBACK_POLL_INTERVAL = 5.0, 0.5
+INITIAL_BACKOFF = 0.02
 """Maximum seconds before the next try after a lost race; it doubles each time, up to sixteen times that."""
 
-Wish = Callable[[QueueState, int], QueueState | None]
+Update = Callable[[QueueState, int], QueueState | None]
 """Returns the state that a caller wants, given the present state and its resourceVersion; None for no change."""
 
 
 class LeaseCache:
-    """The object of one lock; `full` is the lock's name with its prefix. Thread-safe."""
+    """The object of one lock; `full_name` is the lock's name with its prefix. Thread-safe."""
 
-    def __init__(self, gateway: KubernetesGateway, full: str) -> None:
-        self.full = full
-        self.name = object_name(full)
+    def __init__(self, gateway: KubernetesGateway, full_name: str) -> None:
+        self.full_name = full_name
+        self.name = object_name(full_name)
         self.changed = threading.Condition()
         self.serial = 0
         """Rises with every change that was seen."""
@@ -54,38 +54,38 @@ class LeaseCache:
         self._gateway = gateway
         self._lease: dict[str, Any] | None = None
         self._known = False
-        self._heard = -BLIND
+        self._updated_at = -FALLBACK_POLL_INTERVAL
         self._seen: dict[str, tuple[int, float]] = {}
-        self._turn = threading.Lock()
+        self._write_lock = threading.Lock()
         self._waiters = 0
-        self._watching = self._following = self._closed = False
-        self._answer: Any = None
+        self._watching = self._watch_connected = self._closed = False
+        self._response: Any = None
 
     # --- reading and changing
 
-    def look(self, timeout: float) -> QueueState:
+    def refresh(self, timeout: float) -> QueueState:
         """Read the state from the server. Raises LockUnavailable, as the methods below do."""
         before = self.serial
         lease = self._gateway.get(timeout, self.name)
-        return self._saw(lease, unless=before)
+        return self._store(lease, unless=before)
 
     def change(
-        self, timeout: float, wish: Wish, *, trusting: bool = False, create: bool = True
+        self, timeout: float, update: Update, *, use_cached: bool = False, create: bool = True
     ) -> tuple[QueueState, int]:
         """Apply a wish; return the resulting state and its version. `create`: create a missing object.
 
-        With `trusting`, a wish that changes nothing is checked against the cached state only. A write may have been
+        With `use_cached`, a wish that changes nothing is checked against the cached state only. A write may have been
         carried out although this raises.
         """
         until = now() + timeout
-        calm, current = CALM, False
-        with contextlib.ExitStack() as turn:
+        backoff, current = INITIAL_BACKOFF, False
+        with contextlib.ExitStack() as stack:
             # Threads take turns, to avoid lost races between them. Correctness does not depend on it.
-            if self._turn.acquire(timeout=timeout):
-                turn.callback(self._turn.release)
+            if self._write_lock.acquire(timeout=timeout):
+                stack.callback(self._write_lock.release)
             while True:
                 if not self._known:
-                    self.look(max(until - now(), 0.01))
+                    self.refresh(max(until - now(), 0.01))
                     current = True
                 with self.changed:
                     lease, state, version = self._lease, self.state, self.version
@@ -93,49 +93,51 @@ class LeaseCache:
                     self._create(max(until - now(), 0.01))
                     current = True
                     continue
-                wanted = wish(state, version)
+                wanted = update(state, version)
                 if wanted is None or lease is None:
-                    if current or trusting:
+                    if current or use_cached:
                         return state, version
                 elif (done := self._write(lease, state, wanted, max(until - now(), 0.01))) is not None:
                     return done
                 elif now() >= until:
                     raise self._gateway.failed(f"others changed the Lease {self.name} all the time")
                 else:
-                    time.sleep(random.uniform(0, calm))  # noqa: S311  # so that rivals come one after another
-                    calm = min(calm * 2, CALM * 16)
-                self.look(max(until - now(), 0.01))
+                    time.sleep(random.uniform(0, backoff))  # noqa: S311  # so that rivals come one after another
+                    backoff = min(backoff * 2, INITIAL_BACKOFF * 16)
+                self.refresh(max(until - now(), 0.01))
                 current = True
 
     def _write(
         self, lease: dict[str, Any], old: QueueState, new: QueueState, timeout: float
     ) -> tuple[QueueState, int] | None:
         try:
-            body = written(lease, old, new, time.time())
+            body = updated_lease(lease, old, new, time.time())
         except ValueError as error:
             raise self._gateway.failed(f"the Lease {self.name}: {error}") from None
-        answer = self._gateway.replace(timeout, body)
-        return None if answer is None else (self._saw(answer), version_of(answer))
+        response = self._gateway.replace(timeout, body)
+        return None if response is None else (self._store(response), version_of(response))
 
     def _create(self, timeout: float) -> None:
         """Create the object empty. A second write takes the lock: a token needs the object's first version."""
-        answer = self._gateway.create(timeout, fresh(self._gateway.namespace, self.name, self.full))
-        if answer is None:
-            self.look(timeout)
+        response = self._gateway.create(
+            timeout, new_lease(self._gateway.namespace, self.name, self.full_name)
+        )
+        if response is None:
+            self.refresh(timeout)
         else:
-            self._saw(answer)
+            self._store(response)
 
-    def _saw(self, lease: dict[str, Any] | None, *, unless: int | None = None) -> QueueState:
+    def _store(self, lease: dict[str, Any] | None, *, unless: int | None = None) -> QueueState:
         """Store the object as it is now; return its state. An older one is stored only if the serial is `unless`."""
         try:
-            state = QueueState() if lease is None else state_of(lease, self.full)
+            state = QueueState() if lease is None else state_of(lease, self.full_name)
             version = self.version if lease is None else version_of(lease)
         except (ValueError, KeyError, TypeError) as error:
             raise self._gateway.failed(
                 f"the Lease {self.name} in {self._gateway.namespace}: {error}"
             ) from None
         with self.changed:
-            self._heard = now()
+            self._updated_at = now()
             if version < self.version and unless not in (None, self.serial):
                 return state
             if not self._known or version != self.version or (lease is None) != (self._lease is None):
@@ -144,26 +146,30 @@ class LeaseCache:
             self._lease, self.state, self.version, self._known = lease, state, version, True
             seen = self._seen
             self._seen = {
-                each.who: seen[each.who]
-                if seen.get(each.who, (None,))[0] == each.beat
-                else (each.beat, self._heard)
-                for each in state.queue
+                entry.request_id: seen[entry.request_id]
+                if seen.get(entry.request_id, (None,))[0] == entry.beat
+                else (entry.beat, self._updated_at)
+                for entry in state.queue
             }
             return state
 
     # --- dead members
 
-    def dead(self, state: QueueState, *, but: str = "") -> frozenset[str]:
-        """Return the members whose beat has not changed for their whole lease, except `but`."""
-        return frozenset(each.who for each in state.queue if each.who != but and self._left(each) <= 0)
+    def expired_entries(self, state: QueueState, *, excluding: str = "") -> frozenset[str]:
+        """Return the members whose beat has not changed for their whole lease, except `excluding`."""
+        return frozenset(
+            entry.request_id
+            for entry in state.queue
+            if entry.request_id != excluding and self._remaining(entry) <= 0
+        )
 
-    def until_death(self, state: QueueState, who: str, shared: bool) -> float:
-        """Return the seconds until the first member that blocks `who` may count as dead."""
-        return min((self._left(each) for each in state.ahead(who, shared)), default=0.0)
+    def time_to_expiry(self, state: QueueState, request_id: str, shared: bool) -> float:
+        """Return the seconds until the first member that blocks `request_id` may count as dead."""
+        return min((self._remaining(entry) for entry in state.ahead(request_id, shared)), default=0.0)
 
-    def _left(self, member: QueueEntry) -> float:
+    def _remaining(self, member: QueueEntry) -> float:
         with self.changed:
-            beat, since = self._seen.get(member.who, (None, 0.0))
+            beat, since = self._seen.get(member.request_id, (None, 0.0))
         return since + member.seconds - now() if beat == member.beat else float(member.seconds)
 
     # --- waiting
@@ -183,10 +189,12 @@ class LeaseCache:
                     self.changed.wait(seconds)
             finally:
                 self._waiters -= 1
-            silent = now() - self._heard
-            due = self.serial == serial and silent >= (POLL if self._following else BLIND)
+            silent = now() - self._updated_at
+            due = self.serial == serial and silent >= (
+                POLL_INTERVAL if self._watch_connected else FALLBACK_POLL_INTERVAL
+            )
         if due:
-            self.look(timeout)
+            self.refresh(timeout)
 
     @property
     def busy(self) -> bool:
@@ -197,10 +205,10 @@ class LeaseCache:
         """End the watch, and wake the waiters."""
         with self.changed:
             self._closed = True
-            answer = self._answer
+            response = self._response
             self.changed.notify_all()
-        if answer is not None:
-            self._gateway.cut(answer)
+        if response is not None:
+            self._gateway.interrupt(response)
 
     def _watch(self) -> None:
         while True:
@@ -210,25 +218,25 @@ class LeaseCache:
                     return
                 version = self.version
             try:
-                self._follow(version)
-            except Expired:
+                self._read_watch(version)
+            except WatchExpired:
                 with contextlib.suppress(LockUnavailable):
-                    self.look(POLL)
+                    self.refresh(POLL_INTERVAL)
             except LockUnavailable:
                 with self.changed:  # meanwhile the waiters read the object, and report the error
-                    self.changed.wait_for(lambda: self._closed, BLIND)
+                    self.changed.wait_for(lambda: self._closed, FALLBACK_POLL_INTERVAL)
 
-    def _follow(self, version: int) -> None:
-        answer = self._gateway.watch(POLL, self.name, version, WATCH)
+    def _read_watch(self, version: int) -> None:
+        response = self._gateway.watch(POLL_INTERVAL, self.name, version, WATCH_SECONDS)
         with self.changed:
-            self._answer, closed, self._following = answer, self._closed, True
+            self._response, closed, self._watch_connected = response, self._closed, True
         try:
             if closed:
-                answer.close()
+                response.close()
                 return
-            for there, lease in self._gateway.events(answer):
-                if there or version_of(lease) > self.version:  # else the object was created again since
-                    self._saw(lease if there else None, unless=-1)
+            for exists, lease in self._gateway.events(response):
+                if exists or version_of(lease) > self.version:  # else the object was created again since
+                    self._store(lease if exists else None, unless=-1)
         finally:
             with self.changed:
-                self._answer, self._following = None, False
+                self._response, self._watch_connected = None, False

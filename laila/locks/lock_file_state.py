@@ -1,13 +1,13 @@
 """One lock name in one directory, for all threads of a service: its descriptors, its waiters and its tokens.
 
 How the lock is acquired, in this order:
-1. For TURN seconds this process may take a free lock again and again with a non-blocking call. After that, a thread
+1. For TIME_SLICE seconds this process may take a free lock again and again with a non-blocking call. After that, a thread
 that comes back quickly, and every reader, looks at the gate file first (waiters.py). While others wait, it joins them
 and lets them go first.
 2. A waiter is visible at the gate file, and blocks in the kernel: without a timeout by itself, else through a helper
 thread. All requests are in the kernel's own queue, so a process that was stopped there, or died, blocks no other.
 Under gevent and eventlet a waiter polls instead.
-3. With a timeout, a waiter also tries by itself every PATIENCE seconds: some file systems wake blocked requests late.
+3. With a timeout, a waiter also tries by itself every RETRY_INTERVAL seconds: some file systems wake blocked requests late.
 4. A reader also waits, for at most READER_WAIT seconds, while a writer is waiting and others read. Otherwise readers
 with overlapping holds would keep a writer out for ever.
 After that the path must still lead to the locked file; if the file was replaced, the new one is locked instead.
@@ -28,14 +28,14 @@ from time import monotonic
 from laila.common.green_threads import threads_are_green
 from laila.common.system.durable_files import fdatasync
 from laila.errors import LockUnavailable
-from laila.locks.callers import Deadline, Holder, told
+from laila.locks.callers import Deadline, Holder, holder_record
 from laila.locks.lockfile import (
     RECORD_SIZE,
     LockDirectory,
     LockFile,
-    holder_in,
+    parse_holder,
+    parse_token,
     record_template,
-    token_in,
     unavailable,
 )
 from laila.locks.waiters import WaitersFile, WaiterThread
@@ -43,29 +43,29 @@ from laila.locks.waiters import WaitersFile, WaiterThread
 _LOCKS = Path("/proc/locks")
 
 
-def find(lines: list[str], device: int, inode: int) -> tuple[int, set[int]]:
+def parse_proc_locks(lines: list[str], device: int, inode: int) -> tuple[int, set[int]]:
     """Return the processes of this host that hold a file by flock: the exclusive holder, 0 for none, and shared ones.
 
     The lines are like `1: FLOCK  ADVISORY  WRITE 4711 08:01:131 0 EOF`; those with `1: -> FLOCK ...` are waiters.
     """
-    place = f"{os.major(device):02x}:{os.minor(device):02x}:{inode}"
+    file_id = f"{os.major(device):02x}:{os.minor(device):02x}:{inode}"
     exclusive, shared = 0, set[int]()
     for line in lines:
-        words = line.split()
-        if len(words) < 6 or words[1] != "FLOCK" or words[5] != place or not words[4].isdigit():
+        fields = line.split()
+        if len(fields) < 6 or fields[1] != "FLOCK" or fields[5] != file_id or not fields[4].isdigit():
             continue
-        if words[3] == "WRITE":
-            exclusive = int(words[4])
+        if fields[3] == "WRITE":
+            exclusive = int(fields[4])
         else:
-            shared.add(int(words[4]))
+            shared.add(int(fields[4]))
     return exclusive, shared
 
 
-TURN = 0.002
+TIME_SLICE = 0.002
 """Seconds for which a process may take the lock again and again before it checks for waiters."""
-YIELD = 0.00005
+YIELD_TIME = 0.00005
 """Seconds that waiters get to go first after a release: about the time that waking up takes."""
-PATIENCE = 0.25
+RETRY_INTERVAL = 0.25
 """Seconds after which a waiter tries by itself, and checks whether its caller went away or its service was closed."""
 READER_WAIT = 1.0
 """Maximum seconds that a reader waits for a writer that came before."""
@@ -74,8 +74,10 @@ READER_BACKOFF = 30.0
 _FIRST_POLL, _LONGEST_POLL = 0.001, 0.02  # seconds between two tries under gevent and eventlet
 _EXCLUSIVE_NOW = LOCK_EX | LOCK_NB
 _SHARED_NOW = LOCK_SH | LOCK_NB
-_REPLACED = 100  # attempts when the lock file is removed or replaced each time
-_KEPT = 4  # idle descriptors of one name; more are open only while more threads hold it shared at once
+_MAX_ATTEMPTS = 100  # attempts when the lock file is removed or replaced each time
+_MAX_IDLE_FILES = (
+    4  # idle descriptors of one name; more are open only while more threads hold it shared at once
+)
 
 
 class LockFileState:
@@ -87,13 +89,13 @@ class LockFileState:
         self._directory = directory
         self._path = f"{directory.path}/{name}.lock"
         self._node = node
-        self._turn_ends = self._released_at = self._backoff_ends = 0.0
+        self._slice_ends = self._released_at = self._backoff_ends = 0.0
         self._last_content: bytes | None = None  # the last record that this process wrote, and its token
         self._last_token = 0
         self._template = b""
-        self.start()
+        self.reset()
 
-    def start(self) -> None:
+    def reset(self) -> None:
         """Start without descriptors and waiters. A forked child starts again, with its own pid in the records."""
         self._purpose: str | None = None
         self._idle: list[LockFile] = []
@@ -102,11 +104,11 @@ class LockFileState:
 
     # --- acquiring
 
-    def take(self, wait: Deadline, shared: bool) -> LockFile | None:
+    def acquire(self, deadline: Deadline, shared: bool) -> LockFile | None:
         """Return the locked file, or None when the wait is over. Raises LockUnavailable."""
-        for attempt in range(_REPLACED):
+        for attempt in range(_MAX_ATTEMPTS):
             file = None if attempt or self._must_queue(shared) else self._try(shared)
-            file = file or self._in_line(wait, shared)
+            file = file or self._wait_in_queue(deadline, shared)
             if file is None or self._verified(file):
                 return file
         raise LockUnavailable(
@@ -116,17 +118,17 @@ class LockFileState:
     def _must_queue(self, shared: bool) -> bool:
         """Whether others wait, and this process had its turn."""
         now = monotonic()
-        if now < self._turn_ends:
+        if now < self._slice_ends:
             return False
-        if (shared or now - self._released_at < TURN) and self._gate.occupied():
+        if (shared or now - self._released_at < TIME_SLICE) and self._gate.occupied():
             return True
-        self._turn_ends = now + TURN
+        self._slice_ends = now + TIME_SLICE
         return False
 
     def _verified(self, file: LockFile) -> bool:
         """Whether the path still leads to this file. If not, close it: other processes lock the new file."""
         try:
-            if self._leads_to(file):
+            if self._path_matches(file):
                 return True
         except FileNotFoundError:
             pass
@@ -142,7 +144,7 @@ class LockFileState:
             file.at_gate = False
             self._gate.leave()
 
-    def _leads_to(self, file: LockFile) -> bool:
+    def _path_matches(self, file: LockFile) -> bool:
         status = os.lstat(self._path)
         return status.st_ino == file.inode and status.st_dev == file.device
 
@@ -151,43 +153,43 @@ class LockFileState:
         try:
             flock(file.fd, _SHARED_NOW if shared else _EXCLUSIVE_NOW)
         except BlockingIOError:
-            self._put_back(file)
+            self._recycle(file)
             return None
         except OSError as error:
             raise self._failed(file, error) from error
         return file
 
-    def _in_line(self, wait: Deadline, shared: bool) -> LockFile | None:
-        if monotonic() - self._released_at < 2 * YIELD:
-            time.sleep(YIELD)
-        if wait.timeout == 0:
+    def _wait_in_queue(self, deadline: Deadline, shared: bool) -> LockFile | None:
+        if monotonic() - self._released_at < 2 * YIELD_TIME:
+            time.sleep(YIELD_TIME)
+        if deadline.timeout == 0:
             return self._try(shared)
         if shared:
-            self._let_a_writer_go_first(wait)
+            self._yield_to_writer(deadline)
         file = None
         self._gate.enter()
         try:
-            file = self.block(shared) if wait.endless else self._wait(wait, shared)
+            file = self.block(shared) if deadline.unbounded else self._wait(deadline, shared)
         finally:
             if file is None or shared:
                 self._gate.leave()
             else:
                 file.at_gate = True  # left after the release: until then others have to wait anyway
-        self._turn_ends = monotonic() + TURN
+        self._slice_ends = monotonic() + TIME_SLICE
         return file
 
-    def _wait(self, wait: Deadline, shared: bool) -> LockFile | None:
+    def _wait(self, deadline: Deadline, shared: bool) -> LockFile | None:
         file = self._try(shared)
         if file is not None:
             return file
-        request = self._waiter_thread.ask(shared)
+        request = self._waiter_thread.submit(shared)
         answer: LockFile | None = None
         try:
             while True:
                 with contextlib.suppress(TimeoutError):
-                    answer = request.result(wait.left(PATIENCE))
+                    answer = request.result(deadline.remaining(RETRY_INTERVAL))
                     return answer
-                if self.closed or wait.over:
+                if self.closed or deadline.expired:
                     return None
                 self.close_idle()  # so that the next try opens the new file if the old one was replaced
                 file = self._try(shared)
@@ -198,7 +200,7 @@ class LockFileState:
             if unused is not None and unused is not answer:
                 self.release(unused)
 
-    def _let_a_writer_go_first(self, wait: Deadline) -> None:
+    def _yield_to_writer(self, deadline: Deadline) -> None:
         """Let a reader wait while others read and a writer waits for them to end.
 
         The wait ends when a writer was served, when there are no waiters, or after READER_WAIT seconds: the waiter may
@@ -212,7 +214,7 @@ class LockFileState:
         before = self._last_token_by_file()
         until, pause = now + READER_WAIT, 0.0002
         while now >= self._backoff_ends and self._gate.occupied() and self._last_token_by_file() == before:
-            if self.closed or not wait.pause(pause):
+            if self.closed or not deadline.sleep(pause):
                 return
             if monotonic() >= until:
                 self._backoff_ends = until + READER_BACKOFF
@@ -242,7 +244,7 @@ class LockFileState:
 
     # --- while it is held
 
-    def stamp(self, file: LockFile, since: float, purpose: str) -> int:
+    def issue_token(self, file: LockFile, since: float, purpose: str) -> int:
         """Write the next token into the exclusively locked file and return it.
 
         Raises LockUnavailable, and unlocks then.
@@ -254,7 +256,7 @@ class LockFileState:
             if token > self._gate.ceiling:
                 self._gate.raise_ceiling(token)
             if purpose != self._purpose:
-                self._template = record_template(Holder(*told(self._node, 0.0, purpose), 0))
+                self._template = record_template(Holder(*holder_record(self._node, 0.0, purpose), 0))
                 self._purpose = purpose
             content = self._template % (token, now_us, token)
             if os.pwrite(file.fd, content, 0) != RECORD_SIZE:
@@ -277,7 +279,7 @@ class LockFileState:
             content = file.read() if file.networked else os.pread(file.fd, RECORD_SIZE, 0)
             if content == self._last_content:
                 return self._last_token
-            token = token_in(content) or self._gate.read_ceiling()  # 0: new, truncated or damaged
+            token = parse_token(content) or self._gate.read_ceiling()  # 0: new, truncated or damaged
         except OSError as error:
             raise self._failed(file, error) from error
         except LockUnavailable:
@@ -285,10 +287,10 @@ class LockFileState:
             raise
         return token if token > self._last_token else self._last_token
 
-    def find_loss(self, file: LockFile, token: int) -> str:
+    def check_loss(self, file: LockFile, token: int) -> str:
         """Return why the lock with this token is no longer held, "" while it is: two system calls."""
         try:
-            if not self._leads_to(file):
+            if not self._path_matches(file):
                 return "the lock file was replaced"
             content = file.read()
         except FileNotFoundError:
@@ -297,7 +299,7 @@ class LockFileState:
             return f"the lock file cannot be read ({errno.errorcode.get(error.errno or 0, error)})"
         if content == self._last_content and self._last_token <= token:
             return ""
-        seen = holder_in(content)
+        seen = parse_holder(content)
         return f"overtaken by {seen}" if seen is not None and seen.token > token else ""
 
     def release(self, file: LockFile) -> None:
@@ -308,7 +310,7 @@ class LockFileState:
         except OSError:
             file.close()
         else:
-            self._put_back(file)
+            self._recycle(file)
         self._released_at = monotonic()
         if at_gate:
             self._gate.leave()
@@ -328,33 +330,33 @@ class LockFileState:
         except FileNotFoundError:
             return None
         try:
-            told = holder_in(file.read())
-            pid, _ = self.witnessed()
+            recorded = parse_holder(file.read())
+            pid, _ = self.kernel_holders()
             held = pid != 0 or file.probe()
         except OSError as error:
             raise self._failed(file, error) from error
-        self._put_back(file)
+        self._recycle(file)
         if not held:
             return None
-        if told is None or pid not in (0, told.pid):
+        if recorded is None or pid not in (0, recorded.pid):
             return Holder("", socket.gethostname() if pid else "", pid, 0.0, "", 0)
-        return told
+        return recorded
 
-    def witnessed(self) -> tuple[int, set[int]]:
-        """Return the holders of the file that this kernel lists, as `find` does; none where it lists nothing."""
+    def kernel_holders(self) -> tuple[int, set[int]]:
+        """Return the holders of the file that this kernel lists, as `parse_proc_locks` does; none where it lists nothing."""
         try:
             status = os.lstat(self._path)
             lines = _LOCKS.read_text().splitlines()
         except OSError:  # the file is missing, or /proc is not mounted or hidden
             return 0, set()
-        return find(lines, status.st_dev, status.st_ino)
+        return parse_proc_locks(lines, status.st_dev, status.st_ino)
 
     # --- descriptors
 
     def _last_token_by_file(self) -> int:
         file = self._descriptor(shared=True)
         token = self.last_token(file)
-        self._put_back(file)
+        self._recycle(file)
         return token
 
     def _descriptor(self, shared: bool, create: bool = True) -> LockFile:
@@ -365,14 +367,16 @@ class LockFileState:
             except IndexError:
                 self._directory.require_mounted()
                 file = LockFile.open(self._path, create=create)
-                if file.refused and not shared:
-                    raise self._failed(file, OSError(file.refused, os.strerror(file.refused))) from None
-            if shared or not file.refused:
+                if file.write_errno and not shared:
+                    raise self._failed(
+                        file, OSError(file.write_errno, os.strerror(file.write_errno))
+                    ) from None
+            if shared or not file.write_errno:
                 return file
             file.close()  # it was read-only when it was opened; that may have changed
 
-    def _put_back(self, file: LockFile) -> None:
-        if len(self._idle) >= _KEPT:
+    def _recycle(self, file: LockFile) -> None:
+        if len(self._idle) >= _MAX_IDLE_FILES:
             file.close()
             return
         self._idle.append(file)
@@ -382,8 +386,8 @@ class LockFileState:
     def _failed(self, file: LockFile, error: OSError) -> LockUnavailable:
         self._leave_gate(file)
         file.close()
-        if file.refused:
-            error = OSError(file.refused, os.strerror(file.refused))
+        if file.write_errno:
+            error = OSError(file.write_errno, os.strerror(file.write_errno))
         return unavailable(self._path, error)
 
     def close_idle(self) -> None:
@@ -394,7 +398,7 @@ class LockFileState:
         self._gate.close()
 
     def close(self) -> None:
-        """Close for good; waiters get None within PATIENCE seconds."""
+        """Close for good; waiters get None within RETRY_INTERVAL seconds."""
         self.closed = True
         self._waiter_thread.close()
         self.close_idle()

@@ -44,14 +44,14 @@ _NO_ATIME = getattr(os, "O_NOATIME", 0)  # only Linux has it
 RECORD_SIZE = 512
 _HEAD = b"laila lock, last taken with token "
 _NUMBER = "%20d"
-_AT = len(_HEAD)
-_BODY = len(_HEAD + b"%20d by\n" % 0)
+_TOKEN_OFFSET = len(_HEAD)
+_BODY_OFFSET = len(_HEAD + b"%20d by\n" % 0)
 _END = b"\nend of token "
-_WORD = 100
+_MAX_FIELD = 100
 """Maximum bytes of a host, node or purpose in a record."""
 
 
-def _open_quietly(path: str, flags: int) -> int:
+def _open_without_atime(path: str, flags: int) -> int:
     """Open a file with O_NOATIME where that is allowed: updating the access time costs more than reading."""
     try:
         return os.open(path, flags | _FLAGS | _NO_ATIME, 0o666)
@@ -77,13 +77,13 @@ def _networked(device: int, path: str) -> bool:
 
 
 class LockFile:
-    """An open lock file. `refused`: 0, or the errno that made it read-only; then it serves shared holds only."""
+    """An open lock file. `write_errno`: 0, or the errno that made it read-only; then it serves shared holds only."""
 
-    __slots__ = ("__weakref__", "at_gate", "device", "fd", "inode", "mode", "networked", "refused")
+    __slots__ = ("__weakref__", "at_gate", "device", "fd", "inode", "mode", "networked", "write_errno")
 
-    def __init__(self, fd: int, refused: int, path: str) -> None:
+    def __init__(self, fd: int, write_errno: int, path: str) -> None:
         self.fd = fd
-        self.refused = refused
+        self.write_errno = write_errno
         self.at_gate = False  # whether its holder is still visible at the gate file
         status = os.fstat(fd)
         self.inode = status.st_ino
@@ -98,23 +98,23 @@ class LockFile:
 
         Raises FileNotFoundError for a missing file without `create`; LockUnavailable for all else.
         """
-        refused = 0
+        write_errno = 0
         try:
-            fd = _open_quietly(path, os.O_RDWR | (os.O_CREAT if create else 0))
+            fd = _open_without_atime(path, os.O_RDWR | (os.O_CREAT if create else 0))
         except OSError as error:
             if error.errno == errno.ENOENT and not create:
                 raise
             if error.errno not in READ_ONLY:
                 raise unavailable(path, error) from error
-            refused = error.errno or errno.EACCES
+            write_errno = error.errno or errno.EACCES
             try:
-                fd = _open_quietly(path, os.O_RDONLY)
-            except OSError as another:
-                if another.errno == errno.ENOENT and not create:
+                fd = _open_without_atime(path, os.O_RDONLY)
+            except OSError as second_error:
+                if second_error.errno == errno.ENOENT and not create:
                     raise
                 raise unavailable(path, error) from error
-        file = cls(fd, refused, path)
-        if create and not refused and not file.mode & 0o020 and os.fstat(fd).st_size == 0:
+        file = cls(fd, write_errno, path)
+        if create and not write_errno and not file.mode & 0o020 and os.fstat(fd).st_size == 0:
             share(fd, Path(path).parent)
         if not stat.S_ISREG(file.mode):
             file.close()
@@ -158,18 +158,18 @@ class LockFile:
 
 def record_template(own: Holder) -> bytes:
     """Return the record of a holder with three numbers missing; `template % (token, since_us, token)` fills them in."""
-    told = (
+    fields = (
         f'"purpose":{_quoted(printable_line(own.purpose))},"pid":{own.pid},'
         f'"host":{_quoted(own.host)},"node":{_quoted(own.node)}'
     )
-    text = f'{_HEAD.decode()}{_NUMBER} by\n{{"since_us":{_NUMBER},{told.replace("%", "%%")}}}'.encode()
+    text = f'{_HEAD.decode()}{_NUMBER} by\n{{"since_us":{_NUMBER},{fields.replace("%", "%%")}}}'.encode()
     end = _END + _NUMBER.encode() + b"\n"
     return text + b" " * (RECORD_SIZE - len((text + end) % (0, 0, 0))) + end
 
 
-def token_in(content: bytes) -> int:
+def parse_token(content: bytes) -> int:
     """Return the last token in a lock file's bytes; 0 when they are empty, torn, damaged or not written by laila."""
-    digits = content[_AT : _AT + 20]
+    digits = content[_TOKEN_OFFSET : _TOKEN_OFFSET + 20]
     if len(content) != RECORD_SIZE or content[-21:-1] != digits:
         return 0
     try:
@@ -178,19 +178,19 @@ def token_in(content: bytes) -> int:
         return 0
 
 
-def holder_in(content: bytes) -> Holder | None:
+def parse_holder(content: bytes) -> Holder | None:
     """Return the last exclusive holder; None when there is no complete record."""
-    last = token_in(content)
+    last = parse_token(content)
     if not last:
         return None
     try:
-        told = json.loads(content[_BODY : content.rindex(_END)])
+        fields = json.loads(content[_BODY_OFFSET : content.rindex(_END)])
         return Holder(
-            node=str(told["node"]),
-            host=str(told["host"]),
-            pid=int(told["pid"]),
-            since=int(told["since_us"]) / 1e6,
-            purpose=str(told["purpose"]),
+            node=str(fields["node"]),
+            host=str(fields["host"]),
+            pid=int(fields["pid"]),
+            since=int(fields["since_us"]) / 1e6,
+            purpose=str(fields["purpose"]),
             token=last,
         )
     except (ValueError, KeyError, TypeError):
@@ -199,9 +199,9 @@ def holder_in(content: bytes) -> Holder | None:
 
 @functools.lru_cache(maxsize=256)
 def _quoted(text: str) -> str:
-    """Return text as JSON of at most _WORD bytes; the rest is cut off."""
+    """Return text as JSON of at most _MAX_FIELD bytes; the rest is cut off."""
     quoted = json.dumps(text, ensure_ascii=False)
-    while len(quoted.encode()) > _WORD:
+    while len(quoted.encode()) > _MAX_FIELD:
         text = text[:-1]
         quoted = json.dumps(text, ensure_ascii=False)
     return quoted
@@ -213,7 +213,7 @@ class LockDirectory:
 
     path: Path
     _identity: tuple[int, int] = (-1, -1)
-    _point: str = ""
+    _mount_point: str = ""
 
     def require_mounted(self) -> None:
         """Raise LockUnavailable when its volume was unmounted: no other node would see a lock that is made there."""
@@ -225,11 +225,11 @@ class LockDirectory:
             return
         with contextlib.suppress(StorageError):  # without /proc the mounts are not known
             point = mount_of(self.path).point
-            if self._point not in ("", point) and Path(self._point).is_relative_to(point):
+            if self._mount_point not in ("", point) and Path(self._mount_point).is_relative_to(point):
                 raise LockUnavailable(
-                    f"the volume of {self.path} is not mounted at {self._point} any more; mount it, then try again"
+                    f"the volume of {self.path} is not mounted at {self._mount_point} any more; mount it, then try again"
                 )
-            self._point = point
+            self._mount_point = point
         self._identity = now
 
 
@@ -239,18 +239,18 @@ def unavailable(path: str, error: OSError) -> LockUnavailable:
     reason = errno.errorcode.get(error.errno or 0, "?")
     if error.errno in READ_ONLY:
         text = f"{path} cannot be locked, because this place is read-only here ({reason})"
-        todo = "get write permission, or read artifacts without a lock"
+        remedy = "get write permission, or read artifacts without a lock"
     elif error.errno in (errno.ENOENT, errno.ENOTDIR):
-        text, todo = f"the directory {directory} is not there ({reason})", "make it, or mount the volume"
+        text, remedy = f"the directory {directory} is not there ({reason})", "make it, or mount the volume"
     elif error.errno in _NO_LOCKS:
         text = f"{path} cannot be locked: this volume has no flock ({reason})"
-        todo = "use another lock service: redis://, etcd:// or postgresql://"
+        remedy = "use another lock service: redis://, etcd:// or postgresql://"
     elif error.errno == errno.ELOOP:
-        text, todo = f"{path} is a symbolic link", "remove it: a lock file must be a regular file"
+        text, remedy = f"{path} is a symbolic link", "remove it: a lock file must be a regular file"
     elif error.errno in (errno.ENOSPC, errno.EDQUOT):
         text = f"the volume of {directory} is full ({reason})"
-        todo = "free some space: a lock stores its token there"
+        remedy = "free some space: a lock stores its token there"
     else:
         text = f"{path} cannot be locked: {error.strerror} ({reason})"
-        todo = "repair the volume, then try again"
-    return LockUnavailable(f"{text}; {todo}")
+        remedy = "repair the volume, then try again"
+    return LockUnavailable(f"{text}; {remedy}")

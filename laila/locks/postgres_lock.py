@@ -40,10 +40,10 @@ from laila.common.servers.postgres_session import (
 from laila.common.servers.server_address import UnsuitableServerError, client_library
 from laila.errors import LockUnavailable
 from laila.locks.base import Deadline, Hold, Holder, Lock, LockCapabilities
-from laila.locks.callers import told
+from laila.locks.callers import holder_record
 from laila.locks.served import ServedLockService
 
-IDLE = 4
+MAX_IDLE_CONNECTIONS = 4
 """Maximum number of idle connections that are kept for the next hold."""
 NO_TABLE = "42P01"
 TIMED_OUT = "55P03"
@@ -62,12 +62,12 @@ SELECT set_config(name, value, false) FROM pg_settings JOIN (VALUES
 """
 """Sets only settings that this server has: it must not end an idle session, and must detect a lost client machine."""
 _CREATE = """
-SELECT pg_advisory_xact_lock({number});
+SELECT pg_advisory_xact_lock({lock_key});
 CREATE TABLE IF NOT EXISTS laila_locks (
   name text PRIMARY KEY, token bigint NOT NULL, node text NOT NULL, host text NOT NULL, pid bigint NOT NULL,
   since double precision NOT NULL, purpose text NOT NULL, backend integer NOT NULL)
 """
-_SEAL = f"""
+_ISSUE_TOKEN = f"""
 INSERT INTO laila_locks AS old (name, token, node, host, pid, since, purpose, backend)
 VALUES ($1, (extract(epoch FROM clock_timestamp()) * 1000000)::bigint, $2, $3, $4::bigint, $5::float8, $6,
         pg_backend_pid())
@@ -102,13 +102,13 @@ class PostgresService(ServedLockService):
 
     kind = "postgresql"
     capabilities = LockCapabilities(leased=False, survives_holder_pause=True)
-    slice = SLICE
+    poll_interval = SLICE
 
     def _configure(self, address: str) -> None:
         client_library("the postgresql lock service", "psycopg", "postgres")
         ttl, timeout = self.settings.ttl, self.settings.timeout
         self.sessions = PostgresSessions(
-            address, timeout=timeout, silence=ttl, max_idle=IDLE, prepare=self._prepare
+            address, timeout=timeout, silence=ttl, max_idle=MAX_IDLE_CONNECTIONS, prepare=self._prepare
         )
         self.server = self.sessions.server
         self._pooler_tested = False
@@ -132,7 +132,7 @@ class PostgresService(ServedLockService):
         for _ in range(2):  # with round robin, every other statement may reach the right backend
             _on_own_backend(session, "true")
 
-    def _place(self, name: str) -> str:
+    def _state_for(self, name: str) -> str:
         """Return the name's row in the table."""
         return self.settings.prefix + name
 
@@ -149,71 +149,75 @@ class PostgresService(ServedLockService):
     def unavailable(self, failed: Failed) -> LockUnavailable:
         return self.server.cannot_lock(failed.error, str(failed))
 
-    def _shut(self) -> None:
-        super()._shut()
+    def _disconnect(self) -> None:
+        super()._disconnect()
         self.sessions.close()
 
-    def _take(self, lock: Lock, wait: Deadline, shared: bool, purpose: str) -> PostgresHold | None:
-        self.enter(wait)
+    def _acquire(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> PostgresHold | None:
+        self.enter(deadline)
         try:
-            return self.use(lambda session: self._taken(session, lock, wait, shared, purpose))
+            return self.use(lambda session: self._acquire_in(session, lock, deadline, shared, purpose))
         finally:
-            self.leave(wait)
+            self.leave(deadline)
 
-    def _taken(
-        self, session: PostgresSession, lock: Lock, wait: Deadline, shared: bool, purpose: str
+    def _acquire_in(
+        self, session: PostgresSession, lock: Lock, deadline: Deadline, shared: bool, purpose: str
     ) -> PostgresHold | None:
-        if not self._locked(session, lock.place, wait, shared):
+        if not self._try_lock(session, lock.state, deadline, shared):
             return None
         since = time.time()
-        token = self._last(session, lock.place) if shared else self._seal(session, lock.place, since, purpose)
+        token = (
+            self._last_token(session, lock.state)
+            if shared
+            else self._issue_token(session, lock.state, since, purpose)
+        )
         session.held = True
         hold = PostgresHold(lock, token, shared, since, purpose)
-        hold._service, hold._session, hold._asking = self, session, threading.Lock()
+        hold._service, hold._session, hold._session_lock = self, session, threading.Lock()
         return hold
 
-    def _locked(self, session: PostgresSession, row: str, wait: Deadline, shared: bool) -> bool:
+    def _try_lock(self, session: PostgresSession, row: str, deadline: Deadline, shared: bool) -> bool:
         """Try to get the lock; return whether the session has it."""
-        form = "_shared" if shared else ""
-        if _on_own_backend(session, f"pg_try_advisory_lock{form}({number(row)})"):
+        suffix = "_shared" if shared else ""
+        if _on_own_backend(session, f"pg_try_advisory_lock{suffix}({lock_key(row)})"):
             return True
-        if wait.over:
+        if deadline.expired:
             return False
-        left = None if wait.timeout is None else wait.left(wait.timeout)
+        left = None if deadline.timeout is None else deadline.remaining(deadline.timeout)
         milliseconds = 0 if left is None else max(1, min(math.ceil(left * 1000), 2**31 - 1))
         granted = _on_own_backend(
             session,
-            f"pg_advisory_lock{form}({number(row)}) IS NOT NULL",
+            f"pg_advisory_lock{suffix}({lock_key(row)}) IS NOT NULL",
             before=f"SET LOCAL lock_timeout = {milliseconds}; ",
             allowed=(TIMED_OUT,),
             timeout=math.inf if left is None else left + self.settings.timeout,
-            stop=lambda: wait.given_up or self.closed,
+            stop=lambda: deadline.cancelled or self.closed,
         )
         self._require_open()
         return granted
 
-    def _seal(self, session: PostgresSession, row: str, since: float, purpose: str) -> int:
+    def _issue_token(self, session: PostgresSession, row: str, since: float, purpose: str) -> int:
         """Write the next token and the holder's record into the row; return the token."""
-        values = (row, *told(self.node, since, purpose))
-        answer = session.execute(_SEAL, *values, allowed=(NO_TABLE,))
+        values = (row, *holder_record(self.node, since, purpose))
+        answer = session.execute(_ISSUE_TOKEN, *values, allowed=(NO_TABLE,))
         if not answer.rows:
-            session.execute(_CREATE.format(number=number("laila_locks")))
-            answer = session.execute(_SEAL, *values)
+            session.execute(_CREATE.format(lock_key=lock_key("laila_locks")))
+            answer = session.execute(_ISSUE_TOKEN, *values)
         return int(answer.rows[0][0])
 
-    def _last(self, session: PostgresSession, row: str) -> int:
+    def _last_token(self, session: PostgresSession, row: str) -> int:
         rows = session.read("SELECT token FROM laila_locks WHERE name = $1", row, allowed=(NO_TABLE,))
         return int(rows[0][0]) if rows else 0
 
-    def _look(self, lock: Lock) -> tuple[Holder | None, str]:
-        halves = number(lock.place) >> 32 & 0xFFFFFFFF, number(lock.place) & 0xFFFFFFFF
+    def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:
+        key_halves = lock_key(lock.state) >> 32 & 0xFFFFFFFF, lock_key(lock.state) & 0xFFFFFFFF
 
-        def asked(sql: str, *values: str | int) -> list[tuple[Any, ...]]:
+        def query(sql: str, *values: str | int) -> list[tuple[Any, ...]]:
             return self.use(lambda session: session.read(sql, *values, allowed=(NO_TABLE,)))
 
-        if rows := asked(_HOLDER, *halves, lock.place):
+        if rows := query(_HOLDER, *key_halves, lock.state):
             return Holder(*rows[0]), ""
-        readers = asked(_READERS, *halves)[0][0]
+        readers = query(_READERS, *key_halves)[0][0]
         return None, f"{readers} shared holders" if readers else ""
 
 
@@ -244,7 +248,7 @@ def _shared_backend() -> UnsuitableServerError:
     )
 
 
-def number(text: str) -> int:
+def lock_key(text: str) -> int:
     """Return a BLAKE2b hash as a signed 64-bit number, the form that advisory locks need."""
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest(), "big", signed=True)
 
@@ -252,20 +256,20 @@ def number(text: str) -> int:
 class PostgresHold(Hold):
     """An advisory lock of one connection. `lost` asks the server; no answer within the service's timeout is a loss."""
 
-    __slots__ = ("_asking", "_service", "_session")
+    __slots__ = ("_service", "_session", "_session_lock")
 
-    _asking: threading.Lock
+    _session_lock: threading.Lock
     _service: PostgresService
     _session: PostgresSession
 
-    def _find_loss(self) -> str:
-        with self._asking:
-            if self._once.locked():  # the session may serve another hold by now
+    def _check_loss(self) -> str:
+        with self._session_lock:
+            if self._released.locked():  # the session may serve another hold by now
                 return "it was released"
             try:
                 answer = self._session.execute(
                     f"SELECT {_CLAIMED_BY}, (SELECT token FROM laila_locks WHERE name = $1)",  # noqa: S608  # no values
-                    self._lock.place,
+                    self._lock.state,
                     allowed=(NO_TABLE,),
                 )
             except Failed as failed:
@@ -278,14 +282,14 @@ class PostgresHold(Hold):
                 return "a pooler gave its connection to another client"
             return "another client took it since" if (token or 0) > self.token else ""
 
-    def _give_back(self) -> None:
-        with self._asking:  # waits for a question in progress; later ones see the release
+    def _unlock(self) -> None:
+        with self._session_lock:  # waits for a question in progress; later ones see the release
             session = self._session
-        form = "_shared" if self.shared else ""
+        suffix = "_shared" if self.shared else ""
         if not session.broken:
             try:
                 session.broken = not _on_own_backend(
-                    session, f"pg_advisory_unlock{form}({number(self._lock.place)})"
+                    session, f"pg_advisory_unlock{suffix}({lock_key(self._lock.state)})"
                 )
             except (Failed, UnsuitableServerError):
                 session.broken = True

@@ -5,13 +5,13 @@ blocks on a list of its own (BLPOP), its bell, and is woken when it has its turn
 being woken, since no message comes from a holder that died.
 
 Keys of one name, in one slot of a cluster:
-  X   hash      the exclusive holder: who, token, record; exists as long as its lease
+  X   hash      the exclusive holder: who (its request id), token, record; exists as long as its lease
   R   sorted    shared holders -> when each lease ends
   Q   sorted    waiters -> their place in the queue
   W   sorted    waiters -> when each counts as dead
   T   string    the last exclusive token; never expires
-  T:<who>       list, the bell of one waiter: it blocks on it
-`who` is `x` or `r` (exclusive, shared) and a random id, new for each acquisition. All times are the server's
+  T:<id>       list, the bell of one waiter: it blocks on it
+`request_id` is `x` or `r` (exclusive, shared) and a random id, new for each acquisition. All times are the server's
 milliseconds.
 
 Waiters are served in order of arrival. Readers get the lock together, but never before a writer that came first. A
@@ -37,13 +37,13 @@ from laila.common.servers.redis_client import Command, RedisClient, RedisReply
 from laila.common.servers.server_address import UnsuitableServerError, client_library
 from laila.errors import LockUnavailable
 from laila.locks.base import Deadline, Holder, Lock
-from laila.locks.callers import told
-from laila.locks.served import BEATS, LeasedHold, LeasedLockService, now
+from laila.locks.callers import holder_record
+from laila.locks.served import RENEWALS_PER_LEASE, LeasedHold, LeasedLockService, now
 
 _HEAD = """
 local X, R, Q, W, T = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
-local who, ttl = ARGV[1], tonumber(ARGV[2])
-local writer = string.sub(who, 1, 1) == 'x'
+local id, ttl = ARGV[1], tonumber(ARGV[2])
+local writer = string.sub(id, 1, 1) == 'x'
 local clock = redis.call('TIME')
 local now = clock[1] * 1000 + math.floor(clock[2] / 1000)
 
@@ -65,10 +65,10 @@ local function wake()
   for place, next in ipairs(redis.call('ZRANGE', Q, 0, 31)) do
     local exclusive = string.sub(next, 1, 1) == 'x'
     if exclusive and (readers > 0 or place > 1) then return end
-    local bell = T .. ':' .. next
-    if redis.call('EXISTS', bell) == 0 then
-      redis.call('RPUSH', bell, 1)
-      redis.call('PEXPIRE', bell, ttl)
+    local signal = T .. ':' .. next
+    if redis.call('EXISTS', signal) == 0 then
+      redis.call('RPUSH', signal, 1)
+      redis.call('PEXPIRE', signal, ttl)
     end
     if exclusive then return end
   end
@@ -76,13 +76,13 @@ end
 """
 """The beginning of every script below."""
 
-TAKE = """
+ACQUIRE = """
 local record, queue = ARGV[3], ARGV[4] == '1'
 tidy()
-if writer and redis.call('HGET', X, 'who') == who then return {1, redis.call('HGET', X, 'token')} end
-if not writer and redis.call('ZSCORE', R, who) then return {1, redis.call('GET', T) or '0'} end
+if writer and redis.call('HGET', X, 'who') == id then return {1, redis.call('HGET', X, 'token')} end
+if not writer and redis.call('ZSCORE', R, id) then return {1, redis.call('GET', T) or '0'} end
 
-local place = redis.call('ZRANK', Q, who)
+local place = redis.call('ZRANK', Q, id)
 local free = redis.call('EXISTS', X) == 0 and not (writer and redis.call('ZCARD', R) > 0)
 if free and place ~= 0 then
   for _, before in ipairs(redis.call('ZRANGE', Q, 0, place and place - 1 or -1)) do
@@ -91,17 +91,17 @@ if free and place ~= 0 then
 end
 
 if free then
-  redis.call('ZREM', Q, who)
-  redis.call('ZREM', W, who)
-  redis.call('DEL', T .. ':' .. who)
+  redis.call('ZREM', Q, id)
+  redis.call('ZREM', W, id)
+  redis.call('DEL', T .. ':' .. id)
   local token = redis.call('GET', T) or '0'
   if writer then
     token = string.format('%.0f', math.max(tonumber(token) + 1, clock[1] * 1000000 + clock[2]))
     redis.call('SET', T, token)
-    redis.call('HSET', X, 'who', who, 'token', token, 'record', record)
+    redis.call('HSET', X, 'who', id, 'token', token, 'record', record)
     redis.call('PEXPIRE', X, ttl)
   else
-    redis.call('ZADD', R, now + ttl, who)
+    redis.call('ZADD', R, now + ttl, id)
     keep(R)
     wake()
   end
@@ -111,9 +111,9 @@ end
 if queue then
   if not place then
     local last = redis.call('ZREVRANGE', Q, 0, 0, 'WITHSCORES')
-    redis.call('ZADD', Q, (tonumber(last[2]) or 0) + 1, who)
+    redis.call('ZADD', Q, (tonumber(last[2]) or 0) + 1, id)
   end
-  redis.call('ZADD', W, now + ttl, who)
+  redis.call('ZADD', W, now + ttl, id)
   keep(Q)
   keep(W)
   wake()
@@ -125,38 +125,38 @@ if rest < 0 and writer then
 end
 return {0, rest < 0 and ttl or rest}
 """
-"""who, ttl, record, whether to queue -> {1, token} or {0, ms after which the blocking holder may be dead}.
+"""id, ttl, record, whether to queue -> {1, token} or {0, ms after which the blocking holder may be dead}.
 
 The token also rises when the server lost its data: it is at least the server's microseconds since the epoch.
 """
 
 RENEW = """
 if writer then
-  if redis.call('HGET', X, 'who') ~= who then return 0 end
+  if redis.call('HGET', X, 'who') ~= id then return 0 end
   redis.call('PEXPIRE', X, ttl)
   return 1
 end
-local ends = redis.call('ZSCORE', R, who)
+local ends = redis.call('ZSCORE', R, id)
 if not ends or tonumber(ends) <= now then return 0 end
-redis.call('ZADD', R, now + ttl, who)
+redis.call('ZADD', R, now + ttl, id)
 keep(R)
 return 1
 """
-"""who, ttl -> 1, or 0 when the lock is no longer held."""
+"""id, ttl -> 1, or 0 when the lock is no longer held."""
 
-LEAVE = """
-if writer and redis.call('HGET', X, 'who') == who then redis.call('DEL', X) end
-redis.call('ZREM', R, who)
-redis.call('ZREM', Q, who)
-redis.call('ZREM', W, who)
-redis.call('DEL', T .. ':' .. who)
+RELEASE = """
+if writer and redis.call('HGET', X, 'who') == id then redis.call('DEL', X) end
+redis.call('ZREM', R, id)
+redis.call('ZREM', Q, id)
+redis.call('ZREM', W, id)
+redis.call('DEL', T .. ':' .. id)
 tidy()
 wake()
 return 1
 """
-"""who, ttl -> 1: `who` neither holds nor waits afterwards."""
+"""id, ttl -> 1: `request_id` neither holds nor waits afterwards."""
 
-LOOK = """
+INSPECT = """
 local held = redis.call('HMGET', X, 'token', 'record')
 return {held[1] or '', held[2] or '', redis.call('ZCOUNT', R, now, '+inf')}
 """
@@ -164,40 +164,43 @@ return {held[1] or '', held[2] or '', redis.call('ZCOUNT', R, now, '+inf')}
 
 
 class RedisHold(LeasedHold):
-    """The requests of one `who`."""
+    """The requests of one `request_id`."""
 
     service: RedisService
 
     def __init__(self, service: RedisService, lock: Lock, shared: bool, purpose: str) -> None:
         super().__init__(service, lock, shared, purpose)
         self.keys = service.keys(lock.name)
-        self.who = ("r" if shared else "x") + secrets.token_hex(12)
-        self._asks_again = 0.0
+        self.request_id = ("r" if shared else "x") + secrets.token_hex(12)
+        self._retry_at = 0.0
 
-    def ask(self, queue: bool) -> int | None:
+    def try_acquire(self, queue: bool) -> int | None:
         sent, self.since, self.queued = now(), time.time(), queue
-        record = json.dumps(told(self.service.node, self.since, self.purpose))
-        granted, number = self.service.run(TAKE, self.keys, self.who, record, "1" if queue else "0")
+        record = json.dumps(holder_record(self.service.node, self.since, self.purpose))
+        granted, number = self.service.run(ACQUIRE, self.keys, self.request_id, record, "1" if queue else "0")
         if granted == 1:
-            self.term.renewed(sent)
+            self.lease.renewed(sent)
             return int(number)
-        self._asks_again = now() + min(int(number) / 1000 + 0.01, self.term.ttl / BEATS)
+        self._retry_at = now() + min(int(number) / 1000 + 0.01, self.lease.ttl / RENEWALS_PER_LEASE)
         return None
 
-    def doze(self, wait: Deadline) -> None:
-        """Wait until the server wakes `who`, it is time to ask again, the wait is over or the service is closed."""
+    def wait_for_turn(self, deadline: Deadline) -> None:
+        """Wait until the server wakes `request_id`, it is time to ask again, the wait is over or the service is closed."""
         service = self.service
-        while not (wait.over or service.closed or now() >= self._asks_again):
-            seconds = max(0.01, wait.left(min(self._asks_again - now(), service.slice)))
-            if service.ask(("BLPOP", f"{self.keys[-1]}:{self.who}", seconds)).results[0] is not None:
+        while not (deadline.expired or service.closed or now() >= self._retry_at):
+            seconds = max(0.01, deadline.remaining(min(self._retry_at - now(), service.poll_interval)))
+            if (
+                service.execute(("BLPOP", f"{self.keys[-1]}:{self.request_id}", seconds)).results[0]
+                is not None
+            ):
                 return
 
-    def ask_loss(self, timeout: float) -> str:
+    def query_loss(self, timeout: float) -> str:
         self.service._renew([self], timeout)
-        return self.term.loss
+        return self.lease.loss
 
     def remove(self, timeout: float) -> None:
-        self.service.ask(self.service.script(LEAVE, self.keys, self.who), timeout=timeout)
+        self.service.execute(self.service.script(RELEASE, self.keys, self.request_id), timeout=timeout)
 
 
 class RedisService(LeasedLockService):
@@ -220,29 +223,29 @@ class RedisService(LeasedLockService):
     def _after_fork(self) -> None:
         super()._after_fork()
         self._milliseconds = int(self.ttl * 1000)
-        self._longest = max(self.settings.timeout, self.slice * 2)
-        self._client = RedisClient(self._url, self._longest)
+        self._max_timeout = max(self.settings.timeout, self.poll_interval * 2)
+        self._client = RedisClient(self._url, self._max_timeout)
         self.server = self._client.server
 
-    def ask(self, *commands: Command, timeout: float | None = None) -> RedisReply:
+    def execute(self, *commands: Command, timeout: float | None = None) -> RedisReply:
         """Run the commands. Raises LockUnavailable, naming the server, when that fails or takes too long."""
         from redis import RedisError
 
         try:
-            return self._client.execute(*commands, timeout=timeout or self._longest)
+            return self._client.execute(*commands, timeout=timeout or self._max_timeout)
         except UnsuitableServerError as error:
             failure = self.server.cannot_lock(error, advice=error.advice)
         except (RedisError, OSError) as error:
             failure = self.server.cannot_lock(error)
         raise failure
 
-    def script(self, body: str, keys: list[str], who: str = "", *others: str) -> Command:
+    def script(self, body: str, keys: list[str], request_id: str = "", *others: str) -> Command:
         """Return the command that runs a script. It contains the text, so a new primary needs no preparation."""
-        return ("EVAL", _HEAD + body, len(keys), *keys, who, self._milliseconds, *others)
+        return ("EVAL", _HEAD + body, len(keys), *keys, request_id, self._milliseconds, *others)
 
     def run(self, body: str, keys: list[str], *arguments: str) -> Any:
         """Return the answer of a script that relies on all keys of a lock being there. Raises LockUnavailable."""
-        reply = self.ask(self.script(body, keys, *arguments))
+        reply = self.execute(self.script(body, keys, *arguments))
         if reply.eviction:
             raise LockUnavailable(
                 f"{self.server} has maxmemory-policy {reply.eviction}, so it may evict a held lock and grant it to a "
@@ -254,23 +257,23 @@ class RedisService(LeasedLockService):
         """Return the keys of a lock in the order that the scripts need; the braces keep them in one cluster slot."""
         return [f"{self.settings.prefix}{{{name}}}:{part}" for part in "xrqwt"]
 
-    def _look(self, lock: Lock) -> tuple[Holder | None, str]:
-        token, record, readers = self.run(LOOK, self.keys(lock.name))
+    def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:
+        token, record, readers = self.run(INSPECT, self.keys(lock.name))
         holder = Holder(*[*json.loads(record), int(token)]) if record else None
         return holder, f"{readers} shared holders" if int(readers) else ""
 
     def _renew(self, requests: list[RedisHold], timeout: float) -> None:
-        holds = [each for each in requests if each.held]
+        holds = [request for request in requests if request.held]
         if not holds:
             return
-        renewals = [self.script(RENEW, hold.keys, hold.who) for hold in holds]
+        renewals = [self.script(RENEW, hold.keys, hold.request_id) for hold in holds]
         sent = now()
-        for hold, answer in zip(holds, self.ask(*renewals, timeout=timeout).results, strict=True):
+        for hold, answer in zip(holds, self.execute(*renewals, timeout=timeout).results, strict=True):
             if answer == 1:
-                hold.term.renewed(sent)
+                hold.lease.renewed(sent)
             else:
-                hold.term.broken("its lease ended at the server, or the server lost its data")
+                hold.lease.invalidate("its lease ended at the server, or the server lost its data")
 
-    def _shut(self) -> None:
-        super()._shut()
+    def _disconnect(self) -> None:
+        super()._disconnect()
         self._client.close()

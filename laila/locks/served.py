@@ -4,7 +4,7 @@ A back end with leases has a LeasedHold, with the messages of one request for a 
 those for a whole server. Queueing, renewal, releases that are repeated, closing and forks are implemented here.
 
 The server ends a lease `ttl` seconds after it *received* the last renewal. The holder counts from before it *sent* that
-renewal, and treats the lease as over after the part SAFE of `ttl`. So the holder knows that a hold is lost before the
+renewal, and treats the lease as over after the part VALID_FRACTION of `ttl`. So the holder knows that a hold is lost before the
 server gives it to others. This does not depend on wall clocks, only on both clocks running at about the same rate. The
 clock continues while a machine is suspended.
 
@@ -59,7 +59,7 @@ class ServedLockService(LockService):
     Options, also in the address as `?ttl=5`: those of LeaseSettings, and `node`. Raises BadConfig.
     """
 
-    slice: ClassVar[float]
+    poll_interval: ClassVar[float]
     """Seconds after which a waiter checks whether its caller went away or the service was closed."""
     server: ServerAddress
 
@@ -89,19 +89,19 @@ class ServedLockService(LockService):
             self._in_use.discard(request)
             self._mutex.notify_all()
 
-    def _shut(self) -> None:
-        with self._mutex:  # waiters notice the closing within `slice` seconds, and leave their queues
-            self._mutex.wait_for(lambda: not self._in_use, self.settings.timeout + self.slice)
+    def _disconnect(self) -> None:
+        with self._mutex:  # waiters notice the closing within `poll_interval` seconds, and leave their queues
+            self._mutex.wait_for(lambda: not self._in_use, self.settings.timeout + self.poll_interval)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.server.where}{' closed' if self.closed else ''}>"
 
 
-SAFE = 0.9
+VALID_FRACTION = 0.9
 """The part of a lease that counts as valid; the rest allows for clocks that run at different rates."""
-BEATS = 3
+RENEWALS_PER_LEASE = 3
 """Renewals in one lease: two in a row may fail."""
-AGAIN = 0.2
+RELEASE_RETRY_DELAY = 0.2
 """Seconds until the first retry of a failed release."""
 
 # On macOS, CLOCK_MONOTONIC goes on while the machine sleeps; `time.monotonic` does not.
@@ -116,44 +116,44 @@ def now() -> float:
 class Lease:
     """How long a lease is certainly valid. Thread-safe: one attribute is written at a time, and an end is final."""
 
-    __slots__ = ("_broken", "_ends", "ttl")
+    __slots__ = ("_ends", "_invalid_reason", "ttl")
 
     def __init__(self, sent: float, ttl: float) -> None:
         self.ttl = ttl
-        self._ends = sent + ttl * SAFE
-        self._broken = ""
+        self._ends = sent + ttl * VALID_FRACTION
+        self._invalid_reason = ""
 
     def renewed(self, sent: float) -> None:
         """Extend the lease: the server renewed it, after a request sent at `sent`."""
-        self._ends = max(self._ends, sent + self.ttl * SAFE)
+        self._ends = max(self._ends, sent + self.ttl * VALID_FRACTION)
 
-    def broken(self, why: str) -> None:
+    def invalidate(self, why: str) -> None:
         """End the lease, because the server ended it; `why` is a clause for people."""
-        self._broken = self._broken or why
+        self._invalid_reason = self._invalid_reason or why
 
     @property
-    def left(self) -> float:
+    def remaining(self) -> float:
         """Seconds for which the lease is certainly valid; 0 or less afterwards."""
-        return 0.0 if self._broken else self._ends - now()
+        return 0.0 if self._invalid_reason else self._ends - now()
 
     @property
     def loss(self) -> str:
         """Why the lease is over; "" while it is valid."""
-        if self._broken or now() < self._ends:
-            return self._broken
+        if self._invalid_reason or now() < self._ends:
+            return self._invalid_reason
         return f"its lease of {self.ttl:g} s was not renewed in time"
 
 
 class LeaseRenewer:
-    """One thread that calls `beat` while holds need renewal; `beat` returns the seconds until its next call.
+    """One thread that calls `renew` while holds need renewal; `renew` returns the seconds until its next call.
 
-    It starts with `wake`. It ends by itself when `idle()` is true at a beat, and by `close`. `beat` must not raise.
+    It starts with `wake`. It ends by itself when `idle()` is true at a beat, and by `close`. `renew` must not raise.
     """
 
-    def __init__(self, beat: Callable[[], float], idle: Callable[[], bool], first: float) -> None:
-        self._beat = beat
+    def __init__(self, renew: Callable[[], float], idle: Callable[[], bool], first_delay: float) -> None:
+        self._renew = renew
         self._idle = idle
-        self._first = first
+        self._first_delay = first_delay
         self._changed = threading.Condition()
         self._due = math.inf
         self._closed = False
@@ -165,7 +165,7 @@ class LeaseRenewer:
         The next beat is within that many seconds.
         """
         with self._changed:
-            due = now() + (self._first if within is None else within)
+            due = now() + (self._first_delay if within is None else within)
             if self._closed:
                 return
             if self._thread is None:
@@ -179,24 +179,24 @@ class LeaseRenewer:
     def _run(self) -> None:
         while True:
             with self._changed:
-                while not self._closed and (rest := self._due - now()) > 0:
-                    self._changed.wait(rest)
+                while not self._closed and (wait_time := self._due - now()) > 0:
+                    self._changed.wait(wait_time)
                 if self._closed or self._idle():
                     self._thread = None
                     return
                 self._due = math.inf
-            pause = self._beat()
+            pause = self._renew()
             with self._changed:
                 self._due = min(self._due, now() + pause)
 
-    def close(self, patience: float) -> None:
-        """End the thread, and wait for it for at most `patience` seconds. Nothing is renewed afterwards."""
+    def close(self, timeout: float) -> None:
+        """End the thread, and wait for it for at most `timeout` seconds. Nothing is renewed afterwards."""
         with self._changed:
             self._closed = True
             thread = self._thread
             self._changed.notify()
         if thread is not None and thread is not threading.current_thread():
-            thread.join(patience)
+            thread.join(timeout)
 
 
 class LeasedHold(Hold):
@@ -210,37 +210,37 @@ class LeasedHold(Hold):
     def __init__(self, service: LeasedLockService, lock: Lock, shared: bool, purpose: str) -> None:
         super().__init__(lock, 0, shared, 0.0, purpose)
         self.service, ttl = service, service.ttl  # read once: etcd may set another one meanwhile
-        self.term = Lease(now() - ttl, ttl)  # not valid yet
+        self.lease = Lease(now() - ttl, ttl)  # not valid yet
         self.queued = False
         """Whether it may be in the server's queue."""
         self.held = False
-        self.lasts = ttl
+        self.lifetime = ttl
         """Seconds after which the server removes it by itself."""
 
     @abstractmethod
-    def ask(self, queue: bool) -> int | None:
+    def try_acquire(self, queue: bool) -> int | None:
         """Return the token if the lock can be held now; else join the queue, if `queue`. Raises LockUnavailable."""
 
     @abstractmethod
-    def doze(self, wait: Deadline) -> None:
-        """Wait until it is worth asking again, at most as long as `wait`. Raises LockUnavailable."""
+    def wait_for_turn(self, deadline: Deadline) -> None:
+        """Wait until it is worth asking again, at most as long as `deadline`. Raises LockUnavailable."""
 
     @abstractmethod
-    def ask_loss(self, timeout: float) -> str:
+    def query_loss(self, timeout: float) -> str:
         """Ask the server why the lock is no longer held; "" while it is. Raises LockUnavailable."""
 
     @abstractmethod
     def remove(self, timeout: float) -> None:
         """Release the lock, or leave the queue; no error when neither is so. Raises LockUnavailable."""
 
-    def _find_loss(self) -> str:
-        if not self.term.loss:
-            timeout = min(self.service.settings.timeout, self.term.ttl / 10, 1.0)
+    def _check_loss(self) -> str:
+        if not self.lease.loss:
+            timeout = min(self.service.settings.timeout, self.lease.ttl / 10, 1.0)
             with contextlib.suppress(LockUnavailable):
-                return self.ask_loss(timeout) or self.term.loss
-        return self.term.loss
+                return self.query_loss(timeout) or self.lease.loss
+        return self.lease.loss
 
-    def _give_back(self) -> None:
+    def _unlock(self) -> None:
         self.service.withdraw(self)
 
 
@@ -251,7 +251,7 @@ class LeasedLockService(ServedLockService):
     """
 
     capabilities = LockCapabilities(leased=True, survives_holder_pause=False)
-    slice = 0.5
+    poll_interval = 0.5
 
     holds: ClassVar[Callable[..., LeasedHold]]
     """The class of its requests and holds."""
@@ -260,14 +260,14 @@ class LeasedLockService(ServedLockService):
     def _renew(self, requests: list[Any], timeout: float) -> None:
         """Renew the leases of these requests. Raises LockUnavailable."""
 
-    def _take(self, lock: Lock, wait: Deadline, shared: bool, purpose: str) -> LeasedHold | None:
+    def _acquire(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> LeasedHold | None:
         request = self.holds(self, lock, shared, purpose)
         self.enter(request)
         try:
-            while (token := request.ask(queue=wait.timeout != 0)) is None:
-                if wait.over or self.closed:
+            while (token := request.try_acquire(queue=deadline.timeout != 0)) is None:
+                if deadline.expired or self.closed:
                     break
-                request.doze(wait)
+                request.wait_for_turn(deadline)
             else:
                 request.token, request.held = token, True
                 return request
@@ -285,7 +285,7 @@ class LeasedLockService(ServedLockService):
         super()._after_fork()
         self._pending: dict[Callable[[float], None], float] = {}
         """Removals that must be repeated, and until when. Each takes a timeout."""
-        self._renewer = LeaseRenewer(self._beat, self._idle, self.ttl / BEATS)
+        self._renewer = LeaseRenewer(self._renew_all, self._idle, self.ttl / RENEWALS_PER_LEASE)
 
     @property
     def ttl(self) -> float:
@@ -307,30 +307,30 @@ class LeasedLockService(ServedLockService):
 
     def release_later(self, request: LeasedHold) -> None:
         """End a request that may be in the server; the renewer thread removes it there."""
-        self._remove_later(request.remove, request.lasts)
+        self._remove_later(request.remove, request.lifetime)
         self.leave(request)
 
-    def _remove_later(self, remove: Callable[[float], None], lasts: float) -> None:
-        """Repeat `remove` until it succeeds, or the server has done it by itself after `lasts` seconds."""
+    def _remove_later(self, remove: Callable[[float], None], lifetime: float) -> None:
+        """Repeat `remove` until it succeeds, or the server has done it by itself after `lifetime` seconds."""
         with self._mutex:
-            self._pending[remove] = now() + lasts + self.settings.timeout
-        self._renewer.wake(AGAIN)
+            self._pending[remove] = now() + lifetime + self.settings.timeout
+        self._renewer.wake(RELEASE_RETRY_DELAY)
 
     def _idle(self) -> bool:
         with self._mutex:
             return not self._in_use and not self._pending
 
-    def _beat(self) -> float:
+    def _renew_all(self) -> float:
         """Renew the leases and do the pending releases; return the seconds until the next call."""
         with self._mutex:
             requests = list(self._in_use)
-        timeout = min(self.settings.timeout, self.ttl / BEATS)
+        timeout = min(self.settings.timeout, self.ttl / RENEWALS_PER_LEASE)
         try:
             self._renew(requests, timeout)
             self._flush_pending_releases(timeout)
         except LockUnavailable:
-            return min(self.ttl / (BEATS * 4), self.settings.timeout)
-        return self.ttl / BEATS
+            return min(self.ttl / (RENEWALS_PER_LEASE * 4), self.settings.timeout)
+        return self.ttl / RENEWALS_PER_LEASE
 
     def _flush_pending_releases(self, timeout: float) -> None:
         with self._mutex:
@@ -341,8 +341,8 @@ class LeasedLockService(ServedLockService):
             with self._mutex:
                 self._pending.pop(remove, None)
 
-    def _shut(self) -> None:
-        super()._shut()
-        self._renewer.close(self.settings.timeout + self.slice)
+    def _disconnect(self) -> None:
+        super()._disconnect()
+        self._renewer.close(self.settings.timeout + self.poll_interval)
         with contextlib.suppress(LockUnavailable):  # then the leases end by themselves
             self._flush_pending_releases(min(self.settings.timeout, 1.0))

@@ -10,7 +10,7 @@ The gate file `.<name>.gate` is beside the lock file.
 flock() has no timeout, and polling is slow and unfair. So a caller queues a request and waits for its result, while a
 thread blocks in flock(). One thread serves one lock name of one service, one request at a time, in order of arrival.
 When a request was withdrawn while the thread was blocked for it, the thread gets a lock without a caller. The next
-request of the same mode gets this lock; without one it is released. The thread ends when it was idle for IDLE seconds,
+request of the same mode gets this lock; without one it is released. The thread ends when it was idle for IDLE_TIMEOUT seconds,
 or when its lock name is closed; a thread that is blocked then ends after it got the lock. The code between getting the
 lock and giving it to the caller is short, because the lock is held but unused in that time.
 """
@@ -28,7 +28,7 @@ from laila.common.system.durable_files import fdatasync
 from laila.errors import LockError, LockUnavailable
 from laila.locks.lockfile import LockFile, unavailable
 
-RESERVE = 1_000_000
+CEILING_MARGIN = 1_000_000
 """Microseconds by which the ceiling is raised above the present token: one write per second of use."""
 _CEILING = b"laila lock gate; tokens up to: "
 _DIGITS = 23
@@ -91,14 +91,14 @@ class WaitersFile:
             self.ceiling = self._read(file)
             if token > self.ceiling:
                 try:
-                    if file.refused:
-                        raise OSError(file.refused, os.strerror(file.refused))
-                    os.pwrite(file.fd, b"%b%0*d\n" % (_CEILING, _DIGITS, token + RESERVE), 0)
+                    if file.write_errno:
+                        raise OSError(file.write_errno, os.strerror(file.write_errno))
+                    os.pwrite(file.fd, b"%b%0*d\n" % (_CEILING, _DIGITS, token + CEILING_MARGIN), 0)
                     if file.networked:  # as for the lock file: MooseFS unlocks it late otherwise
                         fdatasync(file.fd)
                 except OSError as error:
                     raise unavailable(self._path, error) from error
-                self.ceiling = token + RESERVE
+                self.ceiling = token + CEILING_MARGIN
 
     def close(self) -> None:
         """Close the file, unless a thread of this service waits; it is opened again when needed."""
@@ -113,8 +113,8 @@ class WaitersFile:
             self._drop()
             raise unavailable(self._path, error) from error
         digits = content[len(_CEILING) : len(_CEILING) + _DIGITS]
-        whole = content.startswith(_CEILING) and len(digits) == _DIGITS and digits.isdigit()
-        return int(digits) if whole else 0
+        valid = content.startswith(_CEILING) and len(digits) == _DIGITS and digits.isdigit()
+        return int(digits) if valid else 0
 
     def _opened(self, create: bool = True) -> LockFile:
         if self._file is not None and os.fstat(self._file.fd).st_nlink == 0:
@@ -144,7 +144,7 @@ class WaitersFile:
             file.close()
 
 
-IDLE = 2.0
+IDLE_TIMEOUT = 2.0
 """Seconds after which a thread without requests ends."""
 
 
@@ -161,7 +161,7 @@ class WaiterThread:
     _running: bool = False
     _closed: bool = False
 
-    def ask(self, shared: bool) -> Future[LockFile]:
+    def submit(self, shared: bool) -> Future[LockFile]:
         """Queue a request. Return its future result: the locked file, which the caller owns then, or the error."""
         request = Future[LockFile]()
         with self._changed:
@@ -185,8 +185,8 @@ class WaiterThread:
             self._changed.notify()
 
     def _run(self) -> None:
-        while (next_one := self._next()) is not None:
-            request, shared = next_one
+        while (pending := self._next()) is not None:
+            request, shared = pending
             try:
                 file = self._block(shared)
             except LockError as error:
@@ -195,16 +195,16 @@ class WaiterThread:
                 request.set_exception(error)
                 continue
             with self._changed:
-                heir = next((one for one, mode in self._requests.items() if mode == shared), None)
-                if heir is not None:
-                    del self._requests[heir]
-                    heir.set_result(file)  # within the lock, so that `withdraw` sees it
-            if heir is None:
+                recipient = next((waiter for waiter, mode in self._requests.items() if mode == shared), None)
+                if recipient is not None:
+                    del self._requests[recipient]
+                    recipient.set_result(file)  # within the lock, so that `withdraw` sees it
+            if recipient is None:
                 self._release(file)
 
     def _next(self) -> tuple[Future[LockFile], bool] | None:
-        """Wait for a request. Return None when none came for IDLE seconds, or the name was closed: the thread ends."""
+        """Wait for a request. Return None when none came for IDLE_TIMEOUT seconds, or the name was closed: the thread ends."""
         with self._changed:
-            self._changed.wait_for(lambda: self._requests or self._closed, IDLE)
+            self._changed.wait_for(lambda: self._requests or self._closed, IDLE_TIMEOUT)
             self._running = bool(self._requests)
             return next(iter(self._requests.items()), None)

@@ -15,7 +15,7 @@ from laila.common.system.mounts import Mount
 from laila.errors import BadValue, LailaError
 from laila.volumecheck.locking import FCNTL, FLOCK
 from laila.volumecheck.nodes import NodeLink
-from laila.volumecheck.participants import PATIENCE, NodeFailed, Participants, Progress
+from laila.volumecheck.participants import STEP_GRACE, NodeFailed, Participants, Progress
 from laila.volumecheck.probe_directory import LAILA
 from laila.volumecheck.verdict import (
     BAD,
@@ -31,10 +31,10 @@ from laila.volumecheck.verdict import (
     exclusion_checks,
     shows_stale,
 )
-from laila.volumecheck.volume_trials import ONE_VOLUME, RENAME, TRIALS, Unfit
+from laila.volumecheck.volume_trials import ONE_VOLUME, RENAME, TRIALS, UnsafeEvidence
 
-LEAST_SECONDS, MOST_SECONDS = 1.0, 600.0
-_NOWHERE = Mount("unknown", "", (), "")
+MIN_SECONDS, MAX_SECONDS = 1.0, 600.0
+_UNKNOWN_MOUNT = Mount("unknown", "", (), "")
 _LOCKS = {*exclusion_checks(FLOCK), *exclusion_checks(FCNTL), "O_EXCL", "link"}
 """Checks whose failure means that locks do not exclude."""
 _FAILURES = (NodeFailed, TypeError, ValueError)
@@ -47,7 +47,7 @@ def run(
     *,
     seconds: float = 10.0,
     progress: Progress = lambda line: None,
-    grace: float = PATIENCE,
+    grace: float = STEP_GRACE,
 ) -> VolumeVerdict:
     """Let the nodes test the volume at `path` (absolute; a node's own `path` takes precedence), and return the verdict.
 
@@ -56,45 +56,45 @@ def run(
     arguments out of range; all failures on the nodes are evidence. The verdict is stored on the volume, unless it is
     UNKNOWN.
     """
-    if not LEAST_SECONDS <= seconds <= MOST_SECONDS:
+    if not MIN_SECONDS <= seconds <= MAX_SECONDS:
         raise BadValue(
-            f"a check of {seconds:g} s is out of range; give {LEAST_SECONDS:g} to {MOST_SECONDS:g} seconds"
+            f"a check of {seconds:g} s is out of range; give {MIN_SECONDS:g} to {MAX_SECONDS:g} seconds"
         )
-    party = Participants(nodes, path, progress, grace)
+    group = Participants(nodes, path, progress, grace)
     try:
-        evidence = _introduced(party)
-        if evidence[0].outcome == OK and len(party.members) > 1:
-            for line in _conduct(party, seconds):
+        evidence = _connect_nodes(group)
+        if evidence[0].outcome == OK and len(group.members) > 1:
+            for line in _run_trials(group, seconds):
                 evidence.append(line)
                 progress(f"  {line.outcome}: {line.text}")
     finally:
-        problems = party.disperse()
+        problems = group.clean_up()
     evidence += [Evidence("clean up", NOTE, problem) for problem in problems]
-    verdict = _judge(party, evidence)
-    return verdict if verdict.answer == UNKNOWN else _kept(party, verdict)
+    verdict = _judge(group, evidence)
+    return verdict if verdict.answer == UNKNOWN else _store_verdict(group, verdict)
 
 
-def _conduct(party: Participants, seconds: float) -> Iterator[Evidence]:
+def _run_trials(group: Participants, seconds: float) -> Iterator[Evidence]:
     """Do the trials, until a node is gone or runs another laila.
 
     Where nodes do not see each other's files, only flock is tested: usually it does not exclude either.
     """
-    apart = False
+    not_shared = False
     for check, trial, how, share in TRIALS:
-        if apart and check != FLOCK:
+        if not_shared and check != FLOCK:
             continue
         try:
-            yield from trial(party, how, seconds * share)
-        except Unfit as unfit:
-            yield unfit.evidence
-            apart = apart or check == ONE_VOLUME
+            yield from trial(group, how, seconds * share)
+        except UnsafeEvidence as unsafe:
+            yield unsafe.evidence
+            not_shared = not_shared or check == ONE_VOLUME
         except _FAILURES as error:
-            yield _unclear(check, error)
-            if not isinstance(error, NodeFailed) or error.gone or error.strange:
+            yield _inconclusive(check, error)
+            if not isinstance(error, NodeFailed) or error.gone or error.incompatible:
                 return
 
 
-def _unclear(check: str, error: Exception) -> Evidence:
+def _inconclusive(check: str, error: Exception) -> Evidence:
     text = str(error)
     if not isinstance(error, NodeFailed | BadValue):
         kind = type(error).__name__
@@ -102,76 +102,76 @@ def _unclear(check: str, error: Exception) -> Evidence:
     return Evidence(check, "unknown", text)
 
 
-def _introduced(party: Participants) -> list[Evidence]:
+def _connect_nodes(group: Participants) -> list[Evidence]:
     """Let the nodes begin. Return what they are."""
     try:
-        party.gather()
+        group.connect()
     except _FAILURES as error:
-        return [_unclear("nodes", error)]
+        return [_inconclusive("nodes", error)]
     seen: dict[Mount, list[str]] = {}
-    for member in party.members:
+    for member in group.members:
         where = str(member) if member.name == member.host else f"{member} on {member.host}"
         seen.setdefault(replace(member.mount, device="", root="", point=""), []).append(where)
-    who = "; ".join(f"{', '.join(names)}: {mount}" for mount, names in seen.items())
-    numbers = {"nodes": len(party.members), "kernels": party.kernels, "clients": party.clients}
-    found = [Evidence("nodes", OK, f"{who} ({_kernels(party)})", numbers)]
-    if known := dead_machine(member.mount for member in party.members):
+    summary = "; ".join(f"{', '.join(names)}: {mount}" for mount, names in seen.items())
+    numbers = {"nodes": len(group.members), "kernels": group.kernels, "clients": group.clients}
+    found = [Evidence("nodes", OK, f"{summary} ({_kernels(group)})", numbers)]
+    if known := dead_machine_note(member.mount for member in group.members):
         found.append(Evidence("dead machine", NOTE, known))
     return found
 
 
-def _kernels(party: Participants) -> str:
-    return "1 kernel" if party.kernels == 1 else f"{party.kernels} kernels"
+def _kernels(group: Participants) -> str:
+    return "1 kernel" if group.kernels == 1 else f"{group.kernels} kernels"
 
 
-def _judge(party: Participants, evidence: list[Evidence]) -> VolumeVerdict:
-    mounts = tuple(member.mount for member in party.members)
-    names = tuple(member.name for member in party.members) or tuple(link.name for link in party.links)
-    first = mounts[0] if mounts else _NOWHERE
-    one_kernel = party.kernels == 1 and all(mount.one_kernel for mount in mounts)
+def _judge(group: Participants, evidence: list[Evidence]) -> VolumeVerdict:
+    mounts = tuple(member.mount for member in group.members)
+    names = tuple(member.name for member in group.members) or tuple(link.name for link in group.links)
+    first = mounts[0] if mounts else _UNKNOWN_MOUNT
+    one_kernel = group.kernels == 1 and all(mount.one_kernel for mount in mounts)
     bad = [line for line in evidence if line.outcome == BAD]
     unknown = [line for line in evidence if line.outcome == "unknown"]
     if bad:
-        answer, reason = UNSAFE, _unsafe(bad, mounts)
+        answer, reason = UNSAFE, _unsafe_reason(bad, mounts)
     elif unknown:
         answer, reason = UNKNOWN, f"the check was not finished: {unknown[0].text}"
     elif len(mounts) < 2:
         answer, reason = UNKNOWN, "one node alone shows nothing about others; name more with --with NODE"
     elif one_kernel:
         answer, reason = SAFE, f"{len(mounts)} processes excluded each other on {first.fstype}: {ONE_KERNEL}"
-    elif party.clients < 2:
+    elif group.clients < 2:
         remedy = "name nodes that mount the volume themselves"
         answer, reason = UNKNOWN, f"all nodes use one mount ({first}) of one kernel; {remedy}"
     else:
-        nodes = f"{len(mounts)} nodes ({party.clients} mounts on {_kernels(party)}, {first.fstype})"
+        nodes = f"{len(mounts)} nodes ({group.clients} mounts on {_kernels(group)}, {first.fstype})"
         answer, reason = SAFE, f"locks excluded and every read was fresh between {nodes}"
     return VolumeVerdict(answer, reason, tuple(evidence), first, names, time.time(), one_kernel, mounts)
 
 
-def _unsafe(bad: Sequence[Evidence], mounts: Sequence[Mount]) -> str:
+def _unsafe_reason(bad: Sequence[Evidence], mounts: Sequence[Mount]) -> str:
     """Return the result, its likely cause and an alternative, in one sentence."""
     locks = [line for line in bad if line.check in _LOCKS]
-    apart = [line for line in bad if line.check == ONE_VOLUME]
-    if apart:
-        why = culprit(mounts, locks=False)
+    not_shared = [line for line in bad if line.check == ONE_VOLUME]
+    if not_shared:
+        why = likely_cause(mounts, locks=False)
         known = f" ({why})" if why else ""
-        again = "" if all(mount.one_kernel for mount in mounts) else "; if it is one, use another volume"
-        return f"{apart[0].text}{known}; mount one volume on all nodes{again}"
+        hint = "" if all(mount.one_kernel for mount in mounts) else "; if it is one, use another volume"
+        return f"{not_shared[0].text}{known}; mount one volume on all nodes{hint}"
     stale = shows_stale(bad)
     first = (locks or bad)[0]
     if first.check == RENAME:
         return f"{first.text}; artifacts are published by renaming over the old version: use another volume"
-    why = culprit(mounts, locks=not stale and bool(locks))
+    why = likely_cause(mounts, locks=not stale and bool(locks))
     known = f" ({why})" if why else ""
-    return f"{first.text}{known}; {instead(stale=stale)}"
+    return f"{first.text}{known}; {alternative(stale=stale)}"
 
 
-def _kept(party: Participants, verdict: VolumeVerdict) -> VolumeVerdict:
+def _store_verdict(group: Participants, verdict: VolumeVerdict) -> VolumeVerdict:
     """Store the verdict by the first node that can; an UNSAFE one by all, as they may see different directories."""
     problems: list[str] = []
-    for member in party.members:
+    for member in group.members:
         try:
-            member.link.ask({"do": "keep", "path": member.path, "verdict": verdict.to_dict()}, PATIENCE)
+            member.link.ask({"do": "keep", "path": member.path, "verdict": verdict.to_dict()}, STEP_GRACE)
         except LailaError as error:
             problems.append(f"{member}: {error}")
         else:
@@ -179,7 +179,7 @@ def _kept(party: Participants, verdict: VolumeVerdict) -> VolumeVerdict:
                 return verdict
     if not problems:
         return verdict
-    text = f"the verdict could not be kept at {party.members[0].path}/{LAILA}/{FILE}: {'; '.join(problems)}"
+    text = f"the verdict could not be kept at {group.members[0].path}/{LAILA}/{FILE}: {'; '.join(problems)}"
     return replace(verdict, evidence=(*verdict.evidence, Evidence("kept", NOTE, text)))
 
 
@@ -234,7 +234,7 @@ _DEAD_MACHINES = {
 _DEAD_MACHINES["fuse.ceph"] = _DEAD_MACHINES["fuse.ceph-fuse"] = _DEAD_MACHINES["ceph"]
 
 
-def dead_machine(mounts: Iterable[Mount]) -> str:
+def dead_machine_note(mounts: Iterable[Mount]) -> str:
     """Return how long the file system keeps the locks of a machine that died; "" when unknown.
 
     No check can test this.
@@ -242,7 +242,7 @@ def dead_machine(mounts: Iterable[Mount]) -> str:
     return next((_DEAD_MACHINES[mount.fstype] for mount in mounts if mount.fstype in _DEAD_MACHINES), "")
 
 
-def culprit(mounts: Iterable[Mount], *, locks: bool) -> str:
+def likely_cause(mounts: Iterable[Mount], *, locks: bool) -> str:
     """Return the likely cause, "" when unknown. `locks`: the locks did not exclude; else reads were stale."""
     for mount in mounts:
         for option in mount.options:
@@ -256,7 +256,7 @@ def culprit(mounts: Iterable[Mount], *, locks: bool) -> str:
     return ""
 
 
-def instead(*, stale: bool) -> str:
+def alternative(*, stale: bool) -> str:
     """Return the alternative, as half a sentence. `stale`: reads were stale; else the locks did not exclude."""
     if stale:
         return "no lock service helps against stale reads: switch the caches off, or use another volume"

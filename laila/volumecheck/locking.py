@@ -17,15 +17,15 @@ import signal
 import sys
 
 FLOCK, FCNTL = "flock", "fcntl"
-HOWS = (FLOCK, FCNTL)
+METHODS = (FLOCK, FCNTL)
 EXCLUSIVE, SHARED = "exclusive", "shared"
 MODES = (EXCLUSIVE, SHARED)
-_TAKEN = (errno.EAGAIN, errno.EACCES)
-LONGEST = 60
+_WOULD_BLOCK = (errno.EAGAIN, errno.EACCES)
+MAX_HOLD_TIME = 60
 """Seconds after which the holder ends, in case the node that started it is gone."""
 
 
-def take(descriptor: int, how: str, mode: str) -> bool:
+def try_lock(descriptor: int, how: str, mode: str) -> bool:
     """Try to lock; return whether the lock was free. Raises OSError if locks do not work."""
     operation = (fcntl.LOCK_EX if mode == EXCLUSIVE else fcntl.LOCK_SH) | fcntl.LOCK_NB
     try:
@@ -34,7 +34,7 @@ def take(descriptor: int, how: str, mode: str) -> bool:
         else:
             fcntl.lockf(descriptor, operation, 1, 0)
     except OSError as error:
-        if error.errno in _TAKEN:
+        if error.errno in _WOULD_BLOCK:
             return False
         raise
     return True
@@ -48,21 +48,21 @@ def release(descriptor: int, how: str) -> None:
         fcntl.lockf(descriptor, fcntl.LOCK_UN, 1, 0)
 
 
-def refusal(error: OSError) -> str:
+def errno_name(error: OSError) -> str:
     """Return the name of the error, such as ENOLCK."""
     return errno.errorcode.get(error.errno or 0, type(error).__name__)
 
 
 def hold(directory: int, name: str, how: str) -> bool:
     """Take a lock and keep it until the input ends. Returns whether it was free."""
-    signal.alarm(LONGEST)
+    signal.alarm(MAX_HOLD_TIME)
     try:
         file = os.open(name, os.O_RDWR | os.O_NOFOLLOW, dir_fd=directory)
-        said = "held" if take(file, how, EXCLUSIVE) else "EAGAIN"
+        status = "held" if try_lock(file, how, EXCLUSIVE) else "EAGAIN"
     except OSError as error:
-        said = refusal(error)
-    print(said, flush=True)
-    return said == "held" and not sys.stdin.read()
+        status = errno_name(error)
+    print(status, flush=True)
+    return status == "held" and not sys.stdin.read()
 
 
 if __name__ == "__main__":

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from laila.peering.policy import Policy
 
 PROBE = ("laila", "volume", "probe")
-STARTS = {
+LAUNCHERS = {
     "docker": ("docker", "exec", "-i"),
     "ssh": ("ssh", "-o", "BatchMode=yes", "-o", "ConnectTimeout=10"),
 }
@@ -45,9 +45,9 @@ STARTS = {
 LOCAL = (sys.executable, "-m", "laila.cli.main", "volume", "probe")
 SERVICE = "volume"
 EXAMPLE = "docker:CONTAINER, ssh:HOST, exec:COMMAND, local or HOST:PORT"
-PATIENCE = 5.0
+EXIT_TIMEOUT = 5.0
 """Seconds that an agent has to exit after its input ended."""
-_KEPT = 4096
+_MAX_STDERR = 4096
 """Characters of an agent's stderr that a message may quote."""
 
 
@@ -98,12 +98,12 @@ class AgentNode(NodeLink):
             answer = self._client.exchange({"step": step}, timeout)
         except TimeoutError:
             raise DeadlineExceeded(
-                f"{self.name} did not answer the step {step.get('do')!r} within {timeout:g} s{self.complaints()}"
+                f"{self.name} did not answer the step {step.get('do')!r} within {timeout:g} s{self.stderr_tail()}"
             ) from None
         except PeerLost as gone:
-            self._client.close(PATIENCE)  # waits for its exit code and for the rest of its stderr
+            self._client.close(EXIT_TIMEOUT)  # waits for its exit code and for the rest of its stderr
             ended = f"has ended with exit code {self._program.code()}"
-            raise PeerLost(f"the program of {self.name} {ended}{self.complaints()}") from gone
+            raise PeerLost(f"the program of {self.name} {ended}{self.stderr_tail()}") from gone
         if answer["ok"] is True and isinstance(answer.get("answer"), dict):
             return dict(answer["answer"])
         error = answer.get("error")
@@ -118,19 +118,19 @@ class AgentNode(NodeLink):
             answer = json.loads(line)
             if isinstance(answer, dict) and "ok" in answer:
                 return answer
-        said = (line + b"\n")[:100].decode("utf-8", "replace")
+        excerpt = (line + b"\n")[:100].decode("utf-8", "replace")
         raise ProtocolError(
-            f"{self.name} answered {said!r}, which is no answer of `laila volume probe`; "
-            f"does it run that?{self.complaints()}"
+            f"{self.name} answered {excerpt!r}, which is no answer of `laila volume probe`; "
+            f"does it run that?{self.stderr_tail()}"
         )
 
-    def complaints(self) -> str:
+    def stderr_tail(self) -> str:
         """Return the last lines of its stderr, in parentheses, for messages."""
-        lines = self._channel.stderr()[-_KEPT:].strip().splitlines()
+        lines = self._channel.stderr()[-_MAX_STDERR:].strip().splitlines()
         return f" (it says: {' / '.join(lines[-3:])})" if lines else ""
 
     def close(self) -> None:
-        self._client.close(PATIENCE)
+        self._client.close(EXIT_TIMEOUT)
         self._program.end_children()
 
 
@@ -164,33 +164,33 @@ class ParticipantSpec:
         `=/PATH` may follow each of them where the path differs (after exec:COMMAND as a word of its own).
         """
         if text.startswith("exec:"):
-            return cls._of_command(text)
-        node, equals, below = text.partition("=/")
-        path = f"/{below}" if equals else None
+            return cls._parse_command(text)
+        node, equals, rest = text.partition("=/")
+        path = f"/{rest}" if equals else None
         kind, _, target = node.partition(":")
         if node == "local":
             return cls(node, LOCAL, path)
-        if kind in STARTS and target and not target.startswith("-"):
-            return cls(node, (*STARTS[kind], target, *PROBE), path)
+        if kind in LAUNCHERS and target and not target.startswith("-"):
+            return cls(node, (*LAUNCHERS[kind], target, *PROBE), path)
         with suppress(BadConfig):
-            if kind not in STARTS and split_address(node):
+            if kind not in LAUNCHERS and split_address(node):
                 return cls(node, (), path)
         raise BadConfig(
             f"--with {text!r} is no node; write {EXAMPLE}, with =/PATH behind it where its path differs"
         )
 
     @classmethod
-    def _of_command(cls, text: str) -> ParticipantSpec:
+    def _parse_command(cls, text: str) -> ParticipantSpec:
         """Parse the command after `exec:`, and the path behind it."""
         try:
-            words = shlex.split(text.removeprefix("exec:"))
+            argv = shlex.split(text.removeprefix("exec:"))
         except ValueError as error:
             raise BadConfig(f"--with {text!r} cannot be read as a command: {error}") from error
-        path = words.pop()[1:] if words and words[-1].startswith("=/") else None
-        if not words:
+        path = argv.pop()[1:] if argv and argv[-1].startswith("=/") else None
+        if not argv:
             example = "exec:'kubectl exec -i pod -- laila volume probe'"
             raise BadConfig(f"--with {text!r} names no command; write it like {example}")
-        return cls(text, tuple(words), path)
+        return cls(text, tuple(argv), path)
 
 
 def parse(texts: Sequence[str]) -> tuple[ParticipantSpec, ...]:
@@ -221,7 +221,7 @@ class NodeLinks(ExitStack):
 
     def open(self, spec: ParticipantSpec) -> NodeLink:
         """Connect to the node. Raises BadConfig, LinkError, AuthenticationFailed."""
-        name = numbered(spec.text, self._names)
+        name = unique_name(spec.text, self._names)
         if spec.argv:
             link: NodeLink = AgentNode(spec.argv, name=name, path=spec.path)
         else:
@@ -240,7 +240,7 @@ class NodeLinks(ExitStack):
         return self._policy.communication.peers[number]
 
 
-def numbered(name: str, others: Iterable[str]) -> str:
+def unique_name(name: str, others: Iterable[str]) -> str:
     """Return the name, with a number if others have the same."""
     same = sum(other.partition(" #")[0] == name for other in others)
     return f"{name} #{same + 1}" if same else name

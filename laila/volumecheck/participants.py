@@ -18,25 +18,25 @@ from typing import Any
 from laila.common.system.mounts import Mount
 from laila.common.tables import build
 from laila.errors import BadValue, DeadlineExceeded, LailaError, LinkError, ProtocolError
-from laila.volumecheck.nodes import NodeLink, numbered
+from laila.volumecheck.nodes import NodeLink, unique_name
 from laila.volumecheck.steps import MAX_START, MAX_WAIT, boot_id
 
-PATIENCE = 15.0
+STEP_GRACE = 15.0
 """Seconds beyond its own limit that a step may take on a slow volume; after that its node counts as hanging."""
-LEAD = 0.1
+RACE_LEAD_TIME = 0.1
 """Seconds between the request for a race and its start, in addition to the network delay."""
 _PINGS = 5
-_LONGEST_NAME = 24
+_MAX_NAME_LENGTH = 24
 
 Progress = Callable[[str], None]
 
 
 class NodeFailed(Exception):
-    """A step failed on a node. `gone`: the node will not answer any more. `strange`: it does not know the step."""
+    """A step failed on a node. `gone`: the node will not answer any more. `incompatible`: it does not know the step."""
 
     def __init__(self, name: str, error: LailaError) -> None:
-        self.strange = isinstance(error, BadValue) and str(error).startswith("`do` is one of")
-        text = f"{error}; does it run the same laila?" if self.strange else str(error)
+        self.incompatible = isinstance(error, BadValue) and str(error).startswith("`do` is one of")
+        text = f"{error}; does it run the same laila?" if self.incompatible else str(error)
         named = text.startswith((f"{name} ", f"the program of {name} "))
         super().__init__(text if named else f"{name}: {text}")
         self.gone = isinstance(error, LinkError | DeadlineExceeded)
@@ -45,17 +45,19 @@ class NodeFailed(Exception):
 class StepAnswer(dict[str, Any]):
     """A node's answer to a step. A missing field raises NodeFailed."""
 
-    def __init__(self, name: str, words: Mapping[str, Any]) -> None:
-        super().__init__(words)
+    def __init__(self, name: str, fields: Mapping[str, Any]) -> None:
+        super().__init__(fields)
         self._name = name
 
-    def __missing__(self, word: str) -> Any:
-        raise NodeFailed(self._name, ProtocolError(f"its answer lacks {word!r}; does it run the same laila?"))
+    def __missing__(self, field: str) -> Any:
+        raise NodeFailed(
+            self._name, ProtocolError(f"its answer lacks {field!r}; does it run the same laila?")
+        )
 
 
 @dataclass(slots=True, eq=False)
 class Participant:
-    """A node that takes part. `offset`: its monotonic clock minus the coordinator's, known up to `slack`."""
+    """A node that takes part. `offset`: its monotonic clock minus the coordinator's, known up to `uncertainty`."""
 
     link: NodeLink
     name: str
@@ -66,7 +68,7 @@ class Participant:
     host: str
     device: int = 0
     offset: float = 0.0
-    slack: float = 0.0
+    uncertainty: float = 0.0
 
     def __str__(self) -> str:
         return self.name
@@ -77,7 +79,7 @@ Request = tuple[Participant, str, Mapping[str, Any]]
 
 
 class Participants:
-    """The nodes of a check. Call `gather` first; `disperse` removes the files of the check, also after a failure."""
+    """The nodes of a check. Call `connect` first; `clean_up` removes the files of the check, also after a failure."""
 
     def __init__(self, links: Sequence[NodeLink], path: str, progress: Progress, grace: float) -> None:
         self.links = tuple(links)
@@ -107,26 +109,26 @@ class Participants:
 
     # ---- begin and end ----
 
-    def gather(self) -> None:
+    def connect(self) -> None:
         """Let all nodes begin. Raises NodeFailed, and BadValue when two nodes are one process."""
         for link in self.links:
-            self._welcome(link)
+            self._join(link)
         for member in self.members:
             self.synchronize(member)
 
-    def _welcome(self, link: NodeLink) -> None:
+    def _join(self, link: NodeLink) -> None:
         path = link.path or self._path
-        hello = self._of(link, {"do": "hello"}, self._grace)
+        hello = self._send(link, {"do": "hello"}, self._grace)
         process = (str(hello["boot"]), str(hello["space"]), int(hello["pid"]))
         for member in self.members:
             if member.process == process:
                 raise BadValue(f"{link.name} and {member.name} are one process; name two nodes")
-        begun = self._of(link, {"do": "begin", "path": path, "probe": self._probe}, self._grace)
+        begun = self._send(link, {"do": "begin", "path": path, "probe": self._probe}, self._grace)
         mount = build(Mount, begun["mount"], "its answer", others=True, defaults=False)
         host, device = str(hello["host"]), int(begun["device"])
         # the short name for evidence: a whole command would make the text hard to read
-        short = link.name if len(link.name) <= _LONGEST_NAME else host
-        name = numbered(short, [member.name for member in self.members])
+        short = link.name if len(link.name) <= _MAX_NAME_LENGTH else host
+        name = unique_name(short, [member.name for member in self.members])
         self.members.append(Participant(link, name, path, mount, process, host, device))
 
     def synchronize(self, member: Participant) -> None:
@@ -134,15 +136,15 @@ class Participants:
         samples = []
         for _ in range(_PINGS):
             before = time.monotonic()
-            there = float(self.ask(member, "time")["monotonic"])
+            remote = float(self.ask(member, "time")["monotonic"])
             after = time.monotonic()
-            samples.append(((after - before) / 2, there - (before + after) / 2))
-        slack, offset = min(samples)
-        if member.process[0] == boot_id() and abs(offset) <= slack:
-            offset = slack = 0.0
-        member.offset, member.slack = offset, slack
+            samples.append(((after - before) / 2, remote - (before + after) / 2))
+        uncertainty, offset = min(samples)
+        if member.process[0] == boot_id() and abs(offset) <= uncertainty:
+            offset = uncertainty = 0.0
+        member.offset, member.uncertainty = offset, uncertainty
 
-    def disperse(self) -> list[str]:
+    def clean_up(self) -> list[str]:
         """Let all nodes release their locks, then remove the directory. Return the failures, as sentences."""
         problems: dict[NodeLink, str] = {}
         for step, bound in (("end", MAX_WAIT + self._grace), ("remove", self._grace)):
@@ -160,28 +162,28 @@ class Participants:
 
     # ---- requests ----
 
-    def ask(self, member: Participant, do: str, **words: Any) -> StepAnswer:
+    def ask(self, member: Participant, do: str, **arguments: Any) -> StepAnswer:
         """Return the answer to one step. Raises NodeFailed."""
-        bound = sum(float(words.get(name, 0)) for name in ("wait", "seconds")) + MAX_START
-        return self._of(member.link, {"do": do, **words}, self._grace + bound)
+        bound = sum(float(arguments.get(name, 0)) for name in ("wait", "seconds")) + MAX_START
+        return self._send(member.link, {"do": do, **arguments}, self._grace + bound)
 
-    def together(self, steps: Sequence[Request], seconds: float = 0.0) -> list[StepAnswer]:
+    def ask_all(self, steps: Sequence[Request], seconds: float = 0.0) -> list[StepAnswer]:
         """Return the answers to several steps, sent at the same time. Raises NodeFailed once all have answered.
 
         With `seconds` it is a race: the steps start at one moment on all nodes, and last so long.
         """
         if seconds:
-            lead = LEAD + min(4 * max(member.slack for member, _, _ in steps), MAX_START / 2)
+            lead = RACE_LEAD_TIME + min(4 * max(member.uncertainty for member, _, _ in steps), MAX_START / 2)
             start = time.monotonic() + lead
             steps = [
-                (member, do, {**words, "start": start + member.offset, "seconds": seconds})
-                for member, do, words in steps
+                (member, do, {**arguments, "start": start + member.offset, "seconds": seconds})
+                for member, do, arguments in steps
             ]
         with ThreadPoolExecutor(len(steps) or 1, thread_name_prefix="volume check") as pool:
-            waiting = [pool.submit(self.ask, member, do, **words) for member, do, words in steps]
+            waiting = [pool.submit(self.ask, member, do, **arguments) for member, do, arguments in steps]
         return [future.result() for future in waiting]
 
-    def _of(self, link: NodeLink, step: dict[str, Any], timeout: float) -> StepAnswer:
+    def _send(self, link: NodeLink, step: dict[str, Any], timeout: float) -> StepAnswer:
         try:
             return StepAnswer(link.name, link.ask(step, timeout))
         except LailaError as error:

@@ -22,20 +22,20 @@ from laila.common.system.durable_files import closing, fsync, open_or_create, re
 from laila.errors import BadValue, Denied, StorageError
 
 LAILA = ".laila"
-STALE = 3600.0
+STALE_AFTER = 3600.0
 """Seconds, by the volume's clock, after which the next check removes the directory of a killed check."""
 _PROBE = re.compile(r"[0-9a-f]{16}")
-_LEFT = re.compile(r"probe-[0-9a-f]{16}")
+_PROBE_DIRECTORY = re.compile(r"probe-[0-9a-f]{16}")
 _NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 _NO_SYNC = {errno.EINVAL, errno.ENOSYS, errno.ENOTSUP}
 """Errors of file systems whose directories cannot be synced, and need no sync."""
 _MAX_FILE = 1 << 20
-BODY = 8192
+MIN_VERSION_SIZE = 8192
 """Minimum bytes of a published version."""
 
 
-def open_place(path: str, roots: Sequence[Path] | None = None) -> int:
+def open_volume(path: str, roots: Sequence[Path] | None = None) -> int:
     """Open the directory at `path` and return its descriptor.
 
     With `roots`, it must be one of them or below, also after all symbolic links: Denied otherwise. Raises BadValue for
@@ -44,21 +44,21 @@ def open_place(path: str, roots: Sequence[Path] | None = None) -> int:
     if not path.startswith("/") or "\0" in path:
         raise BadValue(f"{path[:200]!r} is no absolute path; give the volume's path on that node")
     with reported(f"use the directory {path}"):
-        place = os.open(path, _DIRECTORY)
+        volume = os.open(path, _DIRECTORY)
     if roots is not None:
         # The path of the opened directory, even if `path` changed.
-        real = Path(macos.path_of(place)) if macos.IS_MACOS else Path(f"/proc/self/fd/{place}").readlink()
+        real = Path(macos.path_of(volume)) if macos.IS_MACOS else Path(f"/proc/self/fd/{volume}").readlink()
         if not any(real.is_relative_to(root.resolve()) for root in roots):
-            os.close(place)
+            os.close(volume)
             raise Denied(f"{path} is not below a volume that this node offers; list it under `volumes` there")
-    return place
+    return volume
 
 
-def open_laila(place: int, *, make: bool) -> int:
-    """Open `.laila` in the directory `place`; with `make`, create it with the mode of `place`. Raises OSError."""
+def open_laila(volume: int, *, make: bool) -> int:
+    """Open `.laila` in the directory `volume`; with `make`, create it with the mode of `volume`. Raises OSError."""
     if make:
-        return _make(LAILA, place, stat.S_IMODE(os.fstat(place).st_mode) & 0o1777)
-    return os.open(LAILA, _DIRECTORY | os.O_NOFOLLOW, dir_fd=place)
+        return _make(LAILA, volume, stat.S_IMODE(os.fstat(volume).st_mode) & 0o1777)
+    return os.open(LAILA, _DIRECTORY | os.O_NOFOLLOW, dir_fd=volume)
 
 
 def _make(name: str, parent: int, mode: int) -> int:
@@ -75,7 +75,7 @@ def _make(name: str, parent: int, mode: int) -> int:
     return directory
 
 
-def sync_names(directory: int) -> None:
+def sync_directory_entries(directory: int) -> None:
     """Make the names in a directory durable, where the file system supports that. Raises OSError."""
     try:
         fsync(directory)
@@ -84,17 +84,17 @@ def sync_names(directory: int) -> None:
             raise
 
 
-def put_in_place(descriptor: int, fresh: str, name: str, directory: int, data: bytes) -> None:
-    """Write `data` to the new file, close its descriptor, and rename it from `fresh` to `name`. Raises OSError."""
+def write_and_rename(descriptor: int, temporary: str, name: str, directory: int, data: bytes) -> None:
+    """Write `data` to the new file, close its descriptor, and rename it from `temporary` to `name`. Raises OSError."""
     try:
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
             file.flush()
             fsync(descriptor)
-        os.rename(fresh, name, src_dir_fd=directory, dst_dir_fd=directory)
+        os.rename(temporary, name, src_dir_fd=directory, dst_dir_fd=directory)
     except BaseException:
         with contextlib.suppress(OSError):
-            os.unlink(fresh, dir_fd=directory)
+            os.unlink(temporary, dir_fd=directory)
         raise
 
 
@@ -106,8 +106,8 @@ class ProbeDirectory:
             raise BadValue("a check is named by 16 hexadecimal digits")
         self.path = path
         self._name = f"probe-{probe}"
-        with closing(open_place(path, roots)) as place, reported(f"write in {path}"):
-            self._laila = open_laila(place, make=True)
+        with closing(open_volume(path, roots)) as volume, reported(f"write in {path}"):
+            self._laila = open_laila(volume, make=True)
         try:
             with reported(f"write in {path}/{LAILA}"):
                 self.directory = _make(self._name, self._laila, 0o777)  # nodes may run as different users
@@ -148,11 +148,11 @@ class ProbeDirectory:
 
     def publish(self, name: str, data: bytes) -> None:
         """Replace the file by a new one, as the stores do it: write, fsync, rename. Raises OSError."""
-        fresh = f"{name}.{secrets.token_hex(4)}"
-        descriptor = self.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
+        temporary = f"{name}.{secrets.token_hex(4)}"
+        descriptor = self.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
         with contextlib.suppress(PermissionError):  # a volume without modes
             os.fchmod(descriptor, 0o666)
-        put_in_place(descriptor, fresh, name, self.directory, data)
+        write_and_rename(descriptor, temporary, name, self.directory, data)
 
     def link(self, source: str, name: str) -> None:
         """Create a hard link. Raises OSError."""
@@ -165,11 +165,14 @@ class ProbeDirectory:
             now = os.fstat(self.directory).st_mtime
         with reported(f"remove {self.path}/{LAILA}/{self._name}"):
             _remove(self._laila, self._name)
-            for left in sorted(os.listdir(self._laila)):  # noqa: PTH208  # it is a descriptor
-                if _LEFT.fullmatch(left):
+            for leftover in sorted(os.listdir(self._laila)):  # noqa: PTH208  # it is a descriptor
+                if _PROBE_DIRECTORY.fullmatch(leftover):
                     with contextlib.suppress(OSError):  # it may belong to another user
-                        if now - os.stat(left, dir_fd=self._laila, follow_symlinks=False).st_mtime > STALE:
-                            _remove(self._laila, left)
+                        if (
+                            now - os.stat(leftover, dir_fd=self._laila, follow_symlinks=False).st_mtime
+                            > STALE_AFTER
+                        ):
+                            _remove(self._laila, leftover)
 
     def close(self) -> None:
         for descriptor in (self.directory, self._laila):
@@ -180,7 +183,7 @@ class ProbeDirectory:
 def version_bytes(version: int) -> bytes:
     """Return the bytes of a version; sizes differ, so that a stale size from a cache cuts the file off."""
     line = b"%012d\n" % version
-    return line * (BODY // len(line) + 1 + version % 7)
+    return line * (MIN_VERSION_SIZE // len(line) + 1 + version % 7)
 
 
 def version_of(data: bytes) -> int | None:

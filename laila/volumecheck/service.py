@@ -38,7 +38,7 @@ def run() -> int:
     """Answer until the input ends; return the exit code."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the coordinator, which then closes our input
     for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, _leave)
+        signal.signal(number, _exit_on_signal)
     with contextlib.closing(StepRunner()) as runner:
         serve(runner, sys.stdin.buffer, sys.stdout.buffer)
     return 0
@@ -58,37 +58,37 @@ def answer(runner: StepRunner, line: bytes) -> dict[str, Any]:
     """Return the answer to one line; every failure is an answer too."""
     number: Any = None
     try:
-        asked = _asked(line)
-        number = asked.get("id")
-        return {"id": number, "ok": True, "answer": runner.run(asked["step"])}
+        request = _parse_request(line)
+        number = request.get("id")
+        return {"id": number, "ok": True, "answer": runner.run(request["step"])}
     except LailaError as error:
         return {"id": number, "ok": False, "error": {"kind": type(error).__name__, **error.fields()}}
     except Exception as error:  # the coordinator gets the error, and the next step may succeed
         return {"id": number, "ok": False, "error": {"kind": type(error).__name__, "message": str(error)}}
 
 
-def _asked(line: bytes) -> dict[str, Any]:
+def _parse_request(line: bytes) -> dict[str, Any]:
     if len(line) > MAX_LINE:
         raise BadValue(f"a line has over {MAX_LINE} bytes")
     try:
-        asked = json.loads(line)
+        request = json.loads(line)
     except (ValueError, RecursionError) as error:
         raise BadValue(f"a line is no JSON: {error}") from error
-    if not isinstance(asked, dict) or not isinstance(asked.get("step"), dict):
+    if not isinstance(request, dict) or not isinstance(request.get("step"), dict):
         raise BadValue('a line is an object like {"id": 1, "step": {"do": "hello"}}')
-    return asked
+    return request
 
 
-def _leave(number: int, frame: FrameType | None) -> None:
+def _exit_on_signal(number: int, frame: FrameType | None) -> None:
     raise SystemExit(128 + number)
 
 
 MAX_CHECKS = 4
 """Maximum number of checks at the same time; their steps may each keep a thread busy for some seconds."""
-IDLE = 60.0
+IDLE_TIMEOUT = 60.0
 """Seconds without a step after which a check counts as abandoned."""
 
-TURN = 10.0
+STEP_LOCK_TIMEOUT = 10.0
 """Seconds to wait for the end of the previous step."""
 
 
@@ -110,17 +110,17 @@ class VolumeService:
         self._lock = threading.Lock()
         self._closed = False
 
-    def __call__(self, asker: Caller, step: dict[str, Any], buffers: Sequence[Any] = ()) -> dict[str, Any]:
+    def __call__(self, caller: Caller, step: dict[str, Any], buffers: Sequence[Any] = ()) -> dict[str, Any]:
         """Carry out one step. Raises Denied, BadValue, Busy, StorageError."""
-        who = (asker.node_id, asker.origin[0] if asker.origin is not None else "")
+        peer = (caller.node_id, caller.origin[0] if caller.origin is not None else "")
         if step.get("do") in ("hello", "time", "keep"):  # these need no check
             return StepRunner(roots=self._roots).run(step)
-        check = self._begin(who) if step.get("do") == "begin" else self._checks.get(who)
+        check = self._begin(peer) if step.get("do") == "begin" else self._checks.get(peer)
         if check is None:
             if step.get("do") in ("end", "remove"):
                 return {}  # its check never began
             raise BadValue("no check of this peer is under way here; the first step is `begin`")
-        if not check.busy.acquire(timeout=TURN):
+        if not check.busy.acquire(timeout=STEP_LOCK_TIMEOUT):
             raise Busy("another step of this check is still being carried out; ask again later")
         try:
             check.last = time.monotonic()
@@ -129,8 +129,8 @@ class VolumeService:
             check.last = time.monotonic()
             check.busy.release()
             with self._lock:
-                if check.runner.idle and self._checks.get(who) is check:
-                    del self._checks[who]
+                if check.runner.idle and self._checks.get(peer) is check:
+                    del self._checks[peer]
 
     def close(self) -> None:
         """End all checks and accept no more."""
@@ -141,26 +141,28 @@ class VolumeService:
         for check in checks:
             _end(check)
 
-    def _begin(self, who: tuple[str, str]) -> _Check:
+    def _begin(self, peer: tuple[str, str]) -> _Check:
         now = time.monotonic()
         with self._lock:
             if self._closed:
                 raise Busy("this node is stopping; ask another")
-            left = {
-                key: check for key, check in self._checks.items() if now - check.last > IDLE or key == who
+            stale = {
+                key: check
+                for key, check in self._checks.items()
+                if now - check.last > IDLE_TIMEOUT or key == peer
             }
-            for key in left:
+            for key in stale:
                 del self._checks[key]
             if len(self._checks) >= MAX_CHECKS:
                 raise Busy(f"{MAX_CHECKS} checks of volumes are under way here already; try again later")
-            check = self._checks[who] = _Check(StepRunner(roots=self._roots), now)
-        for abandoned in left.values():
+            check = self._checks[peer] = _Check(StepRunner(roots=self._roots), now)
+        for abandoned in stale.values():
             _end(abandoned)
         return check
 
 
 def _end(check: _Check) -> None:
-    if not check.busy.acquire(timeout=TURN):
+    if not check.busy.acquire(timeout=STEP_LOCK_TIMEOUT):
         return  # it hangs on a volume that does not answer, and holds no lock that others wait for
     try:
         check.runner.close()

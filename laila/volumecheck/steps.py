@@ -34,7 +34,7 @@ from laila.common.system.durable_files import closing, reported
 from laila.common.system.mounts import mount_of
 from laila.errors import BadValue
 from laila.volumecheck import locking
-from laila.volumecheck.locking import EXCLUSIVE, FLOCK, HOWS, MODES, refusal, release, take
+from laila.volumecheck.locking import EXCLUSIVE, FLOCK, METHODS, MODES, errno_name, release, try_lock
 from laila.volumecheck.probe_directory import ProbeDirectory, version_bytes, version_of
 from laila.volumecheck.verdict import VolumeVerdict, keep
 
@@ -44,22 +44,22 @@ MAX_START = 2.0
 """Maximum seconds from the request of a race to its start."""
 MAX_ROUNDS = 5000
 """Maximum rounds of one step, so that its answer stays small."""
-HELD = 0.001
+HOLD_TIME = 0.001
 """Seconds between reading the counter and writing it, so that a second holder can be detected."""
-SPACE = 20
+COUNTER_WIDTH = 20
 """Width of the counter in digits.
 
 Its size never changes, because a changed size would make stale reads easy to detect.
 """
-NEVER = 10**12
+UNREACHABLE_VERSION = 10**12
 """A version that no check reaches."""
-LINKS = 10
+MAX_LINKS = 10
 """Links to one file; GlusterFS on ext4 allows about 40."""
-HOLDER_START = 15.0
+HOLDER_START_TIMEOUT = 15.0
 """Maximum seconds until a process that takes a lock has answered."""
 _PAUSE = 0.002
 _SPIN = 0.0005
-_GONE = (errno.ENOENT, errno.ESTALE)
+_MISSING = (errno.ENOENT, errno.ESTALE)
 _FAILED = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.ENOTCONN)
 """Errors of a rename that say nothing about renames."""
 
@@ -68,10 +68,10 @@ Kind = tuple[str, Callable[[Any], bool]]
 """A kind of argument: its name for messages, and whether a value is one."""
 
 
-def _number(most: float, types: Any = int | float) -> Kind:
+def _number(maximum: float, types: Any = int | float) -> Kind:
     return (
-        f"a number from 0 to {most:g}",
-        lambda value: isinstance(value, types) and not isinstance(value, bool) and 0 <= value <= most,
+        f"a number from 0 to {maximum:g}",
+        lambda value: isinstance(value, types) and not isinstance(value, bool) and 0 <= value <= maximum,
     )
 
 
@@ -82,14 +82,14 @@ def _choice(*allowed: str) -> Kind:
 _TEXT: Kind = "a text", lambda value: isinstance(value, str) and len(value) <= 1 << 16
 ARGUMENTS: Mapping[str, Kind] = {
     **dict.fromkeys(("path", "probe", "file", "lock", "text"), _TEXT),
-    "how": _choice(*HOWS),
+    "how": _choice(*METHODS),
     "mode": _choice(*MODES),
     "kind": _choice("create", "link"),
     "wait": _number(MAX_WAIT),
     "seconds": _number(MAX_WAIT),
     "gap": _number(1.0),
-    "version": _number(NEVER, int),
-    "start": ("a time", lambda value: True),  # `_begin` compares it with the clock
+    "version": _number(UNREACHABLE_VERSION, int),
+    "start": ("a time", lambda value: True),  # `_await_start` compares it with the clock
     "verdict": ("a verdict", lambda value: True),
 }
 """The arguments of steps by name."""
@@ -110,15 +110,19 @@ class StepRunner:
         if action is None:
             raise BadValue(f"`do` is one of {', '.join(STEPS)}, not {str(step.get('do'))[:80]!r}")
         parameters = inspect.signature(action).parameters
-        words = {name: step.get(name, one.default) for name, one in parameters.items() if name in ARGUMENTS}
-        for name, value in words.items():
-            kind, fits = ARGUMENTS[name]
-            if not fits(value):
+        arguments = {
+            name: step.get(name, parameter.default)
+            for name, parameter in parameters.items()
+            if name in ARGUMENTS
+        }
+        for name, value in arguments.items():
+            kind, accepts = ARGUMENTS[name]
+            if not accepts(value):
                 raise BadValue(f"the step {step['do']!r} needs `{name}`, {kind}")
         with reported(
             f"carry out the step {step['do']!r} in {self._files.path if self._files else 'no volume'}"
         ):
-            return action(self, **words)
+            return action(self, **arguments)
 
     @property
     def files(self) -> ProbeDirectory:
@@ -221,9 +225,9 @@ class StepRunner:
         descriptor = self.files.open(file, os.O_RDWR | os.O_CREAT)
         error = None
         try:
-            held = _taken(descriptor, how, mode, started + wait)
+            held = _lock_until(descriptor, how, mode, started + wait)
         except OSError as problem:
-            held, error = False, refusal(problem)
+            held, error = False, errno_name(problem)
         if held:
             # the only descriptor of the file in this process, so closing it releases both kinds of lock
             self._held[file] = functools.partial(os.close, descriptor)
@@ -243,15 +247,17 @@ class StepRunner:
             pass_fds=(directory,),
         )
         assert process.stdout is not None
-        if not select.select([process.stdout], [], [], HOLDER_START)[0]:
-            _end(process)  # a busy machine shows nothing about the volume
-            raise TimeoutError(errno.ETIMEDOUT, f"the process did not start within {HOLDER_START:g} s")
-        said = process.stdout.readline(100).strip()
-        if said == b"held":
-            self._held[file] = functools.partial(_end, process)
+        if not select.select([process.stdout], [], [], HOLDER_START_TIMEOUT)[0]:
+            _kill(process)  # a busy machine shows nothing about the volume
+            raise TimeoutError(
+                errno.ETIMEDOUT, f"the process did not start within {HOLDER_START_TIMEOUT:g} s"
+            )
+        status = process.stdout.readline(100).strip()
+        if status == b"held":
+            self._held[file] = functools.partial(_kill, process)
             return {"held": True, "error": None, "pid": process.pid}
-        _end(process)
-        return {"held": False, "error": said.decode("ascii", "replace") or "no answer"}
+        _kill(process)
+        return {"held": False, "error": status.decode("ascii", "replace") or "no answer"}
 
     def unlock(self, file: str) -> Answer:
         """Release the lock, or kill its holder with SIGKILL and wait until it is dead. Answers whether it was held."""
@@ -272,7 +278,7 @@ class StepRunner:
             return
         until = time.monotonic() + MAX_WAIT
         with closing(self.files.open(lock, os.O_RDWR | os.O_CREAT)) as descriptor:
-            if not _taken(descriptor, how, EXCLUSIVE, until):
+            if not _lock_until(descriptor, how, EXCLUSIVE, until):
                 raise TimeoutError(errno.ETIMEDOUT, f"the lock was not free for {MAX_WAIT:g} s")
             yield
 
@@ -288,27 +294,27 @@ class StepRunner:
         """Lock, read the counter in `file`, add one, write it, unlock, until the time is over.
 
         Answers `holds`: [from, to, number written] for each hold, with both times inside the hold; `refused`: how often
-        another process held the lock; `rubbish`: how often the counter had no number.
+        another process held the lock; `corrupt`: how often the counter had no number.
         """
         holds: list[tuple[float, float, int]] = []
-        refused = rubbish = 0
+        refused = corrupt = 0
         with closing(self.files.open(lock, os.O_RDWR | os.O_CREAT)) as descriptor:
-            end = _begin(start) + seconds
+            end = _await_start(start) + seconds
             while time.monotonic() < end and len(holds) < MAX_ROUNDS:
-                if not take(descriptor, how, EXCLUSIVE):
+                if not try_lock(descriptor, how, EXCLUSIVE):
                     refused += 1
                     time.sleep(random.uniform(0.0002, 0.001))  # noqa: S311  spreads the tries, guards nothing
                     continue
                 entered = time.monotonic()
-                count = number_in(self._text(file))
-                rubbish += count is None
-                time.sleep(HELD)
-                self.files.write(file, b"%0*d" % (SPACE, (count or 0) + 1))
+                count = parse_counter(self._text(file))
+                corrupt += count is None
+                time.sleep(HOLD_TIME)
+                self.files.write(file, b"%0*d" % (COUNTER_WIDTH, (count or 0) + 1))
                 left = time.monotonic()
                 release(descriptor, how)
                 holds.append((entered, left, (count or 0) + 1))
-                time.sleep(random.uniform(0.0, HELD))  # noqa: S311  else polling nodes never get the lock
-        return {"holds": [list(hold) for hold in holds], "refused": refused, "rubbish": rubbish}
+                time.sleep(random.uniform(0.0, HOLD_TIME))  # noqa: S311  else polling nodes never get the lock
+        return {"holds": [list(hold) for hold in holds], "refused": refused, "rubbish": corrupt}
 
     def race(self, kind: str, file: str, seconds: float, gap: float, start: object = None) -> Answer:
         """Create the file `file-i` in round i, due at start + i * gap, by O_EXCL or by a hard link.
@@ -322,24 +328,24 @@ class StepRunner:
         refused = tried = 0
         errors: Counter[str] = Counter()
         source = f"{file}.{secrets.token_hex(4)}"
-        begun = _begin(start)
+        begun = _await_start(start)
         while tried < MAX_ROUNDS and sum(errors.values()) < 3:
             due = begun + tried * gap
             if max(due, time.monotonic()) >= begun + seconds:
                 break
-            _until(due)
+            _sleep_until(due)
             try:
                 if kind == "create":
                     files.create(f"{file}-{tried}")
                 else:
-                    if tried % LINKS == 0:
+                    if tried % MAX_LINKS == 0:
                         files.publish(source, b"linked")
                     files.link(source, f"{file}-{tried}")
                 won.append(tried)
             except FileExistsError:
                 refused += 1
             except OSError as error:
-                errors[refusal(error)] += 1
+                errors[errno_name(error)] += 1
             tried += 1
         return {"won": won, "tried": tried, "refused": refused, "errors": dict(errors)}
 
@@ -348,27 +354,29 @@ class StepRunner:
 
         Answers the `last` one, their `count`, and the `error`.
         """
-        end, count = _begin(start) + seconds, 0
+        end, count = _await_start(start) + seconds, 0
         while True:
             try:
                 self.files.publish(file, version_bytes(version + count))
             except OSError as error:
                 if error.errno in _FAILED:
                     raise
-                return {"last": version + count - 1, "count": count, "error": refusal(error)}
+                return {"last": version + count - 1, "count": count, "error": errno_name(error)}
             count += 1
             if time.monotonic() >= end or count >= MAX_ROUNDS:
                 return {"last": version + count - 1, "count": count, "error": None}
             time.sleep(0.002)
 
-    def look(self, file: str, seconds: float, version: int = NEVER, start: object = None) -> Answer:
+    def look(
+        self, file: str, seconds: float, version: int = UNREACHABLE_VERSION, start: object = None
+    ) -> Answer:
         """Open the file again and again, until it has at least `version` or the time is over.
 
         Answers the `first` version that was seen and the last one (`seen`, None when that read failed), how many
         `versions` there were, the `seconds` it took, the number of reads (`looks`), how many of them were `torn`, found
         no file (`gone`) or an older version after a newer one (`back`), and the seconds of the `longest_gone`.
         """
-        files, begun = self.files, _begin(start)
+        files, begun = self.files, _await_start(start)
         count, versions = Counter(looks=0, torn=0, gone=0, back=0), set[int]()
         first: int | None = None
         missing: float | None = None  # since when
@@ -380,7 +388,7 @@ class StepRunner:
                 count["torn"] += seen is None
                 missing = None
             except OSError as error:
-                if error.errno not in _GONE:
+                if error.errno not in _MISSING:
                     raise
                 count["gone"] += 1
                 now = time.monotonic()
@@ -391,9 +399,9 @@ class StepRunner:
                 count["back"] += seen < newest
                 newest = max(newest, seen)
                 versions.add(seen)
-            taken = time.monotonic() - begun
-            if newest >= version or taken >= seconds:
-                found = {"first": first, "seen": seen, "versions": len(versions), "seconds": taken}
+            elapsed = time.monotonic() - begun
+            if newest >= version or elapsed >= seconds:
+                found = {"first": first, "seen": seen, "versions": len(versions), "seconds": elapsed}
                 return {**found, **count, "longest_gone": longest_gone}
             time.sleep(0.0005)
 
@@ -411,38 +419,38 @@ def boot_id() -> str:
     return macos.boot_id() if macos.IS_MACOS else Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
 
-def number_in(text: object) -> int | None:
+def parse_counter(text: object) -> int | None:
     """Return the number in the counter; None for a text that is none."""
-    return int(text) if isinstance(text, str) and len(text) == SPACE and text.isdigit() else None
+    return int(text) if isinstance(text, str) and len(text) == COUNTER_WIDTH and text.isdigit() else None
 
 
-def _taken(descriptor: int, how: str, mode: str, until: float) -> bool:
+def _lock_until(descriptor: int, how: str, mode: str, until: float) -> bool:
     """Try to lock until that time. Returns whether the lock was free. Raises OSError."""
-    while not take(descriptor, how, mode):
+    while not try_lock(descriptor, how, mode):
         if time.monotonic() >= until:
             return False
         time.sleep(_PAUSE)
     return True
 
 
-def _begin(start: Any) -> float:
+def _await_start(start: Any) -> float:
     """Wait for the start of a race, by this node's clock, and return it; now, when it is None or over."""
     now = time.monotonic()
     if start is None:
         return now
     if isinstance(start, bool) or not isinstance(start, int | float) or not start <= now + MAX_START:
         raise BadValue(f"`start` is a time of this node's monotonic clock, at most {MAX_START:g} s ahead")
-    _until(start)
+    _sleep_until(start)
     return max(float(start), now)
 
 
-def _until(moment: float) -> None:
+def _sleep_until(moment: float) -> None:
     """Wait until `moment`; poll for the last 0.5 ms, because an early start wins races."""
     while (left := moment - time.monotonic()) > 0:
         if left > _SPIN:
             time.sleep(left - _SPIN)
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
+def _kill(process: subprocess.Popen[bytes]) -> None:
     with process:  # closes its pipes and waits for its end
         process.kill()

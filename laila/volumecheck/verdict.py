@@ -20,13 +20,19 @@ from laila.common.system.durable_files import closing, reported
 from laila.common.system.mounts import Mount, mount_of
 from laila.common.tables import build
 from laila.errors import BadValue
-from laila.volumecheck.probe_directory import LAILA, open_laila, open_place, put_in_place, sync_names
+from laila.volumecheck.probe_directory import (
+    LAILA,
+    open_laila,
+    open_volume,
+    sync_directory_entries,
+    write_and_rename,
+)
 
 SAFE, UNSAFE, UNKNOWN = "SAFE", "UNSAFE", "UNKNOWN"
 OK, BAD, NOTE = "ok", "bad", "note"
 FILE = "volume.json"
 ONE_KERNEL = "this is one kernel, and no evidence for a network volume"
-SHOWS = ("read-after-write", "rename", "replace", "one volume")
+STALE_CHECKS = ("read-after-write", "rename", "replace", "one volume")
 """Ends of the names of checks whose failure means stale or missing data, independent of locks."""
 
 _MAX_BYTES = 1 << 20
@@ -60,7 +66,7 @@ def exclusion_checks(how: str) -> set[str]:
 def shows_stale(evidence: Iterable[Evidence]) -> bool:
     """Whether reads were stale, or counts were lost under locks that did exclude."""
     bad = {line.check for line in evidence if line.outcome == BAD}
-    return any(check.endswith(SHOWS) for check in bad) or any(
+    return any(check.endswith(STALE_CHECKS) for check in bad) or any(
         f"{how} counter" in bad and not bad & exclusion_checks(how) for how in ("flock", "fcntl")
     )
 
@@ -92,7 +98,7 @@ class VolumeVerdict:
         """Whether a node read something else than another had written: locks do not help against that."""
         return shows_stale(self.evidence)
 
-    def holds_for(self, mount: Mount) -> bool:
+    def applies_to(self, mount: Mount) -> bool:
         """Whether `mount` is one of the checked mounts."""
         return mount.identity in {checked.identity for checked in (self.mount, *self.mounts)}
 
@@ -110,15 +116,15 @@ class VolumeVerdict:
 
 def keep(path: str | os.PathLike[str], verdict: VolumeVerdict) -> Path:
     """Write the verdict to `path`/.laila/volume.json, atomically and durably; return that path. Raises StorageError."""
-    fresh = f"{FILE}.{secrets.token_hex(4)}"
+    temporary = f"{FILE}.{secrets.token_hex(4)}"
     data = json.dumps(verdict.to_dict(), ensure_ascii=False, indent=1).encode("utf-8", "replace")
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-    place = open_place(str(Path(path).absolute()))
-    with closing(place), reported(f"keep the verdict at {path}/{LAILA}/{FILE}"):
-        with closing(open_laila(place, make=True)) as laila:
-            put_in_place(os.open(fresh, flags, 0o644, dir_fd=laila), fresh, FILE, laila, data)
-            sync_names(laila)
-        sync_names(place)
+    parent = open_volume(str(Path(path).absolute()))
+    with closing(parent), reported(f"keep the verdict at {path}/{LAILA}/{FILE}"):
+        with closing(open_laila(parent, make=True)) as laila:
+            write_and_rename(os.open(temporary, flags, 0o644, dir_fd=laila), temporary, FILE, laila, data)
+            sync_directory_entries(laila)
+        sync_directory_entries(parent)
     return Path(path, LAILA, FILE)
 
 
@@ -150,33 +156,33 @@ def find_verdict(path: str | os.PathLike[str]) -> tuple[VolumeVerdict | None, st
     """
     mount = mount_of(path)
     start, why_not = Path(path).resolve(), ""
-    for place in (start, *start.parents):
-        if not place.is_relative_to(mount.point or "/"):
+    for parent in (start, *start.parents):
+        if not parent.is_relative_to(mount.point or "/"):
             break
         try:
-            verdict = _read(place, above=place != start)
+            verdict = _read(parent, above=parent != start)
         except FileNotFoundError:
             continue
         except (OSError, ValueError, RecursionError) as error:
-            why_not = f"{place / LAILA / FILE} does not count: {error}"
+            why_not = f"{parent / LAILA / FILE} does not count: {error}"
             continue
-        if mount_of(place).point != mount.point:
+        if mount_of(parent).point != mount.point:
             break
-        if verdict.holds_for(mount):
+        if verdict.applies_to(mount):
             return verdict, ""
-        why_not = f"{place / LAILA / FILE} is about another mount: {verdict.mount}, while this is {mount}"
+        why_not = f"{parent / LAILA / FILE} is about another mount: {verdict.mount}, while this is {mount}"
     return None, why_not
 
 
-def _read(place: Path, *, above: bool) -> VolumeVerdict:
+def _read(parent: Path, *, above: bool) -> VolumeVerdict:
     """Read a verdict. Raises OSError, BadValue or ValueError; FileNotFoundError when there is none."""
-    with closing(os.open(place, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as directory:
+    with closing(os.open(parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as directory:
         with closing(open_laila(directory, make=False)) as laila:
             file = os.open(FILE, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK, dir_fd=laila)
         with os.fdopen(file, "rb") as stream:
             owner = os.fstat(stream.fileno()).st_uid
             if above and owner not in (0, os.geteuid(), os.fstat(directory).st_uid):
-                raise BadValue(f"its owner, user {owner}, does not own {place}")
+                raise BadValue(f"its owner, user {owner}, does not own {parent}")
             data = stream.read(_MAX_BYTES + 1)
     if len(data) > _MAX_BYTES:
         raise BadValue(f"it has over {_MAX_BYTES} bytes")

@@ -19,43 +19,43 @@ from typing import NamedTuple
 
 from laila.volumecheck.locking import EXCLUSIVE, FCNTL, FLOCK, SHARED
 from laila.volumecheck.participants import Participant, Participants, Request
-from laila.volumecheck.steps import MAX_WAIT, SPACE, number_in
+from laila.volumecheck.steps import COUNTER_WIDTH, MAX_WAIT, parse_counter
 from laila.volumecheck.verdict import BAD, NOTE, OK, Evidence
 
-GRANT = 2.0
+GRANT_TIMEOUT = 2.0
 """Seconds within which a node must get a free lock."""
-INHERIT = 15.0
+TAKEOVER_TIMEOUT = 15.0
 """Seconds within which a node must get the lock of a killed holder."""
-SEEN = 3.0
+VISIBILITY_TIMEOUT = 3.0
 """Seconds within which another node must see a change."""
-LEAST_HOLDS = 3
+MIN_HOLDS = 3
 """Minimum holds of each node; with fewer the result is unknown."""
 CONTENDED = 100
 """Holds of all nodes among which one must have been refused. On a starved machine a few may come in turn."""
-LEAST_RACES = 10
+MIN_RACE_ROUNDS = 10
 """Minimum rounds of a race in which all nodes took part; with fewer the result is unknown."""
-SEVERAL = 3
+MIN_VERSIONS = 3
 """Minimum versions that each node must see while a file is replaced without pause."""
-LEAST_ROUNDS, MOST_ROUNDS = 3, 40
-GAP = 0.004
+MIN_ROUNDS, MAX_ROUNDS = 3, 40
+ROUND_INTERVAL = 0.004
 """Seconds between two rounds of a race."""
-LONGEST = MAX_WAIT - 0.5
+MAX_RACE_TIME = MAX_WAIT - 0.5
 """Maximum seconds of one race."""
-EXTRA_RACES = (1.0, 2.0, LONGEST, LONGEST, LONGEST)
+EXTRA_RACES = (1.0, 2.0, MAX_RACE_TIME, MAX_RACE_TIME, MAX_RACE_TIME)
 """Seconds of the races that follow while there are too few results. On a busy machine, three nodes on GlusterFS got
 nine holds in five races of at most a second.
 """
 ONE_VOLUME = "one volume"
 RENAME = "atomic rename"
 VERSIONED = "versioned"
-_CANNOT = {"EPERM", "ENOTSUP", "EOPNOTSUPP", "ENOSYS", "EMLINK"}
-_APART = 1.0
+_UNSUPPORTED = {"EPERM", "ENOTSUP", "EOPNOTSUPP", "ENOSYS", "EMLINK"}
+_MAX_MTIME_SKEW = 1.0
 """Difference in seconds between the times of two files written together, above which dates cannot be compared."""
 
 Numbers = Mapping[str, float | int | str]
 
 
-class Unfit(Exception):
+class UnsafeEvidence(Exception):
     """Evidence that makes the volume UNSAFE, and that ends the trial."""
 
     def __init__(self, check: str, text: str, numbers: Numbers | None = None) -> None:
@@ -63,11 +63,11 @@ class Unfit(Exception):
         self.evidence = Evidence(check, BAD, text, numbers or {})
 
 
-def _lengths(seconds: float, enough: Callable[[], bool]) -> Iterator[float]:
+def _race_durations(seconds: float, enough: Callable[[], bool]) -> Iterator[float]:
     """Yield the lengths of the races that fill `seconds`, and of EXTRA_RACES until there is `enough`."""
     while seconds > 0.05:
-        yield min(seconds, LONGEST)
-        seconds -= LONGEST
+        yield min(seconds, MAX_RACE_TIME)
+        seconds -= MAX_RACE_TIME
     yield from (length for length in EXTRA_RACES if not enough())
 
 
@@ -78,51 +78,51 @@ def _lengths(seconds: float, enough: Callable[[], bool]) -> Iterator[float]:
 class _Lock:
     """The lock on one file. `check` and `numbers`: for evidence that the volume is unfit."""
 
-    party: Participants
+    group: Participants
     how: str
     file: str
     check: str
     numbers: dict[str, int]
 
-    def take(self, member: Participant, mode: str = EXCLUSIVE, wait: float = 0.0) -> float | None:
+    def acquire(self, member: Participant, mode: str = EXCLUSIVE, wait: float = 0.0) -> float | None:
         """Try to lock for `wait` seconds. Return the seconds until the node got it, None if it did not. Raises Unfit
         when the volume cannot lock.
         """
-        answer = self.party.ask(member, "lock", file=self.file, how=self.how, mode=mode, wait=wait)
+        answer = self.group.ask(member, "lock", file=self.file, how=self.how, mode=mode, wait=wait)
         if answer["error"]:
-            raise self.unfit(f"{member} cannot lock by {self.how}: {answer['error']}")
+            raise self.unsafe(f"{member} cannot lock by {self.how}: {answer['error']}")
         return float(answer["seconds"]) if answer["held"] else None
 
-    def must_take(self, member: Participant, mode: str = EXCLUSIVE) -> None:
-        if self.take(member, mode, GRANT) is None:
-            raise self.unfit(
-                f"{member} did not get a {mode} {self.how} lock within {GRANT:g} s though it was free"
+    def must_acquire(self, member: Participant, mode: str = EXCLUSIVE) -> None:
+        if self.acquire(member, mode, GRANT_TIMEOUT) is None:
+            raise self.unsafe(
+                f"{member} did not get a {mode} {self.how} lock within {GRANT_TIMEOUT:g} s though it was free"
             )
 
-    def drop(self, *members: Participant) -> None:
+    def release(self, *members: Participant) -> None:
         for member in members:
-            self.party.ask(member, "unlock", file=self.file)
+            self.group.ask(member, "unlock", file=self.file)
 
-    def unfit(self, text: str) -> Unfit:
-        return Unfit(self.check, text, self.numbers)
+    def unsafe(self, text: str) -> UnsafeEvidence:
+        return UnsafeEvidence(self.check, text, self.numbers)
 
 
-def turns(party: Participants, how: str, seconds: float) -> Iterator[Evidence]:
+def exclusion_trial(group: Participants, how: str, seconds: float) -> Iterator[Evidence]:
     """Let one node hold the lock: the others must be refused, and get it after its release.
 
     Also tests shared locks, alone and against exclusive ones.
     """
-    party.progress(f"{how}: one node holds, the others are refused; it releases, the others get it")
+    group.progress(f"{how}: one node holds, the others are refused; it releases, the others get it")
     done = {"refused": 0, "granted": 0}
-    lock = _Lock(party, how, f"{how}.lock", how, done)
-    for holder in party.members:
-        _shut_out(lock, holder, EXCLUSIVE)
-        for other in party.others(holder):
-            lock.must_take(other)
-            lock.drop(other)
+    lock = _Lock(group, how, f"{how}.lock", how, done)
+    for holder in group.members:
+        _check_excluded(lock, holder, EXCLUSIVE)
+        for other in group.others(holder):
+            lock.must_acquire(other)
+            lock.release(other)
             done["granted"] += 1
-        _shut_out(lock, holder, SHARED)
-    together = _shared(lock)
+        _check_excluded(lock, holder, SHARED)
+    together = _check_shared(lock)
     text = (
         f"a held lock was refused to the other nodes {done['refused']} times, "
         f"a free one granted {done['granted']} times"
@@ -131,75 +131,84 @@ def turns(party: Participants, how: str, seconds: float) -> Iterator[Evidence]:
     yield together
 
 
-def _shut_out(lock: _Lock, holder: Participant, mode: str) -> None:
+def _check_excluded(lock: _Lock, holder: Participant, mode: str) -> None:
     """Check that others are refused while `holder` holds; only shared locks may be held together."""
-    lock.must_take(holder, mode)
-    for other in lock.party.others(holder):
+    lock.must_acquire(holder, mode)
+    for other in lock.group.others(holder):
         for wanted in (EXCLUSIVE, SHARED) if mode == EXCLUSIVE else (EXCLUSIVE,):
-            if lock.take(other, wanted) is not None:
-                raise lock.unfit(
+            if lock.acquire(other, wanted) is not None:
+                raise lock.unsafe(
                     f"{other} got the {wanted} {lock.how} lock while {holder} held the {mode} one"
                 )
             lock.numbers["refused"] += 1
-    lock.drop(holder)
+    lock.release(holder)
 
 
-def _shared(lock: _Lock) -> Evidence:
+def _check_shared(lock: _Lock) -> Evidence:
     """Check whether shared locks can be held together. If they exclude each other, that is safe, and only a note."""
-    holder, *others = lock.party.members
-    lock.must_take(holder, SHARED)
-    denied = [other.name for other in others if lock.take(other, SHARED, 1.0) is None]
-    lock.drop(holder, *others)
+    holder, *others = lock.group.members
+    lock.must_acquire(holder, SHARED)
+    denied = [other.name for other in others if lock.acquire(other, SHARED, 1.0) is None]
+    lock.release(holder, *others)
     if not denied:
         return Evidence(lock.how, OK, f"all {len(others) + 1} nodes held a shared {lock.how} lock together")
     text = f"shared {lock.how} locks exclude each other ({', '.join(denied)} got none beside {holder}): readers wait"
     return Evidence(lock.how, NOTE, text, {"denied": len(denied)})
 
 
-def killed(party: Participants, how: str, seconds: float) -> Iterator[Evidence]:
+def killed_holder_trial(group: Participants, how: str, seconds: float) -> Iterator[Evidence]:
     """Kill a process that holds the lock with SIGKILL: another node must get the lock."""
-    party.progress(f"{how}: a holder is killed")
+    group.progress(f"{how}: a holder is killed")
     name, file, slowest = f"{how} holder killed", f"{how}.killed", 0.0
-    for holder, other in party.pairs:
-        lock = _Lock(party, how, file, name, {})
-        answer = party.ask(holder, "hold", file=file, how=how)
+    for holder, other in group.pairs:
+        lock = _Lock(group, how, file, name, {})
+        answer = group.ask(holder, "hold", file=file, how=how)
         if not answer["held"]:
-            raise lock.unfit(f"a process of {holder} cannot lock by {how}: {answer['error']}")
-        if lock.take(other) is not None:
-            raise lock.unfit(f"{other} got the {how} lock while a process of {holder} held it")
-        party.ask(holder, "unlock", file=file)
+            raise lock.unsafe(f"a process of {holder} cannot lock by {how}: {answer['error']}")
+        if lock.acquire(other) is not None:
+            raise lock.unsafe(f"{other} got the {how} lock while a process of {holder} held it")
+        group.ask(holder, "unlock", file=file)
         waited = 0.0
-        while (after := lock.take(other, wait=MAX_WAIT)) is None:
+        while (after := lock.acquire(other, wait=MAX_WAIT)) is None:
             waited += MAX_WAIT
-            if waited >= INHERIT:
+            if waited >= TAKEOVER_TIMEOUT:
                 text = (
                     f"{other} did not get the {how} lock of {holder}'s killed process within {waited:.1f} s"
                 )
-                raise Unfit(name, text, {"seconds": round(waited, 3)})
+                raise UnsafeEvidence(name, text, {"seconds": round(waited, 3)})
         slowest = max(slowest, waited + after)
-        lock.drop(other)
+        lock.release(other)
     text = f"a killed holder's {how} lock was taken by another node after at most {slowest * 1000:.1f} ms"
-    yield Evidence(name, OK, text, {"seconds": round(slowest, 4), "kills": len(party.members)})
+    yield Evidence(name, OK, text, {"seconds": round(slowest, 4), "kills": len(group.members)})
 
 
 class HeldSpan(NamedTuple):
-    """One hold of the lock: from `entered` to `left`, each known up to `slack`; `number` is the count that it wrote."""
+    """One hold of the lock: from `entered` to `left`, each known up to `uncertainty`; `number` is the count that it wrote."""
 
     node: str
     entered: float
     left: float
     number: int
-    slack: float = 0.0
+    uncertainty: float = 0.0
 
 
 def overlaps(holds: Sequence[HeldSpan]) -> list[tuple[float, HeldSpan, HeldSpan]]:
     """Return for each hold its longest overlap with an earlier one of another node: at least so many seconds."""
     found = []
     open_holds: list[HeldSpan] = []
-    for hold in sorted(holds, key=lambda hold: hold.entered - hold.slack):
-        open_holds = [one for one in open_holds if one.left + one.slack > hold.entered - hold.slack]
+    for hold in sorted(holds, key=lambda hold: hold.entered - hold.uncertainty):
+        open_holds = [
+            one for one in open_holds if one.left + one.uncertainty > hold.entered - hold.uncertainty
+        ]
         both = [
-            (min(one.left, hold.left) - max(one.entered, hold.entered) - one.slack - hold.slack, one, hold)
+            (
+                min(one.left, hold.left)
+                - max(one.entered, hold.entered)
+                - one.uncertainty
+                - hold.uncertainty,
+                one,
+                hold,
+            )
             for one in open_holds
             if one.node != hold.node
         ]
@@ -209,7 +218,7 @@ def overlaps(holds: Sequence[HeldSpan]) -> list[tuple[float, HeldSpan, HeldSpan]
     return found
 
 
-def lost(holds: Sequence[HeldSpan], final: int | None) -> int:
+def lost_updates(holds: Sequence[HeldSpan], final: int | None) -> int:
     """Return how many counts were lost: numbers written twice, or counts missing at the end.
 
     `final`: the number in the counter at the end, None when there was no number.
@@ -219,56 +228,56 @@ def lost(holds: Sequence[HeldSpan], final: int | None) -> int:
     return max(twice, len(holds) - (final or 0), 0)
 
 
-def hammer(party: Participants, how: str, seconds: float) -> Iterator[Evidence]:
+def contention_trial(group: Participants, how: str, seconds: float) -> Iterator[Evidence]:
     """Let all nodes lock, count and unlock as fast as they can: no two holds may overlap, and no count may be lost."""
-    party.progress(f"{how}: all nodes lock, count and unlock for {seconds:.1f} s")
-    words = {"how": how, "lock": f"{how}.hammer", "file": f"{how}.counter"}
-    first, *others = party.members
-    zero = {"file": words["file"], "text": "0" * SPACE}
-    party.ask(first, "write", **zero)
-    party.together([(other, "read", {**zero, "wait": GRANT}) for other in others])
+    group.progress(f"{how}: all nodes lock, count and unlock for {seconds:.1f} s")
+    arguments = {"how": how, "lock": f"{how}.hammer", "file": f"{how}.counter"}
+    first, *others = group.members
+    zero = {"file": arguments["file"], "text": "0" * COUNTER_WIDTH}
+    group.ask(first, "write", **zero)
+    group.ask_all([(other, "read", {**zero, "wait": GRANT_TIMEOUT}) for other in others])
     holds: list[HeldSpan] = []
-    each = Counter({member.name: 0 for member in party.members})
+    per_node = Counter({member.name: 0 for member in group.members})
     tries = Counter(refused=0, rubbish=0)
 
     def enough() -> bool:
-        return (min(each.values()) >= LEAST_HOLDS and tries["refused"] > 0) or bool(overlaps(holds))
+        return (min(per_node.values()) >= MIN_HOLDS and tries["refused"] > 0) or bool(overlaps(holds))
 
-    for length in _lengths(seconds, enough):
-        clocks = [(member.offset, member.slack) for member in party.members]
-        answers = party.together([(member, "hammer", words) for member in party.members], length)
-        for member in party.members:
-            party.synchronize(member)
-        for member, (offset, unsure), answer in zip(party.members, clocks, answers, strict=True):
+    for length in _race_durations(seconds, enough):
+        clocks = [(member.offset, member.uncertainty) for member in group.members]
+        answers = group.ask_all([(member, "hammer", arguments) for member in group.members], length)
+        for member in group.members:
+            group.synchronize(member)
+        for member, (offset, earlier_uncertainty), answer in zip(group.members, clocks, answers, strict=True):
             drift = abs(member.offset - offset)  # of its clock during the race
-            slack = member.slack + unsure + drift
+            uncertainty = member.uncertainty + earlier_uncertainty + drift
             tries.update({name: int(answer[name]) for name in tries})
-            each[member.name] += len(answer["holds"])
+            per_node[member.name] += len(answer["holds"])
             holds += [
-                HeldSpan(member.name, entered - member.offset, left - member.offset, int(number), slack)
+                HeldSpan(member.name, entered - member.offset, left - member.offset, int(number), uncertainty)
                 for entered, left, number in answer["holds"]
             ]
-    last = [number_in(party.ask(member, "read", **words)["text"]) for member in party.members]
+    last = [parse_counter(group.ask(member, "read", **arguments)["text"]) for member in group.members]
     final = None if None in last else min(number for number in last if number is not None)
-    yield from judged(how, holds, each, gone=lost(holds, final), **tries)
+    yield from judge_holds(how, holds, per_node, lost_count=lost_updates(holds, final), **tries)
 
 
-def judged(
-    how: str, holds: list[HeldSpan], each: Mapping[str, int], refused: int, rubbish: int, gone: int
+def judge_holds(
+    how: str, holds: list[HeldSpan], per_node: Mapping[str, int], refused: int, rubbish: int, lost_count: int
 ) -> Iterator[Evidence]:
-    """Judge the holds of all nodes. `each`: holds by node; `refused`: tries that met another holder; `rubbish`: reads
-    without a number; `gone`: counts that were lost.
+    """Judge the holds of all nodes. `per_node`: holds by node; `refused`: tries that met another holder; `rubbish`: reads
+    without a number; `lost_count`: counts that were lost.
     """
-    share = ", ".join(f"{name} {count}" for name, count in each.items())
+    share = ", ".join(f"{name} {count}" for name, count in per_node.items())
     rounds = f"{len(holds)} holds ({share})"
     found = overlaps(holds)
     numbers: Numbers = {
         "holds": len(holds),
-        "fewest": min(each.values()),
+        "fewest": min(per_node.values()),
         "refused": refused,
         "overlaps": len(found),
-        "lost": gone,
-        "slack": round(max((hold.slack for hold in holds), default=0.0), 6),
+        "lost": lost_count,
+        "slack": round(max((hold.uncertainty for hold in holds), default=0.0), 6),
     }
     if found:
         (longest, one, other), outcome = max(found), BAD
@@ -276,7 +285,7 @@ def judged(
             f"two nodes held one {how} lock at the same time, {len(found)} times in {rounds}: "
             f"{one.node} and {other.node} for {longest * 1000:.1f} ms"
         )
-    elif min(each.values()) < LEAST_HOLDS or (not refused and len(holds) < CONTENDED):
+    elif min(per_node.values()) < MIN_HOLDS or (not refused and len(holds) < CONTENDED):
         outcome = "unknown"
         text = f"too few holds to tell anything ({share}); a slow volume needs a longer --time"
     elif not refused:
@@ -284,27 +293,30 @@ def judged(
     else:
         outcome, text = OK, f"{rounds}, {refused} tries refused, no two holds overlap"
     yield Evidence(f"{how} hammer", outcome, text, numbers)
-    if gone or rubbish:
+    if lost_count or rubbish:
         why = "" if found else ": the lock excludes, but nodes read stale bytes under it"
         unread = f" and {rubbish} found no number" if rubbish else ""
-        outcome, text = BAD, f"{gone} of {len(holds)} counts under the {how} lock were lost{unread}{why}"
+        outcome, text = (
+            BAD,
+            f"{lost_count} of {len(holds)} counts under the {how} lock were lost{unread}{why}",
+        )
     else:
         outcome, text = OK, f"all {len(holds)} counts under the {how} lock are there"
     yield Evidence(f"{how} counter", outcome, text, numbers)
 
 
-def memory(party: Participants, how: str, seconds: float) -> Iterator[Evidence]:
+def read_after_write_trial(group: Participants, how: str, seconds: float) -> Iterator[Evidence]:
     """Check that data written in place under the lock is read by the other nodes under the lock."""
-    party.progress(f"{how}: reads under the lock show earlier writes under it")
+    group.progress(f"{how}: reads under the lock show earlier writes under it")
     rounds = stale = 0
     until = time.monotonic() + seconds
-    while rounds < LEAST_ROUNDS or (rounds < MOST_ROUNDS and time.monotonic() < until):
-        writer = party.members[rounds % len(party.members)]
+    while rounds < MIN_ROUNDS or (rounds < MAX_ROUNDS and time.monotonic() < until):
+        writer = group.members[rounds % len(group.members)]
         # Some caches tell a change by size and seconds: each node reads two texts of one size, then others.
-        text = secrets.token_hex(16) * (1 + 7 * (rounds // (2 * len(party.members)) % 3))
-        words = {"how": how, "lock": f"{how}.memory", "file": f"{how}.text"}
-        party.ask(writer, "write", text=text, **words)
-        stale += sum(party.ask(other, "read", **words)["text"] != text for other in party.others(writer))
+        text = secrets.token_hex(16) * (1 + 7 * (rounds // (2 * len(group.members)) % 3))
+        arguments = {"how": how, "lock": f"{how}.memory", "file": f"{how}.text"}
+        group.ask(writer, "write", text=text, **arguments)
+        stale += sum(group.ask(other, "read", **arguments)["text"] != text for other in group.others(writer))
         rounds += 1
     text = f"every read under the {how} lock showed the last write under it ({rounds} rounds)"
     if stale:
@@ -316,60 +328,62 @@ def memory(party: Participants, how: str, seconds: float) -> Iterator[Evidence]:
 # -- files ----------------------------------------------------------------------------------------------------------
 
 
-def sight(party: Participants, kind: str, seconds: float) -> Iterator[Evidence]:
+def visibility_trial(group: Participants, kind: str, seconds: float) -> Iterator[Evidence]:
     """Check that every node sees what another has just written."""
-    party.progress("every node reads the writes of the others")
+    group.progress("every node reads the writes of the others")
     slowest = 0.0
-    for number, member in enumerate(party.members):
-        words, others = {"file": f"mark-{number}", "text": secrets.token_hex(8)}, party.others(member)
-        party.ask(member, "write", **words)
-        answers = party.together([(other, "read", {**words, "wait": SEEN}) for other in others])
+    for number, member in enumerate(group.members):
+        arguments, others = {"file": f"mark-{number}", "text": secrets.token_hex(8)}, group.others(member)
+        group.ask(member, "write", **arguments)
+        answers = group.ask_all(
+            [(other, "read", {**arguments, "wait": VISIBILITY_TIMEOUT}) for other in others]
+        )
         for other, answer in zip(others, answers, strict=True):
-            if answer["text"] != words["text"]:
+            if answer["text"] != arguments["text"]:
                 text = (
-                    f"{other} does not see the writes of {member}, for {SEEN:g} s: these are two directories, "
+                    f"{other} does not see the writes of {member}, for {VISIBILITY_TIMEOUT:g} s: these are two directories, "
                     "or the volume does not pass changes on"
                 )
-                raise Unfit(ONE_VOLUME, text)
+                raise UnsafeEvidence(ONE_VOLUME, text)
             slowest = max(slowest, float(answer["seconds"]))
     text = f"every node reads the writes of the others, after at most {slowest * 1000:.1f} ms"
     yield Evidence(ONE_VOLUME, OK, text, {"seconds": round(slowest, 4)})
 
 
-def clock(party: Participants, kind: str, seconds: float) -> Iterator[Evidence]:
+def clock_trial(group: Participants, kind: str, seconds: float) -> Iterator[Evidence]:
     """Report how the volume's clock, which dates files, differs from that of each node.
 
     It does not affect the verdict.
     """
     offsets: dict[str, float] = {}
-    dated: list[float] = []
-    for number, member in enumerate(party.members):
-        answer = party.ask(member, "clock", file=f"clock-{number}")
+    mtimes: list[float] = []
+    for number, member in enumerate(group.members):
+        answer = group.ask(member, "clock", file=f"clock-{number}")
         middle = (float(answer["before"]) + float(answer["after"])) / 2
         offsets[member.name] = round(float(answer["mtime"]) - middle, 4)
         before = time.time()
-        there = float(party.ask(member, "time")["time"])
-        dated.append(offsets[member.name] + there - (before + time.time()) / 2)
-    apart = max(dated) - min(dated)
-    words = ", ".join(f"{offset:+.3f} s from that of {name}" for name, offset in offsets.items())
-    text = f"the clock that dates files is {words}"
-    if apart > _APART:
+        remote = float(group.ask(member, "time")["time"])
+        mtimes.append(offsets[member.name] + remote - (before + time.time()) / 2)
+    apart = max(mtimes) - min(mtimes)
+    differences = ", ".join(f"{offset:+.3f} s from that of {name}" for name, offset in offsets.items())
+    text = f"the clock that dates files is {differences}"
+    if apart > _MAX_MTIME_SKEW:
         text += f"; files written together on two nodes are dated {apart:.1f} s apart: do not compare dates"
     yield Evidence("clock", NOTE, text, {**offsets, "apart": round(apart, 4)})
 
 
-def winners(party: Participants, name: str, seconds: float) -> Iterator[Evidence]:
+def creation_race_trial(group: Participants, name: str, seconds: float) -> Iterator[Evidence]:
     """Let all nodes create the same names at the same moments: exactly one must create each."""
-    party.progress(f"{name}: all nodes make the same names for {seconds:.1f} s")
+    group.progress(f"{name}: all nodes make the same names for {seconds:.1f} s")
     kind = "link" if name == "link" else "create"
     numbers = {"rounds": 0, "doubles": 0, "nobody": 0}
     won, errors = Counter[str](), Counter[str]()
-    for serial, length in enumerate(_lengths(seconds, lambda: numbers["rounds"] >= LEAST_RACES)):
-        words = {"kind": kind, "file": f"{kind}-{serial}", "gap": GAP}
-        answers = party.together([(member, "race", words) for member in party.members], length)
+    for serial, length in enumerate(_race_durations(seconds, lambda: numbers["rounds"] >= MIN_RACE_ROUNDS)):
+        arguments = {"kind": kind, "file": f"{kind}-{serial}", "gap": ROUND_INTERVAL}
+        answers = group.ask_all([(member, "race", arguments) for member in group.members], length)
         tried = min(int(answer["tried"]) for answer in answers)  # by all nodes
         claims: list[int] = []
-        for member, answer in zip(party.members, answers, strict=True):
+        for member, answer in zip(group.members, answers, strict=True):
             own = [number for number in answer["won"] if number < tried]
             won[member.name] += len(own)
             errors.update(answer["errors"])
@@ -383,74 +397,76 @@ def winners(party: Participants, name: str, seconds: float) -> Iterator[Evidence
     if doubles:
         text = f"{name}: two nodes made the same name in {doubles} of {rounds} rounds"
         yield Evidence(name, BAD, text, numbers)
-    elif errors and set(errors) <= _CANNOT and name == "link" and not won.total():
+    elif errors and set(errors) <= _UNSUPPORTED and name == "link" and not won.total():
         yield Evidence(name, NOTE, f"the volume makes no hard links ({', '.join(sorted(errors))})")
     elif errors:
         yield Evidence(name, "unknown", f"{name} failed with {', '.join(sorted(errors))}")
-    elif rounds < LEAST_RACES:
+    elif rounds < MIN_RACE_ROUNDS:
         text = f"{name}: only {rounds} rounds; a slow volume needs a longer --time"
         yield Evidence(name, "unknown", text, numbers)
     else:
-        share = ", ".join(f"{member} {won[member.name]}" for member in party.members)
+        share = ", ".join(f"{member} {won[member.name]}" for member in group.members)
         left = f"; {nobody} rounds without a winner" if nobody else ""
         yield Evidence(name, OK, f"{name}: one winner in each of {rounds} rounds ({share}){left}", numbers)
 
 
-def renames(party: Participants, kind: str, seconds: float) -> Iterator[Evidence]:
+def rename_trial(group: Participants, kind: str, seconds: float) -> Iterator[Evidence]:
     """Let one node rename a new version in: the next open of all others must show it. In turns, then without pause."""
-    party.progress("rename: new versions are seen by the next open")
+    group.progress("rename: new versions are seen by the next open")
     version, stale, slowest, gone = 0, 0, 0.0, 0
     until = time.monotonic() + seconds / 2
-    while version < LEAST_ROUNDS or (version < MOST_ROUNDS and time.monotonic() < until):
-        writer = party.members[version % len(party.members)]
+    while version < MIN_ROUNDS or (version < MAX_ROUNDS and time.monotonic() < until):
+        writer = group.members[version % len(group.members)]
         version += 1
-        answer = party.ask(writer, "publish", file=VERSIONED, version=version)
+        answer = group.ask(writer, "publish", file=VERSIONED, version=version)
         if answer["error"]:
-            raise Unfit(RENAME, f"{writer} cannot rename a new version over the old one: {answer['error']}")
-        others = party.others(writer)
-        words = {"file": VERSIONED, "version": version, "seconds": SEEN}
-        looks = party.together([(other, "look", words) for other in others])
-        for other, seen in zip(others, looks, strict=True):
+            raise UnsafeEvidence(
+                RENAME, f"{writer} cannot rename a new version over the old one: {answer['error']}"
+            )
+        others = group.others(writer)
+        arguments = {"file": VERSIONED, "version": version, "seconds": VISIBILITY_TIMEOUT}
+        answers = group.ask_all([(other, "look", arguments) for other in others])
+        for other, seen in zip(others, answers, strict=True):
             gone += int(seen["gone"])
             slowest = max(slowest, float(seen["seconds"]))
             stale += seen["first"] != version or bool(seen["torn"])
             if seen["seen"] != version:
-                text = f"{other} still saw version {seen['seen']} {SEEN:g} s after {writer} had renamed {version} in"
-                raise Unfit("rename", text, {"rounds": version, "stale": stale})
+                text = f"{other} still saw version {seen['seen']} {VISIBILITY_TIMEOUT:g} s after {writer} had renamed {version} in"
+                raise UnsafeEvidence("rename", text, {"rounds": version, "stale": stale})
     text = f"the next open showed the new version after each of {version} renames"
     if stale:
         late = f"for up to {slowest * 1000:.1f} ms"
         text = f"the next open did not show the new version {stale} times in {version} renames, {late}"
     numbers = {"rounds": version, "stale": stale, "gone": gone, "seconds": round(slowest, 4)}
     yield Evidence("rename", BAD if stale else OK, text, numbers)
-    yield _replaced(party, version, seconds / 2)
+    yield _replace_continuously(group, version, seconds / 2)
 
 
-def _replaced(party: Participants, version: int, seconds: float) -> Evidence:
+def _replace_continuously(group: Participants, version: int, seconds: float) -> Evidence:
     """Let all other nodes read while one replaces the file without pause."""
-    party.progress(f"rename: a file is replaced without pause and read for {seconds:.1f} s")
-    writer, *readers = party.members
-    total, longest = Counter(replaced=0, looks=0, torn=0, back=0, gone=0, versions=0), 0.0
-    for length in _lengths(seconds, lambda: total["versions"] >= SEVERAL):
+    group.progress(f"rename: a file is replaced without pause and read for {seconds:.1f} s")
+    writer, *readers = group.members
+    total, longest = Counter(replaced=0, answers=0, torn=0, back=0, gone=0, versions=0), 0.0
+    for length in _race_durations(seconds, lambda: total["versions"] >= MIN_VERSIONS):
         steps: list[Request] = [(writer, "publish", {"file": VERSIONED, "version": version + 1})]
         steps += [(reader, "look", {"file": VERSIONED}) for reader in readers]
-        written, *looks = party.together(steps, length)
+        written, *answers = group.ask_all(steps, length)
         version = int(written["last"])
         if written["error"]:
-            raise Unfit(RENAME, f"{writer} cannot replace a file: {written['error']}", dict(total))
+            raise UnsafeEvidence(RENAME, f"{writer} cannot replace a file: {written['error']}", dict(total))
         total["replaced"] += int(written["count"])
-        for look in looks:
-            total.update({name: int(look[name]) for name in ("looks", "torn", "back", "gone")})
-            longest = max(longest, float(look["longest_gone"]))
-        total["versions"] += min(int(look["versions"]) for look in looks)
+        for answer in answers:
+            total.update({name: int(answer[name]) for name in ("looks", "torn", "back", "gone")})
+            longest = max(longest, float(answer["longest_gone"]))
+        total["versions"] += min(int(answer["versions"]) for answer in answers)
     did = f"{total['replaced']} replacements, {total['looks']} opens"
     if total["torn"]:
         outcome, text = BAD, f"{total['torn']} reads were torn ({did})"
     elif total["back"]:
         outcome, text = BAD, f"an older version came after a newer one {total['back']} times ({did})"
-    elif longest > SEEN:
+    elif longest > VISIBILITY_TIMEOUT:
         outcome, text = BAD, f"a file that was replaced was gone for {longest:.1f} s ({did})"
-    elif total["versions"] < SEVERAL:
+    elif total["versions"] < MIN_VERSIONS:
         outcome, text = "unknown", f"too few versions were seen to tell anything ({did})"
     else:
         away = f"; {total['gone']} of them found no file, for up to {longest * 1000:.1f} ms"
@@ -461,18 +477,18 @@ def _replaced(party: Participants, version: int, seconds: float) -> Evidence:
 
 Trial = Callable[[Participants, str, float], Iterator[Evidence]]
 TRIALS: Sequence[tuple[str, Trial, str, float]] = (
-    (ONE_VOLUME, sight, "", 0.0),
-    ("clock", clock, "", 0.0),
-    (FLOCK, turns, FLOCK, 0.0),
-    (FCNTL, turns, FCNTL, 0.0),
-    ("flock holder killed", killed, FLOCK, 0.0),
-    ("fcntl holder killed", killed, FCNTL, 0.0),
-    ("flock hammer", hammer, FLOCK, 0.3),
-    ("fcntl hammer", hammer, FCNTL, 0.2),
-    ("flock read-after-write", memory, FLOCK, 0.08),
-    ("fcntl read-after-write", memory, FCNTL, 0.07),
-    ("rename", renames, "", 0.15),
-    ("O_EXCL", winners, "O_EXCL", 0.1),
-    ("link", winners, "link", 0.1),
+    (ONE_VOLUME, visibility_trial, "", 0.0),
+    ("clock", clock_trial, "", 0.0),
+    (FLOCK, exclusion_trial, FLOCK, 0.0),
+    (FCNTL, exclusion_trial, FCNTL, 0.0),
+    ("flock holder killed", killed_holder_trial, FLOCK, 0.0),
+    ("fcntl holder killed", killed_holder_trial, FCNTL, 0.0),
+    ("flock hammer", contention_trial, FLOCK, 0.3),
+    ("fcntl hammer", contention_trial, FCNTL, 0.2),
+    ("flock read-after-write", read_after_write_trial, FLOCK, 0.08),
+    ("fcntl read-after-write", read_after_write_trial, FCNTL, 0.07),
+    ("rename", rename_trial, "", 0.15),
+    ("O_EXCL", creation_race_trial, "O_EXCL", 0.1),
+    ("link", creation_race_trial, "link", 0.1),
 )
 """The trials in order: the name of the check, its function, what it tests, and its share of the time."""

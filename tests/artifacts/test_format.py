@@ -169,7 +169,7 @@ def test_on_a_volume_that_is_not_mapped_the_bytes_are_the_same(
     tmp_path: Path, me: Identity, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A network volume: large blocks are signed in memory, and the file is read back for whoever goes on with it."""
-    monkeypatch.setattr(FileOutput, "may_map", lambda sheet: None)
+    monkeypatch.setattr(FileOutput, "check_mappable", lambda output: None)
     (tmp_path / "data").write_bytes(bytes(range(256)) * 8192)
     artifact = create_maif("agent")
     artifact.add_binary(tmp_path / "data")

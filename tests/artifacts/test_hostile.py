@@ -453,7 +453,7 @@ def test_a_new_version_that_cannot_be_read_back_is_not_published(
     old = path.read_bytes()
     artifact.add_text("new")
     with monkeypatch.context() as patch:
-        patch.setattr(FileOutput, "source", lambda sheet: InputBuffer(old[:300], str(path)))
+        patch.setattr(FileOutput, "source", lambda output: InputBuffer(old[:300], str(path)))
         with pytest.raises(ArtifactCorrupt):
             artifact.save(path, key=me)
     assert path.read_bytes() == old

@@ -76,11 +76,11 @@ def test_a_clock_that_was_ahead_when_the_power_failed(
     """Lock files are not fsynced: they are empty then, and the tokens of flock begin anew, two hours earlier."""
     shared = tmp_path / "shared"
     with monkeypatch.context() as ahead:
-        stamp = lock_file_state.LockFileState.stamp
+        issue_token = lock_file_state.LockFileState.issue_token
         ahead.setattr(
             lock_file_state.LockFileState,
-            "stamp",
-            lambda self, file, since, purpose: stamp(self, file, since + 7200, purpose),
+            "issue_token",
+            lambda self, file, since, purpose: issue_token(self, file, since + 7200, purpose),
         )
         with SharedArtifactStore(shared) as store:
             store.create("doc", "ahead")

@@ -14,7 +14,7 @@ from servers import PASSWORD, EtcdServer, running, started
 
 from laila.errors import BadConfig, LockUnavailable
 from laila.locks import connect
-from laila.locks.etcd_gateway import EtcdAddress, plain64, text64
+from laila.locks.etcd_gateway import EtcdAddress, from_base64, to_base64
 from laila.locks.etcd_lock import EtcdService
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
@@ -40,8 +40,8 @@ class TestEtcdLock(LeasedLock):
 
     @staticmethod
     def keys(server: EtcdServer, prefix: str) -> list[str]:
-        found = server.post("kv/range", {"key": text64(prefix), "range_end": text64(prefix + "\x7f")})
-        return [plain64(each["key"]) for each in found.get("kvs", [])]
+        found = server.post("kv/range", {"key": to_base64(prefix), "range_end": to_base64(prefix + "\x7f")})
+        return [from_base64(each["key"]) for each in found.get("kvs", [])]
 
     def waiters(self, server: Any, service: Any) -> int:
         return len(self.keys(server, f"{service.settings.prefix}a/queue/")) - 1
@@ -99,7 +99,7 @@ class TestEtcdLock(LeasedLock):
             [key] = [key for key in self.keys(server, prefix) if key != hold.key]
             second = pool.submit(last.lock("a").acquire, 20)
             wait_until(lambda: len(self.keys(server, prefix)) == 3)
-            server.post("kv/deleterange", {"key": text64(key)})
+            server.post("kv/deleterange", {"key": to_base64(key)})
             hold.release()
             got = second.result(20)
             wait_until(lambda: len(self.keys(server, prefix)) == 2)

@@ -28,7 +28,14 @@ from servers import PASSWORD, running, started
 from laila.errors import BadConfig, LockLost, LockUnavailable
 from laila.locks import connect
 from laila.locks.kubernetes_gateway import VERBS, KubernetesAddress
-from laila.locks.kubernetes_queue import QueueEntry, QueueState, object_name, state_of, version_of, written
+from laila.locks.kubernetes_queue import (
+    QueueEntry,
+    QueueState,
+    object_name,
+    state_of,
+    updated_lease,
+    version_of,
+)
 from laila.locks.lease_cache import LeaseCache
 from laila.selfcheck.clients.base import RequestRefused
 from tests.locks.locker import Locker
@@ -174,7 +181,7 @@ class TestKubernetesLock(LeasedLock):
         with connect(own.at(ttl=1)) as service:
             hold = service.lock("a").acquire(0)
             own.ask("DELETE", f"{own.path}/{self.lease(own, 'a', service)['metadata']['name']}")
-            wait_until(lambda: bool(hold.term.loss))
+            wait_until(lambda: bool(hold.lease.loss))
             assert "deleted" in hold.loss
             assert own.leases() == []
 
@@ -213,7 +220,11 @@ class TestKubernetesLock(LeasedLock):
             wait_until(lambda: len(queue()) == 2)
             lease = own.ask("GET", f"{own.path}/{name}")
             state = state_of(lease, "laila/locks/a")
-            own.ask("PUT", f"{own.path}/{name}", written(lease, state, state.without({queue()[1].who}), 0.0))
+            own.ask(
+                "PUT",
+                f"{own.path}/{name}",
+                updated_lease(lease, state, state.without({queue()[1].request_id}), 0.0),
+            )
             wait_until(lambda: len(queue()) == 2)
             assert not waiting.done()
             hold.release()
@@ -423,8 +434,8 @@ class TestQueue:
     """The object as text, without a server."""
 
     @staticmethod
-    def member(who: str, *, shared: bool = False, token: int = 0) -> QueueEntry:
-        return QueueEntry(who, shared, 1, 10, token, "n1", "h", 7, 1.5, "why")
+    def member(request_id: str, *, shared: bool = False, token: int = 0) -> QueueEntry:
+        return QueueEntry(request_id, shared, 1, 10, token, "n1", "h", 7, 1.5, "why")
 
     def test_it_comes_back_as_it_was_written(self):
         """Text and state are the same thing."""
@@ -436,21 +447,21 @@ class TestQueue:
         """For every queue: the first holds alone, or all readers before the first writer do."""
         state = QueueState()
         for place, shared in enumerate(modes):
-            state = state.joined(self.member(str(place), shared=shared))
+            state = state.with_entry(self.member(str(place), shared=shared))
         first = next((place for place, shared in enumerate(modes) if not shared), len(modes))
         readers = [str(place) for place in range(first)]
-        assert [each.who for each in state.readers()] == readers
+        assert [each.request_id for each in state.readers()] == readers
         if modes and not modes[0]:
-            state = state.sealed("0", 9, 2, 2.0)
+            state = state.with_token("0", 9, 2, 2.0)
             assert state.writer() == state.queue[0]
             readers = ["0"]
-        assert [each.who for each in state.queue if state.holds(each.who)] == readers
+        assert [each.request_id for each in state.queue if state.holds(each.request_id)] == readers
 
     def test_tokens_rise_whatever_the_version(self):
         """A cluster that was restored begins at smaller versions; what the object knows is above them."""
-        state = QueueState(token=5000, queue=(self.member("a"),)).sealed("a", 12, 2, 0.0)
+        state = QueueState(token=5000, queue=(self.member("a"),)).with_token("a", 12, 2, 0.0)
         assert (state.token, state.queue[0].token) == (5001, 5001)
-        assert QueueState(queue=(self.member("a"),)).sealed("a", 12, 2, 0.0).token == 12
+        assert QueueState(queue=(self.member("a"),)).with_token("a", 12, 2, 0.0).token == 12
 
     @given(st.text(min_size=1, max_size=120))
     def test_names_of_objects(self, name):
@@ -463,7 +474,7 @@ class TestQueue:
         state = QueueState(queue=tuple(self.member(f"{place:024}") for place in range(4000)))
         lease = {"metadata": {"annotations": {}}, "spec": {}}
         with pytest.raises(ValueError, match="4000 hold it or wait"):
-            written(lease, QueueState(), state, 0.0)
+            updated_lease(lease, QueueState(), state, 0.0)
 
     @pytest.mark.parametrize("version", ["", "abc", "12.5", None])
     def test_versions_that_are_no_numbers(self, version):
@@ -479,14 +490,14 @@ class TestView:
         """A full lease since its beat was first seen; a new beat, or another object, starts that anew."""
         clock = [1000.0]
         monkeypatch.setattr("laila.locks.lease_cache.now", lambda: clock[0])
-        view = LeaseCache(Gateway(), "laila/locks/a")
+        cache = LeaseCache(Gateway(), "laila/locks/a")
         member = QueueEntry("a", False, 1, 10, 5, "n", "h", 1, 0.0, "")
 
         def seen(beat: int, version: int) -> frozenset[str]:
             state = QueueState(queue=(QueueEntry(*[*member.row()[:1], False, beat, *member.row()[3:]]),))
             notes = {"laila/lock": "laila/locks/a", "laila/queue": state.text()}
-            view._saw({"metadata": {"annotations": notes, "resourceVersion": str(version)}})
-            return view.dead(state)
+            cache._store({"metadata": {"annotations": notes, "resourceVersion": str(version)}})
+            return cache.expired_entries(state)
 
         assert seen(1, 1) == frozenset()
         clock[0] += 9.9
@@ -495,11 +506,11 @@ class TestView:
         assert seen(1, 3) == {"a"}
         assert seen(2, 4) == frozenset()
         clock[0] += 9.9
-        assert view.dead(view.state) == frozenset()
-        assert view.dead(view.state, but="a") == frozenset()
+        assert cache.expired_entries(cache.state) == frozenset()
+        assert cache.expired_entries(cache.state, excluding="a") == frozenset()
         clock[0] += 0.2
-        assert view.dead(view.state) == {"a"}
-        assert view.dead(view.state, but="a") == frozenset()
+        assert cache.expired_entries(cache.state) == {"a"}
+        assert cache.expired_entries(cache.state, excluding="a") == frozenset()
 
 
 class Gateway:

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from laila.locks import served
-from laila.locks.served import SAFE, Lease, LeaseRenewer
+from laila.locks.served import VALID_FRACTION, Lease, LeaseRenewer
 from tests.support.waiting import wait_until
 
 SOON = 60.0
@@ -25,33 +25,33 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 class TestTerm:
     def test_it_ends_before_the_server_ends_the_lease(self, clock):
         """Counted from before the request was sent, and with a part of it left to the server."""
-        term = Lease(sent=999.0, ttl=10.0)
-        clock[0] = 999.0 + 10.0 * SAFE - 0.001
-        assert term.loss == ""
-        assert 0 < term.left < 0.01
-        clock[0] = 999.0 + 10.0 * SAFE
-        assert "10 s was not renewed in time" in term.loss
-        assert term.left <= 0
+        lease = Lease(sent=999.0, ttl=10.0)
+        clock[0] = 999.0 + 10.0 * VALID_FRACTION - 0.001
+        assert lease.loss == ""
+        assert 0 < lease.remaining < 0.01
+        clock[0] = 999.0 + 10.0 * VALID_FRACTION
+        assert "10 s was not renewed in time" in lease.loss
+        assert lease.remaining <= 0
 
     def test_a_renewal_counts_from_when_it_was_sent(self, clock):
         """An answer that took long does not make the lease longer; an older answer does not make it shorter."""
-        term = Lease(sent=1000.0, ttl=10.0)
+        lease = Lease(sent=1000.0, ttl=10.0)
         clock[0] = 1008.0
-        term.renewed(sent=1003.0)
-        term.renewed(sent=1001.0)
+        lease.renewed(sent=1003.0)
+        lease.renewed(sent=1001.0)
         clock[0] = 1011.9
-        assert term.loss == ""
+        assert lease.loss == ""
         clock[0] = 1012.0
-        assert term.loss != ""
+        assert lease.loss != ""
 
     def test_the_end_is_final(self, clock):
         """A lease that the server ended is not renewed, and the first reason stays."""
-        term = Lease(sent=1000.0, ttl=10.0)
-        term.broken("one")
-        term.broken("two")
-        term.renewed(sent=1001.0)
-        assert term.loss == "one"
-        assert term.left == 0
+        lease = Lease(sent=1000.0, ttl=10.0)
+        lease.invalidate("one")
+        lease.invalidate("two")
+        lease.renewed(sent=1001.0)
+        assert lease.loss == "one"
+        assert lease.remaining == 0
 
     def test_the_clock_goes_on_in_suspension(self):
         """It is the kernel's clock since boot, which a laptop's lid does not stop."""
@@ -69,7 +69,7 @@ class TestKeeper:
                 enough.set()
             return 0.005
 
-        keeper = LeaseRenewer(beat, enough.is_set, first=0.005)
+        keeper = LeaseRenewer(beat, enough.is_set, first_delay=0.005)
         for turn in (1, 2):
             enough.clear()
             keeper.wake()
@@ -85,7 +85,7 @@ class TestKeeper:
             beaten.set()
             return 3600.0
 
-        keeper = LeaseRenewer(beat, lambda: False, first=3600.0)
+        keeper = LeaseRenewer(beat, lambda: False, first_delay=3600.0)
         keeper.wake()
         keeper.wake(within=0.01)
         keeper.wake(within=1800.0)
@@ -94,7 +94,7 @@ class TestKeeper:
 
     def test_closing_ends_it(self):
         """Also before its first beat; afterwards it does not start any more."""
-        keeper = LeaseRenewer(lambda: 3600.0, lambda: False, first=3600.0)
+        keeper = LeaseRenewer(lambda: 3600.0, lambda: False, first_delay=3600.0)
         before = set(threading.enumerate())  # those of earlier tests may end meanwhile
         keeper.wake()
         assert len(set(threading.enumerate()) - before) == 1

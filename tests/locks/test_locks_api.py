@@ -18,12 +18,12 @@ from laila.errors import BadConfig, BadValue, LockUnavailable
 from laila.locks import FlockService, Holder, LockCapabilities, connect
 from laila.locks.base import Deadline
 from laila.locks.callers import in_thread
-from laila.locks.lock_file_state import find
+from laila.locks.lock_file_state import parse_proc_locks
 from laila.locks.lockfile import (
     RECORD_SIZE,
-    holder_in,
+    parse_holder,
+    parse_token,
     record_template,
-    token_in,
     unavailable,
 )
 
@@ -149,13 +149,13 @@ class TestRecord:
         content = self.written(holder)
         assert len(content) == RECORD_SIZE
         assert content.endswith(b"\n")
-        assert holder_in(content) == holder
-        assert token_in(content) == holder.token
+        assert parse_holder(content) == holder
+        assert parse_token(content) == holder.token
 
     def test_long_names_are_cut_and_still_fit(self) -> None:
         """Nothing can make a record longer than its place."""
         holder = Holder("🔑" * 300, "\\" * 300, 2**31, 1e9, "主" * 300, 2**63)
-        read = holder_in(self.written(holder))
+        read = parse_holder(self.written(holder))
         assert read is not None
         assert read.token == 2**63
         assert holder.host.startswith(read.host)
@@ -166,11 +166,11 @@ class TestRecord:
         places = [i for i in range(len(content)) if content[i : i + 1].isdigit()]
         for at in (*places[:16], *places[-16:]):
             changed = content[:at] + b"%d" % ((int(content[at : at + 1]) + 1) % 10) + content[at + 1 :]
-            assert token_in(changed) == 0
-            assert holder_in(changed) is None
+            assert parse_token(changed) == 0
+            assert parse_holder(changed) is None
         for size in range(len(content)):
-            assert token_in(content[:size]) == 0
-            assert holder_in(content[:size]) is None
+            assert parse_token(content[:size]) == 0
+            assert parse_holder(content[:size]) is None
 
     @pytest.mark.parametrize("at", range(0, RECORD_SIZE, 7))
     def test_no_damage_raises(self, at: int) -> None:
@@ -178,7 +178,7 @@ class TestRecord:
         content = bytearray(self.written(Holder("n", "h", 1, 1e9, "x", 5)))
         for byte in (0, 0x22, 0x7D, 0xFF):
             content[at] = byte
-            found = holder_in(bytes(content))
+            found = parse_holder(bytes(content))
             assert found is None or found.token == 5
 
 
@@ -195,7 +195,11 @@ def test_the_kernels_list_is_read() -> None:
         "nonsense",
     ]
     device = os.makedev(0xFE, 0)
-    assert [find(lines, device, inode) for inode in (77, 78, 79)] == [(10, set()), (0, {12, 13}), (0, set())]
+    assert [parse_proc_locks(lines, device, inode) for inode in (77, 78, 79)] == [
+        (10, set()),
+        (0, {12, 13}),
+        (0, set()),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -234,28 +238,28 @@ class TestWait:
         """None and infinity are never over, and a pause lasts as long as it says."""
         for timeout in (None, float("inf")):
             wait = Deadline(timeout)
-            assert not wait.over
-            assert wait.endless
-            assert wait.left(7.0) == 7.0
-            assert wait.pause(0.001)
+            assert not wait.expired
+            assert wait.unbounded
+            assert wait.remaining(7.0) == 7.0
+            assert wait.sleep(0.001)
 
     def test_with_an_end(self) -> None:
         """A pause ends with the wait."""
         wait = Deadline(0.05)
-        assert 0 < wait.left(7.0) <= 0.05
-        assert not wait.pause(60)
-        assert wait.over
-        assert wait.left(7.0) == 0.0
-        assert Deadline(0).over
+        assert 0 < wait.remaining(7.0) <= 0.05
+        assert not wait.sleep(60)
+        assert wait.expired
+        assert wait.remaining(7.0) == 0.0
+        assert Deadline(0).expired
 
     def test_given_up(self) -> None:
         """Another thread ends a pause."""
         given_up = threading.Event()
         wait = Deadline(None, given_up)
         threading.Timer(0.05, given_up.set).start()
-        assert not wait.pause(SOON)
-        assert wait.over
-        assert wait.given_up
+        assert not wait.sleep(SOON)
+        assert wait.expired
+        assert wait.cancelled
 
 
 class TestInThread:
@@ -274,7 +278,7 @@ class TestInThread:
     @pytest.mark.parametrize("late", [False, True])
     def test_what_a_cancelled_task_obtained_is_given_back_once(self, late: bool) -> None:
         """Whether the result comes after the cancellation or just before it."""
-        unwanted: list[int] = []
+        discard: list[int] = []
         gave_up: list[bool] = []
         started, go = threading.Event(), threading.Event()
 
@@ -285,7 +289,7 @@ class TestInThread:
 
         async def main() -> None:
             task = asyncio.create_task(
-                in_thread(work, give_up=lambda: gave_up.append(True), unwanted=unwanted.append)
+                in_thread(work, cancel=lambda: gave_up.append(True), discard=discard.append)
             )
             while not started.is_set():
                 await asyncio.sleep(0.001)
@@ -303,16 +307,16 @@ class TestInThread:
 
         asyncio.run(main())
         until = time.monotonic() + SOON
-        while not unwanted:
+        while not discard:
             assert time.monotonic() < until
             time.sleep(0.005)
         time.sleep(0.05)
-        assert unwanted == [7]
+        assert discard == [7]
         assert gave_up == [True]
 
     def test_a_loop_that_was_closed_takes_nothing(self) -> None:
         """The result of work that outlived its loop is given back as well."""
-        unwanted: list[int] = []
+        discard: list[int] = []
         go = threading.Event()
 
         def work() -> int:
@@ -320,12 +324,12 @@ class TestInThread:
             return 7
 
         async def main() -> None:
-            asyncio.create_task(in_thread(work, unwanted=unwanted.append))  # noqa: RUF006  # cancelled by run()
+            asyncio.create_task(in_thread(work, discard=discard.append))  # noqa: RUF006  # cancelled by run()
             await asyncio.sleep(0.01)
 
         asyncio.run(main())
         go.set()
         until = time.monotonic() + SOON
-        while unwanted != [7]:
+        while discard != [7]:
             assert time.monotonic() < until
             time.sleep(0.005)

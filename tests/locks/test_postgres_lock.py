@@ -138,7 +138,7 @@ class TestPostgresLock(ServedLock):
 
     def test_names_with_the_same_hash_exclude_each_other_and_nothing_worse(self, server, monkeypatch):
         """A collision of 64 bits: over-exclusion, with tokens and holders of each name for itself."""
-        monkeypatch.setattr(postgres_lock, "number", lambda text: 7)
+        monkeypatch.setattr(postgres_lock, "lock_key", lambda text: 7)
         with connect(server.at(prefix="same/")) as service, connect(server.at(prefix="same/")) as another:
             with service.lock("a").acquire(0) as hold:
                 assert another.lock("b").try_acquire() is None

@@ -37,7 +37,7 @@ from laila.selfcheck.topologies import replicated
 from laila.stores.replicated.storage.directory_layout import DirectoryLayout, Stripes
 from laila.stores.replicated.storage.logged_replica import LoggedReplica
 from laila.stores.shared.rollback_guard import HighWaterMark, RollbackGuard
-from laila.volumecheck.probe_directory import open_place
+from laila.volumecheck.probe_directory import open_volume
 from tests.peering.support import SECRET, node
 from tests.support.running_nodes import Running
 from tests.support.running_nodes import laila as command
@@ -214,7 +214,7 @@ def test_a_volume_is_checked_with_a_node(daemon: Running) -> None:
     assert json.loads(checked.stdout)["answer"] == "SAFE"
     (volume / "link").symlink_to(daemon.state)
     with pytest.raises(Denied):
-        open_place(str(volume / "link"), [volume])
+        open_volume(str(volume / "link"), [volume])
 
 
 def test_a_replicated_store_has_directories_and_a_node(daemon: Running, tmp_path: Path) -> None:

@@ -15,12 +15,12 @@ from typing import Any
 
 from laila.volumecheck import locking, service, steps
 from laila.volumecheck.probe_directory import ProbeDirectory
-from laila.volumecheck.steps import HELD, StepRunner
+from laila.volumecheck.steps import HOLD_TIME, StepRunner
 
 KEPT = 5
 """Reads that a cache answers with the same bytes. A time could run out between any two reads on a busy machine."""
 
-take, read, open_file = locking.take, ProbeDirectory.read, ProbeDirectory.open
+take, read, open_file = locking.try_lock, ProbeDirectory.read, ProbeDirectory.open
 hammer = StepRunner.hammer
 
 
@@ -46,11 +46,11 @@ def leaky_lock(descriptor: int, how: str, mode: str) -> bool:
 
 @functools.wraps(hammer)
 def leaky_hammer(runner: StepRunner, **words: Any) -> dict[str, Any]:
-    steps.take = leaky_lock
+    steps.try_lock = leaky_lock
     try:
         return hammer(runner, **words)
     finally:
-        steps.take = take
+        steps.try_lock = take
 
 
 spared: list[object] = []
@@ -74,7 +74,7 @@ def overwrite(self: ProbeDirectory, name: str, data: bytes) -> None:
     with os.fdopen(self.open(name, os.O_WRONLY | os.O_CREAT), "wb", buffering=0) as file:
         half = len(data) // 2
         file.write(data[:half])
-        time.sleep(HELD * 4)
+        time.sleep(HOLD_TIME * 4)
         file.write(data[half:])
         file.truncate()
 
@@ -97,7 +97,7 @@ def no_link(self: ProbeDirectory, source: str, name: str) -> None:
 
 def break_it(how: str) -> None:
     if how in ("no_lock", "no_flock", "refuse_locks"):
-        steps.take = globals()[how]
+        steps.try_lock = globals()[how]
     elif how == "leaky_lock":
         steps.STEPS = {**steps.STEPS, "hammer": leaky_hammer}
     elif how == "stale_read":
@@ -110,7 +110,7 @@ def break_it(how: str) -> None:
         ProbeDirectory.link = no_link  # type: ignore[method-assign]
     else:
         assert how == "spare"
-        steps._end = spare
+        steps._kill = spare
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from laila.common.system.mounts import Mount, mount_of
-from laila.volumecheck.check import culprit, dead_machine, instead
+from laila.volumecheck.check import alternative, dead_machine_note, likely_cause
 from laila.volumecheck.verdict import BAD, Evidence, VolumeVerdict
 
 LOCAL = Mount("ext4", "/dev/vda", (), "254:0")
@@ -39,28 +39,28 @@ CACHES = [
 @pytest.mark.parametrize(("fstype", "options", "words"), LOCKS)
 def test_what_may_keep_locks_from_others(fstype: str, options: tuple[str, ...], words: str) -> None:
     """Of several mounts the one with a known fault is named."""
-    found = culprit([LOCAL, Mount(fstype, "x", options, "0:1")], locks=True)
+    found = likely_cause([LOCAL, Mount(fstype, "x", options, "0:1")], locks=True)
     assert words in found
     assert bool(found) == bool(words)
 
 
 @pytest.mark.parametrize(("fstype", "options", "words"), CACHES)
 def test_what_may_serve_stale_bytes(fstype: str, options: tuple[str, ...], words: str) -> None:
-    found = culprit([LOCAL, Mount(fstype, "x", options, "0:1")], locks=False)
+    found = likely_cause([LOCAL, Mount(fstype, "x", options, "0:1")], locks=False)
     assert words in found
     assert bool(found) == bool(words)
 
 
 def test_a_lock_service_is_no_help_against_stale_reads() -> None:
     """It is named where it helps, and where it does not, that is said."""
-    assert "use locks of redis, etcd or postgresql" in instead(stale=False)
-    assert "no lock service helps" in instead(stale=True)
+    assert "use locks of redis, etcd or postgresql" in alternative(stale=False)
+    assert "no lock service helps" in alternative(stale=True)
 
 
 def test_what_no_check_can_try_is_said() -> None:
     """How long the locks of a machine that died are kept."""
-    assert "SESSION_SUSTAIN_TIME = 60" in dead_machine([LOCAL, Mount("fuse.mfs", "x", (), "0:1")])
-    assert dead_machine([LOCAL]) == ""
+    assert "SESSION_SUSTAIN_TIME = 60" in dead_machine_note([LOCAL, Mount("fuse.mfs", "x", (), "0:1")])
+    assert dead_machine_note([LOCAL]) == ""
 
 
 def test_lost_counts_under_locks_that_exclude_are_stale_reads(tmp_path: Path) -> None:

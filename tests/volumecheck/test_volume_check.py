@@ -146,7 +146,7 @@ MUTANTS = {
 @pytest.mark.parametrize("how", MUTANTS)
 def test_a_broken_volume_is_unsafe(how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each way of being broken is caught, by the checks that are about it, and named in the reason."""
-    monkeypatch.setattr(volume_trials, "INHERIT", 0.3)
+    monkeypatch.setattr(volume_trials, "TAKEOVER_TIMEOUT", 0.3)
     monkeypatch.setattr(volume_trials, "MAX_WAIT", 0.3)
     caught, words = MUTANTS[how]
     verdict = checked(tmp_path, agents(None, None, argv=(sys.executable, str(BROKEN), how)))
@@ -199,7 +199,7 @@ def test_a_node_that_fails_in_the_middle_leaves_it_unknown(
         return ask(link, step, timeout if (how, link.name, step["do"]) == ("hangs", "n2", "hammer") else 120)
 
     monkeypatch.setattr(AgentNode, "ask", patient)
-    monkeypatch.setattr("laila.volumecheck.nodes.PATIENCE", 0.3 if "sleep" in what else 60)
+    monkeypatch.setattr("laila.volumecheck.nodes.EXIT_TIMEOUT", 0.3 if "sleep" in what else 60)
     monkeypatch.setattr("laila.volumecheck.participants.MAX_START", 0.5)
     links = [AgentNode(name="n1"), AgentNode((sys.executable, "-c", DYING.format(what=what)), name="n2")]
     verdict = checked(tmp_path, links, grace=0.5)

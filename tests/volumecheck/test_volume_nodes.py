@@ -142,19 +142,19 @@ def test_an_agent_that_ends_says_why() -> None:
 
 def test_a_flood_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither its answers nor its complaints are kept without bound, and closing does not wait for them."""
-    monkeypatch.setattr("laila.volumecheck.nodes.PATIENCE", 0.3)
+    monkeypatch.setattr("laila.volumecheck.nodes.EXIT_TIMEOUT", 0.3)
     node = program("while True: print('x' * 1000); print('y' * 1000, file=sys.stderr)")
     with pytest.raises(ProtocolError):
         node.ask({"do": "time"}, 120)
     started = time.monotonic()
     node.close()
     assert time.monotonic() - started < 60
-    assert len(node.complaints()) < 5000
+    assert len(node.stderr_tail()) < 5000
 
 
 def test_a_program_with_children_that_stay_is_ended(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """They share its session, which is ended as a whole; closing again is no error."""
-    monkeypatch.setattr("laila.volumecheck.nodes.PATIENCE", 0.3)
+    monkeypatch.setattr("laila.volumecheck.nodes.EXIT_TIMEOUT", 0.3)
     node = AgentNode(("sh", "-c", f"sleep 60 & echo $! > {tmp_path}/pid; exec cat"), name="n")
     while not (tmp_path / "pid").exists() or not (tmp_path / "pid").read_text():
         time.sleep(0.01)

@@ -10,11 +10,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from laila.volumecheck.verdict import BAD
-from laila.volumecheck.volume_trials import CONTENDED, HeldSpan, judged, lost, overlaps, winners
+from laila.volumecheck.volume_trials import (
+    CONTENDED,
+    HeldSpan,
+    creation_race_trial,
+    judge_holds,
+    lost_updates,
+    overlaps,
+)
 
 
-def hold(node: str, entered: float, left: float, number: int = 0, slack: float = 0.0) -> HeldSpan:
-    return HeldSpan(node, entered, left, number, slack)
+def hold(node: str, entered: float, left: float, number: int = 0, uncertainty: float = 0.0) -> HeldSpan:
+    return HeldSpan(node, entered, left, number, uncertainty)
 
 
 def test_one_after_the_other_is_exclusion() -> None:
@@ -29,8 +36,8 @@ def test_two_at_once_are_seen() -> None:
 
 def test_only_what_no_clock_can_excuse_counts() -> None:
     """Each clock may be off by its slack, in the direction that parts the two."""
-    assert overlaps([hold("a", 0, 10, slack=0.5), hold("b", 9, 11, slack=0.5)]) == []
-    (found,) = overlaps([hold("a", 0, 10, slack=0.5), hold("b", 8, 11, slack=0.5)])
+    assert overlaps([hold("a", 0, 10, uncertainty=0.5), hold("b", 9, 11, uncertainty=0.5)]) == []
+    (found,) = overlaps([hold("a", 0, 10, uncertainty=0.5), hold("b", 8, 11, uncertainty=0.5)])
     assert found[0] == 1.0
 
 
@@ -38,12 +45,12 @@ def test_without_contention_a_few_holds_show_nothing_and_many_are_suspicious() -
     for count, outcome in ((CONTENDED - 2, "unknown"), (CONTENDED, BAD)):
         holds = [hold("ab"[number % 2], number, number + 0.5, number + 1) for number in range(count)]
         each = {"a": count // 2, "b": count // 2}
-        assert next(judged("flock", holds, each, refused=0, rubbish=0, gone=0)).outcome == outcome
+        assert next(judge_holds("flock", holds, each, refused=0, rubbish=0, lost_count=0)).outcome == outcome
 
 
 HOLDS = st.lists(
     st.builds(
-        lambda node, entered, length, slack: hold(node, entered, entered + length, 0, slack),
+        lambda node, entered, length, uncertainty: hold(node, entered, entered + length, 0, uncertainty),
         st.sampled_from("abc"),
         st.integers(0, 50),
         st.integers(1, 10),
@@ -59,7 +66,7 @@ def test_as_comparing_every_two_holds_would(holds: list[HeldSpan]) -> None:
 
     def beyond_doubt(one: HeldSpan, other: HeldSpan) -> float:
         shared = min(one.left, other.left) - max(one.entered, other.entered)
-        return shared - one.slack - other.slack if one.node != other.node else 0.0
+        return shared - one.uncertainty - other.uncertainty if one.node != other.node else 0.0
 
     longest = max((beyond_doubt(one, other) for one in holds for other in holds), default=0.0)
     found = overlaps(holds)
@@ -69,17 +76,17 @@ def test_as_comparing_every_two_holds_would(holds: list[HeldSpan]) -> None:
 
 
 def test_every_number_once_and_all_there() -> None:
-    assert lost([hold("a", 0, 1, 1), hold("b", 1, 2, 2), hold("a", 2, 3, 3)], 3) == 0
+    assert lost_updates([hold("a", 0, 1, 1), hold("b", 1, 2, 2), hold("a", 2, 3, 3)], 3) == 0
 
 
 def test_numbers_twice_are_lost_counts() -> None:
-    assert lost([hold("a", 0, 1, 1), hold("b", 1, 2, 1), hold("a", 2, 3, 2)], 2) == 1
+    assert lost_updates([hold("a", 0, 1, 1), hold("b", 1, 2, 1), hold("a", 2, 3, 2)], 2) == 1
 
 
 def test_what_is_missing_at_the_end_is_lost() -> None:
     holds = [hold("a", 0, 1, 1), hold("b", 1, 2, 2)]
-    assert lost(holds, 1) == 1
-    assert lost(holds, None) == 2
+    assert lost_updates(holds, 1) == 1
+    assert lost_updates(holds, None) == 2
 
 
 @pytest.mark.parametrize(
@@ -89,11 +96,11 @@ def test_races_get_longer_while_a_slow_node_misses_them(late: float, outcome: st
     """A node begins each race `late` seconds after the others. Further races of the same length would not help."""
     lengths = []
 
-    def together(steps: Any, seconds: float) -> list[dict[str, Any]]:
+    def ask_all(steps: Any, seconds: float) -> list[dict[str, Any]]:
         lengths.append(seconds)
         return [{"tried": tried, "won": [], "errors": {}} for tried in (100, 100 if seconds > late else 0)]
 
     members = [SimpleNamespace(name=name) for name in "ab"]
-    party: Any = SimpleNamespace(members=members, together=together, progress=lambda text: None)
-    (found,) = winners(party, "O_EXCL", 0.3)
+    group: Any = SimpleNamespace(members=members, ask_all=ask_all, progress=lambda text: None)
+    (found,) = creation_race_trial(group, "O_EXCL", 0.3)
     assert (found.outcome, len(lengths)) == (outcome, races)

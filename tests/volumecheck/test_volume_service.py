@@ -90,7 +90,7 @@ def test_what_is_given_up_is_ended(volume: Path, monkeypatch: pytest.MonkeyPatch
         one.ask("volume", begin(volume, "1" * 16))
         two.ask("volume", begin(volume, "2" * 16))
         assert len(list((volume / ".laila").iterdir())) == 2
-        monkeypatch.setattr(service, "IDLE", 0.0)
+        monkeypatch.setattr(service, "IDLE_TIMEOUT", 0.0)
         two.ask("volume", begin(volume, "3" * 16))
         assert [place.name for place in (volume / ".laila").iterdir()] == ["probe-" + "3" * 16]
         offered.close()

@@ -91,7 +91,7 @@ def test_a_lock_is_kept_until_it_is_let_go(how: str, hands: StepRunner, tmp_path
 def test_a_holder_that_does_not_start_in_time_says_nothing_about_the_volume(
     hands: StepRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(steps, "HOLDER_START", 0.0)
+    monkeypatch.setattr(steps, "HOLDER_START_TIMEOUT", 0.0)
     with pytest.raises(StorageError, match="did not start within"):
         hands.run({"do": "hold", "file": "x", "how": "flock"})
 

@@ -38,7 +38,7 @@ from laila.common.system.durable_files import reported
 from laila.common.system.forks import unlocked_in_child
 from laila.errors import ArtifactNotFound, BadValue, Closed, DeadlineExceeded, Denied
 from laila.peering.transport.identity import Identity
-from laila.stores.agents.liveness import Heartbeat, HeartbeatThread, VolumeClock, note
+from laila.stores.agents.liveness import Heartbeat, HeartbeatThread, VolumeClock, write_in_place
 from laila.stores.agents.records import (
     ACTIVE,
     MAX_METADATA,
@@ -59,11 +59,11 @@ from laila.stores.shared.store_locks import StoreLocks
 if TYPE_CHECKING:
     from laila.locks import LockService
 
-EXPIRY = 30.0
-_LEAST_EXPIRY, _MOST_EXPIRY = 0.1, 30 * 86_400.0
-BEATS = 3
+DEFAULT_EXPIRY = 30.0
+_MIN_EXPIRY, _MAX_EXPIRY = 0.1, 30 * 86_400.0
+HEARTBEATS_PER_EXPIRY = 3
 """Heartbeats per expiry: two may be late or lost."""
-_FIRST, _FACTOR, _MOST = 0.002, 1.6, 0.25
+_FIRST_POLL, _POLL_FACTOR, _MAX_POLL = 0.002, 1.6, 0.25
 
 
 class AgentDirectory:
@@ -76,7 +76,7 @@ class AgentDirectory:
         >>> AgentDirectory(tempfile.mkdtemp(), TrustSet()).agents()
         []
 
-    Raises: ArtifactNotFound when there is no such directory (with `make` it is made), StorageError.
+    Raises: ArtifactNotFound when there is no such directory (with `create` it is made), StorageError.
     """
 
     timeout = 30.0
@@ -88,16 +88,16 @@ class AgentDirectory:
         trust: TrustSet,
         *,
         clock: Clock = SYSTEM,
-        make: bool = False,
+        create: bool = False,
     ) -> None:
         self.trust = trust
-        self._files = files = AgentFiles(shared_path, trust, make=make)
+        self._files = files = AgentFiles(shared_path, trust, create=create)
         self._clock = VolumeClock(files.clock, clock, one_clock=files.mount.one_kernel, root=files.root)
         self._registry = AgentRegistry(files, self._clock)
         self._summary = Summary(files, self._registry, self._clock)
         self._results = Results(files, self._registry)
 
-    def _require(self) -> None:
+    def _require_open(self) -> None:
         """Raise StorageError when the directory that was opened is out of reach. Each operation begins with this."""
         self._files.require()
 
@@ -109,16 +109,16 @@ class AgentDirectory:
         `signer`. Agents that a public MAIF program registered send no heartbeats; their `last_seen` is None.
         Raises StorageError.
         """
-        found = [one for one in self.agents() if one["status"] == ACTIVE]
-        return [one for one in found if capability is None or capability in one["capabilities"]]
+        found = [agent for agent in self.agents() if agent["status"] == ACTIVE]
+        return [agent for agent in found if capability is None or capability in agent["capabilities"]]
 
     def agents(self) -> list[dict[str, Any]]:
         """Every agent: `status` is active, expired, gone, or untrusted, unsigned, damaged, rolled back with a
         `problem`.
         """
-        self._require()
+        self._require_open()
         known = self._registry.all()
-        known += self._summary.others({one["agent_id"] for one in known})
+        known += self._summary.foreign_agents({agent["agent_id"] for agent in known})
         return sorted(known, key=itemgetter("agent_id"))
 
     def get_result(self, task_id: str) -> dict[str, Any] | None:
@@ -129,7 +129,7 @@ class AgentDirectory:
         Raises: UntrustedSigner when there are results, but none is signed by a trusted key that may sign for its agent;
         ArtifactCorrupt, Unsigned; StorageError; BadName.
         """
-        self._require()
+        self._require_open()
         found = self._results.get(check_name("task", task_id))
         return None if found is None else found.describe()
 
@@ -138,51 +138,51 @@ class AgentDirectory:
 
         Damaged and untrusted results are listed with `result` None, a `status` other than "ok", and a `problem`.
         """
-        self._require()
-        return [one.describe() for one in self._results.of_task(check_name("task", task_id))]
+        self._require_open()
+        return [result.describe() for result in self._results.of_task(check_name("task", task_id))]
 
     def results(self) -> list[dict[str, Any]]:
         """Every result of every agent, without its content: `task_id`, `agent_id`, `timestamp`, `status`,
         `signed_by`, …
         """
-        self._require()
+        self._require_open()
         tasks = self._results.tasks()
-        described = [one.describe() for task_id in tasks for one in self._results.of_task(task_id)]
-        return [{name: value for name, value in one.items() if name != "result"} for one in described]
+        described = [result.describe() for task_id in tasks for result in self._results.of_task(task_id)]
+        return [{name: value for name, value in result.items() if name != "result"} for result in described]
 
     def wait_result(self, task_id: str, timeout: float | None = None) -> dict[str, Any]:
         """Wait for a result and return it as `get_result` does. The pauses between reads are at most 0.25 s.
 
         Raises: DeadlineExceeded after `timeout` seconds (the agent's by default), and what `get_result` raises.
         """
-        pauses = self._pauses(task_id, timeout)
-        while (found := self._look_again(task_id)) is None:
-            time.sleep(next(pauses))
+        delays = self._poll_delays(task_id, timeout)
+        while (found := self._poll_result(task_id)) is None:
+            time.sleep(next(delays))
         return found
 
     async def wait_result_async(self, task_id: str, timeout: float | None = None) -> dict[str, Any]:
         """`wait_result` for coroutines. It reads in a thread, so a slow volume does not block the event loop."""
         import asyncio  # importing it costs more than this module, and only this method needs it
 
-        pauses = self._pauses(task_id, timeout)
-        while (found := await asyncio.to_thread(self._look_again, task_id)) is None:
-            await asyncio.sleep(next(pauses))
+        delays = self._poll_delays(task_id, timeout)
+        while (found := await asyncio.to_thread(self._poll_result, task_id)) is None:
+            await asyncio.sleep(next(delays))
         return found
 
-    def _pauses(self, task_id: str, timeout: float | None) -> Iterator[float]:
+    def _poll_delays(self, task_id: str, timeout: float | None) -> Iterator[float]:
         """Seconds to sleep before each further look. Raises DeadlineExceeded at the end, BadValue for a wrong one."""
         timeout = self.timeout if timeout is None else timeout
         if not isinstance(timeout, int | float) or not timeout >= 0:
             raise BadValue(f"a timeout is a number of seconds from 0, not {timeout!r}")
-        end, pause = time.monotonic() + timeout, _FIRST
-        while (left := end - time.monotonic()) > 0:
-            yield min(pause, left)
-            pause = min(pause * _FACTOR, _MOST)
+        end, pause = time.monotonic() + timeout, _FIRST_POLL
+        while (remaining := end - time.monotonic()) > 0:
+            yield min(pause, remaining)
+            pause = min(pause * _POLL_FACTOR, _MAX_POLL)
         raise DeadlineExceeded(
             f"waited {timeout:g} s for a result of task {task_id!r}; wait longer, or check that an agent works on it"
         )
 
-    def _look_again(self, task_id: str) -> dict[str, Any] | None:
+    def _poll_result(self, task_id: str) -> dict[str, Any] | None:
         # Opening a directory makes a network file system ask its server about it again. Looking up a name in it may be
         # answered from the client's cache.
         with contextlib.suppress(OSError):  # reading the directory next reports the error
@@ -216,7 +216,7 @@ class DistributedAgent(AgentDirectory, Closable):
         secret: str | None = None,
         locks: LockService | str | None = None,
         capabilities: Iterable[str] = (),
-        expiry: float = EXPIRY,
+        expiry: float = DEFAULT_EXPIRY,
         timeout: float = 30.0,
         node: str = "",
         clock: Clock = SYSTEM,
@@ -224,28 +224,28 @@ class DistributedAgent(AgentDirectory, Closable):
         from laila.locks.callers import node_name
 
         self.agent_id = check_name("agent", agent_id)
-        self.expiry = _seconds("expiry", expiry, _LEAST_EXPIRY, _MOST_EXPIRY)
-        self.timeout = _seconds("timeout", timeout, 0.0, _MOST_EXPIRY)
+        self.expiry = _check_seconds("expiry", expiry, _MIN_EXPIRY, _MAX_EXPIRY)
+        self.timeout = _check_seconds("timeout", timeout, 0.0, _MAX_EXPIRY)
         self.capabilities = check_capabilities(capabilities)
         self._closed = False
         secret = secret or known_secret()
         if not isinstance(identity, Signer):
             identity = Signer.of(identity or default_identity(), secret, agent_id=agent_id_of(agent_id))
         trust = (trust or TrustSet(secret=secret, also_accept=additional_secrets())).with_keys(identity)
-        super().__init__(shared_path, trust, clock=clock, make=True)
+        super().__init__(shared_path, trust, clock=clock, create=True)
         self.shared_path, self.node = str(self._files.root), node_name(node)
         example = 'DistributedAgent(id, path, locks="redis://HOST")'
         check_volume(self._files.root, has_lock_service=locks is not None, example=example)
         locking = StoreLocks(self._files, locks, timeout=self.timeout, node=node)
-        self._files.may_write(identity, locking, self._clock.now)
-        self._registry.own_beat = weakref.WeakMethod(self._beat_if_registered)
-        self._entering, self._mutex = (
+        self._files.enable_writing(identity, locking, self._clock.now)
+        self._registry.own_heartbeat = weakref.WeakMethod(self._beat_if_registered)
+        self._registration_lock, self._mutex = (
             unlocked_in_child(threading.Lock()),
             unlocked_in_child(threading.RLock()),
         )
         self._beat = Heartbeat(uuid.uuid4().hex, 0, 0)
         self._registered = False
-        self._heart: HeartbeatThread | None = None
+        self._heartbeat_thread: HeartbeatThread | None = None
 
     # -- registration and heartbeats ---------------------------------------------------------------------
 
@@ -259,8 +259,8 @@ class DistributedAgent(AgentDirectory, Closable):
         LockUnavailable (the registration may be written; registering again is safe), StorageError, BadValue,
         LimitExceeded.
         """
-        self._require()
-        wanted = Registration(
+        self._require_open()
+        registration = Registration(
             agent_id=self.agent_id,
             registered_at=iso(self._clock.wall()),
             capabilities=self.capabilities if capabilities is None else check_capabilities(capabilities),
@@ -272,18 +272,18 @@ class DistributedAgent(AgentDirectory, Closable):
             host=socket.gethostname(),
             pid=os.getpid(),
         )
-        with self._entering:
-            marker = self._registry.enter(wanted)
+        with self._registration_lock:
+            marker = self._registry.register(registration)
             with self._mutex:
                 self._registered = True
                 self._write_beat(self._advance())
-        self._summary.bring_in(marker)
-        enrolled = self._registry.find(self.agent_id, expected=True)
-        if enrolled is None:
+        self._summary.merge(marker)
+        stored = self._registry.find(self.agent_id, expected=True)
+        if stored is None:
             raise ArtifactNotFound(
                 f"the registration of {self.agent_id!r} was removed as soon as it was made"
             )
-        return self._registry.judge([enrolled])[0]
+        return self._registry.describe([stored])[0]
 
     def heartbeat(self) -> None:
         """Keep this agent alive for another `expiry` seconds.
@@ -291,15 +291,15 @@ class DistributedAgent(AgentDirectory, Closable):
         Raises: ArtifactNotFound when it is not registered (any more), Denied when another key has taken the id
         over, StorageError.
         """
-        self._require()
+        self._require_open()
         with self._mutex:
             if not self._registered:
                 raise ArtifactNotFound(
                     f"agent {self.agent_id!r} has not registered here; call register() first"
                 )
-            self._require_mine()
+            self._require_ownership()
             self._write_beat(self._advance())
-        self._summary.bring_in_old()
+        self._summary.merge_overdue()
 
     def start_heartbeat(self, interval: float | None = None) -> Self:
         """Send heartbeats from a background thread, registering the agent first if necessary.
@@ -312,27 +312,31 @@ class DistributedAgent(AgentDirectory, Closable):
         Returns:
             The agent itself.
         """
-        every = self.expiry / BEATS if interval is None else _seconds("interval", interval, 0.01, self.expiry)
-        self._require()
+        period = (
+            self.expiry / HEARTBEATS_PER_EXPIRY
+            if interval is None
+            else _check_seconds("interval", interval, 0.01, self.expiry)
+        )
+        self._require_open()
         if not self._registered:
             self.register()
         with self._mutex:
-            if self._heart is None or not self._heart.beating:
-                self._heart = HeartbeatThread(self.heartbeat, every, self.agent_id)
+            if self._heartbeat_thread is None or not self._heartbeat_thread.running:
+                self._heartbeat_thread = HeartbeatThread(self.heartbeat, period, self.agent_id)
         return self
 
     def stop_heartbeat(self) -> None:
         """Stop the heartbeats in the background. Idempotent."""
         with self._mutex:
-            heart, self._heart = self._heart, None
-        if heart is not None:
-            heart.stop(self.timeout)
+            thread, self._heartbeat_thread = self._heartbeat_thread, None
+        if thread is not None:
+            thread.stop(self.timeout)
 
     @property
     def heartbeat_error(self) -> Exception | None:
         """The error of the last heartbeat in the background; None when it succeeded."""
-        heart = self._heart
-        return None if heart is None else heart.last_error
+        thread = self._heartbeat_thread
+        return None if thread is None else thread.last_error
 
     def deregister(self) -> None:
         """Remove the registration: any key may then register the id. Results stay. Idempotent.
@@ -340,16 +344,16 @@ class DistributedAgent(AgentDirectory, Closable):
         Raises: ArtifactNotFound when this id is not registered, Denied when another key has registered it,
         StorageError, and the errors of locks.
         """
-        self._require()
+        self._require_open()
         self.stop_heartbeat()
-        with self._entering:
-            marker = self._registry.leave(self.agent_id, self._advance())
+        with self._registration_lock:
+            marker = self._registry.deregister(self.agent_id, self._advance())
             with self._mutex:
                 self._registered = False
                 with reported("remove the beat"):
                     self._files.beat(self.agent_id).unlink(missing_ok=True)
         if marker is not None:
-            self._summary.bring_in(marker)
+            self._summary.merge(marker)
 
     def publish_result(self, task_id: str, result: Mapping[str, Any]) -> dict[str, Any]:
         """Publish this agent's only result for a task, durably. Return it as `get_result` does.
@@ -358,11 +362,11 @@ class DistributedAgent(AgentDirectory, Closable):
         Raises: AlreadyPublished when it published another one, Denied when another key has registered this id,
         BadName, UnsupportedType, BadValue, LimitExceeded, StorageError.
         """
-        self._require()
+        self._require_open()
         check_name("task", task_id)
-        kept = as_json("a result", result, "max_result", MAX_RESULT)
-        self._clock.look()
-        found = self._results.publish(Result(task_id, self.agent_id, kept, iso(self._clock.wall())))
+        value = as_json("a result", result, "max_result", MAX_RESULT)
+        self._clock.refresh()
+        found = self._results.publish(Result(task_id, self.agent_id, value, iso(self._clock.wall())))
         return found.describe()
 
     # -- the rest ----------------------------------------------------------------------------------------
@@ -374,26 +378,26 @@ class DistributedAgent(AgentDirectory, Closable):
         self._files.locking.close()
 
     def __repr__(self) -> str:
-        heart = self._heart
+        thread = self._heartbeat_thread
         state = "closed" if self._closed else "registered" if self._registered else "not registered"
-        beating = ", beating" if heart is not None and heart.beating else ""
+        beating = ", beating" if thread is not None and thread.running else ""
         return f"<DistributedAgent {self.agent_id!r} in {self.shared_path}, {state}{beating}>"
 
     def __del__(self) -> None:
-        heart = getattr(self, "_heart", None)
-        if heart is not None and heart.beating:
+        thread = getattr(self, "_heartbeat_thread", None)
+        if thread is not None and thread.running:
             warnings.warn(f"{self!r} was not closed", ResourceWarning, source=self, stacklevel=2)
-            heart.stop(0)
+            thread.stop(0)
         files = getattr(self, "_files", None)
         if (locking := getattr(files, "locking", None)) is not None:
             locking.close()
 
-    def _require(self) -> None:
+    def _require_open(self) -> None:
         if self._closed:
             raise Closed(f"agent {self.agent_id!r} was closed; make another DistributedAgent")
-        super()._require()
+        super()._require_open()
 
-    def _require_mine(self) -> None:
+    def _require_ownership(self) -> None:
         found = self._registry.find(self.agent_id, expected=True)
         if found is None or found.registration.status != ACTIVE:
             self._registered = False
@@ -408,15 +412,15 @@ class DistributedAgent(AgentDirectory, Closable):
             )
 
     def _advance(self) -> int:
-        self._files.make(self._files.agents)
-        self._clock.look()
-        if self._clock.lost:
+        self._files.make_directory(self._files.agents)
+        self._clock.refresh()
+        if self._clock.missing:
             self._registry.catch_up()
         return self._clock.advance()
 
     def _write_beat(self, at: int) -> None:
         self._beat = Heartbeat(self._beat.instance, self._beat.count + 1, at)
-        note(self._files.beat(self.agent_id), self._beat.encode())
+        write_in_place(self._files.beat(self.agent_id), self._beat.encode())
 
     def _beat_if_registered(self) -> None:
         with self._mutex:
@@ -424,7 +428,7 @@ class DistributedAgent(AgentDirectory, Closable):
                 self._write_beat(self._advance())
 
 
-def _seconds(name: str, value: float, least: float, most: float) -> float:
-    if isinstance(value, bool) or not isinstance(value, int | float) or not least <= value <= most:
-        raise BadValue(f"{name} is a number of seconds from {least:g} to {most:g}, not {value!r}")
+def _check_seconds(name: str, value: float, minimum: float, maximum: float) -> float:
+    if isinstance(value, bool) or not isinstance(value, int | float) or not minimum <= value <= maximum:
+        raise BadValue(f"{name} is a number of seconds from {minimum:g} to {maximum:g}, not {value!r}")
     return float(value)

@@ -46,12 +46,12 @@ from laila.common.system.durable_files import (
 from laila.common.system.forks import unlocked_in_child
 from laila.errors import ArtifactNotFound, Denied, LailaError
 
-GRAIN = 50
+RESOLUTION = 50
 """Milliseconds: a value is published only when it is at least this much later than the current one."""
-_LOOKS = 0.1  # seconds between two looks while watching
-_APART = 1000
+_POLL_INTERVAL = 0.1  # seconds between two looks while watching
+_MAX_SKEW = 1000
 """Milliseconds by which the clocks of machines may differ that are set by NTP."""
-MOST = 10**14
+MAX_TIME = 10**14
 """A greater value (more than three thousand years) is invalid. Names and heartbeats have room for one more digit."""
 
 
@@ -67,105 +67,105 @@ class VolumeClock:
         self._one_clock = one_clock
         self._mutex = unlocked_in_child(threading.Lock())
         self._first = True
-        self._top = 0
+        self._highest_seen = 0
         """The highest value that was ever seen on the volume."""
         self._listed = 0
         """The highest value on the volume at the last look."""
         self._base, self._since = 0, 0.0
         """A value of the clock, and the local time at which it was reached or passed."""
-        self._ahead = 0
+        self._stopped_for = 0
         """Milliseconds for which the clock stood still, by trusted file times."""
         self._unconfirmed: int | None = None
         """The same by file times that may be wrong; below zero when they are certainly wrong. None: it is settled."""
-        self.stood = False
+        self.was_stopped = False
         """Whether `settle` found that the clock stood still, and moved it forward here by file times."""
 
-    def look(self) -> int:
+    def refresh(self) -> int:
         """Read the volume and return the current time in milliseconds. Raises StorageError."""
         with self._mutex:
             top = self._listed = self._highest()
             now = self._clock.now()
             if self._first:
-                self._first, self._top = False, top
+                self._first, self._highest_seen = False, top
                 self._base, self._since = max(top, self._base), now
-                self._weigh(top)
-            elif top > self._top:
-                self._top, self._unconfirmed = top, None
-                if self._ahead or top > self._reading(now):
-                    self._base, self._since, self._ahead = top, now, 0
-            return self._reading(now)
+                self._estimate_stopped_time(top)
+            elif top > self._highest_seen:
+                self._highest_seen, self._unconfirmed = top, None
+                if self._stopped_for or top > self._value_at(now):
+                    self._base, self._since, self._stopped_for = top, now, 0
+            return self._value_at(now)
 
     def now(self) -> int:
         """The current time in milliseconds, without reading the volume."""
         with self._mutex:
-            return 0 if self._first else self._reading(self._clock.now())
+            return 0 if self._first else self._value_at(self._clock.now())
 
     @property
-    def lost(self) -> bool:
+    def missing(self) -> bool:
         """Whether the last look found no value: there was no heartbeat yet, or the clock's files were removed."""
         return not self._listed
 
-    def at_least(self, value: int) -> None:
+    def advance_to(self, value: int) -> None:
         """Move the clock forward to a value that a heartbeat has; its file may have been removed."""
         with self._mutex:
             now = self._clock.now()
-            if MOST >= value > self._reading(now):
-                self._base, self._since, self._ahead = value, now, 0
+            if MAX_TIME >= value > self._value_at(now):
+                self._base, self._since, self._stopped_for = value, now, 0
 
     def advance(self) -> int:
         """Read the clock and publish the new time. Return it in milliseconds. Raises StorageError."""
-        now = max(self.look(), 1)
+        now = max(self.refresh(), 1)
         with self._mutex:
-            if self._listed and now < self._listed + GRAIN:
+            if self._listed and now < self._listed + RESOLUTION:
                 return now
             with reported(f"advance the clock {self._directory}"):
                 make_directory(self._directory, below=self._root)
                 flags = os.O_RDONLY | os.O_NOFOLLOW  # another node may be making the same value now
                 os.close(open_shared(self._directory / f"{now:015d}", flags))
-            self._sweep(self._top)
-            self._top = self._listed = max(now, self._top)
+            self._sweep(self._highest_seen)
+            self._highest_seen = self._listed = max(now, self._highest_seen)
         return now
 
     def settle(self, expiry: float) -> bool:
         """Find out whether the clock runs when file times may be wrong: wait until it moves, at most `expiry` seconds.
 
-        Return whether it had to wait. `stood` has the result. This happens only after the first look, and only on
+        Return whether it had to wait. `was_stopped` has the result. This happens only after the first look, and only on
         volumes whose file times several machines make.
         """
         with self._mutex:
-            still = self._unconfirmed
-        if still is None or 0 <= still <= expiry * 1000:
+            stopped_for = self._unconfirmed
+        if stopped_for is None or 0 <= stopped_for <= expiry * 1000:
             return False
-        end = time.monotonic() + (expiry / 2 if still > 0 else expiry)
+        end = time.monotonic() + (expiry / 2 if stopped_for > 0 else expiry)
         while time.monotonic() < end:
-            time.sleep(_LOOKS)
-            self.look()
+            time.sleep(_POLL_INTERVAL)
+            self.refresh()
             with self._mutex:
                 if self._unconfirmed is None:
                     return True
         with self._mutex:  # no heartbeats: nothing contradicts the file times
             if self._unconfirmed is not None:
-                self._ahead, self._unconfirmed, self.stood = max(self._unconfirmed, 0), None, True
+                self._stopped_for, self._unconfirmed, self.was_stopped = max(self._unconfirmed, 0), None, True
         return True
 
-    def _reading(self, now: float) -> int:
-        return self._base + self._ahead + int((now - self._since) * 1000)
+    def _value_at(self, now: float) -> int:
+        return self._base + self._stopped_for + int((now - self._since) * 1000)
 
-    def _weigh(self, top: int) -> None:
+    def _estimate_stopped_time(self, top: int) -> None:
         """At the first look, estimate from file times how long the clock has stood still."""
         if not top:
             return
         try:
-            made = (self._directory / f"{top:015d}").stat().st_mtime_ns
+            created = (self._directory / f"{top:015d}").stat().st_mtime_ns
         except FileNotFoundError:
             return  # swept meanwhile, so the clock runs
         if self._one_clock:
-            self._ahead = max(0, (_kernel_time() - made) // 1_000_000)
+            self._stopped_for = max(0, (_kernel_time() - created) // 1_000_000)
             return
         self._unconfirmed = -1
         with contextlib.suppress(OSError):  # a read-only volume: its current time cannot be read
-            still = (self._volume_time() - made) // 1_000_000
-            self._unconfirmed = 0 if -_APART < still < 0 else still
+            stopped_for = (self._volume_time() - created) // 1_000_000
+            self._unconfirmed = 0 if -_MAX_SKEW < stopped_for < 0 else stopped_for
 
     def _highest(self) -> int:
         try:
@@ -191,7 +191,7 @@ class VolumeClock:
 
 def _value_of(name: str) -> int:
     value = int(name) if len(name) == 15 and name.isascii() and name.isdigit() else 0
-    return value if value <= MOST else 0
+    return value if value <= MAX_TIME else 0
 
 
 def _kernel_time() -> int:
@@ -212,22 +212,22 @@ class HeartbeatThread:
         self.interval = interval
         self.last_error: LailaError | None = None
         self._beat = weakref.WeakMethod(beat)
-        self._over = threading.Event()
+        self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"laila-heart-{name}", daemon=True)
         self._thread.start()
 
     @property
-    def beating(self) -> bool:
-        return self._thread.is_alive() and not self._over.is_set()
+    def running(self) -> bool:
+        return self._thread.is_alive() and not self._stop.is_set()
 
     def stop(self, timeout: float) -> None:
         """Start no more heartbeats. Wait at most `timeout` seconds for one that is in progress."""
-        self._over.set()
+        self._stop.set()
         if self._thread is not threading.current_thread():
             self._thread.join(timeout)
 
     def _run(self) -> None:
-        while not self._over.wait(self.interval):
+        while not self._stop.wait(self.interval):
             beat = self._beat()
             if beat is None:
                 return
@@ -241,12 +241,12 @@ class HeartbeatThread:
             del beat  # else this thread would keep the agent's object alive between heartbeats
 
 
-def note(path: Path, data: bytes = b"", how: int = 0) -> None:
+def write_in_place(path: Path, data: bytes = b"", flags: int = 0) -> None:
     """Write a small file in place, without atomicity or fsync. Symbolic links are refused. Raises StorageError.
 
-    `how`: os.O_TRUNC for data that may be shorter than before.
+    `flags`: os.O_TRUNC for data that may be shorter than before.
     """
-    with reported(f"write {path}"), closing(open_shared(path, os.O_WRONLY | os.O_NOFOLLOW | how)) as file:
+    with reported(f"write {path}"), closing(open_shared(path, os.O_WRONLY | os.O_NOFOLLOW | flags)) as file:
         os.write(file, data)  # other clients of a network file system see it only after the close
 
 
@@ -266,8 +266,8 @@ class Heartbeat:
     at: int
 
     def encode(self) -> bytes:
-        words = f"laila beat 1 {self.instance} {self.count:015d} {self.at:015d}".encode("ascii")
-        return words + b" %08x\n" % zlib.crc32(words)
+        line = f"laila beat 1 {self.instance} {self.count:015d} {self.at:015d}".encode("ascii")
+        return line + b" %08x\n" % zlib.crc32(line)
 
     @classmethod
     def read(cls, path: Path) -> Heartbeat | None:
@@ -282,7 +282,7 @@ class Heartbeat:
             except FileNotFoundError:
                 return None
             found = _LINE.fullmatch(line)
-            if found is None or int(found[3]) > MOST:
+            if found is None or int(found[3]) > MAX_TIME:
                 continue
             if int(found[4], 16) == zlib.crc32(line[: found.start(4) - 1]):
                 return cls(found[1].decode(), int(found[2]), int(found[3]))

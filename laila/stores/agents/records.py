@@ -55,10 +55,10 @@ class Registration:
     @classmethod
     def parse(cls, text: str) -> Registration:
         """Parse a registration. Raises ValueError when the text is none or a field has a wrong type."""
-        table = {"registered_at": "", "status": "", "capabilities": [], **_object(text)}
-        if type(table["capabilities"]) is list:  # public MAIF programs may list other values than texts
-            table["capabilities"] = [str(one) for one in table["capabilities"]]
-        found = build(cls, table, "the text", others=True)
+        fields = {"registered_at": "", "status": "", "capabilities": [], **_object(text)}
+        if type(fields["capabilities"]) is list:  # public MAIF programs may list other values than texts
+            fields["capabilities"] = [str(value) for value in fields["capabilities"]]
+        found = build(cls, fields, "the text", others=True)
         if found.status not in (ACTIVE, GONE):
             raise ValueError(f"its status is {found.status!r}")
         if not all(0 <= number < math.inf for number in (found.expiry, found.at, found.sequence)):
@@ -100,27 +100,27 @@ def check_capabilities(capabilities: Iterable[str]) -> tuple[str, ...]:
         raise BadValue("capabilities are a list of names; put the one in brackets")
     found = tuple(sorted({check_name("capability", name) for name in capabilities}))
     if len(found) > MAX_CAPABILITIES:
-        raise _over("an agent's capabilities", "max_capabilities", MAX_CAPABILITIES, len(found))
+        raise _limit_error("an agent's capabilities", "max_capabilities", MAX_CAPABILITIES, len(found))
     return found
 
 
-def as_json(what: str, value: Mapping[str, Any], limit: str, most: int) -> dict[str, Any]:
+def as_json(what: str, value: Mapping[str, Any], limit: str, maximum: int) -> dict[str, Any]:
     """The value as JSON keeps it: tuples as lists, keys as texts. Raises UnsupportedType, BadValue, LimitExceeded."""
     if not isinstance(value, Mapping):
         raise UnsupportedType(f"{what} is a map with text keys, not {type(value).__name__}")
     data = json_bytes(what, dict(value), ensure_ascii=False)
-    if len(data) > most:
-        raise _over(f"{what}, {len(data)} bytes as JSON,", limit, most, len(data))
+    if len(data) > maximum:
+        raise _limit_error(f"{what}, {len(data)} bytes as JSON,", limit, maximum, len(data))
     check_keys(data)
-    kept: dict[str, Any] = json.loads(data)
-    return kept
+    decoded: dict[str, Any] = json.loads(data)
+    return decoded
 
 
-def _over(what: str, limit: str, most: int, got: int) -> LimitExceeded:
+def _limit_error(what: str, limit: str, maximum: int, got: int) -> LimitExceeded:
     return LimitExceeded(
-        f"{what} may have at most {most}; put more into an artifact and give its name here",
+        f"{what} may have at most {maximum}; put more into an artifact and give its name here",
         limit=limit,
-        allowed=most,
+        allowed=maximum,
         got=got,
     )
 

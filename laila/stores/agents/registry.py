@@ -32,7 +32,7 @@ from laila.errors import (
     Unsigned,
     UntrustedSigner,
 )
-from laila.stores.agents.liveness import Heartbeat, VolumeClock, note
+from laila.stores.agents.liveness import Heartbeat, VolumeClock, write_in_place
 from laila.stores.agents.records import ACTIVE, GONE, MAX_FORMER_KEYS, REGISTRATION, Registration, iso
 from laila.stores.agents.signed_files import BEAT_SUFFIX, AgentFiles, FencedHold, SignedFile
 from laila.stores.shared.store_directory import SUFFIX, names_in
@@ -48,20 +48,22 @@ def status_of(error: ArtifactError) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Enrolled:
+class SignedRegistration:
     """A trusted registration and its signed file."""
 
     registration: Registration
     signed: SignedFile
 
 
-def listed(agent_id: str, status: str, problem: str = "", enrolled: Enrolled | None = None) -> dict[str, Any]:
+def describe_agent(
+    agent_id: str, status: str, problem: str = "", stored: SignedRegistration | None = None
+) -> dict[str, Any]:
     """An agent as listings show it: a map with the keys that public MAIF programs use, and more."""
     found: dict[str, Any] = {"agent_id": agent_id, "status": status, "capabilities": [], "metadata": {}}
     unknown = ("registered_at", "last_seen", "age", "expiry", "node", "host", "pid", "signed_by", "signer")
     found |= dict.fromkeys(unknown)
-    if enrolled is not None:
-        registration, signed = asdict(enrolled.registration), enrolled.signed
+    if stored is not None:
+        registration, signed = asdict(stored.registration), stored.signed
         found |= {name: registration[name] or None for name in ("expiry", "node", "host", "pid")}
         found |= {name: registration[name] for name in ("registered_at", "metadata")}
         found |= {"capabilities": list(registration["capabilities"])}
@@ -76,10 +78,10 @@ class AgentRegistry:
         self._files = files
         self._clock = clock
         self._seen: dict[str, int] = {}
-        self.own_beat: Callable[[], Callable[[], None] | None] = lambda: None
+        self.own_heartbeat: Callable[[], Callable[[], None] | None] = lambda: None
         """Returns the heartbeat of the agent in this process, which it must send when the clock had stood still."""
 
-    def find(self, agent_id: str, *, expected: bool = False) -> Enrolled | None:
+    def find(self, agent_id: str, *, expected: bool = False) -> SignedRegistration | None:
         """The registration of an agent; None when there is none.
 
         Raises: UntrustedSigner, Unsigned, ArtifactCorrupt, RolledBack (a newer one was seen before),
@@ -103,7 +105,7 @@ class AgentRegistry:
                 path=str(path),
             )
         self._seen[agent_id] = registration.sequence
-        return Enrolled(registration, signed)
+        return SignedRegistration(registration, signed)
 
     def keys(self, agent_id: str) -> frozenset[str]:
         """The keys (hex) that may sign for an agent; none when it has no trusted registration."""
@@ -116,39 +118,39 @@ class AgentRegistry:
     def all(self) -> list[dict[str, Any]]:
         """Every agent that has a registration of its own. Raises StorageError."""
         found: list[dict[str, Any]] = []
-        enrolled: list[Enrolled] = []
+        stored: list[SignedRegistration] = []
         for agent_id in names_in(self._files.agents, SUFFIX):
             try:
-                one = self.find(agent_id, expected=True)
+                agent = self.find(agent_id, expected=True)
             except ArtifactError as error:
-                found.append(listed(agent_id, status_of(error), str(error)))
+                found.append(describe_agent(agent_id, status_of(error), str(error)))
             else:
-                enrolled += [one] if one is not None else []
-        return found + self.judge(enrolled)
+                stored += [agent] if agent is not None else []
+        return found + self.describe(stored)
 
-    def judge(self, agents: list[Enrolled]) -> list[dict[str, Any]]:
+    def describe(self, agents: list[SignedRegistration]) -> list[dict[str, Any]]:
         """The agents with their status and the age of their last heartbeats. Raises StorageError."""
         ages = self._ages(agents)
-        lively = [one.registration for one in agents if one.registration.status != GONE]
-        doubtful = [one.expiry for one in lively if ages[one.agent_id] < one.expiry]
-        if doubtful and self._clock.settle(max(doubtful)):
-            if self._clock.stood and (beat := self.own_beat()) is not None:
+        not_gone = [agent.registration for agent in agents if agent.registration.status != GONE]
+        expiries = [agent.expiry for agent in not_gone if ages[agent.agent_id] < agent.expiry]
+        if expiries and self._clock.settle(max(expiries)):
+            if self._clock.was_stopped and (beat := self.own_heartbeat()) is not None:
                 beat()
             ages = self._ages(agents)
         found, wall = [], self._clock.wall()
-        for one in agents:
-            registration, age = one.registration, ages[one.registration.agent_id]
+        for agent in agents:
+            registration, age = agent.registration, ages[agent.registration.agent_id]
             status = ACTIVE if age < registration.expiry else EXPIRED
             status = GONE if registration.status == GONE else status
             times = {"age": round(age, 3), "last_seen": iso(wall - age)}
-            found.append(listed(registration.agent_id, status, enrolled=one) | times)
+            found.append(describe_agent(registration.agent_id, status, stored=agent) | times)
         return found
 
-    def _ages(self, agents: list[Enrolled]) -> dict[str, float]:
+    def _ages(self, agents: list[SignedRegistration]) -> dict[str, float]:
         """Seconds since each agent's last heartbeat."""
-        last = {one.registration.agent_id: self._last(one.registration) for one in agents}
-        self._clock.look()
-        self._clock.at_least(max(last.values(), default=0))
+        last = {agent.registration.agent_id: self._last_alive(agent.registration) for agent in agents}
+        self._clock.refresh()
+        self._clock.advance_to(max(last.values(), default=0))
         now = self._clock.now()
         return {agent_id: max(0, now - at) / 1000 for agent_id, at in last.items()}
 
@@ -156,9 +158,9 @@ class AgentRegistry:
         """Set the clock to the newest heartbeat, for when the clock's files are missing. Raises StorageError."""
         for agent_id in names_in(self._files.agents, BEAT_SUFFIX):
             beat = Heartbeat.read(self._files.beat(agent_id))
-            self._clock.at_least(0 if beat is None else beat.at)
+            self._clock.advance_to(0 if beat is None else beat.at)
 
-    def _last(self, registration: Registration) -> int:
+    def _last_alive(self, registration: Registration) -> int:
         """The last time, by the volume's clock, at which the agent was certainly alive."""
         if registration.status == GONE:
             return registration.at
@@ -167,33 +169,33 @@ class AgentRegistry:
 
     # -- writing, by an agent ----------------------------------------------------------------------------
 
-    def enter(self, wanted: Registration) -> str:
-        """Register. Return the marker of the registration. `wanted.at` is the current time.
+    def register(self, registration: Registration) -> str:
+        """Register. Return the marker of the registration. `registration.at` is the current time.
 
         Raises: Denied when another key owns the id, LockTimeout, LockLost, LockUnavailable, StorageError.
         """
-        path = self._files.registration(wanted.agent_id)
-        if not path.exists() and (entered := self._write(None, wanted, None)) is not None:
-            return entered
-        with self._files.take(f"the registration of {wanted.agent_id}", path) as turn:
+        path = self._files.registration(registration.agent_id)
+        if not path.exists() and (marker := self._write(None, registration, None)) is not None:
+            return marker
+        with self._files.lock(f"the registration of {registration.agent_id}", path) as hold:
             for _ in range(_ATTEMPTS):
-                before = self._standing(turn, wanted.agent_id)
+                before = self._current(hold, registration.agent_id)
                 if before is not None:
-                    self._refuse_other(before)
-                if (entered := self._write(turn, wanted, before)) is not None:
-                    return entered
+                    self._require_available(before)
+                if (marker := self._write(hold, registration, before)) is not None:
+                    return marker
         raise StorageError(
             f"another process keeps putting untrusted files at {path}; check the permissions there"
         )
 
-    def leave(self, agent_id: str, at: int) -> str | None:
+    def deregister(self, agent_id: str, at: int) -> str | None:
         """Deregister. Return the marker, or None when the agent had deregistered before.
 
-        Raises: ArtifactNotFound, Denied, and as `enter`.
+        Raises: ArtifactNotFound, Denied, and as `register`.
         """
         path = self._files.registration(agent_id)
-        with self._files.take(f"the registration of {agent_id}", path) as turn:
-            before = self._standing(turn, agent_id)
+        with self._files.lock(f"the registration of {agent_id}", path) as hold:
+            before = self._current(hold, agent_id)
             if before is None:
                 raise ArtifactNotFound(f"agent {agent_id!r} is not registered in {self._files.root}")
             if before.signed.signer != self._files.own_key:
@@ -202,49 +204,53 @@ class AgentRegistry:
                 )
             if before.registration.status == GONE:
                 return None
-            return self._write(turn, replace(before.registration, status=GONE, at=at), before)
+            return self._write(hold, replace(before.registration, status=GONE, at=at), before)
 
-    def _standing(self, turn: FencedHold, agent_id: str) -> Enrolled | None:
+    def _current(self, hold: FencedHold, agent_id: str) -> SignedRegistration | None:
         """The current registration. A damaged or untrusted one is moved to quarantine."""
         try:
             return self.find(agent_id, expected=True)
         except ArtifactError as error:
-            turn.set_aside(self._files.registration(agent_id), error)
+            hold.quarantine(self._files.registration(agent_id), error)
             return None
 
-    def _refuse_other(self, before: Enrolled) -> None:
+    def _require_available(self, before: SignedRegistration) -> None:
         registration, signed = before.registration, before.signed
         if signed.signer == self._files.own_key or registration.status != ACTIVE:
             return
-        if self.judge([before])[0]["status"] == ACTIVE:
+        if self.describe([before])[0]["status"] == ACTIVE:
             raise Denied(
                 f"agent {registration.agent_id!r} is registered by another key, of node {signed.node_id}, and alive; "
                 f"choose another id, or wait until it deregisters or has not beaten for {registration.expiry:g} s"
             )
 
-    def _write(self, turn: FencedHold | None, wanted: Registration, before: Enrolled | None) -> str | None:
+    def _write(
+        self, hold: FencedHold | None, registration: Registration, before: SignedRegistration | None
+    ) -> str | None:
         """Write the version that follows `before`, or the first one, and return its marker.
 
         None when another first one is there already.
         """
         former = () if before is None else (*before.registration.former_keys, before.signed.signer)
         others = tuple(dict.fromkeys(key for key in former if key != self._files.own_key))
-        last = max(wanted.at, 0 if before is None else before.registration.sequence)
-        wanted = replace(wanted, sequence=last + 1, former_keys=others[-MAX_FORMER_KEYS:])
-        agent_id, files = wanted.agent_id, self._files
+        last = max(registration.at, 0 if before is None else before.registration.sequence)
+        registration = replace(registration, sequence=last + 1, former_keys=others[-MAX_FORMER_KEYS:])
+        agent_id, files = registration.agent_id, self._files
         artifact = create_maif(agent_id_of(agent_id))
-        artifact.add_text(wanted.text(), title=f"{REGISTRATION}: {agent_id}")
-        parent, fence = "" if before is None else before.signed.root, 0 if turn is None else turn.fence
-        artifact.name_as(agent_id, sequence=wanted.sequence, parent=parent, fence=fence)
+        artifact.add_text(registration.text(), title=f"{REGISTRATION}: {agent_id}")
+        parent, fence = "" if before is None else before.signed.root, 0 if hold is None else hold.fence
+        artifact.name_as(agent_id, sequence=registration.sequence, parent=parent, fence=fence)
         path, data = files.registration(agent_id), artifact.to_bytes(key=files.signer)
-        marker = files.pending / f"{agent_id}.{wanted.sequence}"  # for the summary; the id was checked above
-        files.make(files.pending)
-        note(marker)
+        marker = (
+            files.pending / f"{agent_id}.{registration.sequence}"
+        )  # for the summary; the id was checked above
+        files.make_directory(files.pending)
+        write_in_place(marker)
         if before is not None:
-            assert turn is not None  # existing files are replaced under the lock
-            turn.replace(path, data)
+            assert hold is not None  # existing files are replaced under the lock
+            hold.replace(path, data)
             return marker.name
-        if not files.add(path, data, turn):
+        if not files.add(path, data, hold):
             return None
         with reported(f"make {path} durable"):
             sync_directory(path.parent)

@@ -80,19 +80,19 @@ class Results:
         StorageError.
         """
         path = self._files.first_result(task_id)
-        first = self.look(path, task_id)
+        first = self.read(path, task_id)
         if first is not None and first.error is None:
-            return self._not_replaced(first, path)
-        others = self.each(task_id)
-        trusted = [(one.signed.created, one.result.agent_id, one) for one in others if one.signed]
+            return self._prefer_own_file(first, path)
+        others = self.by_agent(task_id)
+        trusted = [(file.signed.created, file.result.agent_id, file) for file in others if file.signed]
         if trusted:
-            return min(trusted, key=lambda one: one[:2])[2]
+            return min(trusted, key=lambda file: file[:2])[2]
         for bad in (first, *others):
             if bad is not None and bad.error is not None:
                 raise bad.error
         return None
 
-    def _not_replaced(self, first: ResultFile, path: Path) -> ResultFile:
+    def _prefer_own_file(self, first: ResultFile, path: Path) -> ResultFile:
         """The agent's own result file, if a public MAIF program has replaced the file `path`; else `first`."""
         try:
             own = self._files.result(first.result.task_id, first.result.agent_id)
@@ -100,26 +100,26 @@ class Results:
             return first
         if _same_file(own, path):
             return first
-        found = self.look(own, first.result.task_id, first.result.agent_id)
+        found = self.read(own, first.result.task_id, first.result.agent_id)
         return first if found is None or found.error else found
 
     def of_task(self, task_id: str) -> list[ResultFile]:
         """The results of all agents for a task, the first one first. Raises StorageError."""
-        each = self.each(task_id)
+        files = self.by_agent(task_id)
         path = self._files.first_result(task_id)
-        for one in each:
-            if _same_file(path, self._files.result(task_id, one.result.agent_id)):
-                return [one, *(other for other in each if other is not one)]
-        first = self.look(path, task_id)
+        for file in files:
+            if _same_file(path, self._files.result(task_id, file.result.agent_id)):
+                return [file, *(other for other in files if other is not file)]
+        first = self.read(path, task_id)
         if first is None:
-            return each
-        return [first, *(one for one in each if one.error or one.result != first.result)]
+            return files
+        return [first, *(file for file in files if file.error or file.result != first.result)]
 
-    def each(self, task_id: str) -> list[ResultFile]:
+    def by_agent(self, task_id: str) -> list[ResultFile]:
         """The results in the task's own directory, by agent."""
         names = names_in(self._files.task(task_id), SUFFIX)
-        found = [self.look(self._files.result(task_id, name), task_id, name) for name in names]
-        return [one for one in found if one is not None]
+        found = [self.read(self._files.result(task_id, name), task_id, name) for name in names]
+        return [file for file in found if file is not None]
 
     def tasks(self) -> list[str]:
         """Every task that has a result, sorted. Raises StorageError."""
@@ -128,7 +128,7 @@ class Results:
             found.update(names_in(self._files.by_agent / shard))
         return sorted(found)
 
-    def look(self, path: Path, task_id: str, agent_id: str = "") -> ResultFile | None:
+    def read(self, path: Path, task_id: str, agent_id: str = "") -> ResultFile | None:
         """The result in one file; None when there is no file. `agent_id` empty: of any agent. Raises StorageError."""
         try:
             signed = self._files.read(path)
@@ -169,50 +169,50 @@ class Results:
                 f"agent {result.agent_id!r} is registered under another key than this one's, so no reader would trust "
                 "its result; publish under another id, or with that key"
             )
-        self._files.make(path.parent)
-        found = self._before(path, result)
+        self._files.make_directory(path.parent)
+        found = self._existing(path, result)
         if found is None:
             self._files.add(path, self._encode(result))
-            found = self.look(path, result.task_id, result.agent_id)
+            found = self.read(path, result.task_id, result.agent_id)
         if found is None or found.error:
             raise StorageError(f"{path} was removed or changed as soon as it was published; find the cause")
         _require_same(found, result)
-        self._name_first(path, result.task_id)
+        self._link_as_first(path, result.task_id)
         with reported(f"make {path} durable"):
             sync_directory(path.parent)
             sync_directory(self._files.results)
         return found
 
-    def _before(self, path: Path, result: Result) -> ResultFile | None:
+    def _existing(self, path: Path, result: Result) -> ResultFile | None:
         """The result that this agent published before. A damaged or untrusted file is moved to quarantine.
 
         Raises AlreadyPublished also for another result that a public MAIF program published for this agent.
         """
-        first = self.look(self._files.first_result(result.task_id), result.task_id)
+        first = self.read(self._files.first_result(result.task_id), result.task_id)
         if first is not None and not first.error and first.result.agent_id == result.agent_id:
             _require_same(first, result)
-        own = self.look(path, result.task_id, result.agent_id)
+        own = self.read(path, result.task_id, result.agent_id)
         if own is not None and own.error:
-            self._set_aside(path, result.task_id, result.agent_id)
+            self._quarantine(path, result.task_id, result.agent_id)
             return None
         return own
 
-    def _set_aside(self, path: Path, task_id: str, agent_id: str = "") -> None:
-        with self._files.take("a damaged result", path) as turn:
-            found = self.look(path, task_id, agent_id)
+    def _quarantine(self, path: Path, task_id: str, agent_id: str = "") -> None:
+        with self._files.lock("a damaged result", path) as hold:
+            found = self.read(path, task_id, agent_id)
             if found is not None and found.error:
-                turn.set_aside(path, found.error)
+                hold.quarantine(path, found.error)
 
-    def _name_first(self, path: Path, task_id: str) -> None:
+    def _link_as_first(self, path: Path, task_id: str) -> None:
         """Link the result to `results/<task>.maif`, if that file is missing, damaged or unsigned."""
         first = self._files.first_result(task_id)
         for _ in range(2):
             if self._files.add_name(path, first):
                 return
-            found = self.look(first, task_id)
+            found = self.read(first, task_id)
             if found is None or found.status not in _BROKEN:
                 return
-            self._set_aside(first, task_id)
+            self._quarantine(first, task_id)
 
     def _encode(self, result: Result) -> bytes:
         artifact = create_maif(agent_id_of(f"{RESULT.lower()}-{result.task_id}"))

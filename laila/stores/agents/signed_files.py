@@ -69,13 +69,13 @@ from laila.errors import ArtifactCorrupt, ArtifactError, ArtifactNotFound, LockL
 from laila.stores.shared.certificate_file import CertificateFile
 from laila.stores.shared.store_directory import SUFFIX, StoreDirectory
 from laila.stores.shared.store_locks import StoreLocks
-from laila.stores.shared.version_reader import head_of, settled
+from laila.stores.shared.version_reader import head_of, retry_transient
 
 if TYPE_CHECKING:
     from laila.locks import Hold
 
 log = logging.getLogger("laila.stores.agents")
-ABANDONED = 3_600_000
+ABANDONED_AFTER = 3_600_000
 """Milliseconds by the volume's clock after which the writer of an unfinished file counts as dead."""
 _NO_LINKS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
 BEAT_SUFFIX = ".beat"
@@ -84,7 +84,7 @@ Record = TypeVar("Record")
 MAX_FILE = 32 << 20
 """The largest registration or result, in bytes; a summary may be larger."""
 MAX_SUMMARY = 1 << 30
-_REMEMBERED, _REMEMBERED_SIZE = 20_000, 16 << 10
+_MAX_CACHED_FILES, _MAX_CACHED_SIZE = 20_000, 16 << 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ class Text:
 
 @dataclass(frozen=True, slots=True)
 class SignedFile(Versioned):
-    """A verified file. `digest`: the footer's SHA-256 (hex); `why`: why `signer` (hex) is trusted, or empty."""
+    """A verified file. `digest`: the footer's SHA-256 (hex); `trust_reason`: why `signer` (hex) is trusted, or empty."""
 
     texts: tuple[Text, ...]
     signer: str
@@ -106,7 +106,7 @@ class SignedFile(Versioned):
     digest: str
     created: float
     """Seconds of the epoch by the signer's clock; only used to order results."""
-    why: str = ""
+    trust_reason: str = ""
 
     @property
     def node_id(self) -> str:
@@ -115,7 +115,7 @@ class SignedFile(Versioned):
     @property
     def signed_by(self) -> str:
         """For people: the node, and why it is trusted."""
-        return f"node {self.node_id}, {self.why or 'not trusted'}"
+        return f"node {self.node_id}, {self.trust_reason or 'not trusted'}"
 
     def record(self, parse: Callable[[str], Record], path: Path) -> Record:
         """The first text, parsed. Raises ArtifactCorrupt when `parse` raises ValueError."""
@@ -130,7 +130,7 @@ class SignedFile(Versioned):
 class AgentFiles(StoreDirectory):
     """The files of one directory, for a reader that trusts the keys in `trust`. Safe under threads.
 
-    A missing directory is made, or with `make=False` refused. Methods that write need `may_write` first.
+    A missing directory is made, or with `make=False` refused. Methods that write need `enable_writing` first.
     Raises StorageError, ArtifactNotFound.
     """
 
@@ -138,8 +138,8 @@ class AgentFiles(StoreDirectory):
     """Signs the files that this program writes."""
     locking: StoreLocks
 
-    def __init__(self, shared_path: str | os.PathLike[str], trust: TrustSet, *, make: bool = True) -> None:
-        if not make and not Path(shared_path).is_dir():
+    def __init__(self, shared_path: str | os.PathLike[str], trust: TrustSet, *, create: bool = True) -> None:
+        if not create and not Path(shared_path).is_dir():
             raise ArtifactNotFound(
                 f"{os.fspath(shared_path)} is no directory; give the one that the agents share"
             )
@@ -152,13 +152,13 @@ class AgentFiles(StoreDirectory):
             self.new = self.agents / ".new"
             self.results = self.root / "results"
             self.by_agent = self.results / ".by-agent"
-            self.set_aside = self.root / ".laila" / "set-aside"
+            self.quarantine_dir = self.root / ".laila" / "set-aside"
             refuse_links(self.agents, self.clock, self.pending, self.new)
-            refuse_links(self.results, self.by_agent, self.set_aside)
+            refuse_links(self.results, self.by_agent, self.quarantine_dir)
         self.trust = trust.with_certificate_source(CertificateFile(self.root).read)
         self._known: dict[bytes, SignedFile] = {}
 
-    def may_write(self, signer: Signer, locking: StoreLocks, now: Callable[[], int]) -> None:
+    def enable_writing(self, signer: Signer, locking: StoreLocks, now: Callable[[], int]) -> None:
         """Allow the methods that write. `now` returns milliseconds by the volume's clock."""
         self.signer, self.locking, self._now = signer, locking, now
 
@@ -167,7 +167,7 @@ class AgentFiles(StoreDirectory):
         """The public key that signs the files that this program writes, hex."""
         return self.signer.public_key.hex()
 
-    def make(self, directory: Path) -> None:
+    def make_directory(self, directory: Path) -> None:
         """Make a directory, durably. Raises StorageError."""
         self.require()
         self.format.write()
@@ -194,61 +194,65 @@ class AgentFiles(StoreDirectory):
     # -- reading -----------------------------------------------------------------------------------------
 
     def read(
-        self, path: Path, *, most: int = MAX_FILE, expected: bool = False, strangers: bool = False
+        self, path: Path, *, max_size: int = MAX_FILE, expected: bool = False, untrusted_ok: bool = False
     ) -> SignedFile | None:
         """The file at `path`; None when there is none. `expected`: the file was seen before, so retry if it is missing.
-        `strangers`: accept untrusted signers too, for listings; `why` is empty then.
+        `untrusted_ok`: accept untrusted signers too, for listings; `trust_reason` is empty then.
 
-        Raises: NotAnArtifact, UnsupportedVersion, ArtifactCorrupt (also for more than `most` bytes), Unsigned,
+        Raises: NotAnArtifact, UnsupportedVersion, ArtifactCorrupt (also for more than `max_size` bytes), Unsigned,
         UntrustedSigner, StorageError.
         """
-        attempt = partial(InputBuffer.open, path, read_up_to=most, most=most)
+        attempt = partial(InputBuffer.open, path, read_up_to=max_size, max_size=max_size)
         try:
             with reported_unless_missing(f"read {path}"):
-                source = settled(attempt, one_kernel=self.mount.one_kernel, missing=expected)
+                source = retry_transient(attempt, one_kernel=self.mount.one_kernel, retry_missing=expected)
         except FileNotFoundError:
             return None
         known = self._verified(source)
         key, version = bytes.fromhex(known.signer), known.version
-        if not strangers:
-            raise_for(untrusted(self.trust, key, version, who=f"node {known.node_id} with "), str(path), key)
-        why = self.trust.trusts(key, None if version is None else version.certificate)
-        return replace(known, why=why or "")
+        if not untrusted_ok:
+            raise_for(
+                untrusted(self.trust, key, version, signer_label=f"node {known.node_id} with "),
+                str(path),
+                key,
+            )
+        trust_reason = self.trust.trusts(key, None if version is None else version.certificate)
+        return replace(known, trust_reason=trust_reason or "")
 
     def _verified(self, source: InputBuffer) -> SignedFile:
         digest = hashlib.sha256(source.view(0, source.size)).digest()
         known = self._known.get(digest)
         if known is None:
             known = _verify(source)
-            if source.size <= _REMEMBERED_SIZE:
-                if len(self._known) >= _REMEMBERED:
+            if source.size <= _MAX_CACHED_SIZE:
+                if len(self._known) >= _MAX_CACHED_FILES:
                     self._known.clear()
                 self._known[digest] = known
         return known
 
     # -- writing -----------------------------------------------------------------------------------------
 
-    def take(self, purpose: str, path: Path) -> FencedHold:
+    def lock(self, purpose: str, path: Path) -> FencedHold:
         """The lock to replace `path`. Raises LockTimeout (names the holder), LockUnavailable, StorageError."""
         claimed = self.locking.claim(SUMMARY, purpose, lambda: _fence(path))
         assert claimed is not None
         return FencedHold(self, *claimed)
 
-    def take_if_free(self, purpose: str, path: Path) -> FencedHold | None:
-        """`take` without waiting; None when another holder has the lock."""
+    def try_lock(self, purpose: str, path: Path) -> FencedHold | None:
+        """`lock` without waiting; None when another holder has the lock."""
         claimed = self.locking.claim(SUMMARY, purpose, lambda: _fence(path), wait=False)
         return None if claimed is None else FencedHold(self, *claimed)
 
-    def add(self, path: Path, data: bytes, turn: FencedHold | None = None) -> bool:
+    def add(self, path: Path, data: bytes, hold: FencedHold | None = None) -> bool:
         """Publish a new file. Return False when there is one at `path`. The caller syncs the directory.
 
-        On a file system without hard links this needs the lock: `turn`, if the caller holds it. Raises StorageError,
+        On a file system without hard links this needs the lock: `hold`, if the caller holds it. Raises StorageError,
         and the errors of the lock.
         """
         with self.new_file(data) as file:
-            if (placed := _link(file.path, path)) is not None:
-                return placed
-            with contextlib.nullcontext(turn) if turn else self.take("a new file", path) as held:
+            if (linked := _link(file.path, path)) is not None:
+                return linked
+            with contextlib.nullcontext(hold) if hold else self.lock("a new file", path) as held:
                 if path.exists():
                     return False
                 held.publish(file, path)
@@ -256,8 +260,8 @@ class AgentFiles(StoreDirectory):
 
     def add_name(self, path: Path, new: Path) -> bool:
         """Give a file a second name, or a copy where there are no hard links. Otherwise as `add`."""
-        if (placed := _link(path, new)) is not None:
-            return placed
+        if (linked := _link(path, new)) is not None:
+            return linked
         with reported(f"copy {path}"):
             data = b"" if new.exists() else path.read_bytes()
         return bool(data) and self.add(new, data)
@@ -276,7 +280,7 @@ class AgentFiles(StoreDirectory):
 
     def sweep(self) -> None:
         """Remove the unfinished files of dead writers."""
-        oldest = self._now() - ABANDONED
+        oldest = self._now() - ABANDONED_AFTER
         with contextlib.suppress(OSError):  # the next sweep tries again
             for path in self.new.iterdir():
                 if path.name[:15].isdigit() and int(path.name[:15]) < oldest:
@@ -294,7 +298,7 @@ class FencedHold(Closable):
     def close(self) -> None:
         self._hold.release()
 
-    def guard(self, path: Path) -> None:
+    def check(self, path: Path) -> None:
         """Raise LockLost when the lock was lost, or a holder with a greater fencing token has replaced `path`."""
         self._hold.check()
         if (fence := _fence(path)) > self.fence:
@@ -311,21 +315,21 @@ class FencedHold(Closable):
         """`replace` by a file that was written already."""
         with self._files.locking.gate(SUMMARY):
             self._files.require()
-            self.guard(path)
+            self.check(path)
             check()
             with contextlib.suppress(OSError):  # other users may read the old file; or there is none
                 file.path.chmod(stat.S_IMODE(file.path.stat().st_mode | path.stat().st_mode))
             with reported(f"publish {path}"):
                 file.publish(path)
 
-    def set_aside(self, path: Path, why: ArtifactError) -> None:
+    def quarantine(self, path: Path, why: ArtifactError) -> None:
         """Move a file that failed verification to quarantine, durably. Raises LockLost, StorageError."""
-        self.guard(path)
-        kept = self._files.set_aside / f"{path.name}.{uuid.uuid4().hex[:8]}"
+        self.check(path)
+        target = self._files.quarantine_dir / f"{path.name}.{uuid.uuid4().hex[:8]}"
         with reported(f"set {path} aside"):
-            make_directory(kept.parent, below=self._files.root)
-            if move_durably(path, kept):
-                log.warning("%s was in the way and is kept as %s: %s", path, kept, why)
+            make_directory(target.parent, below=self._files.root)
+            if move_durably(path, target):
+                log.warning("%s was in the way and is kept as %s: %s", path, target, why)
 
 
 def _verify(source: InputBuffer) -> SignedFile:

@@ -7,9 +7,9 @@ The format cannot append: to add a text, the whole file is written, hashed and s
 marker, an empty file named after agent and sequence, and the next holder of the lock takes all markers into one new
 version (a group commit). An agent whose marker is gone is in the summary, and need not write.
 
-While the summary is small, `bring_in` returns only when the summary has the registration. A larger one is rewritten
+While the summary is small, `merge` returns only when the summary has the registration. A larger one is rewritten
 only when the pending registrations are at least a quarter of it, so that the bytes written grow with the number of
-agents and not with its square. Heartbeats take in the rest (`bring_in_old`): each takes in the registrations that were
+agents and not with its square. Heartbeats take in the rest (`merge_overdue`): each takes in the registrations that were
 pending at the one before it. So public MAIF programs see a new agent at once among a few hundred, and after about two
 heartbeats among thousands.
 
@@ -34,11 +34,11 @@ from laila.artifacts import create_maif
 from laila.artifacts.layout import unpack_file_header
 from laila.common.system.durable_files import reported, reported_unless_missing
 from laila.errors import ArtifactError, BadName
-from laila.stores.agents.liveness import VolumeClock, note
+from laila.stores.agents.liveness import VolumeClock, write_in_place
 from laila.stores.agents.records import ACTIVE, GONE, REGISTRATION, Registration
-from laila.stores.agents.registry import AgentRegistry, Enrolled, listed, status_of
+from laila.stores.agents.registry import AgentRegistry, SignedRegistration, describe_agent, status_of
 from laila.stores.agents.signed_files import (
-    ABANDONED,
+    ABANDONED_AFTER,
     MAX_SUMMARY,
     SUMMARY,
     AgentFiles,
@@ -51,10 +51,10 @@ from laila.stores.shared.version_reader import head_of
 
 AUTHOR = "agent-states"
 """The agent id with which public MAIF programs create the file."""
-AT_ONCE = 256
+IMMEDIATE_LIMIT = 256
 """Blocks up to which each registration is in the summary when `register` returns."""
-SHARE = 4
-_NOTE = ".summary"
+REWRITE_DIVISOR = 4
+_DIGEST_FILE = ".summary"
 _ATTEMPTS = 5  # a program that takes no lock may save between the last check and the rename
 
 
@@ -98,88 +98,90 @@ class Summary:
         self._last = Contents()
         self._pending_before: frozenset[str] = frozenset()
 
-    def read(self, *, strangers: bool = False) -> Contents:
-        """The current contents; empty when there is no summary. `strangers`: accept an untrusted signer too, for
+    def read(self, *, untrusted_ok: bool = False) -> Contents:
+        """The current contents; empty when there is no summary. `untrusted_ok`: accept an untrusted signer too, for
         listings.
 
         Raises: UntrustedSigner, Unsigned, ArtifactCorrupt, NotAnArtifact, UnsupportedVersion, StorageError.
         """
-        signed = self._files.read(self._files.summary, most=MAX_SUMMARY, strangers=strangers)
+        signed = self._files.read(self._files.summary, max_size=MAX_SUMMARY, untrusted_ok=untrusted_ok)
         if signed is None:
             return Contents()
         if self._last.signed != signed:
             self._last = Contents.of(signed)
         return self._last
 
-    def others(self, ours: set[str]) -> Iterator[dict[str, Any]]:
-        """Agents that public MAIF programs registered, without `ours`. Raises StorageError.
+    def foreign_agents(self, known: set[str]) -> Iterator[dict[str, Any]]:
+        """Agents that public MAIF programs registered, without `known`. Raises StorageError.
 
         They send no heartbeats, so the status in their text counts.
         """
         try:
-            contents = self.read(strangers=True)
+            contents = self.read(untrusted_ok=True)
         except ArtifactError as error:
-            yield listed("", status_of(error), str(error))
+            yield describe_agent("", status_of(error), str(error))
             return
         for registration in contents.foreign:
-            if registration.agent_id in ours:
+            if registration.agent_id in known:
                 continue
             assert contents.signed is not None  # content comes only from a signed file
             status = GONE if registration.status == GONE else ACTIVE
             problem = ""
-            if not contents.signed.why:
+            if not contents.signed.trust_reason:
                 status = "untrusted"
                 problem = f"{self._files.summary} was signed by {contents.signed.signed_by}"
-            yield listed(registration.agent_id, status, problem, Enrolled(registration, contents.signed))
+            yield describe_agent(
+                registration.agent_id, status, problem, SignedRegistration(registration, contents.signed)
+            )
 
     # -- writing, by an agent ----------------------------------------------------------------------------
 
-    def bring_in(self, marker: str) -> None:
+    def merge(self, marker: str) -> None:
         """Take in this registration and all others that are pending, unless a large summary is not due for a rewrite.
 
         Raises: LockTimeout, LockLost, LockUnavailable, StorageError. The registration is valid nevertheless.
         """
         if not self._due():
             return
-        with self._files.take("agent_states.maif", self._files.summary) as turn:
+        with self._files.lock("agent_states.maif", self._files.summary) as hold:
             if (self._files.pending / marker).exists() and self._due():
-                self._rewrite(turn)
+                self._rewrite(hold)
 
-    def bring_in_old(self) -> None:
-        """Take in the registrations that were pending at the last call, if the lock is free. Raises as `bring_in`."""
+    def merge_overdue(self) -> None:
+        """Take in the registrations that were pending at the last call, if the lock is free. Raises as `merge`."""
         pending = frozenset(self._markers())
         old, self._pending_before = pending & self._pending_before, pending
-        if old and (turn := self._files.take_if_free("agent_states.maif", self._files.summary)):
-            with turn:
+        if old and (hold := self._files.try_lock("agent_states.maif", self._files.summary)):
+            with hold:
                 if any((self._files.pending / name).exists() for name in old):
-                    self._rewrite(turn)
+                    self._rewrite(hold)
 
     def _due(self) -> bool:
         head = head_of(self._files.summary)
         count = 0 if head is None else unpack_file_header(head.header).blocks
-        return count <= AT_ONCE or len(self._markers()) * SHARE >= count
+        return count <= IMMEDIATE_LIMIT or len(self._markers()) * REWRITE_DIVISOR >= count
 
-    def _rewrite(self, turn: FencedHold) -> None:
+    def _rewrite(self, hold: FencedHold) -> None:
         for attempt in range(1, _ATTEMPTS + 1):
-            with contextlib.suppress(_Overtaken):
-                self._attempt(turn, checked=attempt < _ATTEMPTS)
+            with contextlib.suppress(_Replaced):
+                self._attempt(hold, checked=attempt < _ATTEMPTS)
                 return
 
-    def _attempt(self, turn: FencedHold, *, checked: bool) -> None:
-        before, complete = self._before(turn)
+    def _attempt(self, hold: FencedHold, *, checked: bool) -> None:
+        before, complete = self._read_current(hold)
         agents = dict(before.agents)
-        taken = self._take_pending(agents)
+        merged = self._add_pending(agents)
         if not complete:
             for agent_id in names_in(self._files.agents, SUFFIX):  # put back what another program left out
-                self._take(agents, agent_id, 0)
+                self._add_registration(agents, agent_id, 0)
         if agents != before.agents:
-            self._save(turn, agents, before, checked=checked)
+            self._save(hold, agents, before, checked=checked)
         with reported(f"clean up in {self._files.pending}"):
-            for marker in taken:
+            for marker in merged:
                 (self._files.pending / marker).unlink(missing_ok=True)
         self._files.sweep()
 
-    def _before(self, turn: FencedHold) -> tuple[Contents, bool]:
+    def _read_current(self, hold: FencedHold) -> tuple[Contents, bool]:
         """The current summary, and whether laila wrote it, so that no agent is missing.
 
         A damaged or untrusted one is moved to quarantine.
@@ -187,28 +189,28 @@ class Summary:
         try:
             contents = self.read()
         except ArtifactError as error:
-            turn.set_aside(self._files.summary, error)
+            hold.quarantine(self._files.summary, error)
             return Contents(), False
-        return contents, bool(contents.digest) and contents.digest == self._noted()
+        return contents, bool(contents.digest) and contents.digest == self._last_digest()
 
-    def _take_pending(self, agents: dict[str, Text]) -> list[str]:
+    def _add_pending(self, agents: dict[str, Text]) -> list[str]:
         """Add the pending registrations to `agents`. Return the markers that can be removed."""
         done = []
-        oldest = self._clock.now() - ABANDONED
+        oldest = self._clock.now() - ABANDONED_AFTER
         for marker in self._markers():
             agent_id, _, number = marker.rpartition(".")
             sequence = int(number) if number.isascii() and number.isdigit() else -1
-            if sequence < 0 or self._take(agents, agent_id, sequence) or sequence < oldest:
+            if sequence < 0 or self._add_registration(agents, agent_id, sequence) or sequence < oldest:
                 done.append(marker)
         return done
 
-    def _take(self, agents: dict[str, Text], agent_id: str, least: int) -> bool:
+    def _add_registration(self, agents: dict[str, Text], agent_id: str, min_sequence: int) -> bool:
         """Add the agent's registration. Return False when it is missing or older: its writer may publish it soon."""
         try:
             found = self._registry.find(agent_id)
         except (ArtifactError, BadName):
             return True  # nothing to take in; listings show the error
-        if found is None or found.registration.sequence < least:
+        if found is None or found.registration.sequence < min_sequence:
             return False
         if found.registration.status == GONE:
             agents.pop(agent_id, None)
@@ -219,28 +221,28 @@ class Summary:
     def _markers(self) -> list[str]:
         return names_in(self._files.pending, checked=False)
 
-    def _save(self, turn: FencedHold, agents: dict[str, Text], before: Contents, *, checked: bool) -> None:
+    def _save(self, hold: FencedHold, agents: dict[str, Text], before: Contents, *, checked: bool) -> None:
         artifact = create_maif(AUTHOR)
         for text in (*before.others, *agents.values()):
             artifact.add_text(text.text, title=text.title or None)
         # A new one after one in quarantine needs a higher number than that.
         last = self._clock.now() if before.signed is None else before.signed.sequence
         parent = "" if before.signed is None else before.signed.root
-        artifact.name_as(SUMMARY, sequence=last + 1, parent=parent, fence=turn.fence)
+        artifact.name_as(SUMMARY, sequence=last + 1, parent=parent, fence=hold.fence)
 
         def check() -> None:
             if checked:
                 head = head_of(self._files.summary)
                 if before.digest != ("" if head is None else head.digest):
-                    raise _Overtaken
+                    raise _Replaced
 
-        turn.replace(self._files.summary, artifact.to_bytes(key=self._files.signer), check)
+        hold.replace(self._files.summary, artifact.to_bytes(key=self._files.signer), check)
         # If this note is lost, all registrations are read again.
-        note(self._files.agents / _NOTE, artifact.digest.encode("ascii"), os.O_TRUNC)
+        write_in_place(self._files.agents / _DIGEST_FILE, artifact.digest.encode("ascii"), os.O_TRUNC)
 
-    def _noted(self) -> str:
+    def _last_digest(self) -> str:
         """The digest of the summary that laila wrote last."""
-        path = self._files.agents / _NOTE
+        path = self._files.agents / _DIGEST_FILE
         with contextlib.suppress(FileNotFoundError), reported_unless_missing(f"read {path}"):
             return path.read_text(encoding="ascii", errors="replace")
         return ""
@@ -255,5 +257,5 @@ def _registration(text: Text) -> Registration | None:
         return None
 
 
-class _Overtaken(Exception):
+class _Replaced(Exception):
     """The summary was replaced since it was read."""

@@ -40,7 +40,7 @@ from laila.common.system.durable_files import (
 )
 from laila.common.system.forks import unlocked_in_child
 from laila.errors import ArtifactCorrupt, ArtifactError, StorageError
-from laila.stores.shared.store_directory import SETTLED, Fingerprint
+from laila.stores.shared.store_directory import SETTLE_TIME, Fingerprint
 
 _CHUNK = 16 << 20
 
@@ -48,29 +48,29 @@ _CHUNK = 16 << 20
 def _copy(source: int, directory: Path, stack: contextlib.ExitStack) -> tuple[Path, str]:
     """A new copy of an open file, which `stack` removes, and the hash of all but the footer."""
     at, end, digest = 0, os.fstat(source).st_size - FOOTER, hashlib.sha256()
-    doing = (
+    action = (
         f"copy into the cache {directory.parent} (give a local_cache elsewhere if it has too little space)"
     )
-    with reported(doing):
+    with reported(action):
         copy = stack.enter_context(AtomicWrite(directory, private=True))
     while piece := os.pread(source, _CHUNK, at):
         digest.update(memoryview(piece)[: max(0, end - at)])
         at += len(piece)
-        with reported(doing):
+        with reported(action):
             copy.write(piece)
     return copy.path, digest.hexdigest()
 
 
 log = logging.getLogger("laila.stores.shared")
 
-_REMEMBERED = 4096  # copies whose fingerprints are kept in memory
-_FILLS = 3  # attempts to copy a version when the copy is evicted before it is read
-_RECOUNT = 256  # fills after which the directory is measured again: other processes fill it too
-_TOUCH = 60.0  # seconds between two updates of a copy's last use
-_LEAST = 4096  # bytes that a small file takes
-_READ = 1 << 20  # larger copies are mapped: other users cannot truncate them here
+_MAX_FINGERPRINTS = 4096  # copies whose fingerprints are kept in memory
+_FILL_ATTEMPTS = 3  # attempts to copy a version when the copy is evicted before it is read
+_RECOUNT_INTERVAL = 256  # fills after which the directory is measured again: other processes fill it too
+_TOUCH_INTERVAL = 60.0  # seconds between two updates of a copy's last use
+_MIN_FILE_SIZE = 4096  # bytes that a small file takes
+_READ_UP_TO = 1 << 20  # larger copies are mapped: other users cannot truncate them here
 
-_WORTH_WAITING = 4 << 20  # bytes; hashing more takes longer than a step of the clock of file times
+_SETTLE_THRESHOLD = 4 << 20  # bytes; hashing more takes longer than a step of the clock of file times
 
 
 class Cache:
@@ -89,15 +89,15 @@ class Cache:
         self._copies, self._used, self._new = (directory / part for part in ("artifacts", "used", "new"))
         self._mutex = unlocked_in_child(threading.Lock())
         self._verified: OrderedDict[str, tuple[Head, Fingerprint]] = OrderedDict()
-        self._lent: weakref.WeakKeyDictionary[Artifact, str] = weakref.WeakKeyDictionary()
+        self._in_use: weakref.WeakKeyDictionary[Artifact, str] = weakref.WeakKeyDictionary()
         self._touched: dict[str, float] = {}
         self._total = self._until_recount = 0
         with reported_unless_missing(f"make the cache {directory}"):
             for part in (self._copies, self._used, self._new):
                 part.mkdir(mode=0o700, exist_ok=True)
 
-    def get(self, head: Head, trust: TrustSet, *, again: bool = False) -> Artifact | None:
-        """The artifact of this version, from its copy; None when there is no valid copy. `again`: always hash it.
+    def get(self, head: Head, trust: TrustSet, *, rehash: bool = False) -> Artifact | None:
+        """The artifact of this version, from its copy; None when there is no valid copy. `rehash`: always hash it.
 
         The caller has verified the head: trusted keys may have changed since the copy was made. Raises StorageError.
         """
@@ -106,26 +106,26 @@ class Cache:
             known = self._verified.get(head.digest)
         try:
             with reported_unless_missing(f"read the cached copy {path}"):
-                if known is not None and known[0] == head and not again:
-                    artifact = self._unchanged(path, known[1])
+                if known is not None and known[0] == head and not rehash:
+                    artifact = self._load_unchanged(path, known[1])
                     if artifact is not None:
-                        return self._lend(head.digest, artifact, "hits")
-                artifact = self._checked(path, head, trust)
-                return None if artifact is None else self._lend(head.digest, artifact, "checks")
+                        return self._mark_used(head.digest, artifact, "hits")
+                artifact = self._load_verified(path, head, trust)
+                return None if artifact is None else self._mark_used(head.digest, artifact, "checks")
         except FileNotFoundError:
             return None
         except ArtifactError as error:
             self._discard(head.digest, str(error))
             return None
 
-    def fill(self, source: Path, admit: Callable[[Head], None], trust: TrustSet) -> Artifact:
-        """Copy the file `source`, verify the copy, keep and load it. `admit` may refuse the version that was copied.
+    def fill(self, source: Path, check_version: Callable[[Head], None], trust: TrustSet) -> Artifact:
+        """Copy the file `source`, verify the copy, keep and load it. `check_version` may refuse the version that was copied.
 
-        Raises: what `admit` and `Artifact.load` raise, OSError when `source` cannot be read, StorageError when the copy
+        Raises: what `check_version` and `Artifact.load` raise, OSError when `source` cannot be read, StorageError when the copy
         cannot be written or is removed each time. A FileNotFoundError is always about `source`, never about the copy.
         """
-        for _ in range(_FILLS):
-            artifact = self._fill(source, admit, trust)
+        for _ in range(_FILL_ATTEMPTS):
+            artifact = self._fill(source, check_version, trust)
             if artifact is not None:
                 return artifact
         raise StorageError(
@@ -133,7 +133,7 @@ class Cache:
             "it; free space there, or give a local_cache of its own"
         )
 
-    def _fill(self, source: Path, admit: Callable[[Head], None], trust: TrustSet) -> Artifact | None:
+    def _fill(self, source: Path, check_version: Callable[[Head], None], trust: TrustSet) -> Artifact | None:
         """One attempt of `fill`. None when another process evicted the copy before it could be read."""
         # O_NONBLOCK: opening a named pipe that another user put there would block for ever.
         with (
@@ -146,10 +146,10 @@ class Cache:
                 if error.reason not in ("ENOSPC", "EDQUOT"):
                     raise
                 stack.close()
-                self._make_room(0)
+                self._evict(0)
                 copy, digest = _copy(original.fileno(), self._new, stack)
             head = read_head(copy)
-            admit(head)
+            check_version(head)
             if digest != head.digest:  # before the rename, which could replace a valid copy
                 Artifact.load(copy, trust=trust)
                 raise ArtifactCorrupt(
@@ -160,10 +160,12 @@ class Cache:
                 with reported_unless_missing(f"keep a copy in {self.directory}"):
                     copy.chmod(0o400)
                     copy.replace(path)
-                    if head.size >= _WORTH_WAITING:
+                    if head.size >= _SETTLE_THRESHOLD:
                         # A settled fingerprint saves the next call from hashing the copy again.
-                        time.sleep(min(Fingerprint.of(path.lstat()).unsettled, SETTLED) * 1.1)
-                artifact = self._checked(path, head, trust)  # the lock keeps other processes from evicting it
+                        time.sleep(min(Fingerprint.of(path.lstat()).unsettled, SETTLE_TIME) * 1.1)
+                artifact = self._load_verified(
+                    path, head, trust
+                )  # the lock keeps other processes from evicting it
             except FileNotFoundError:
                 return None
             except ArtifactError:
@@ -173,19 +175,19 @@ class Cache:
             raise StorageError(
                 f"another program is changing {path}; give a local_cache that no other program uses"
             )
-        self._filled(head)
-        return self._lend(head.digest, artifact, "fills")
+        self._account_for(head)
+        return self._mark_used(head.digest, artifact, "fills")
 
     # -- serving -----------------------------------------------------------------------------------------
 
-    def _unchanged(self, path: Path, known: Fingerprint) -> Artifact | None:
+    def _load_unchanged(self, path: Path, known: Fingerprint) -> Artifact | None:
         """The copy, if its fingerprint is unchanged both before and after it is opened; else None."""
         if not known.matches(path.lstat()):
             return None
-        artifact = Artifact.load(path, read_up_to=_READ)
+        artifact = Artifact.load(path, read_up_to=_READ_UP_TO)
         return artifact if known.matches(path.lstat()) else None
 
-    def _checked(self, path: Path, head: Head, trust: TrustSet) -> Artifact | None:
+    def _load_verified(self, path: Path, head: Head, trust: TrustSet) -> Artifact | None:
         """The copy, verified in full; None when it is valid, but has another head than `head`.
 
         Raises ArtifactError when its content does not match its name.
@@ -200,7 +202,7 @@ class Cache:
             with self._mutex:
                 self._verified[head.digest] = head, before
                 self._verified.move_to_end(head.digest)
-                if len(self._verified) > _REMEMBERED:
+                if len(self._verified) > _MAX_FINGERPRINTS:
                     self._verified.popitem(last=False)
         return artifact
 
@@ -213,12 +215,12 @@ class Cache:
         with reported_unless_missing(f"remove the damaged copy {path}"):
             path.unlink(missing_ok=True)
 
-    def _lend(self, digest: str, artifact: Artifact, how: str) -> Artifact:
+    def _mark_used(self, digest: str, artifact: Artifact, counter: str) -> Artifact:
         now = time.monotonic()
         with self._mutex:
-            self._lent[artifact] = digest
-            self.counts[how] += 1
-            touch = now - self._touched.get(digest, -_TOUCH) >= _TOUCH
+            self._in_use[artifact] = digest
+            self.counts[counter] += 1
+            touch = now - self._touched.get(digest, -_TOUCH_INTERVAL) >= _TOUCH_INTERVAL
             if touch:
                 self._touched[digest] = now
         if touch:
@@ -229,28 +231,28 @@ class Cache:
     def _path(self, digest: str) -> Path:
         return self._copies / f"{digest}.maif"
 
-    def _filled(self, head: Head) -> None:
+    def _account_for(self, head: Head) -> None:
         with self._mutex:
-            self._total += max(head.size, _LEAST)
+            self._total += max(head.size, _MIN_FILE_SIZE)
             self._until_recount -= 1
-            crowded = self._total > self.capacity or self._until_recount < 0
-        if crowded:
-            self._make_room(self.capacity, keep=head.digest)
+            needs_eviction = self._total > self.capacity or self._until_recount < 0
+        if needs_eviction:
+            self._evict(self.capacity, keep=head.digest)
 
     # -- making room -------------------------------------------------------------------------------------
 
-    def _make_room(self, most: int, keep: str = "") -> None:
-        """Evict copies until at most `most` bytes are left, and remove unfinished copies of killed processes."""
+    def _evict(self, max_bytes: int, keep: str = "") -> None:
+        """Evict copies until at most `max_bytes` bytes are left, and remove unfinished copies of killed processes."""
         with reported_unless_missing(f"make room in the cache {self.directory}"):
             sweep(self._new, suffix="")
-            copies = sorted(self._census())
+            copies = sorted(self._list_copies())
             total = sum(size for _, size, _ in copies)
             with self._mutex:
-                lent = {keep, *self._lent.values()}
+                in_use = {keep, *self._in_use.values()}
             for _, size, digest in copies:
-                if total <= most:
+                if total <= max_bytes:
                     break
-                if digest in lent:
+                if digest in in_use:
                     continue
                 try:
                     if not remove_unlocked(self._path(digest), os.O_RDONLY):
@@ -264,9 +266,9 @@ class Cache:
                     self._touched.pop(digest, None)
                     self.counts["evicted"] += 1
         with self._mutex:
-            self._total, self._until_recount = total, _RECOUNT
+            self._total, self._until_recount = total, _RECOUNT_INTERVAL
 
-    def _census(self) -> list[tuple[float, int, str]]:
+    def _list_copies(self) -> list[tuple[float, int, str]]:
         """(last use, bytes, digest) of every copy."""
         found = []
         for path in self._copies.iterdir():
@@ -275,5 +277,5 @@ class Cache:
                 used = status.st_mtime
                 with contextlib.suppress(FileNotFoundError):
                     used = (self._used / digest).stat().st_mtime
-                found.append((used, max(status.st_size, _LEAST), digest))
+                found.append((used, max(status.st_size, _MIN_FILE_SIZE), digest))
         return found

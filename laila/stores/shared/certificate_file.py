@@ -62,14 +62,14 @@ class Renewed:
 
     files: int
     """Artifacts whose signer is trusted."""
-    strangers: int
+    untrusted: int
     """Artifacts that are damaged, unsigned, or signed by a key that no secret makes trusted."""
     signers: int
     """Keys that are certified under every secret now."""
 
     def __str__(self) -> str:
         others = (
-            f"; {self.strangers} others have no trusted signature, or are damaged" if self.strangers else ""
+            f"; {self.untrusted} others have no trusted signature, or are damaged" if self.untrusted else ""
         )
         return f"{self.signers} signers of {self.files} artifacts are certified under every secret{others}"
 
@@ -80,11 +80,11 @@ def renew(directory: Path, secrets: Sequence[str]) -> Renewed:
     Only heads are read. It is safe to repeat this, and to do it while the artifacts are in use. Raises StorageError.
     """
     FormatFile(directory, directory / FORMAT, SHARED, adopts=(REPLICA,)).check()
-    book = CertificateFile(directory)
+    certificates = CertificateFile(directory)
     trust = TrustSet(secret=secrets[0], also_accept=secrets[1:])
-    trust.learn(book.read())
+    trust.learn(certificates.read())
     keys: set[bytes] = set()
-    files = strangers = 0
+    files = untrusted = 0
     with reported_unless_missing(f"read {directory}"):
         for path in _artifacts(directory):
             try:
@@ -93,13 +93,15 @@ def renew(directory: Path, secrets: Sequence[str]) -> Renewed:
             except FileNotFoundError:  # it was replaced, or removed, just now
                 continue
             except ArtifactError:
-                strangers += 1
+                untrusted += 1
                 continue
             files += 1
             if head.signer:
                 keys.add(bytes.fromhex(head.signer))
-    book.write({*trust.learned.pairs(), *((key, certify(secret, key)) for key in keys for secret in secrets)})
-    return Renewed(files, strangers, len(keys))
+    certificates.write(
+        {*trust.learned.pairs(), *((key, certify(secret, key)) for key in keys for secret in secrets)}
+    )
+    return Renewed(files, untrusted, len(keys))
 
 
 def _artifacts(directory: Path) -> Iterator[Path]:
@@ -109,6 +111,8 @@ def _artifacts(directory: Path) -> Iterator[Path]:
         if not isinstance(error, FileNotFoundError):  # agents come and go meanwhile
             raise error
 
-    for folder, folders, names in os.walk(directory, onerror=stop):
-        folders[:] = [one for one in folders if one not in ("quarantine", "set-aside", "incoming")]
-        yield from (Path(folder, name) for name in names if name.endswith(SUFFIX))
+    for parent, subdirectories, names in os.walk(directory, onerror=stop):
+        subdirectories[:] = [
+            one for one in subdirectories if one not in ("quarantine", "set-aside", "incoming")
+        ]
+        yield from (Path(parent, name) for name in names if name.endswith(SUFFIX))

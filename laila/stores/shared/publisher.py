@@ -154,7 +154,7 @@ class Publisher(VersionReader):
             ):  # another program may have written it without fsync
                 sync_file(path)
                 sync_directory(self._place.root)
-            self._seen.note(name, HighWaterMark(version.sequence, version.root))
+            self._seen.record(name, HighWaterMark(version.sequence, version.root))
             return
         self._publish(name, artifact, replace(base, there=there), hold)
 
@@ -185,7 +185,7 @@ class Publisher(VersionReader):
                 self._place.artifact(name).unlink(missing_ok=True)
         if tombstone:
             sync_directory(self._place.root)
-        self._seen.note(name, HighWaterMark(saved.sequence, saved.root))
+        self._seen.record(name, HighWaterMark(saved.sequence, saved.root))
 
     def _failed(self, name: str, base: Base, error: StorageError) -> StorageError:
         """The error of a failed save, with advice, and a note when the new version is there in spite of it."""
@@ -230,7 +230,7 @@ class Publisher(VersionReader):
         if base.there is None and version.sequence >= base.sequence:
             fence = base.next_fence
             if fence <= version.fence:  # another lock service issued that token
-                fence = self._locking.above(version.fence, hold.token)
+                fence = self._locking.raise_offset(version.fence, hold.token)
             return Base(None, version.sequence, version.root, version.fence, fence)
         if (version.sequence, version.root) != (base.sequence, base.root):
             raise AlreadyPublished(

@@ -43,18 +43,18 @@ class RollbackGuard:
         self.directory = directory
         self._highest: dict[str, HighWaterMark] = {}
         self._mutex = unlocked_in_child(threading.Lock())
-        self._told = False
+        self._warned = False
 
     def highest(self, name: str) -> HighWaterMark | None:
         """The newest version seen by any process that shares this record. Raises StorageError."""
-        kept = max(self._kept(name), default=None)
+        stored = max(self._stored(name), default=None)
         with self._mutex:
             known = self._highest.get(name)
-            if kept is not None and (known is None or kept.sequence > known.sequence):
-                self._highest[name] = known = kept
+            if stored is not None and (known is None or stored.sequence > known.sequence):
+                self._highest[name] = known = stored
             return known
 
-    def note(self, name: str, mark: HighWaterMark) -> None:
+    def record(self, name: str, mark: HighWaterMark) -> None:
         """Remember a version that was verified. One older than the highest changes nothing.
 
         When it cannot be written, as on a full disk, only this process remembers it, and a warning is logged. Raises
@@ -63,21 +63,28 @@ class RollbackGuard:
         with self._mutex:
             if self._highest.get(name) == mark:
                 return
-        kept = self._kept(name)
+        stored = self._stored(name)
         with self._mutex:
-            marks = [*kept, *([self._highest[name]] if name in self._highest else [])]
-        other = next((one for one in marks if one.sequence == mark.sequence and one != mark), None)
+            marks = [*stored, *([self._highest[name]] if name in self._highest else [])]
+        other = next(
+            (
+                other_mark
+                for other_mark in marks
+                if other_mark.sequence == mark.sequence and other_mark != mark
+            ),
+            None,
+        )
         if other is not None:
-            raise forked(name, other, mark)
-        if any(one.sequence > mark.sequence for one in marks):
+            raise fork_error(name, other, mark)
+        if any(other_mark.sequence > mark.sequence for other_mark in marks):
             return
         try:
             with reported(f"remember version {mark.sequence} of {name!r} in {self.directory}"):
-                self._keep(name, mark, kept)
+                self._store(name, mark, stored)
         except StorageError as error:
-            if not self._told:
+            if not self._warned:
                 log.warning("other programs may take an older version that is put back: %s", error)
-            self._told = True
+            self._warned = True
         with self._mutex:
             known = self._highest.get(name)
             if known is None or known.sequence < mark.sequence:
@@ -86,9 +93,9 @@ class RollbackGuard:
     def forget(self, name: str | None = None) -> None:
         """Forget the versions seen of a name, or of every name: older versions were restored on purpose."""
         with reported(f"forget the versions seen in {self.directory}"):
-            for one in self.names() if name is None else [name]:
-                for mark in self._kept(one):
-                    self._file(one, mark).unlink(missing_ok=True)
+            for artifact in self.names() if name is None else [name]:
+                for mark in self._stored(artifact):
+                    self._file(artifact, mark).unlink(missing_ok=True)
         with self._mutex:
             if name is None:
                 self._highest.clear()
@@ -100,17 +107,19 @@ class RollbackGuard:
         with reported(f"read {self.directory}"):
             return [name.replace("|", "") for name in os.listdir(self.directory)]  # noqa: PTH208  names are wanted
 
-    def _place(self, name: str) -> Path:
+    def _directory_of(self, name: str) -> Path:
         if IS_MACOS:  # its disks ignore case, while the store's volume may not; no name has a `|`
-            name = "".join(one if one == one.casefold() else f"|{one}" for one in name)
+            name = "".join(
+                other_mark if other_mark == other_mark.casefold() else f"|{other_mark}" for other_mark in name
+            )
         return self.directory / name
 
     def _file(self, name: str, mark: HighWaterMark) -> Path:
-        return self._place(name) / f"{mark.sequence}.{mark.root}"
+        return self._directory_of(name) / f"{mark.sequence}.{mark.root}"
 
-    def _kept(self, name: str) -> list[HighWaterMark]:
+    def _stored(self, name: str) -> list[HighWaterMark]:
         try:
-            files = os.listdir(self._place(name))  # noqa: PTH208  # names are wanted, and often
+            files = os.listdir(self._directory_of(name))  # noqa: PTH208  # names are wanted, and often
         except FileNotFoundError:
             return []
         except OSError as error:
@@ -118,16 +127,16 @@ class RollbackGuard:
         found = [_MARK.fullmatch(file) for file in files]
         return [HighWaterMark(int(match[1]), match[2]) for match in found if match]
 
-    def _keep(self, name: str, mark: HighWaterMark, kept: list[HighWaterMark]) -> None:
+    def _store(self, name: str, mark: HighWaterMark, stored: list[HighWaterMark]) -> None:
         file = self._file(name, mark)
         file.parent.mkdir(mode=0o700, exist_ok=True)
         file.touch(mode=0o600)
-        for lower in kept:
+        for lower in stored:
             if lower.sequence < mark.sequence:
                 self._file(name, lower).unlink(missing_ok=True)
 
 
-def forked(name: str, known: HighWaterMark, mark: HighWaterMark) -> RolledBack:
+def fork_error(name: str, known: HighWaterMark, mark: HighWaterMark) -> RolledBack:
     """The error for two versions with the same number."""
     return RolledBack(
         f"there are two versions {mark.sequence} of {name!r}: root {known.root[:16]} was seen before, {mark.root[:16]} "
@@ -137,12 +146,14 @@ def forked(name: str, known: HighWaterMark, mark: HighWaterMark) -> RolledBack:
     )
 
 
-def rolled_back(name: str, known: HighWaterMark | None, mark: HighWaterMark, path: str) -> RolledBack | None:
+def rollback_error(
+    name: str, known: HighWaterMark | None, mark: HighWaterMark, path: str
+) -> RolledBack | None:
     """The error for a version that is older than one that was seen, or a fork of it; None when it is neither."""
     if known is None or mark.sequence > known.sequence or mark == known:
         return None
     if mark.sequence == known.sequence:
-        return forked(name, known, mark)
+        return fork_error(name, known, mark)
     found = f"version {mark.sequence}" if mark.sequence else "a file without a version"
     return RolledBack(
         f"{path} holds {found} of {name!r}, but version {known.sequence} was seen before: an older file was put back, "

@@ -10,7 +10,7 @@
 
 A fingerprint shows whether a file may have changed, without reading it. A change of a file updates its ctime, which no
 program can set. But that clock moves in steps, so a second change within one step does not show (Git calls this
-"racy"). Therefore a fingerprint taken sooner than `SETTLED` seconds after the file's last change proves nothing, and is
+"racy"). Therefore a fingerprint taken sooner than `SETTLE_TIME` seconds after the file's last change proves nothing, and is
 marked as `unsettled`.
 """
 
@@ -59,8 +59,8 @@ class StoreDirectory:
         remember(self.root, home)
         self.mount = mount_of(self.root)
         self.key = _key(self.root, self.mount)
-        word = re.sub(r"[^A-Za-z0-9_]+", "-", self.root.name).strip("-")[:40]
-        self.cache_name = f"{word or 'store'}-{self.key[:24]}"  # readable and unique
+        prefix = re.sub(r"[^A-Za-z0-9_]+", "-", self.root.name).strip("-")[:40]
+        self.cache_name = f"{prefix or 'store'}-{self.key[:24]}"  # readable and unique
 
     def artifact(self, name: str) -> Path:
         """The path of an artifact. Raises BadName."""
@@ -94,14 +94,14 @@ class StoreDirectory:
         try:
             now = identity(self.root)
         except OSError as error:
-            raise self._gone() from error
+            raise self._unmounted_error() from error
         if now != self._opened:
             if _key(self.root, mount_of(self.root)) != self.key:
-                raise self._gone()
+                raise self._unmounted_error()
             self._opened = now
         self.format.check()
 
-    def _gone(self) -> StorageError:
+    def _unmounted_error(self) -> StorageError:
         return StorageError(
             f"{self.root} is out of reach: {self.mount} is not mounted there any more; mount it, then try again",
             reason="ESTALE",
@@ -133,13 +133,13 @@ def _key(root: Path, mount: Mount) -> str:
     """The identity of a store on this machine: a hash of its path and of the volume that is mounted there."""
     # Two tmpfs differ only in their device number. For other file systems that number can change with each boot.
     device = mount.device if mount.fstype in _VOLATILE else ""
-    facts = (str(root.resolve()), mount.fstype, mount.source, mount.root, device)
-    return hashlib.sha256("\0".join(facts).encode("utf-8", "surrogateescape")).hexdigest()
+    parts = (str(root.resolve()), mount.fstype, mount.source, mount.root, device)
+    return hashlib.sha256("\0".join(parts).encode("utf-8", "surrogateescape")).hexdigest()
 
 
-SETTLED = 0.05
+SETTLE_TIME = 0.05
 """Seconds: several steps of the clock that file times come from."""
-SETTLED_COARSE = 2.5
+COARSE_SETTLE_TIME = 2.5
 """The same where file times are whole seconds, or pairs of them."""
 _stat_fields = attrgetter("st_dev", "st_ino", "st_size", "st_mode", "st_ctime_ns", "st_mtime_ns")
 
@@ -156,7 +156,7 @@ class Fingerprint:
         """From a new `lstat` result. `now`: seconds since the epoch, by the clock that file times come from."""
         age = (time.time() if now is None else now) - status.st_ctime
         coarse = status.st_ctime_ns % 1_000_000_000 == 0
-        unsettled = min(max(0.0, (SETTLED_COARSE if coarse else SETTLED) - age), SETTLED_COARSE)
+        unsettled = min(max(0.0, (COARSE_SETTLE_TIME if coarse else SETTLE_TIME) - age), COARSE_SETTLE_TIME)
         return cls(_stat_fields(status), unsettled)
 
     def matches(self, later: os.stat_result) -> bool:

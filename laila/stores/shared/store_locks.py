@@ -48,59 +48,59 @@ class StoreLocks:
     """
 
     def __init__(
-        self, place: StoreDirectory, locks: LockService | str | None, *, timeout: float | None, node: str
+        self, directory: StoreDirectory, locks: LockService | str | None, *, timeout: float | None, node: str
     ) -> None:
         from laila.locks import FlockService, connect
         from laila.locks.callers import Deadline
 
         Deadline(timeout)
-        self._place = place
+        self._directory = directory
         self._timeout = timeout
-        self._flock = FlockService(place.root, node=node)
+        self._flock = FlockService(directory.root, node=node)
         if isinstance(locks, str):
             self.service: LockService = connect(locks, node=node)
         else:
             self.service = self._flock if locks is None else locks
-        self._ours = isinstance(locks, str)
+        self._owns_service = isinstance(locks, str)
         self._gated = self.service.kind != self._flock.kind
-        self._told = False
-        self._offset_file = place.root / ".laila" / "fencing"
+        self._warned = False
+        self._offset_file = directory.root / ".laila" / "fencing"
 
     def claim(
-        self, name: str, purpose: str, newest: Callable[[], int], *, wait: bool = True
+        self, name: str, purpose: str, current_fence: Callable[[], int], *, wait: bool = True
     ) -> tuple[Hold, int] | None:
-        """The exclusive lock, and its fencing token, which is greater than `newest()`, that of the current version.
+        """The exclusive lock, and its fencing token, which is greater than `current_fence()`, that of the current version.
 
         None when another holder has the lock and `wait` is False. Raises LockTimeout, LockReentered,
-        LockUnavailable, StorageError, and what `newest` raises. The lock may be acquired twice.
+        LockUnavailable, StorageError, and what `current_fence` raises. The lock may be acquired twice.
         """
         seen = -1
         while True:
-            self._place.require()  # else a lock file would be made in the empty mount point
+            self._directory.require()  # else a lock file would be made in the empty mount point
             lock = self.lock(name)
             hold = lock.acquire(self._timeout, purpose=purpose) if wait else lock.try_acquire(purpose=purpose)
             if hold is None:
                 return None
             try:
-                fence, there = self._offset() + hold.token, newest()
-                if fence <= there == seen:
-                    fence = self.above(there, hold.token)
-                if fence > there:
+                fence, current = self._offset() + hold.token, current_fence()
+                if fence <= current == seen:
+                    fence = self.raise_offset(current, hold.token)
+                if fence > current:
                     return hold, fence
             except BaseException:
                 hold.release()
                 raise
             hold.release()  # another holder may have overtaken it: a new hold is later than that version
-            seen = there
+            seen = current
 
-    def above(self, fence: int, token: int) -> int:
+    def raise_offset(self, fence: int, token: int) -> int:
         """Raise the offset, so that this token and all later ones are greater than `fence`. Return the token.
 
         Raises StorageError.
         """
         offset = max(self._offset(), fence)
         with reported_unless_missing(f"write {self._offset_file}"):
-            make_directory(self._offset_file.parent, below=self._place.root)
+            make_directory(self._offset_file.parent, below=self._directory.root)
             replace_durably(self._offset_file, b"%d\n" % offset)
         return offset + token
 
@@ -117,7 +117,7 @@ class StoreLocks:
 
         Reading without a lock is safe, because versions are published by rename.
         """
-        self._place.require()  # as in `claim`
+        self._directory.require()  # as in `claim`
         lock = self.lock(name)
         try:
             return lock.acquire(self._timeout, shared=True, purpose=purpose)
@@ -136,16 +136,16 @@ class StoreLocks:
         try:
             return self._flock.lock(name, timeout=self._timeout).acquire(self._timeout, purpose="publishing")
         except LockUnavailable as error:
-            if not self._told:
+            if not self._warned:
                 log.warning(
                     "no locks on the volume itself, only those of %s are used: %s", self.service.kind, error
                 )
-                self._told = True
+                self._warned = True
             return contextlib.nullcontext()
 
     def close(self) -> None:
         self._flock.close()
-        if self._ours:
+        if self._owns_service:
             self.service.close()
 
     def lock(self, name: str) -> Lock:
@@ -154,5 +154,7 @@ class StoreLocks:
 
     def _lockable(self, name: str) -> bool:
         """Whether this process may write the lock file, or make it."""
-        path = self._place.root / f"{name}.lock"
-        return os.access(path if path.exists() else self._place.root, os.R_OK | os.W_OK, effective_ids=True)
+        path = self._directory.root / f"{name}.lock"
+        return os.access(
+            path if path.exists() else self._directory.root, os.R_OK | os.W_OK, effective_ids=True
+        )

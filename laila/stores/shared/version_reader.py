@@ -36,7 +36,7 @@ from laila.errors import (
     RolledBack,
 )
 from laila.stores.shared.cache import Cache
-from laila.stores.shared.rollback_guard import HighWaterMark, RollbackGuard, rolled_back
+from laila.stores.shared.rollback_guard import HighWaterMark, RollbackGuard, rollback_error
 from laila.stores.shared.store_directory import StoreDirectory
 from laila.stores.shared.store_locks import StoreLocks
 
@@ -44,7 +44,7 @@ T = TypeVar("T")
 RESTORED = "laila-restored"
 """The name of the record of a restored backup."""
 
-_PAUSES = (0.0, 0.005, 0.01, 0.02, 0.04, 0.08, 0.1, 0.1)
+_RETRY_DELAYS = (0.0, 0.005, 0.01, 0.02, 0.04, 0.08, 0.1, 0.1)
 """Seconds between attempts, on file systems that have more than one kernel."""
 
 
@@ -108,7 +108,7 @@ class VersionReader:
         path = self._place.artifact(name)
         if path.stat().st_size > READ_UP_TO:
             # `Artifact.load` would map it, and truncating a mapped file on the volume kills this process.
-            return self._load_copy(name, again=True)
+            return self._load_copy(name, rehash=True)
         floor = self._seen.highest(name)  # read before the file is opened, so that the file cannot be older
         artifact = Artifact.load(path)
         artifact.require(self._trust)  # first: report damage as damage, not as another version
@@ -116,8 +116,8 @@ class VersionReader:
         self._note(name, artifact.version)
         return artifact
 
-    def _load_copy(self, name: str, *, again: bool = False) -> Artifact:
-        artifact = self._cache.get(self._head_once(name), self._trust, again=again)
+    def _load_copy(self, name: str, *, rehash: bool = False) -> Artifact:
+        artifact = self._cache.get(self._head_once(name), self._trust, rehash=rehash)
         if artifact is None:
             floor = self._seen.highest(name)
             path = self._place.artifact(name)
@@ -148,9 +148,9 @@ class VersionReader:
                 findings=(f"the lineage names {version.name!r} instead of {name!r}",),
             )
         mark = HighWaterMark(found.sequence, found.root)
-        error = rolled_back(name, floor, mark, str(path))
+        error = rollback_error(name, floor, mark, str(path))
         if error is not None and self._follow_restoration():
-            error = rolled_back(name, self._seen.highest(name), mark, str(path))
+            error = rollback_error(name, self._seen.highest(name), mark, str(path))
         if error is not None:
             raise error
 
@@ -165,11 +165,11 @@ class VersionReader:
             with contextlib.suppress(PermissionError):
                 sync_directory(self._place.root)
         try:
-            self._seen.note(name, mark)
+            self._seen.record(name, mark)
         except RolledBack:
             if not self._follow_restoration():
                 raise
-            self._seen.note(name, mark)
+            self._seen.record(name, mark)
 
     def _follow_restoration(self) -> bool:
         """Forget the versions seen before the newest record of a restored backup, once. Return whether it was new.
@@ -181,7 +181,7 @@ class VersionReader:
             return False
         if known is not None or self._seen.names():  # else this reader is new and has seen no version
             self._seen.forget()
-        self._seen.note(RESTORED, HighWaterMark(record.sequence, record.root))
+        self._seen.record(RESTORED, HighWaterMark(record.sequence, record.root))
         return True
 
     def _restoration(self) -> Artifact | None:
@@ -211,9 +211,9 @@ class VersionReader:
                 return self._settled(name, lambda: attempt(name))
 
     def _settled(self, name: str, attempt: Callable[[], T]) -> T:
-        """`settled`, with the error to raise for an artifact."""
+        """`retry_transient`, with the error to raise for an artifact."""
         try:
-            return settled(attempt, one_kernel=self._place.mount.one_kernel)
+            return retry_transient(attempt, one_kernel=self._place.mount.one_kernel)
         except LailaError:
             raise
         except OSError as error:
@@ -237,23 +237,25 @@ def head_of(path: Path, trust: TrustSet | None = None) -> Head | None:
     return None
 
 
-def settled(attempt: Callable[[], T], *, one_kernel: bool, missing: bool = True) -> T:
+def retry_transient(attempt: Callable[[], T], *, one_kernel: bool, retry_missing: bool = True) -> T:
     """The result of `attempt`, which is retried for a bounded time after errors that may be temporary.
 
-    `one_kernel`: of the volume's mount; there no error is. `missing`: whether a missing file may be.
+    `one_kernel`: of the volume's mount; there no error is. `retry_missing`: whether a missing file may be.
     """
-    for pause in () if one_kernel else _PAUSES:
+    for pause in () if one_kernel else _RETRY_DELAYS:
         try:
             return attempt()
         except (OSError, RolledBack) as error:
-            if not _passing(error, missing):
+            if not _is_transient(error, retry_missing):
                 raise
         time.sleep(pause)
     return attempt()
 
 
-def _passing(error: Exception, missing: bool) -> bool:
+def _is_transient(error: Exception, retry_missing: bool) -> bool:
     """Whether the error may be temporary."""
     if isinstance(error, LailaError):
         return isinstance(error, RolledBack)
-    return (missing and isinstance(error, FileNotFoundError)) or getattr(error, "errno", None) == errno.ESTALE
+    return (retry_missing and isinstance(error, FileNotFoundError)) or getattr(
+        error, "errno", None
+    ) == errno.ESTALE

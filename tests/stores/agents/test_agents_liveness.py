@@ -17,7 +17,7 @@ from laila.common.clock import Clock
 from laila.common.system.mounts import mount_of
 from laila.errors import ArtifactNotFound
 from laila.stores.agents import DistributedAgent
-from laila.stores.agents.liveness import Heartbeat, note
+from laila.stores.agents.liveness import Heartbeat, write_in_place
 from laila.stores.shared import store_directory
 from tests.stores.agents.support import ids
 from tests.stores.shared.child import Child, run
@@ -266,11 +266,11 @@ def test_beats_are_small_and_checked(tmp_path: Path) -> None:
     """A line per agent, rewritten in place; a torn or foreign one counts as none."""
     path = tmp_path / "a.beat"
     beat = Heartbeat("0" * 31 + "a", 7, 123_456)
-    note(path, beat.encode())
+    write_in_place(path, beat.encode())
     assert Heartbeat.read(path) == beat
     inode = path.stat().st_ino
     for count in range(5):
-        note(path, Heartbeat(beat.instance, count, 10**14).encode())
+        write_in_place(path, Heartbeat(beat.instance, count, 10**14).encode())
     assert (path.stat().st_ino, path.stat().st_size) == (inode, 87)
     line = path.read_bytes()
     for torn in (line[:-1], line[:70] + beat.encode()[70:], line + b"x", b"", b"x" * 87, line.replace(b"1 ", b"2 ", 1),

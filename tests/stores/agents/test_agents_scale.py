@@ -34,7 +34,7 @@ def written() -> int:
 
 def test_many_agents_and_results(roomy: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """All are listed, and a late one costs what an early one did."""
-    monkeypatch.setattr(summary, "AT_ONCE", summary.AT_ONCE * AGENTS // 500)
+    monkeypatch.setattr(summary, "IMMEDIATE_LIMIT", summary.IMMEDIATE_LIMIT * AGENTS // 500)
     marks = {0: written()}
     for number in range(1, AGENTS + 1):
         name, can = f"worker-{number:05}", [f"c{number % 10}"]

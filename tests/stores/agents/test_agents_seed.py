@@ -151,14 +151,14 @@ def test_what_the_seed_saves_in_between_is_kept(
 ) -> None:
     """The seed's code, which takes no lock, saves after ours has read the summary and before it replaces it."""
     make("worker-1").register()
-    guard, late = FencedHold.guard, ["late-1", "late-2"]
+    guard, late = FencedHold.check, ["late-1", "late-2"]
 
     def guarded(self: FencedHold, path: Path) -> None:
         if late and path.name == "agent_states.maif":
             seed_class()(late.pop(), str(shared)).register()
         guard(self, path)
 
-    monkeypatch.setattr(FencedHold, "guard", guarded)
+    monkeypatch.setattr(FencedHold, "check", guarded)
     make("worker-2").register()
     seen = sorted(ids(seed_class()("r", str(shared)).get_active_agents()))
     assert seen == ["late-1", "late-2", "worker-1", "worker-2"]

@@ -19,7 +19,7 @@ from laila.stores.shared.store_locks import StoreLocks
 def opened(directory: Path, timeout: float) -> AgentFiles:
     files = AgentFiles(directory, TrustSet())
     locking = StoreLocks(files, None, timeout=timeout, node="")
-    files.may_write(Signer(Identity.ephemeral()), locking, lambda: 0)
+    files.enable_writing(Signer(Identity.ephemeral()), locking, lambda: 0)
     return files
 
 
@@ -40,38 +40,38 @@ def version(path: Path, fence: int) -> None:
 def test_a_file_of_a_later_turn(files: AgentFiles, tmp_path: Path) -> None:
     """Its fencing token is greater than this one's: nothing may be replaced any more."""
     path = tmp_path / "x.maif"
-    with files.take("a test", tmp_path / "x.maif") as turn:
-        turn.guard(path)
+    with files.lock("a test", tmp_path / "x.maif") as turn:
+        turn.check(path)
         for fence in (0, turn.fence - 1, turn.fence):
             version(path, fence)
-            turn.guard(path)
+            turn.check(path)
         version(path, turn.fence + 1)
         with pytest.raises(LockLost, match="do it again"):
-            turn.guard(path)
+            turn.check(path)
         path.write_bytes(b"no artifact")
-        turn.guard(path)
+        turn.check(path)
 
 
 def test_a_lost_lock(files: AgentFiles, tmp_path: Path) -> None:
     """The lock's file was removed, so somebody else may hold the lock of that name by now."""
-    with files.take("a test", tmp_path / "x.maif") as turn:
+    with files.lock("a test", tmp_path / "x.maif") as turn:
         (tmp_path / "agent_states.lock").unlink()
         with pytest.raises(LockLost):
-            turn.guard(tmp_path / "x.maif")
+            turn.check(tmp_path / "x.maif")
 
 
 @pytest.mark.real
 def test_waiting_for_a_turn(files: AgentFiles, tmp_path: Path) -> None:
-    """Ends after the timeout; `take_if_free` does not wait."""
+    """Ends after the timeout; `try_lock` does not wait."""
     with FlockService(tmp_path) as other:
         with other.lock("agent_states").hold(5):
             hurried = opened(tmp_path, 0.1)
             with pytest.raises(LockTimeout):
-                hurried.take("a test", tmp_path / "x.maif")
+                hurried.lock("a test", tmp_path / "x.maif")
             hurried.locking.close()
-            assert files.take_if_free("a test", tmp_path / "x.maif") is None
+            assert files.try_lock("a test", tmp_path / "x.maif") is None
         for _ in range(1000):  # who waited above may get it first, and gives it back
-            if turn := files.take_if_free("a test", tmp_path / "x.maif"):
+            if turn := files.try_lock("a test", tmp_path / "x.maif"):
                 with turn:
                     return
             time.sleep(0.02)

@@ -212,15 +212,15 @@ def test_overtaken_while_moving_a_stranger_away(
 ) -> None:
     """An agent that registers the name in the instant when it is free keeps it, also against the one that freed it."""
     make("worker-1", identity=Identity.ephemeral(), trust=TrustSet()).register()
-    set_aside = FencedHold.set_aside
+    set_aside = FencedHold.quarantine
 
     def and_then_somebody_registers(*arguments: Any) -> None:
         set_aside(*arguments)
-        make("worker-1", timeout=0.1, **nodes.options(1))._registry.enter(
+        make("worker-1", timeout=0.1, **nodes.options(1))._registry.register(
             Registration("worker-1", "now", expiry=30.0, at=1)
         )
 
-    monkeypatch.setattr(FencedHold, "set_aside", and_then_somebody_registers)
+    monkeypatch.setattr(FencedHold, "quarantine", and_then_somebody_registers)
     with pytest.raises(Denied, match="and alive"):
         make("worker-1", **nodes.options(0)).register()
     (agent,) = make("reader", **nodes.options(2)).agents()
@@ -392,7 +392,7 @@ def test_a_thousand_registrations_rewrite_the_summary_rarely(
     make: Make, shared: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Beyond some hundred agents the summary is rewritten for a quarter of them at once; beats take in what is left."""
-    monkeypatch.setattr(summary_module, "AT_ONCE", 8)
+    monkeypatch.setattr(summary_module, "IMMEDIATE_LIMIT", 8)
     sequences = []
     for number in range(40):
         make(f"w{number:02}").register()

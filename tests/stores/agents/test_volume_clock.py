@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from laila.errors import StorageError
-from laila.stores.agents.liveness import GRAIN, VolumeClock
+from laila.stores.agents.liveness import RESOLUTION, VolumeClock
 from tests.support.clock import ManualClock
 
 
@@ -31,8 +31,8 @@ def test_runs_while_somebody_beats(tmp_path: Path) -> None:
     for _ in range(10):
         mine.advance(1.5)
         volume.advance()
-    assert volume.look() - begin == pytest.approx(15_000, abs=5)
-    assert clock(tmp_path / "clock", ManualClock(77)).look() - begin in range(14_990, 15_500)
+    assert volume.refresh() - begin == pytest.approx(15_000, abs=5)
+    assert clock(tmp_path / "clock", ManualClock(77)).refresh() - begin in range(14_990, 15_500)
 
 
 def test_never_ahead_whoever_advances_it(tmp_path: Path) -> None:
@@ -54,7 +54,7 @@ def test_never_ahead_whoever_advances_it(tmp_path: Path) -> None:
             # the first look of each may add what file times say, which here is what the test really takes
             assert top <= (passed + time.monotonic() - started) * 1000 + 5
         chance.choice(volumes).advance()
-        assert volumes[0].look() - begin >= passed * 1000 * 0.5
+        assert volumes[0].refresh() - begin >= passed * 1000 * 0.5
 
 
 def test_behind_by_no_more_than_the_last_beat(tmp_path: Path) -> None:
@@ -62,12 +62,12 @@ def test_behind_by_no_more_than_the_last_beat(tmp_path: Path) -> None:
     mine, theirs = ManualClock(0), ManualClock(10_000)
     first, second = clock(tmp_path / "c", mine), clock(tmp_path / "c", theirs)
     begin = first.advance()
-    second.look()
+    second.refresh()
     for turn in range(20):
         mine.advance(1)
         theirs.advance(1)
         (first if turn % 3 else second).advance()
-    assert first.look() - begin == pytest.approx(20_000, abs=200)
+    assert first.refresh() - begin == pytest.approx(20_000, abs=200)
 
 
 def test_few_files(tmp_path: Path) -> None:
@@ -86,7 +86,7 @@ def test_not_more_often_than_its_grain(tmp_path: Path) -> None:
     volume = clock(tmp_path / "c", mine)
     volume.advance()
     before = values(tmp_path / "c")
-    mine.advance(GRAIN / 1000 / 2)
+    mine.advance(RESOLUTION / 1000 / 2)
     volume.advance()
     assert values(tmp_path / "c") == before
 
@@ -99,10 +99,10 @@ def test_stood_still_by_file_times(tmp_path: Path) -> None:
     two_hours_ago = time.time() - 7200
     os.utime(tmp_path / "c" / f"{value:015d}", (two_hours_ago, two_hours_ago))
     later = clock(tmp_path / "c", ManualClock())
-    assert later.look() - value == pytest.approx(7_200_000, abs=60_000)
+    assert later.refresh() - value == pytest.approx(7_200_000, abs=60_000)
     later.advance()
     assert max(values(tmp_path / "c")) - value == pytest.approx(7_200_000, abs=60_000)
-    assert volume.look() - value == pytest.approx(7_200_000, abs=60_000)
+    assert volume.refresh() - value == pytest.approx(7_200_000, abs=60_000)
 
 
 def test_a_wrong_file_time_is_forgotten(tmp_path: Path) -> None:
@@ -112,10 +112,10 @@ def test_a_wrong_file_time_is_forgotten(tmp_path: Path) -> None:
     value = beating.advance()
     os.utime(tmp_path / "c" / f"{value:015d}", (0, time.time() - 7200))
     reader = clock(tmp_path / "c", ManualClock())
-    assert reader.look() - value > 7_000_000
+    assert reader.refresh() - value > 7_000_000
     mine.advance(1)
     beating.advance()
-    assert reader.look() - value == pytest.approx(1_000, abs=10)
+    assert reader.refresh() - value == pytest.approx(1_000, abs=10)
 
 
 def test_file_times_of_many_clocks_prove_nothing(tmp_path: Path) -> None:
@@ -127,7 +127,7 @@ def test_file_times_of_many_clocks_prove_nothing(tmp_path: Path) -> None:
     for path in directory.iterdir():
         os.utime(path, (hours_ago, hours_ago))
     reader = clock(directory, ManualClock(), one_clock=False)
-    first = reader.look()
+    first = reader.refresh()
     over = threading.Event()
 
     def beat() -> None:
@@ -142,8 +142,8 @@ def test_file_times_of_many_clocks_prove_nothing(tmp_path: Path) -> None:
     finally:
         over.set()
         thread.join()
-    assert not reader.stood
-    assert reader.look() - first < 20_000
+    assert not reader.was_stopped
+    assert reader.refresh() - first < 20_000
 
 
 @pytest.mark.parametrize("hours", [2, -2])
@@ -155,10 +155,10 @@ def test_watched_in_vain(tmp_path: Path, hours: int) -> None:
     for path in directory.iterdir():
         os.utime(path, (when, when))
     reader = clock(directory, ManualClock(), one_clock=False)
-    first = reader.look()
+    first = reader.refresh()
     assert reader.settle(0.4) is True
-    assert reader.stood
-    assert reader.look() - first == pytest.approx(max(hours, 0) * 3_600_000, abs=60_000)
+    assert reader.was_stopped
+    assert reader.refresh() - first == pytest.approx(max(hours, 0) * 3_600_000, abs=60_000)
     assert reader.settle(30.0) is False
 
 
@@ -169,7 +169,7 @@ def test_no_doubt_about_a_clock_that_was_just_set(tmp_path: Path, ahead: float) 
     [path], now = (tmp_path / "c").iterdir(), time.time() + ahead
     os.utime(path, (now, now))
     reader = clock(tmp_path / "c", ManualClock(), one_clock=False)
-    reader.look()
+    reader.refresh()
     begin = time.monotonic()
     assert reader.settle(30.0) is False
     assert time.monotonic() - begin < 25
@@ -178,11 +178,11 @@ def test_no_doubt_about_a_clock_that_was_just_set(tmp_path: Path, ahead: float) 
 def test_what_others_have_seen(tmp_path: Path) -> None:
     """A beat is evidence of the time it names, also when the clock's files were removed; nonsense is not."""
     volume = clock(tmp_path / "c", ManualClock())
-    volume.look()
-    volume.at_least(500_000)
-    assert volume.look() >= 500_000
-    volume.at_least(10**20)
-    assert volume.look() < 600_000
+    volume.refresh()
+    volume.advance_to(500_000)
+    assert volume.refresh() >= 500_000
+    volume.advance_to(10**20)
+    assert volume.refresh() < 600_000
     assert volume.advance() >= 500_000
 
 
@@ -192,11 +192,11 @@ def test_other_files_are_no_values(tmp_path: Path) -> None:
     directory.mkdir()
     for name in ("x", "12", "٣" * 15, "-00000000000001", "9" * 16, "9" * 15):
         (directory / name).write_text("")
-    assert clock(directory, ManualClock()).look() == 0
+    assert clock(directory, ManualClock()).refresh() == 0
 
 
 def test_errors(tmp_path: Path) -> None:
     """A clock that cannot be read or written is a StorageError."""
     (tmp_path / "file").write_text("")
     with pytest.raises(StorageError, match="clock"):
-        clock(tmp_path / "file", ManualClock()).look()
+        clock(tmp_path / "file", ManualClock()).refresh()

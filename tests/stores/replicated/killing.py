@@ -85,7 +85,7 @@ class Groups(Victims):
     NAMES = ("a", "doc", "z")
 
     def begin(self) -> None:
-        store_directory.SETTLED = 0.0  # else the number of lines depends on the age of the files
+        store_directory.SETTLE_TIME = 0.0  # else the number of lines depends on the age of the files
 
     def prepare(self, number: int) -> Callable[[DirectoryReplica], object]:
         copies = [AUTHOR.version(name, number) for name in self.NAMES]

@@ -40,7 +40,7 @@ def start(
 ) -> Start:
     """Opens a replica that two writers filled. Returns the state of its names, and how many heads it read."""
     monkeypatch.setattr(index, "MIN_CHANGES_TO_SAVE", 4)
-    for limit in ("SETTLED", "SETTLED_COARSE"):
+    for limit in ("SETTLE_TIME", "COARSE_SETTLE_TIME"):
         monkeypatch.setattr(store_directory, limit, 0.0)
     with contextlib.closing(DirectoryReplica(tmp_path / "replica", trust)) as replica:
         replica.set_identity(IDENTITY)

@@ -29,17 +29,17 @@ def test_nothing_was_seen_at_first(tmp_path: Path) -> None:
 def test_the_highest_is_remembered_by_others_too(tmp_path: Path) -> None:
     mine, theirs = RollbackGuard(tmp_path), RollbackGuard(tmp_path)
     for sequence in (1, 2, 5, 3):
-        mine.note("doc", mark(sequence))
+        mine.record("doc", mark(sequence))
     assert mine.highest("doc") == theirs.highest("doc") == mark(5)
-    theirs.note("doc", mark(7))
+    theirs.record("doc", mark(7))
     assert mine.highest("doc") == mark(7)
     assert [path.name for path in (tmp_path / "doc").iterdir()] == [f"7.{ROOT_A}"]
     assert mine.highest("other") is None
 
 
 def test_a_lower_one_noted_by_who_knows_nothing_changes_nothing(tmp_path: Path) -> None:
-    RollbackGuard(tmp_path).note("doc", mark(5))
-    RollbackGuard(tmp_path).note("doc", mark(4))
+    RollbackGuard(tmp_path).record("doc", mark(5))
+    RollbackGuard(tmp_path).record("doc", mark(4))
     assert RollbackGuard(tmp_path).highest("doc") == mark(5)
     assert [path.name for path in (tmp_path / "doc").iterdir()] == [f"5.{ROOT_A}"]
 
@@ -47,19 +47,19 @@ def test_a_lower_one_noted_by_who_knows_nothing_changes_nothing(tmp_path: Path) 
 @pytest.mark.parametrize("fresh", [False, True], ids=["in this process", "from the disk"])
 def test_two_roots_of_one_number_are_a_fork(tmp_path: Path, fresh: bool) -> None:
     seen = RollbackGuard(tmp_path)
-    seen.note("doc", mark(5))
+    seen.record("doc", mark(5))
     with pytest.raises(RolledBack, match="two versions 5"):
-        (RollbackGuard(tmp_path) if fresh else seen).note("doc", mark(5, ROOT_B))
+        (RollbackGuard(tmp_path) if fresh else seen).record("doc", mark(5, ROOT_B))
     assert RollbackGuard(tmp_path).highest("doc") == mark(5)
 
 
 def test_what_a_killed_writer_left_counts(tmp_path: Path) -> None:
     """Killed between adding the new one and removing the old one."""
     seen = RollbackGuard(tmp_path)
-    seen.note("doc", mark(5))
+    seen.record("doc", mark(5))
     (tmp_path / "doc" / f"6.{ROOT_B}").touch()
     assert seen.highest("doc") == mark(6, ROOT_B)
-    seen.note("doc", mark(7))
+    seen.record("doc", mark(7))
     assert [path.name for path in (tmp_path / "doc").iterdir()] == [f"7.{ROOT_A}"]
 
 
@@ -74,11 +74,11 @@ def test_other_files_say_nothing(tmp_path: Path, name: str) -> None:
 
 def test_forgetting(tmp_path: Path) -> None:
     seen = RollbackGuard(tmp_path)
-    seen.note("doc", mark(5))
+    seen.record("doc", mark(5))
     seen.forget("doc")
     seen.forget("doc")
     assert seen.highest("doc") is None
-    seen.note("doc", mark(1, ROOT_B))
+    seen.record("doc", mark(1, ROOT_B))
     assert seen.highest("doc") == mark(1, ROOT_B)
 
 
@@ -91,7 +91,7 @@ def test_a_memory_that_cannot_be_kept_is_an_error(tmp_path: Path) -> None:
 def _note(directory: str, start: int) -> None:
     seen = RollbackGuard(Path(directory))
     for sequence in range(start, 400, 4):
-        seen.note("doc", HighWaterMark(sequence, ROOT_A))
+        seen.record("doc", HighWaterMark(sequence, ROOT_A))
 
 
 def test_many_processes_at_once(tmp_path: Path) -> None:

@@ -61,7 +61,7 @@ def test_what_is_on_a_volume_is_believed_under_the_new_secret_after_it_was_renew
         told = secret("renew", str(tmp_path / "shared"), "--json", **files(tmp_path))
         assert told.returncode == 0, told.stderr
         assert json.loads(told.stdout) == {
-            "directory": str(tmp_path / "shared"), "files": 2, "strangers": 0, "signers": 1
+            "directory": str(tmp_path / "shared"), "files": 2, "untrusted": 0, "signers": 1
         }  # fmt: skip
         assert reader.load("report").get_content_list()[0]["text"] == "the first", "it was open before"
         seen = laila(
@@ -101,7 +101,7 @@ def test_who_is_not_believed_is_not_vouched_for_and_old_vouchers_go(tmp_path: Pa
     with store(tmp_path, OLD, "before") as before:
         before.create("ours", "ours")
     renewed = renew(tmp_path / "shared", [NEW, OLD])
-    assert (renewed.files, renewed.strangers, renewed.signers) == (1, 1, 1)
+    assert (renewed.files, renewed.untrusted, renewed.signers) == (1, 1, 1)
     assert "1 signers of 1 artifacts are certified" in str(renewed)
     book = CertificateFile(tmp_path / "shared")
     assert len(book.read()) == 2

@@ -20,7 +20,7 @@ from laila.maif import create_maif, load_maif
 from laila.peering.transport.identity import Identity
 from laila.stores.shared import SharedArtifactStore, version_reader
 from laila.stores.shared.cache import Cache
-from laila.stores.shared.store_directory import SETTLED, SETTLED_COARSE, Fingerprint
+from laila.stores.shared.store_directory import COARSE_SETTLE_TIME, SETTLE_TIME, Fingerprint
 from tests.stores.shared.child import Child, run
 
 Open = Callable[..., SharedArtifactStore]
@@ -180,7 +180,7 @@ def test_a_fingerprint_taken_soon_after_a_change_proves_nothing(tmp_path: Path) 
     path.write_text("x")
     changed = path.stat().st_ctime
     soon, later = (
-        Fingerprint.of(path.lstat(), now=changed + after) for after in (SETTLED * 0.9, SETTLED * 1.1)
+        Fingerprint.of(path.lstat(), now=changed + after) for after in (SETTLE_TIME * 0.9, SETTLE_TIME * 1.1)
     )
     assert soon == later
     assert not soon.matches(path.lstat())
@@ -200,8 +200,8 @@ def test_coarse_times_take_longer_to_settle(tmp_path: Path, monkeypatch: pytest.
 
     monkeypatch.setattr(Path, "lstat", whole_seconds)
     changed = path.lstat().st_ctime
-    assert Fingerprint.of(path.lstat(), now=changed + SETTLED_COARSE * 0.9).unsettled
-    assert not Fingerprint.of(path.lstat(), now=changed + SETTLED_COARSE * 1.1).unsettled
+    assert Fingerprint.of(path.lstat(), now=changed + COARSE_SETTLE_TIME * 0.9).unsettled
+    assert not Fingerprint.of(path.lstat(), now=changed + COARSE_SETTLE_TIME * 1.1).unsettled
 
 
 @pytest.mark.parametrize(
@@ -224,7 +224,7 @@ def test_whatever_is_done_to_a_file_shows(tmp_path: Path, touch: Callable[[Path]
 def test_a_clock_that_went_back_only_costs_time(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_text("x")
-    assert 0 < Fingerprint.of(path.lstat(), now=path.stat().st_ctime - 10_000).unsettled <= SETTLED_COARSE
+    assert 0 < Fingerprint.of(path.lstat(), now=path.stat().st_ctime - 10_000).unsettled <= COARSE_SETTLE_TIME
 
 
 # -- room ----------------------------------------------------------------------------------------------
@@ -280,7 +280,7 @@ def test_what_killed_fillers_left_is_removed(store: SharedArtifactStore) -> None
         os.utime(path, (1000, 1000))
     with alive.open("r+b") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
-        store._cache._make_room(0)
+        store._cache._evict(0)
         assert sorted(path.name for path in new.iterdir()) == ["alive", "fresh"]
 
 
@@ -401,7 +401,7 @@ def test_a_link_in_the_place_of_a_cache_is_refused(tmp_path: Path) -> None:
 
 def test_settling_takes_longer_than_the_clocks_step() -> None:
     """Of the clock that the kernel takes file times from."""
-    assert time.clock_getres(5) < SETTLED / 2  # CLOCK_REALTIME_COARSE
+    assert time.clock_getres(5) < SETTLE_TIME / 2  # CLOCK_REALTIME_COARSE
 
 
 @pytest.mark.parametrize("evictions", [2, 1000])
@@ -410,14 +410,14 @@ def test_a_copy_that_is_evicted_before_it_is_read_is_made_again(
 ) -> None:
     """After three attempts the error names the cache: the artifact is not missing."""
     store.create("there", "text")
-    checked, left = Cache._checked, iter(range(evictions))
+    checked, left = Cache._load_verified, iter(range(evictions))
 
     def evicted_first(cache: Cache, path: Path, *rest: Any) -> Artifact | None:
         if path.exists() and next(left, None) is not None:
             path.unlink()
         return checked(cache, path, *rest)
 
-    monkeypatch.setattr(Cache, "_checked", evicted_first)
+    monkeypatch.setattr(Cache, "_load_verified", evicted_first)
     if evictions < 3:
         assert store.load_cached("there").get_content_list()[0]["text"] == "text"
     else:
@@ -434,7 +434,7 @@ def test_copies_that_others_throw_away_are_no_missing_artifacts(open_store: Open
 
     def clear() -> None:
         while not over.wait(0.0005):
-            other._make_room(0)
+            other._evict(0)
 
     clearing = threading.Thread(target=clear)
     clearing.start()

@@ -29,7 +29,7 @@ def certificates(root: Path, stack: contextlib.ExitStack) -> Write:
 
 def fencing(root: Path, stack: contextlib.ExitStack) -> Write:
     locks = StoreLocks(StoreDirectory(root), None, timeout=1.0, node="node")
-    return lambda: locks.above(7, 1)
+    return lambda: locks.raise_offset(7, 1)
 
 
 def clock(root: Path, stack: contextlib.ExitStack) -> Write:

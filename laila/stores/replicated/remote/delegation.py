@@ -25,7 +25,7 @@ def sign(copy: VersionFile, sender: str) -> bytes | None:
     """Return the delegation for a copy that this node id sends; None unless this process wrote it."""
     if copy.signer is None or not sender:
         return None
-    return copy.signer.sign_once(SCHEME + sender.encode()) + (copy.certificate or b"")
+    return copy.signer.sign_cached(SCHEME + sender.encode()) + (copy.certificate or b"")
 
 
 def is_valid(delegation: bytes, writer: str, sender: str) -> bool:
