@@ -157,7 +157,7 @@ class Lock:
 
         Raises LockUnavailable when the service does not answer, or was closed.
         """
-        self.service._require_open()
+        self.service.require_open()
         return self.service._inspect(self)[0]
 
     def acquire(self, timeout: float | None = None, *, shared: bool = False, purpose: str = "") -> Hold:
@@ -226,7 +226,7 @@ class Lock:
         """Raise when the request is not allowed. `blocks`: the caller's thread will wait."""
         if not isinstance(purpose, str):
             raise BadValue(f"the purpose of a hold is text, not {type(purpose).__name__}")
-        self.service._require_open()
+        self.service.require_open()
         holds = self._holds
         reentered = (self.name, owner) in holds
         if not reentered and blocks and not isinstance(owner, threading.Thread):
@@ -243,11 +243,11 @@ class Lock:
         self._holds[self.name, owner] = hold
         if self.service.closed:  # closed during the wait: `close` did not see this hold
             hold.release()
-            self.service._require_open()
+            self.service.require_open()
         return hold
 
     def _timeout_error(self, timeout: float | None) -> LockTimeout:
-        self.service._require_open()
+        self.service.require_open()
         try:
             exclusive, readers = self.service._inspect(self)
             holder = str(exclusive) if exclusive else readers
@@ -356,7 +356,7 @@ class LockService(Closable):
         """
         Deadline(timeout)
         checked = check_name("lock", name)
-        self._require_open()
+        self.require_open()
         return Lock(self, checked, timeout)
 
     def close(self) -> None:
@@ -368,7 +368,8 @@ class LockService(Closable):
             hold.release()
         self._disconnect()
 
-    def _require_open(self) -> None:
+    def require_open(self) -> None:
+        """Raise LockUnavailable if the service was closed."""
         if self.closed:
             raise LockUnavailable(f"this {self.kind} lock service was closed; connect again")
 

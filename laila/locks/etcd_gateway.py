@@ -19,7 +19,8 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from laila.common.host_port import format_address, split_address
 from laila.common.servers.server_address import ServerAddress
 from laila.errors import BadConfig
-from laila.locks.served import first_cause, now
+from laila.locks.leases import now
+from laila.locks.lock_server import first_cause
 
 if TYPE_CHECKING:
     from etcd3gw.client import Etcd3Client

@@ -11,7 +11,7 @@ queue; the revision of that write is its fencing token. Readers get the revision
 before its own.
 
 Rules
-- A hold is lost when the lease is over by our own clock, which is before the server ends it (served.py), or when its
+- A hold is lost when the lease is over by our own clock, which is before the server ends it (leases.py), or when its
   key is gone.
 - A lease that is over by our own clock is never used again, even if the server still has it.
 
@@ -26,13 +26,14 @@ import math
 import secrets
 import threading
 import time
-from typing import Any
+from typing import Any, ClassVar
 
 from laila.common.servers.server_address import client_library
-from laila.locks.base import Deadline, Holder, Lock
+from laila.locks.base import Deadline, Holder, Lock, LockService
 from laila.locks.callers import holder_record
 from laila.locks.etcd_gateway import EtcdAddress, EtcdGateway, from_base64, to_base64
-from laila.locks.served import Lease, LeasedHold, LeasedLockService, now
+from laila.locks.leases import LEASED, Lease, LeasedHold, LeaseKeeper, now
+from laila.locks.lock_server import ServerSettings
 
 WATCH_RETRY_INTERVAL = 0.05
 """Seconds before the same key is watched again: a watch may end at once when a server or a proxy cuts it."""
@@ -163,7 +164,7 @@ class EtcdHold(LeasedHold):
         return int(last[0]["mod_revision"]) if last else 0
 
 
-class EtcdService(LeasedLockService):
+class EtcdService(LockService):
     """Locks at `etcd://[user:password@]host[:port][,host...]`, or `etcds://` (TLS, files by `?ca=`, `cert=`, `key=`).
 
     Options, also in the address as `?ttl=5`: `ttl` seconds of a lease (whole ones; etcd has a minimum of its own),
@@ -171,20 +172,24 @@ class EtcdService(LeasedLockService):
     """
 
     kind = "etcd"
-    holds = EtcdHold
-    poll_interval = 1.0
+    capabilities = LEASED
+    poll_interval: ClassVar[float] = 1.0
 
-    def _configure(self, address: str) -> None:
+    def __init__(self, url: str, *, node: str = "", **options: float | str | None) -> None:
+        self.settings, address = ServerSettings.parse(url, options)
+        super().__init__(node)
         client_library("the etcd lock service", "etcd3gw", "etcd")
         self._address = EtcdAddress.of(address)
         self.server = self._address.server()
+        self._after_fork()
 
     def _after_fork(self) -> None:
         self.lease: EtcdLease | None = None
         """The lease that is in use now."""
         self._opening = threading.Lock()
+        self._mutex = threading.Lock()
         self.gateway = EtcdGateway(self._address)
-        super()._after_fork()
+        self.leases = LeaseKeeper(self)
 
     @property
     def ttl(self) -> float:
@@ -196,14 +201,14 @@ class EtcdService(LeasedLockService):
         with self._opening:
             lease = self.lease
             if lease is not None and lease.remaining < lease.ttl / 2:
-                self._renew([], self.settings.timeout)
+                self.renew([], self.settings.timeout)
             if lease is None or lease.remaining <= 0:
                 sent = now()
                 id, ttl = self.gateway.grant(self.settings.timeout, math.ceil(self.settings.ttl))
                 self.lease = lease = EtcdLease(id, sent, ttl)
             return lease
 
-    def _renew(self, requests: list[EtcdHold], timeout: float) -> None:
+    def renew(self, requests: list[EtcdHold], timeout: float) -> None:
         lease, sent = self.lease, now()
         if lease is None:
             return
@@ -218,15 +223,17 @@ class EtcdService(LeasedLockService):
         with self._mutex:
             if self.lease is lease:
                 self.lease = None
-        self._remove_later(lambda timeout: self.gateway.revoke(timeout, lease.id), lease.ttl)
+        self.leases.remove_later(lambda timeout: self.gateway.revoke(timeout, lease.id), lease.ttl)
 
-    def _flush_pending_releases(self, timeout: float) -> None:
-        if self.closed and not self._in_use and self.lease is not None:
-            self._abandon_lease(self.lease, "the service was closed")
-        super()._flush_pending_releases(timeout)
+    def _abandon_current_lease(self) -> None:
+        if (lease := self.lease) is not None:
+            self._abandon_lease(lease, "the service was closed")
 
     def queue(self, lock: Lock) -> QueueKeys:
         return QueueKeys(f"{self.settings.prefix}{lock.name}/")
+
+    def _acquire(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> LeasedHold | None:
+        return self.leases.acquire(EtcdHold(self, lock, shared, purpose), deadline)
 
     def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:
         queue = self.queue(lock)
@@ -245,8 +252,11 @@ class EtcdService(LeasedLockService):
         return None, ""
 
     def _disconnect(self) -> None:
-        super()._disconnect()
+        self.leases.close(on_drained=self._abandon_current_lease)
         self.gateway.close()
+
+    def __repr__(self) -> str:
+        return f"<EtcdService {self.server.where}{' closed' if self.closed else ''}>"
 
 
 def _range(key: str, *, keys_only: bool = False) -> dict[str, Any]:

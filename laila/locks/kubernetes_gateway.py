@@ -24,7 +24,8 @@ from laila.common.host_port import format_address
 from laila.common.servers.server_address import ServerAddress, client_library, one_line
 from laila.common.system.home import expanded
 from laila.errors import BadConfig, LockUnavailable
-from laila.locks.served import first_cause, now
+from laila.locks.leases import now
+from laila.locks.lock_server import first_cause
 
 Object = dict[str, Any]
 EXAMPLE = "kubernetes://NAMESPACE?context=NAME"

@@ -2,7 +2,7 @@
 
 Strategy: each request joins the end of the queue in the object (kubernetes_queue.py) and shows by a changing number,
 its beat, that it is alive. One thread renews the beats of all holds and requests of this service. A hold is lost by our
-own clock before another process that saw its last beat may treat it as dead (served.py, lease_cache.py). Waiters watch
+own clock before another process that saw its last beat may treat it as dead (leases.py, lease_cache.py). Waiters watch
 the object.
 
 Rules
@@ -21,13 +21,15 @@ import secrets
 import threading
 import time
 from collections import OrderedDict
+from typing import ClassVar
 
-from laila.locks.base import Deadline, Holder, Lock
+from laila.locks.base import Deadline, Holder, Lock, LockService
 from laila.locks.callers import holder_record
 from laila.locks.kubernetes_gateway import KubernetesAddress, KubernetesGateway
 from laila.locks.kubernetes_queue import QueueEntry, QueueState
 from laila.locks.lease_cache import LeaseCache
-from laila.locks.served import LeasedHold, LeasedLockService, now
+from laila.locks.leases import LEASED, LeasedHold, LeaseKeeper, now
+from laila.locks.lock_server import ServerSettings
 
 MAX_CACHED_LEASES = 4096
 """Number of names whose state is cached, in addition to those in use."""
@@ -132,7 +134,7 @@ class KubernetesHold(LeasedHold):
         self.cache.change(timeout, update, create=False)
 
 
-class KubernetesService(LeasedLockService):
+class KubernetesService(LockService):
     """Locks at `kubernetes://[NAMESPACE]`: by KUBECONFIG, else the pod's service account, else `~/.kube/config`.
 
     Options in the address: `kubeconfig` (a file), `context`; and, also as arguments, `ttl` seconds of a lease (whole
@@ -141,15 +143,20 @@ class KubernetesService(LeasedLockService):
     """
 
     kind = "kubernetes"
-    holds = KubernetesHold
+    capabilities = LEASED
+    poll_interval: ClassVar[float] = 0.5
 
-    def _configure(self, address: str) -> None:
+    def __init__(self, url: str, *, node: str = "", **options: float | str | None) -> None:
+        self.settings, address = ServerSettings.parse(url, options)
+        super().__init__(node)
         self._address = KubernetesAddress.of(address)
+        self._after_fork()
 
     def _after_fork(self) -> None:
-        super()._after_fork()
+        self.leases = LeaseKeeper(self)
         self.gateway = KubernetesGateway(self._address)
         self.server = self.gateway.server
+        self._mutex = threading.Lock()
         self._caches: OrderedDict[str, LeaseCache] = OrderedDict()
 
     @property
@@ -170,6 +177,9 @@ class KubernetesService(LeasedLockService):
                     del self._caches[oldest]
             return found
 
+    def _acquire(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> LeasedHold | None:
+        return self.leases.acquire(KubernetesHold(self, lock, shared, purpose), deadline)
+
     def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:
         cache = self.cache(lock.name)
         state = cache.refresh(self.settings.timeout)
@@ -178,12 +188,12 @@ class KubernetesService(LeasedLockService):
         others = f"{len(readers)} shared holders, one is {readers[0].holder()}" if readers else ""
         return writer.holder() if writer else None, others
 
-    def _renew(self, requests: list[KubernetesHold], timeout: float) -> None:
+    def renew(self, requests: list[KubernetesHold], timeout: float) -> None:
         by_cache: dict[LeaseCache, dict[str, KubernetesHold]] = {}
         for request in requests:
             if request.held and request.lease.loss:
                 request.lease.invalidate(request.lease.loss)
-                self.release_later(request)
+                self.leases.release_later(request)
             elif request.queued:
                 by_cache.setdefault(request.cache, {})[request.request_id] = request
         for cache, own in by_cache.items():
@@ -214,7 +224,7 @@ class KubernetesService(LeasedLockService):
     def _disconnect(self) -> None:
         for cache in list(self._caches.values()):
             cache.close()  # wakes the waiters, which leave their queues
-        super()._disconnect()
+        self.leases.close()
         self.gateway.close()
 
     def __repr__(self) -> str:

@@ -28,7 +28,7 @@ from laila.locks.kubernetes_queue import (
     updated_lease,
     version_of,
 )
-from laila.locks.served import now
+from laila.locks.leases import now
 
 WATCH_SECONDS = 20
 """Seconds of one watch: the thread ends after a watch when no waiter is left."""

@@ -39,9 +39,9 @@ from laila.common.servers.postgres_session import (
 )
 from laila.common.servers.server_address import UnsuitableServerError, client_library
 from laila.errors import LockUnavailable
-from laila.locks.base import Deadline, Hold, Holder, Lock, LockCapabilities
+from laila.locks.base import Deadline, Hold, Holder, Lock, LockCapabilities, LockService
 from laila.locks.callers import holder_record
-from laila.locks.served import ServedLockService
+from laila.locks.lock_server import ActiveRequests, ServerSettings
 
 MAX_IDLE_CONNECTIONS = 4
 """Maximum number of idle connections that are kept for the next hold."""
@@ -89,7 +89,7 @@ _READERS = f"SELECT count(*) FROM pg_locks l WHERE l.mode = 'ShareLock' AND {_LO
 Result = TypeVar("Result")
 
 
-class PostgresService(ServedLockService):
+class PostgresService(LockService):
     """Locks at `postgresql://user@host/database`, with all other options of libpq; PostgreSQL 12 or later.
 
     Options, also in the address as `?ttl=5`: `ttl` seconds after which the lock of a holder whose machine failed is
@@ -102,9 +102,10 @@ class PostgresService(ServedLockService):
 
     kind = "postgresql"
     capabilities = LockCapabilities(leased=False, survives_holder_pause=True)
-    poll_interval = SLICE
 
-    def _configure(self, address: str) -> None:
+    def __init__(self, url: str, *, node: str = "", **options: float | str | None) -> None:
+        self.settings, address = ServerSettings.parse(url, options)
+        super().__init__(node)
         client_library("the postgresql lock service", "psycopg", "postgres")
         ttl, timeout = self.settings.ttl, self.settings.timeout
         self.sessions = PostgresSessions(
@@ -112,6 +113,10 @@ class PostgresService(ServedLockService):
         )
         self.server = self.sessions.server
         self._pooler_tested = False
+        self._after_fork()
+
+    def _after_fork(self) -> None:
+        self._active = ActiveRequests[Deadline]()
 
     def _prepare(self, session: PostgresSession) -> None:
         """Claim the backend of a new session; only then change its settings, which a pooler would pass on to others."""
@@ -150,15 +155,18 @@ class PostgresService(ServedLockService):
         return self.server.cannot_lock(failed.error, str(failed))
 
     def _disconnect(self) -> None:
-        super()._disconnect()
+        self._active.drain(self.settings.timeout + SLICE)  # waiters notice the close within SLICE seconds
         self.sessions.close()
 
+    def __repr__(self) -> str:
+        return f"<PostgresService {self.server.where}{' closed' if self.closed else ''}>"
+
     def _acquire(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> PostgresHold | None:
-        self.enter(deadline)
+        self._active.add(deadline)
         try:
             return self.use(lambda session: self._acquire_in(session, lock, deadline, shared, purpose))
         finally:
-            self.leave(deadline)
+            self._active.discard(deadline)
 
     def _acquire_in(
         self, session: PostgresSession, lock: Lock, deadline: Deadline, shared: bool, purpose: str
@@ -193,7 +201,7 @@ class PostgresService(ServedLockService):
             timeout=math.inf if left is None else left + self.settings.timeout,
             stop=lambda: deadline.cancelled or self.closed,
         )
-        self._require_open()
+        self.require_open()
         return granted
 
     def _issue_token(self, session: PostgresSession, row: str, since: float, purpose: str) -> int:

@@ -31,14 +31,15 @@ from __future__ import annotations
 import json
 import secrets
 import time
-from typing import Any
+from typing import Any, ClassVar
 
 from laila.common.servers.redis_client import Command, RedisClient, RedisReply
 from laila.common.servers.server_address import UnsuitableServerError, client_library
 from laila.errors import LockUnavailable
-from laila.locks.base import Deadline, Holder, Lock
+from laila.locks.base import Deadline, Holder, Lock, LockService
 from laila.locks.callers import holder_record
-from laila.locks.served import RENEWALS_PER_LEASE, LeasedHold, LeasedLockService, now
+from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, LeasedHold, LeaseKeeper, now
+from laila.locks.lock_server import ServerSettings
 
 _HEAD = """
 local X, R, Q, W, T = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
@@ -196,14 +197,14 @@ class RedisHold(LeasedHold):
                 return
 
     def query_loss(self, timeout: float) -> str:
-        self.service._renew([self], timeout)
+        self.service.renew([self], timeout)
         return self.lease.loss
 
     def remove(self, timeout: float) -> None:
         self.service.execute(self.service.script(RELEASE, self.keys, self.request_id), timeout=timeout)
 
 
-class RedisService(LeasedLockService):
+class RedisService(LockService):
     """Locks at `redis://[user:password@]host[:port][/db]`, `rediss://` (TLS) or `unix:///path`; Redis 6 or later.
 
     Options, also in the address as `?ttl=5`: `ttl` seconds of a lease, `timeout` of one request, `prefix` of the keys.
@@ -214,18 +215,26 @@ class RedisService(LeasedLockService):
     """
 
     kind = "redis"
-    holds = RedisHold
+    capabilities = LEASED
+    poll_interval: ClassVar[float] = 0.5
 
-    def _configure(self, address: str) -> None:
+    def __init__(self, url: str, *, node: str = "", **options: float | str | None) -> None:
+        self.settings, address = ServerSettings.parse(url, options)
+        super().__init__(node)
         client_library("the redis lock service", "redis", "redis")
         self._url = address
+        self._after_fork()
 
     def _after_fork(self) -> None:
-        super()._after_fork()
+        self.leases = LeaseKeeper(self)
         self._milliseconds = int(self.ttl * 1000)
         self._max_timeout = max(self.settings.timeout, self.poll_interval * 2)
         self._client = RedisClient(self._url, self._max_timeout)
         self.server = self._client.server
+
+    @property
+    def ttl(self) -> float:
+        return self.settings.ttl
 
     def execute(self, *commands: Command, timeout: float | None = None) -> RedisReply:
         """Run the commands. Raises LockUnavailable, naming the server, when that fails or takes too long."""
@@ -257,12 +266,15 @@ class RedisService(LeasedLockService):
         """Return the keys of a lock in the order that the scripts need; the braces keep them in one cluster slot."""
         return [f"{self.settings.prefix}{{{name}}}:{part}" for part in "xrqwt"]
 
+    def _acquire(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> LeasedHold | None:
+        return self.leases.acquire(RedisHold(self, lock, shared, purpose), deadline)
+
     def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:
         token, record, readers = self.run(INSPECT, self.keys(lock.name))
         holder = Holder(*[*json.loads(record), int(token)]) if record else None
         return holder, f"{readers} shared holders" if int(readers) else ""
 
-    def _renew(self, requests: list[RedisHold], timeout: float) -> None:
+    def renew(self, requests: list[RedisHold], timeout: float) -> None:
         holds = [request for request in requests if request.held]
         if not holds:
             return
@@ -275,5 +287,8 @@ class RedisService(LeasedLockService):
                 hold.lease.invalidate("its lease ended at the server, or the server lost its data")
 
     def _disconnect(self) -> None:
-        super()._disconnect()
+        self.leases.close()
         self._client.close()
+
+    def __repr__(self) -> str:
+        return f"<RedisService {self.server.where}{' closed' if self.closed else ''}>"

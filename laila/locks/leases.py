@@ -1,0 +1,288 @@
+"""Locks that are held on a lease: the part that the Redis, etcd and Kubernetes services share.
+
+Each of these services defines a `LeasedHold`, which sends the messages of one lock request, and owns a `LeaseKeeper`,
+which runs the requests, renews their leases and retries failed releases.
+
+The server expires a lease `ttl` seconds after it *received* the last renewal. The holder counts from before it *sent*
+that renewal, and treats the lease as expired after VALID_FRACTION of `ttl`. So the holder knows that a lock is lost
+before the server grants it to anyone else. This does not depend on wall clocks, only on both clocks running at about
+the same rate. The holder's clock keeps running while its machine is suspended.
+
+A response can be lost after the server has granted the lock. The renewer thread releases such a lock as soon as it can,
+and the lease expires in any case. A wait lasts at most the caller's timeout plus one request.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+import time
+from abc import abstractmethod
+from collections.abc import Callable
+from typing import Any, ClassVar, Protocol
+
+from laila.errors import LockUnavailable
+from laila.locks.base import Deadline, Hold, Lock, LockCapabilities
+from laila.locks.lock_server import ActiveRequests, ServerSettings
+
+LEASED = LockCapabilities(leased=True, survives_holder_pause=False)
+VALID_FRACTION = 0.9
+"""The part of a lease that counts as valid; the rest allows for clocks that run at different rates."""
+RENEWALS_PER_LEASE = 3
+"""Renewals in one lease: two in a row may fail."""
+RELEASE_RETRY_DELAY = 0.2
+"""Seconds until the first retry of a failed release."""
+
+# On macOS, CLOCK_MONOTONIC goes on while the machine sleeps; `time.monotonic` does not.
+_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
+def now() -> float:
+    """Return seconds that never go back and that include time in suspension."""
+    return time.clock_gettime(_CLOCK)
+
+
+class Lease:
+    """How long a lease is certainly valid. Thread-safe: one attribute is written at a time, and an end is final."""
+
+    __slots__ = ("_ends", "_invalid_reason", "ttl")
+
+    def __init__(self, sent: float, ttl: float) -> None:
+        self.ttl = ttl
+        self._ends = sent + ttl * VALID_FRACTION
+        self._invalid_reason = ""
+
+    def renewed(self, sent: float) -> None:
+        """Extend the lease: the server renewed it, after a request sent at `sent`."""
+        self._ends = max(self._ends, sent + self.ttl * VALID_FRACTION)
+
+    def invalidate(self, why: str) -> None:
+        """End the lease, because the server ended it; `why` is a clause for people."""
+        self._invalid_reason = self._invalid_reason or why
+
+    @property
+    def remaining(self) -> float:
+        """Seconds for which the lease is certainly valid; 0 or less afterwards."""
+        return 0.0 if self._invalid_reason else self._ends - now()
+
+    @property
+    def loss(self) -> str:
+        """Why the lease is over; "" while it is valid."""
+        if self._invalid_reason or now() < self._ends:
+            return self._invalid_reason
+        return f"its lease of {self.ttl:g} s was not renewed in time"
+
+
+class LeaseRenewer:
+    """One thread that calls `renew` while holds need renewal; `renew` returns the seconds until its next call.
+
+    It starts with `wake`. It ends by itself when `idle()` is true at a beat, and by `close`. `renew` must not raise.
+    """
+
+    def __init__(self, renew: Callable[[], float], idle: Callable[[], bool], first_delay: float) -> None:
+        self._renew = renew
+        self._idle = idle
+        self._first_delay = first_delay
+        self._changed = threading.Condition()
+        self._due = math.inf
+        self._closed = False
+        self._thread: threading.Thread | None = None
+
+    def wake(self, within: float | None = None) -> None:
+        """Start the thread if needed; call it after `idle()` became false.
+
+        The next beat is within that many seconds.
+        """
+        with self._changed:
+            due = now() + (self._first_delay if within is None else within)
+            if self._closed:
+                return
+            if self._thread is None:
+                self._due = due
+                self._thread = threading.Thread(target=self._run, name="laila-lease", daemon=True)
+                self._thread.start()
+            elif within is not None and due < self._due:
+                self._due = due
+                self._changed.notify()
+
+    def _run(self) -> None:
+        while True:
+            with self._changed:
+                while not self._closed and (wait_time := self._due - now()) > 0:
+                    self._changed.wait(wait_time)
+                if self._closed or self._idle():
+                    self._thread = None
+                    return
+                self._due = math.inf
+            pause = self._renew()
+            with self._changed:
+                self._due = min(self._due, now() + pause)
+
+    def close(self, timeout: float) -> None:
+        """End the thread, and wait for it for at most `timeout` seconds. Nothing is renewed afterwards."""
+        with self._changed:
+            self._closed = True
+            thread = self._thread
+            self._changed.notify()
+        if thread is not None and thread is not threading.current_thread():
+            thread.join(timeout)
+
+
+class LeasedHold(Hold):
+    """One request for a lock, and the hold that it becomes: it asks, waits and holds. For one thread, until it holds.
+
+    `lost` asks the server, for at most a second; without an answer our own clock decides.
+    """
+
+    service: LeaseBackend
+
+    def __init__(self, service: LeaseBackend, lock: Lock, shared: bool, purpose: str) -> None:
+        super().__init__(lock, 0, shared, 0.0, purpose)
+        self.service, ttl = service, service.ttl  # read once: etcd may set another one meanwhile
+        self.lease = Lease(now() - ttl, ttl)  # not valid yet
+        self.queued = False
+        """Whether it may be in the server's queue."""
+        self.held = False
+        self.lifetime = ttl
+        """Seconds after which the server removes it by itself."""
+
+    @abstractmethod
+    def try_acquire(self, queue: bool) -> int | None:
+        """Return the token if the lock can be held now; else join the queue, if `queue`. Raises LockUnavailable."""
+
+    @abstractmethod
+    def wait_for_turn(self, deadline: Deadline) -> None:
+        """Wait until it is worth asking again, at most as long as `deadline`. Raises LockUnavailable."""
+
+    @abstractmethod
+    def query_loss(self, timeout: float) -> str:
+        """Ask the server why the lock is no longer held; "" while it is. Raises LockUnavailable."""
+
+    @abstractmethod
+    def remove(self, timeout: float) -> None:
+        """Release the lock, or leave the queue; no error when neither is so. Raises LockUnavailable."""
+
+    def _check_loss(self) -> str:
+        if not self.lease.loss:
+            timeout = min(self.service.settings.timeout, self.lease.ttl / 10, 1.0)
+            with contextlib.suppress(LockUnavailable):
+                return self.query_loss(timeout) or self.lease.loss
+        return self.lease.loss
+
+    def _unlock(self) -> None:
+        self.service.leases.withdraw(self)
+
+
+class LeaseBackend(Protocol):
+    """What a `LeaseKeeper` and its holds need from their lock service."""
+
+    poll_interval: ClassVar[float]
+    """Seconds after which a waiter checks whether it was cancelled or the service was closed."""
+    settings: ServerSettings
+    leases: LeaseKeeper
+    closed: bool
+
+    @property
+    def ttl(self) -> float:
+        """The duration of a lease in seconds, as the server counts it."""
+
+    def renew(self, requests: list[Any], timeout: float) -> None:
+        """Renew the leases of these requests. Raises LockUnavailable."""
+
+    def require_open(self) -> None:
+        """Raise LockUnavailable if the service was closed."""
+
+
+class LeaseKeeper:
+    """Runs the lock requests of one service. One thread renews their leases and retries failed releases.
+
+    Waiters are served in order of arrival, readers together. A waiter loses its position when its lease expires.
+    """
+
+    def __init__(self, service: LeaseBackend) -> None:
+        self._service = service
+        self._active = ActiveRequests[LeasedHold]()
+        self._mutex = threading.Lock()
+        self._pending: dict[Callable[[float], None], float] = {}
+        """Removals to retry, each with the time at which to give up. Each takes a timeout."""
+        self._renewer = LeaseRenewer(self._renew_all, self._idle, service.ttl / RENEWALS_PER_LEASE)
+
+    def acquire(self, request: LeasedHold, deadline: Deadline) -> LeasedHold | None:
+        """Return `request` once it holds the lock, or None if the deadline expires. Raises LockUnavailable."""
+        self._active.add(request)
+        self._renewer.wake()
+        try:
+            while (token := request.try_acquire(queue=deadline.timeout != 0)) is None:
+                if deadline.expired or self._service.closed:
+                    break
+                request.wait_for_turn(deadline)
+            else:
+                request.token, request.held = token, True
+                return request
+        except BaseException:
+            self.release_later(request)
+            raise
+        if request.queued:
+            self.withdraw(request)
+        else:
+            self._active.discard(request)
+        self._service.require_open()
+        return None
+
+    def withdraw(self, request: LeasedHold) -> None:
+        """Remove the request from the server now, or later if the server does not respond. Does not raise."""
+        if not (self._service.closed and self._pending):  # otherwise the server has just failed to respond
+            with contextlib.suppress(LockUnavailable):
+                request.remove(self._service.settings.timeout)
+                self._active.discard(request)
+                return
+        self.release_later(request)
+
+    def release_later(self, request: LeasedHold) -> None:
+        """End a request that the server may still have, and leave its removal to the renewer thread."""
+        self.remove_later(request.remove, request.lifetime)
+        self._active.discard(request)
+
+    def remove_later(self, remove: Callable[[float], None], lifetime: float) -> None:
+        """Retry `remove` until it succeeds, or until the server has done it itself after `lifetime` seconds."""
+        with self._mutex:
+            self._pending[remove] = now() + lifetime + self._service.settings.timeout
+        self._renewer.wake(RELEASE_RETRY_DELAY)
+
+    def close(self, on_drained: Callable[[], None] = lambda: None) -> None:
+        """Wait for the waiters to leave their queues, stop renewing, and try the pending removals one last time.
+
+        `on_drained` is called before that last attempt, unless a request is still active.
+        """
+        timeout = self._service.settings.timeout
+        self._active.drain(timeout + self._service.poll_interval)
+        self._renewer.close(timeout + self._service.poll_interval)
+        if not self._active.snapshot():
+            on_drained()
+        with contextlib.suppress(LockUnavailable):  # the leases will expire instead
+            self._flush_pending(min(timeout, 1.0))
+
+    def _idle(self) -> bool:
+        # Requests first: `release_later` adds the removal before it discards the request.
+        return not self._active.snapshot() and not self._pending
+
+    def _renew_all(self) -> float:
+        """Renew the leases and retry the pending removals. Return the seconds until the next call."""
+        service = self._service
+        timeout = min(service.settings.timeout, service.ttl / RENEWALS_PER_LEASE)
+        try:
+            service.renew(self._active.snapshot(), timeout)
+            self._flush_pending(timeout)
+        except LockUnavailable:
+            return min(service.ttl / (RENEWALS_PER_LEASE * 4), service.settings.timeout)
+        return service.ttl / RENEWALS_PER_LEASE
+
+    def _flush_pending(self, timeout: float) -> None:
+        with self._mutex:
+            pending = dict(self._pending)
+        for remove, until in pending.items():
+            if now() < until:
+                remove(timeout)
+            with self._mutex:
+                self._pending.pop(remove, None)
