@@ -21,9 +21,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from laila.artifacts import Artifact, Head, Signer, create_maif, read_head
+from laila.artifacts import Artifact, Head, Signer, TrustSet, create_maif, read_head
 from laila.artifacts.signing import agent_id_of
 from laila.common.system.durable_files import (
+    make_directory,
     reported_unless_missing,
     share,
     storage_error,
@@ -39,21 +40,22 @@ from laila.errors import (
     RolledBack,
     StorageError,
 )
-from laila.stores.shared.rollback_guard import HighWaterMark
-from laila.stores.shared.store_directory import Fingerprint
-from laila.stores.shared.version_reader import VersionReader, head_of
+from laila.stores.shared.rollback_guard import HighWaterMark, RollbackGuard
+from laila.stores.shared.store_directory import Fingerprint, StoreDirectory
+from laila.stores.shared.store_locks import StoreLocks
+from laila.stores.shared.version_reader import RESTORED, VersionReader, head_of
 
 if TYPE_CHECKING:
     from laila.locks import Hold
 
 
 @dataclass(frozen=True, slots=True)
-class Base:
-    """The version that a new one follows. `there`: the head of the current file, its fingerprint when it is not valid,
+class BaseVersion:
+    """The version that a new one follows. `current`: the head of the current file, its fingerprint when it is not valid,
     or None when there is no file.
     """
 
-    there: Head | Fingerprint | None
+    current: Head | Fingerprint | None
     sequence: int = 0
     root: str = ""
     fence: int = 0
@@ -61,87 +63,119 @@ class Base:
     """The fencing token of the next version: greater than `fence`, from `StoreLocks.claim`."""
 
 
-class Publisher(VersionReader):
-    """The part of a store that publishes versions."""
+class Publisher:
+    """Publishes new versions, signed by `signer`. It reads the current version through `reader`."""
 
-    _signer: Signer
+    def __init__(
+        self,
+        directory: StoreDirectory,
+        locks: StoreLocks,
+        reader: VersionReader,
+        guard: RollbackGuard,
+        trust: TrustSet,
+        signer: Signer,
+    ) -> None:
+        self._directory = directory
+        self._locks = locks
+        self._reader = reader
+        self._guard = guard
+        self._trust = trust
+        self._signer = signer
+        self._prepared = False
+
+    def prepare(self) -> None:
+        """Before the first write, record the directory's format and remove the temporary files of dead writers."""
+        if self._prepared:
+            return
+        self._directory.require()
+        self._directory.format.write()
+        self._prepared = True
+        with contextlib.suppress(OSError):  # the write that follows fails with the same error and reports it
+            for name, paths in self._directory.unfinished().items():
+                hold = self._locks.lock(name).try_acquire(purpose="sweeping")
+                if hold is not None:
+                    with hold:  # the lock was free, so these writers are dead or have been overtaken
+                        for path in paths:
+                            path.unlink(missing_ok=True)
 
     @contextlib.contextmanager
-    def _turn(self, name: str, purpose: str, *, anything: bool = False) -> Iterator[tuple[Hold, Base]]:
-        """The exclusive lock, and the base of the next version. With `anything`, an invalid file is accepted.
+    def exclusive(
+        self, name: str, purpose: str, *, accept_invalid: bool = False
+    ) -> Iterator[tuple[Hold, BaseVersion]]:
+        """The exclusive lock, and the base of the next version. With `accept_invalid`, an invalid file is accepted.
 
         Raises: ArtifactError when the current file is damaged or untrusted, StorageError, and the errors of the lock.
         """
-        bases: list[Base] = []
+        bases: list[BaseVersion] = []
 
-        def newest() -> int:
+        def current_fence() -> int:
             try:
-                bases.append(self._base(name))
+                bases.append(self._read_base(name))
             except ArtifactError:
-                if not anything:
+                if not accept_invalid:
                     raise
-                bases.append(self._left(name, self._there(name)))
+                bases.append(self._base_without_file(name, self._read_current(name)))
             return bases[-1].fence
 
-        claimed = self._locking.claim(name, purpose, newest)
+        claimed = self._locks.claim(name, purpose, current_fence)
         assert claimed is not None
         hold, fence = claimed
         with hold:
             yield hold, replace(bases[-1], next_fence=fence)
 
-    def _base(self, name: str) -> Base:
-        self._place.require()
+    def _read_base(self, name: str) -> BaseVersion:
+        self._directory.require()
         with (
             contextlib.suppress(FileNotFoundError),
-            reported_unless_missing(f"read {self._place.artifact(name)}"),
+            reported_unless_missing(f"read {self._directory.artifact(name)}"),
         ):
-            head = self._head_once(name)
-            return Base(head, head.sequence, head.root, head.fence)
-        return self._left(name, None)
+            head = self._reader.head_once(name)
+            return BaseVersion(head, head.sequence, head.root, head.fence)
+        return self._base_without_file(name, None)
 
-    def _current(self, name: str, base: Base) -> Artifact:
+    def load_base(self, name: str, base: BaseVersion) -> Artifact:
         """The artifact at the base, verified. Raises as `turn`, and LockLost when it has been replaced since."""
-        with reported_unless_missing(f"read {self._place.artifact(name)}"):
-            artifact = self._load_once(name)
+        with reported_unless_missing(f"read {self._directory.artifact(name)}"):
+            artifact = self._reader.load_once(name)
         if artifact.root != base.root:
             raise LockLost(f"{name!r} was replaced while its lock is held: a process writes without the lock")
         return artifact
 
-    def _publish(self, name: str, artifact: Artifact, base: Base, hold: Hold) -> None:
+    def publish(self, name: str, artifact: Artifact, base: BaseVersion, hold: Hold) -> None:
         """Make `artifact` the version after `base`, durably.
 
         Raises: LockLost when another holder published in between, AlreadyPublished when the artifact was loaded before
         `base` was published, BadValue when it is another artifact's version, StorageError. The old version stays then.
         """
         hold.check()
-        self._save(name, artifact, self._followed(name, artifact, base, hold), hold)
+        self._save(name, artifact, self._base_for(name, artifact, base, hold), hold)
 
     @contextlib.contextmanager
-    def _sealing(self, name: str, base: Base, hold: Hold) -> Iterator[None]:
+    def publishing_in_place(self, name: str, base: BaseVersion, hold: Hold) -> Iterator[None]:
         """Make the file that the block leaves at the artifact's path its next version, also when the block raises.
 
         Raises: ArtifactError when readers would refuse the file, and as `publish`.
         """
-        path = self._place.artifact(name)
+        path = self._directory.artifact(name)
         before = _fingerprint(path)
         try:
             yield
         except BaseException as error:
             if _fingerprint(path) != before:
                 try:
-                    self._seal(name, base, hold)
-                except LailaError as another:
-                    error.add_note(f"besides, the file left at {path} is no version: {another}")
+                    self._publish_in_place(name, base, hold)
+                except LailaError as publish_error:
+                    error.add_note(f"besides, the file left at {path} is no version: {publish_error}")
             raise
         if _fingerprint(path) != before:
-            self._seal(name, base, hold)
+            self._publish_in_place(name, base, hold)
 
-    def _seal(self, name: str, base: Base, hold: Hold) -> None:
-        path = self._place.artifact(name)
-        there = self._there(name)
-        if there is None:
-            if base.there is not None:
-                self._write_tombstone(name, replace(base, there=None), hold)
+    def _publish_in_place(self, name: str, base: BaseVersion, hold: Hold) -> None:
+        path = self._directory.artifact(name)
+        current = self._read_current(name)
+        if current is None:
+            if base.current is not None:
+                self.write_tombstone(name, replace(base, current=None), hold)
             return
         with reported_unless_missing(f"read {path}"):
             artifact = Artifact.load(path, trust=self._trust)
@@ -153,53 +187,67 @@ class Publisher(VersionReader):
                 f"make {path} durable"
             ):  # another program may have written it without fsync
                 sync_file(path)
-                sync_directory(self._place.root)
-            self._seen.record(name, HighWaterMark(version.sequence, version.root))
+                sync_directory(self._directory.root)
+            self._guard.record(name, HighWaterMark(version.sequence, version.root))
             return
-        self._publish(name, artifact, replace(base, there=there), hold)
+        self.publish(name, artifact, replace(base, current=current), hold)
 
-    def _write_tombstone(self, name: str, base: Base, hold: Hold) -> None:
-        note = create_maif(agent_id_of(name))
-        note.add_text(f"{name} was removed", title="Removed")
-        with reported_unless_missing(f"remove {self._place.artifact(name)}"):
-            self._place.make_tombstone_directory()
-            self._save(name, note, base, hold, tombstone=True)
+    def write_tombstone(self, name: str, base: BaseVersion, hold: Hold) -> None:
+        tombstone = create_maif(agent_id_of(name))
+        tombstone.add_text(f"{name} was removed", title="Removed")
+        with reported_unless_missing(f"remove {self._directory.artifact(name)}"):
+            self._directory.make_tombstone_directory()
+            self._save(name, tombstone, base, hold, tombstone=True)
+
+    def write_restore_record(self) -> None:
+        """Write the signed record that a backup was restored, and apply it. Raises StorageError."""
+        before, known = self._reader.restore_record(), self._guard.highest(RESTORED)
+        sequence = max(0 if before is None else before.sequence, 0 if known is None else known.sequence)
+        record = create_maif(RESTORED)
+        record.add_text("older versions were put back on purpose", title="Restored")
+        record.name_as(RESTORED, sequence=sequence + 1)
+        with reported_unless_missing(f"write {self._directory.restored}"):
+            make_directory(self._directory.restored.parent, below=self._directory.root)
+            record.save(self._directory.restored, key=self._signer)
+        self._reader.apply_restore_record()
 
     # -- parts -------------------------------------------------------------------------------------------
 
     def _save(
-        self, name: str, artifact: Artifact, base: Base, hold: Hold, *, tombstone: bool = False
+        self, name: str, artifact: Artifact, base: BaseVersion, hold: Hold, *, tombstone: bool = False
     ) -> None:
         """Write the version after `base` and rename it, with the last check in between."""
         artifact.name_as(name, sequence=base.sequence + 1, parent=base.root, fence=base.next_fence)
-        path = self._place.removed(name) if tombstone else self._place.artifact(name)
+        path = self._directory.removed(name) if tombstone else self._directory.artifact(name)
         with contextlib.ExitStack() as gate:
             try:
                 saved = artifact.save(
-                    path, key=self._signer, before_publish=lambda: self._last_check(name, base, hold, gate)
+                    path,
+                    key=self._signer,
+                    before_publish=lambda: self._check_before_rename(name, base, hold, gate),
                 )
             except StorageError as error:
-                raise self._failed(name, base, error) from error
+                raise self._save_error(name, base, error) from error
             share(path, path.parent)
             if tombstone:  # within the gate: before another holder can publish
-                self._place.artifact(name).unlink(missing_ok=True)
+                self._directory.artifact(name).unlink(missing_ok=True)
         if tombstone:
-            sync_directory(self._place.root)
-        self._seen.record(name, HighWaterMark(saved.sequence, saved.root))
+            sync_directory(self._directory.root)
+        self._guard.record(name, HighWaterMark(saved.sequence, saved.root))
 
-    def _failed(self, name: str, base: Base, error: StorageError) -> StorageError:
+    def _save_error(self, name: str, base: BaseVersion, error: StorageError) -> StorageError:
         """The error of a failed save, with advice, and a note when the new version is there in spite of it."""
         if not isinstance(error.__cause__, OSError):
             return error
-        told_so = storage_error(f"publish {self._place.artifact(name)}", error.__cause__)
+        publish_error = storage_error(f"publish {self._directory.artifact(name)}", error.__cause__)
         with contextlib.suppress(OSError, LailaError):  # if reading fails too, the first error says why
-            if self._there(name) != base.there:
+            if self._read_current(name) != base.current:
                 risk = "the new version is there already, but may not survive a power cut"
-                return StorageError(f"{told_so}; {risk}", reason=told_so.reason)
-        return told_so
+                return StorageError(f"{publish_error}; {risk}", reason=publish_error.reason)
+        return publish_error
 
-    def _there(self, name: str) -> Head | Fingerprint | None:
-        path = self._place.artifact(name)
+    def _read_current(self, name: str) -> Head | Fingerprint | None:
+        path = self._directory.artifact(name)
         try:
             with reported_unless_missing(f"read {path}"):
                 return read_head(path)
@@ -208,16 +256,16 @@ class Publisher(VersionReader):
         except ArtifactError:
             return Fingerprint.of(path.lstat())
 
-    def _left(self, name: str, there: Head | Fingerprint | None) -> Base:
+    def _base_without_file(self, name: str, current: Head | Fingerprint | None) -> BaseVersion:
         """The base when there is no valid current file: from the versions seen and the version that a removal left."""
-        floor = self._seen.highest(name)
-        known = Base(there) if floor is None else Base(there, floor.sequence, floor.root)
-        head = head_of(self._place.removed(name), self._trust)
+        floor = self._guard.highest(name)
+        known = BaseVersion(current) if floor is None else BaseVersion(current, floor.sequence, floor.root)
+        head = head_of(self._directory.removed(name), self._trust)
         if head is None or head.name != name or head.sequence <= known.sequence:
             return known
-        return Base(there, head.sequence, head.root, head.fence)
+        return BaseVersion(current, head.sequence, head.root, head.fence)
 
-    def _followed(self, name: str, artifact: Artifact, base: Base, hold: Hold) -> Base:
+    def _base_for(self, name: str, artifact: Artifact, base: BaseVersion, hold: Hold) -> BaseVersion:
         """The base, or the artifact's own version when the name is new here and the artifact is from another store."""
         version = artifact.version
         if version is None:
@@ -227,11 +275,11 @@ class Publisher(VersionReader):
                 f"this artifact is version {version.sequence} of {version.name!r}, and cannot be one of {name!r}: "
                 "add its content to a new artifact"
             )
-        if base.there is None and version.sequence >= base.sequence:
+        if base.current is None and version.sequence >= base.sequence:
             fence = base.next_fence
             if fence <= version.fence:  # another lock service issued that token
-                fence = self._locking.raise_offset(version.fence, hold.token)
-            return Base(None, version.sequence, version.root, version.fence, fence)
+                fence = self._locks.raise_offset(version.fence, hold.token)
+            return BaseVersion(None, version.sequence, version.root, version.fence, fence)
         if (version.sequence, version.root) != (base.sequence, base.root):
             raise AlreadyPublished(
                 f"this artifact was loaded at version {version.sequence} of {name!r}, which is at version "
@@ -239,24 +287,26 @@ class Publisher(VersionReader):
             )
         return base
 
-    def _last_check(self, name: str, base: Base, hold: Hold, stack: contextlib.ExitStack) -> None:
+    def _check_before_rename(
+        self, name: str, base: BaseVersion, hold: Hold, stack: contextlib.ExitStack
+    ) -> None:
         """The last check before the rename. The gate is held until `stack` is closed."""
-        stack.enter_context(self._locking.gate(name))
-        self._place.require()
+        stack.enter_context(self._locks.gate(name))
+        self._directory.require()
         hold.check()
-        now = self._there(name)
-        if now == base.there:
+        now = self._read_current(name)
+        if now == base.current:
             return
         what = "nothing" if now is None else "another file"
         if isinstance(now, Head) and now.sequence:
             what = f"version {now.sequence}"
         raise LockLost(
-            f"{what} is at {self._place.artifact(name)}, where version {base.sequence} was when this holder began: "
+            f"{what} is at {self._directory.artifact(name)}, where version {base.sequence} was when this holder began: "
             "another one overtook it, or a process writes without the lock; load it again and redo the work"
         )
 
 
-def _require_descent(artifact: Artifact, base: Base) -> None:
+def _require_descent(artifact: Artifact, base: BaseVersion) -> None:
     """Raise RolledBack when the artifact's own lineage does not contain the base or follow it directly."""
     history = artifact.history
     first = history[0]

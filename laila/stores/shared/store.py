@@ -13,26 +13,21 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from laila.artifacts import Artifact, Signer, TrustSet, create_maif, default_identity
+from laila.artifacts import Artifact, Signer, TrustSet, Version, create_maif, default_identity
 from laila.artifacts.artifact import require_artifact
 from laila.artifacts.signing import agent_id_of
 from laila.artifacts.trust import known_secret
 from laila.common.closable import Closable
 from laila.common.limits import GIB
-from laila.common.system.durable_files import (
-    cache_home,
-    make_directory,
-    private_directory,
-    reported_unless_missing,
-)
-from laila.errors import AlreadyPublished, ArtifactNotFound, BadValue
+from laila.common.system.durable_files import cache_home, private_directory
+from laila.errors import AlreadyPublished, ArtifactNotFound, BadValue, Closed
 from laila.stores.shared.cache import Cache
 from laila.stores.shared.certificate_file import CertificateFile
 from laila.stores.shared.publisher import Publisher
 from laila.stores.shared.rollback_guard import RollbackGuard
 from laila.stores.shared.store_directory import SUFFIX, StoreDirectory, check_volume, names_in
 from laila.stores.shared.store_locks import StoreLocks
-from laila.stores.shared.version_reader import RESTORED
+from laila.stores.shared.version_reader import VersionReader
 
 if TYPE_CHECKING:
     from laila.locks import Holder, LockService
@@ -41,7 +36,7 @@ if TYPE_CHECKING:
 CACHE_BYTES = 4 * GIB
 
 
-class SharedArtifactStore(Publisher, Closable):
+class SharedArtifactStore(Closable):
     """Artifacts by name in the directory `shared_path`, for any number of threads, processes and nodes.
 
     `local_cache`: the directory of private copies and of the record of versions seen (a sub-directory for each store);
@@ -75,21 +70,22 @@ class SharedArtifactStore(Publisher, Closable):
         if not isinstance(cache_bytes, int) or cache_bytes < 0:
             raise BadValue(f"cache_bytes is a number of bytes from 0, not {cache_bytes!r}")
         home = Path(local_cache).absolute() if local_cache is not None else cache_home()
-        self._place = place = StoreDirectory(shared_path, home)
-        self.shared_path = str(place.root)
-        check_volume(place.root, has_lock_service=locks is not None)
-        private = private_directory(home, place.cache_name)
+        self._directory = directory = StoreDirectory(shared_path, home)
+        self.shared_path = str(directory.root)
+        check_volume(directory.root, has_lock_service=locks is not None)
+        private = private_directory(home, directory.cache_name)
         self.local_cache = str(private)
         self._cache = Cache(private, cache_bytes)
-        self._seen = RollbackGuard(private_directory(private, "seen"))
-        who = identity or default_identity()
-        self._trust = (trust or TrustSet.default(who, secret)).with_certificate_source(
-            CertificateFile(place.root).read
-        )
-        self._locking = StoreLocks(place, locks, timeout=timeout, node=node)
-        self._follow_restoration()
-        self._signer = Signer.of(who, secret or known_secret())
-        self._swept = False
+        self._guard = RollbackGuard(private_directory(private, "seen"))
+        identity = identity or default_identity()
+        trust = trust or TrustSet.default(identity, secret)
+        trust = trust.with_certificate_source(CertificateFile(directory.root).read)
+        self._locks = StoreLocks(directory, locks, timeout=timeout, node=node)
+        self._reader = VersionReader(directory, self._locks, self._cache, self._guard, trust)
+        self._reader.apply_restore_record()
+        signer = Signer.of(identity, secret or known_secret())
+        self._publisher = Publisher(directory, self._locks, self._reader, self._guard, trust, signer)
+        self._closed = False
 
     # -- the interface of the public MAIF library --------------------------------------------------------
 
@@ -106,13 +102,13 @@ class SharedArtifactStore(Publisher, Closable):
         """
         path = self._path(name)
         if mode == "r":
-            with self._locking.shared(name, "reading"):
+            with self._locks.shared(name, "reading"):
                 yield str(path)
         elif mode == "w":
-            self._sweep()
+            self._publisher.prepare()
             with (
-                self._turn(name, "writing", anything=True) as (hold, base),
-                self._sealing(name, base, hold),
+                self._publisher.exclusive(name, "writing", accept_invalid=True) as (hold, base),
+                self._publisher.publishing_in_place(name, base, hold),
             ):
                 yield str(path)
         else:
@@ -129,6 +125,27 @@ class SharedArtifactStore(Publisher, Closable):
         artifact.add_text(content, title=title)
         return self.put(name, artifact, exclusive=exclusive)
 
+    def load(self, name: str) -> Artifact:
+        """Return the latest version of an artifact, fully verified.
+
+        Raises:
+            ArtifactNotFound: There is no artifact with this name.
+            ArtifactError: The file is damaged (ArtifactCorrupt), signed by an untrusted key (UntrustedSigner), or
+                older than a version seen before (RolledBack).
+            StorageError: The volume cannot be read.
+            BadName: `name` is not a valid name.
+        """
+        self._path(name)
+        return self._reader.load(name)
+
+    def load_cached(self, name: str) -> Artifact:
+        """Like `load`, but use the verified copy in the local cache if there is one.
+
+        The result is never stale, because the number of the latest version is always read from the volume.
+        """
+        self._path(name)
+        return self._reader.load_cached(name)
+
     # -- and more ----------------------------------------------------------------------------------------
 
     def put(self, name: str, artifact: Artifact, *, exclusive: bool = False) -> str:
@@ -139,11 +156,11 @@ class SharedArtifactStore(Publisher, Closable):
         """
         path = self._path(name)
         require_artifact("put", artifact)
-        self._sweep()
-        with self._turn(name, "publishing") as (hold, base):
-            if exclusive and base.there is not None:
+        self._publisher.prepare()
+        with self._publisher.exclusive(name, "publishing") as (hold, base):
+            if exclusive and base.current is not None:
                 raise AlreadyPublished(f"there is an artifact {name!r} already in {self.shared_path}")
-            self._publish(name, artifact, base, hold)
+            self._publisher.publish(name, artifact, base, hold)
         return str(path)
 
     @contextlib.contextmanager
@@ -154,10 +171,10 @@ class SharedArtifactStore(Publisher, Closable):
         Raises: ArtifactNotFound, and as `create` and `load`.
         """
         self._path(name)
-        self._sweep()
-        with self._turn(name, "editing") as (hold, base):
-            if base.there is not None:
-                artifact = self._current(name, base)
+        self._publisher.prepare()
+        with self._publisher.exclusive(name, "editing") as (hold, base):
+            if base.current is not None:
+                artifact = self._publisher.load_base(name, base)
             elif create:
                 artifact = create_maif(agent_id_of(name))
             else:
@@ -167,7 +184,7 @@ class SharedArtifactStore(Publisher, Closable):
             before = artifact.root
             yield artifact
             if artifact.changed or artifact.root != before:
-                self._publish(name, artifact, base, hold)
+                self._publisher.publish(name, artifact, base, hold)
 
     def add(
         self, name: str, text: str, title: str | None = None, metadata: Mapping[str, Any] | None = None
@@ -177,16 +194,33 @@ class SharedArtifactStore(Publisher, Closable):
             block = artifact.add_text(text, title=title, metadata=metadata)
         return block
 
+    def version(self, name: str) -> Version | None:
+        """Return the number, root, fencing token and time of the latest version, without reading its content.
+
+        Returns None for a file without a lineage, as other MAIF programs write. Raises the same errors as `load`.
+        """
+        self._path(name)
+        return self._reader.head(name).version
+
+    def history(self, name: str) -> tuple[Version, ...]:
+        """Return the versions in the artifact's lineage, oldest first. Raises the same errors as `load`."""
+        return self.load_cached(name).history
+
+    def exists(self, name: str) -> bool:
+        """Return whether a file with this name exists, without verifying it. Raises StorageError or BadName."""
+        self._path(name)
+        return self._reader.exists(name)
+
     def names(self) -> list[str]:
         """The names of all artifacts, sorted. The files are not verified. Raises StorageError."""
         self._require_open()
-        self._place.require()
-        return names_in(self._place.root, SUFFIX)
+        self._directory.require()
+        return names_in(self._directory.root, SUFFIX)
 
     def holder(self, name: str) -> Holder | None:
         """The exclusive holder of the artifact's lock, as far as it is known. Raises LockUnavailable."""
         self._path(name)
-        return self._locking.lock(name).holder()
+        return self._locks.lock(name).holder()
 
     def remove(self, name: str) -> None:
         """Remove an artifact, valid or not, durably. A later artifact with its name continues its version numbers.
@@ -194,15 +228,15 @@ class SharedArtifactStore(Publisher, Closable):
         Raises: ArtifactNotFound, LockTimeout, LockLost, StorageError.
         """
         self._path(name)
-        with self._turn(name, "removing", anything=True) as (hold, base):
-            if base.there is None:
+        with self._publisher.exclusive(name, "removing", accept_invalid=True) as (hold, base):
+            if base.current is None:
                 raise ArtifactNotFound(f"there is no artifact {name!r} in {self.shared_path} to remove")
-            self._write_tombstone(name, base, hold)
+            self._publisher.write_tombstone(name, base, hold)
 
     def forget_seen(self, name: str) -> None:
         """Accept the next version that is found as the newest: for an operator who restored an older one on purpose."""
         self._path(name)
-        self._seen.forget(name)
+        self._guard.forget(name)
 
     def restored(self) -> None:
         """Record that a backup of the volume was restored: every reader then accepts the versions that are there.
@@ -210,38 +244,26 @@ class SharedArtifactStore(Publisher, Closable):
         Readers must trust this store's signer. Raises StorageError.
         """
         self._require_open()
-        before, known = self._restoration(), self._seen.highest(RESTORED)
-        sequence = max(0 if before is None else before.sequence, 0 if known is None else known.sequence)
-        record = create_maif(RESTORED)
-        record.add_text("older versions were put back on purpose", title="Restored")
-        record.name_as(RESTORED, sequence=sequence + 1)
-        with reported_unless_missing(f"write {self._place.restored}"):
-            make_directory(self._place.restored.parent, below=self._place.root)
-            record.save(self._place.restored, key=self._signer)
-        self._follow_restoration()
+        self._publisher.write_restore_record()
 
     def close(self) -> None:
         """Release locks and descriptors. Idempotent. Loaded artifacts stay usable."""
         if not self._closed:
             self._closed = True
-            self._locking.close()
+            self._locks.close()
 
     def __repr__(self) -> str:
         return f"<SharedArtifactStore {self.shared_path!r}{' closed' if self._closed else ''}>"
 
     # -- parts -------------------------------------------------------------------------------------------
 
-    def _sweep(self) -> None:
-        """Once, before the first write: state the format, and remove killed writers' files, whose locks are free."""
-        if self._swept:
-            return
-        self._place.require()
-        self._place.format.write()
-        self._swept = True
-        with contextlib.suppress(OSError):  # the write that follows fails with the same error and reports it
-            for name, paths in self._place.unfinished().items():
-                hold = self._locking.lock(name).try_acquire(purpose="sweeping")
-                if hold is not None:
-                    with hold:  # so the writers are dead, or were overtaken
-                        for path in paths:
-                            path.unlink(missing_ok=True)
+    def _path(self, name: str) -> Path:
+        """Check the name and the store, and return the artifact's path. Raises BadName, Closed or StorageError."""
+        path = self._directory.artifact(name)
+        self._require_open()
+        self._directory.format.check()
+        return path
+
+    def _require_open(self) -> None:
+        if self._closed:
+            raise Closed(f"the store {self._directory.root} was closed; open it again")

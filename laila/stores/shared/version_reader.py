@@ -29,7 +29,6 @@ from laila.errors import (
     ArtifactCorrupt,
     ArtifactError,
     ArtifactNotFound,
-    Closed,
     LailaError,
     LockReentered,
     LockUnavailable,
@@ -49,96 +48,81 @@ _RETRY_DELAYS = (0.0, 0.005, 0.01, 0.02, 0.04, 0.08, 0.1, 0.1)
 
 
 class VersionReader:
-    """The part of a store that reads. The store sets the attributes."""
+    """Reads and verifies the current version of an artifact, and records it in the rollback guard."""
 
-    _place: StoreDirectory
-    _locking: StoreLocks
-    _cache: Cache
-    _seen: RollbackGuard
-    _trust: TrustSet
-    _closed = False
+    def __init__(
+        self,
+        directory: StoreDirectory,
+        locks: StoreLocks,
+        cache: Cache,
+        guard: RollbackGuard,
+        trust: TrustSet,
+    ) -> None:
+        self._directory = directory
+        self._locks = locks
+        self._cache = cache
+        self._guard = guard
+        self._trust = trust
 
     def load(self, name: str) -> Artifact:
-        """The newest version, verified in full. Raises: ArtifactNotFound, ArtifactError (UntrustedSigner, RolledBack,
-        ArtifactCorrupt, …), StorageError, BadName.
-        """
-        return self._good(name, self._load_once)
+        """Return the latest version, fully verified. Raises ArtifactNotFound, ArtifactError or StorageError."""
+        return self._read(name, self.load_once)
 
     def load_cached(self, name: str) -> Artifact:
-        """The newest version, from a private verified copy if there is one. Raises as `load`.
+        """Like `load`, but from the cache if it has that version."""
+        return self._read(name, self._load_from_cache)
 
-        The number of the newest version is always read from the volume.
-        """
-        return self._good(name, self._load_copy)
-
-    def version(self, name: str) -> Version | None:
-        """The newest version's number, root, token and time, from a few small reads. Its content is not read.
-
-        None for a file without a lineage, as other programs write it. Raises as `load`.
-        """
-        return self._good(name, self._head_once).version
-
-    def history(self, name: str) -> tuple[Version, ...]:
-        """The versions in the newest one's lineage, oldest first. Raises as `load`."""
-        return self.load_cached(name).history
+    def head(self, name: str) -> Head:
+        """Like `load`, but read and verify only the head."""
+        return self._read(name, self.head_once)
 
     def exists(self, name: str) -> bool:
-        """Whether there is a file under this name. It is not verified. Raises StorageError, BadName."""
-        path = self._path(name)
+        """Return whether the artifact's file exists, without verifying it. Raises StorageError."""
         try:
-            return self._settled(name, lambda: bool(path.stat()))
+            return self._retry(name, lambda: bool(self._directory.artifact(name).stat()))
         except ArtifactNotFound:
             return False
 
-    def _path(self, name: str) -> Path:
-        """The path of an artifact of an open store. Raises BadName, Closed, StorageError."""
-        path = self._place.artifact(name)
-        self._require_open()
-        self._place.format.check()
-        return path
-
-    def _require_open(self) -> None:
-        if self._closed:
-            raise Closed(f"the store {self._place.root} was closed; open it again")
-
     # -- one attempt -------------------------------------------------------------------------------------
 
-    def _load_once(self, name: str) -> Artifact:
+    def load_once(self, name: str) -> Artifact:
         """`load` in one attempt, without waiting. Raises OSError unchanged."""
-        path = self._place.artifact(name)
+        path = self._directory.artifact(name)
         if path.stat().st_size > READ_UP_TO:
             # `Artifact.load` would map it, and truncating a mapped file on the volume kills this process.
-            return self._load_copy(name, rehash=True)
-        floor = self._seen.highest(name)  # read before the file is opened, so that the file cannot be older
+            return self._load_from_cache(name, rehash=True)
+        floor = self._guard.highest(name)  # read before the file is opened, so that the file cannot be older
         artifact = Artifact.load(path)
         artifact.require(self._trust)  # first: report damage as damage, not as another version
-        self._admit(name, floor, artifact)
-        self._note(name, artifact.version)
+        self._check_version(name, floor, artifact)
+        self._record_seen(name, artifact.version)
         return artifact
 
-    def _load_copy(self, name: str, *, rehash: bool = False) -> Artifact:
-        artifact = self._cache.get(self._head_once(name), self._trust, rehash=rehash)
+    def _load_from_cache(self, name: str, *, rehash: bool = False) -> Artifact:
+        artifact = self._cache.get(self.head_once(name), self._trust, rehash=rehash)
         if artifact is None:
-            floor = self._seen.highest(name)
-            path = self._place.artifact(name)
-            artifact = self._cache.fill(path, lambda copy: self._admit(name, floor, copy), self._trust)
-        self._note(name, artifact.version)
+            floor = self._guard.highest(name)
+            path = self._directory.artifact(name)
+            artifact = self._cache.fill(
+                path, lambda copy: self._check_version(name, floor, copy), self._trust
+            )
+        self._record_seen(name, artifact.version)
         return artifact
 
-    def _head_once(self, name: str) -> Head:
+    def head_once(self, name: str) -> Head:
         """The head of the current version, in one attempt. Its signature is verified, its content is not read.
 
         Raises OSError unchanged.
         """
-        floor = self._seen.highest(name)
-        head = read_head(self._place.artifact(name))
+        floor = self._guard.highest(name)
+        head = read_head(self._directory.artifact(name))
         head.require(self._trust)
-        self._admit(name, floor, head)
+        self._check_version(name, floor, head)
         return head
 
-    def _admit(self, name: str, floor: HighWaterMark | None, found: Artifact | Head) -> None:
+    def _check_version(self, name: str, floor: HighWaterMark | None, found: Artifact | Head) -> None:
         """Raise RolledBack for a version below `floor`, ArtifactCorrupt or BadName for another artifact's."""
-        path, version = self._place.artifact(name), found.version
+        path, version = self._directory.artifact(name), found.version
         if version is not None and version.name != name:
             refuse_case_clash(path, name, version.name)
             raise ArtifactCorrupt(
@@ -149,44 +133,44 @@ class VersionReader:
             )
         mark = HighWaterMark(found.sequence, found.root)
         error = rollback_error(name, floor, mark, str(path))
-        if error is not None and self._follow_restoration():
-            error = rollback_error(name, self._seen.highest(name), mark, str(path))
+        if error is not None and self.apply_restore_record():
+            error = rollback_error(name, self._guard.highest(name), mark, str(path))
         if error is not None:
             raise error
 
-    def _note(self, name: str, version: Version | None) -> None:
+    def _record_seen(self, name: str, version: Version | None) -> None:
         """Remember a version that was verified."""
         if version is None:
             return
         mark = HighWaterMark(version.sequence, version.root)
-        if self._seen.highest(name) != mark:
-            self._follow_restoration()  # so all marks are older than a record that is found later
+        if self._guard.highest(name) != mark:
+            self.apply_restore_record()  # so all marks are older than a record that is found later
             # A rename is visible before it is on disk, and a power cut would undo it.
             with contextlib.suppress(PermissionError):
-                sync_directory(self._place.root)
+                sync_directory(self._directory.root)
         try:
-            self._seen.record(name, mark)
+            self._guard.record(name, mark)
         except RolledBack:
-            if not self._follow_restoration():
+            if not self.apply_restore_record():
                 raise
-            self._seen.record(name, mark)
+            self._guard.record(name, mark)
 
-    def _follow_restoration(self) -> bool:
+    def apply_restore_record(self) -> bool:
         """Forget the versions seen before the newest record of a restored backup, once. Return whether it was new.
 
         Raises StorageError.
         """
-        record, known = self._restoration(), self._seen.highest(RESTORED)
+        record, known = self.restore_record(), self._guard.highest(RESTORED)
         if record is None or (known and known.sequence >= record.sequence):
             return False
-        if known is not None or self._seen.names():  # else this reader is new and has seen no version
-            self._seen.forget()
-        self._seen.record(RESTORED, HighWaterMark(record.sequence, record.root))
+        if known is not None or self._guard.names():  # else this reader is new and has seen no version
+            self._guard.forget()
+        self._guard.record(RESTORED, HighWaterMark(record.sequence, record.root))
         return True
 
-    def _restoration(self) -> Artifact | None:
+    def restore_record(self) -> Artifact | None:
         """The newest record of a restored backup; None when there is none, or it is damaged or untrusted."""
-        path = self._place.restored
+        path = self._directory.restored
         with contextlib.suppress(FileNotFoundError, ArtifactError), reported_unless_missing(f"read {path}"):
             record = Artifact.load(path, trust=self._trust)
             if record.name == RESTORED:
@@ -195,35 +179,34 @@ class VersionReader:
 
     # -- more than one attempt ---------------------------------------------------------------------------
 
-    def _good(self, name: str, attempt: Callable[[str], T]) -> T:
+    def _read(self, name: str, attempt: Callable[[str], T]) -> T:
         """The result of one attempt; after an ArtifactError, the result of a second one under the lock."""
-        self._path(name)
         try:
-            return self._settled(name, lambda: attempt(name))
+            return self._retry(name, lambda: attempt(name))
         except ArtifactError:
             try:
-                locked = self._locking.shared(name, "reading")
+                locked = self._locks.shared(name, "reading")
             except (LockReentered, LockUnavailable):  # this thread is writing it, or there is no lock
                 locked = contextlib.nullcontext()
             with locked as hold:
                 if hold is None:
                     raise
-                return self._settled(name, lambda: attempt(name))
+                return self._retry(name, lambda: attempt(name))
 
-    def _settled(self, name: str, attempt: Callable[[], T]) -> T:
+    def _retry(self, name: str, attempt: Callable[[], T]) -> T:
         """`retry_transient`, with the error to raise for an artifact."""
         try:
-            return retry_transient(attempt, one_kernel=self._place.mount.one_kernel)
+            return retry_transient(attempt, one_kernel=self._directory.mount.one_kernel)
         except LailaError:
             raise
         except OSError as error:
-            self._place.require()
+            self._directory.require()
             if not isinstance(error, FileNotFoundError):
-                raise storage_error(f"read {self._place.artifact(name)}", error) from error
-            known = self._seen.highest(name)
+                raise storage_error(f"read {self._directory.artifact(name)}", error) from error
+            known = self._guard.highest(name)
             before = f" (version {known.sequence} was seen there before)" if known is not None else ""
             raise ArtifactNotFound(
-                f"there is no artifact {name!r} in {self._place.root}{before}; names() lists those there are"
+                f"there is no artifact {name!r} in {self._directory.root}{before}; names() lists those there are"
             ) from error
 
 

@@ -111,7 +111,7 @@ def test_many_processes_at_once(tmp_path: Path) -> None:
 @pytest.fixture
 def networked(store: SharedArtifactStore) -> SharedArtifactStore:
     """A store that takes its volume for one of many kernels, where a rename may leave nothing for a moment."""
-    store._place.mount = replace(store._place.mount, fstype="fuse.glusterfs", source="server:/volume")
+    store._directory.mount = replace(store._directory.mount, fstype="fuse.glusterfs", source="server:/volume")
     return store
 
 
