@@ -1,4 +1,4 @@
-"""Signed artifacts: MAIF 2.1 files, read, verified and written. The format is described in docs/reference/maif.md."""
+"""Signed artifacts: read, verify and write MAIF 2.1 files. See docs/reference/maif.md for the format."""
 
 from __future__ import annotations
 

@@ -1,9 +1,10 @@
-"""An artifact: add content, save, load and verify it.
+"""The `Artifact` class: add content, then save, load and verify it.
 
-Several threads may use one artifact, but only one at a time may add to it.
+A loaded artifact returns no content until it has been verified. Saving with the same key keeps the old blocks byte for
+byte. Saving with another key verifies everything and signs it all again, because a file has only one signer.
 
-A loaded artifact returns no content before it was verified. Saving with the same key keeps the old blocks byte for
-byte. Another key signs everything again, after everything was verified, because a file has only one signer.
+The public MAIF library has two versions of its simple interface: the one in its documentation, and the one in its
+`maif_api` module. The methods here accept the arguments of both; *Coming from MAIF* in the docs lists the differences.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ DEFAULT_AGENT = "default-agent"
 
 
 def keyword_aliases(**aliases: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Let a function take keyword arguments under other names too, given as `other="ours"`."""
+    """Let a function accept keyword arguments under other names too, given as `alias="parameter"`."""
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         @functools.wraps(function)
@@ -56,9 +57,7 @@ def keyword_aliases(**aliases: str) -> Callable[[Callable[P, T]], Callable[P, T]
             for alias in aliases:
                 if alias in kwargs:
                     if aliases[alias] in kwargs:
-                        raise BadValue(
-                            f"{alias}= is another name for {aliases[alias]}=; give only one of them"
-                        )
+                        raise BadValue(f"{alias}= is an alias for {aliases[alias]}=; give only one of them")
                     kwargs[aliases[alias]] = kwargs.pop(alias)
             return function(*args, **kwargs)
 
@@ -68,20 +67,39 @@ def keyword_aliases(**aliases: str) -> Callable[[Callable[P, T]], Callable[P, T]
 
 
 def now_us() -> int:
-    """Microseconds of the epoch."""
+    """Return the current time in microseconds since the epoch."""
     return time.time_ns() // 1000
 
 
 class UnsignedWarning(UserWarning):
-    """An artifact was saved without signatures."""
+    """Issued when an artifact is saved with `sign=False`, so that neither author nor content can be proved."""
 
 
 class Artifact(Versioned):
-    """Content with its provenance: a new, empty artifact of this agent (printable ASCII, at most 55 bytes).
+    """A signed file of text, JSON, binary data and embeddings, with a record of who added what.
 
-    `enable_privacy=True` makes it private: it encrypts every item that is added without `encrypt=False`, also after it
-    was loaded again. `secret`, as for `unlock`, makes it private too. Raises: BadName, BadValue, WeakSecret (also for
-    `secret=None`: an unset variable must not turn encryption off).
+    The constructor creates an empty artifact. Use `Artifact.load` to open an existing one. Any number of threads may
+    read an artifact, but only one at a time may add to it.
+
+    Example:
+        >>> from laila.artifacts import Artifact
+        >>> artifact = Artifact("analyst")
+        >>> item_id = artifact.add_text("Revenue rose by 4%.", title="Summary")
+        >>> loaded = Artifact.from_bytes(artifact.to_bytes())
+        >>> loaded.verify(), loaded.texts
+        (True, ['Revenue rose by 4%.'])
+
+    Args:
+        agent_id: The agent that owns the artifact: printable ASCII, at most 55 bytes.
+        enable_privacy: If True, encrypt every item that is added without `encrypt=False`. The setting is stored in
+            the file. Defaults to True if `secret` is given.
+        secret: The secret from which the encryption key is derived, as for `unlock`. If omitted, the key is derived
+            from the identity of this node or user.
+
+    Raises:
+        BadName: `agent_id` is not valid.
+        BadValue: `secret` was given together with `enable_privacy=False`.
+        WeakSecret: `secret` is too weak, or is None. An unset variable must not silently turn encryption off.
     """
 
     def __init__(
@@ -105,20 +123,22 @@ class Artifact(Versioned):
         self._findings: list[Finding] | None = None
         self._unusual: list[Finding] = []
         self._written_valid = False
-        """Whether this object made its document in memory while it was `known_valid`."""
+        """Whether this object serialized its document in memory while `known_valid` was true."""
         private = (
             secret is not ... if enable_privacy is None else check_bool("enable_privacy", enable_privacy)
         )
         if secret is not ...:
             if not private:
-                raise BadValue("a secret makes the artifact private; add its open items with encrypt=False")
+                raise BadValue(
+                    "a secret makes the artifact private; add unencrypted items with encrypt=False"
+                )
             self.unlock(secret)
         elif private:
             self._make_private(ItemKey(None))
 
     @classmethod
     def create(cls, agent_id: str) -> Artifact:
-        """The same as `Artifact(agent_id)`."""
+        """Return a new, empty artifact. Equivalent to `Artifact(agent_id)`."""
         return cls(agent_id)
 
     @classmethod
@@ -126,11 +146,20 @@ class Artifact(Versioned):
     def load(
         cls, path: str | os.PathLike[str], *, trust: TrustSet | None = None, read_up_to: int = READ_UP_TO
     ) -> Artifact:
-        """Load the artifact in a file. Its content is verified before any of it is returned.
+        """Load an artifact from a file. Its content is verified before any of it is returned.
 
-        With `trust` everything is verified now, also the signer. Files over `read_up_to` bytes are mapped, not read.
-        Raises: OSError unchanged (FileNotFoundError, …), NotAnArtifact, UnsupportedVersion, ArtifactCorrupt; with
-        `trust` also Unsigned and UntrustedSigner.
+        Args:
+            path: The `.maif` file.
+            trust: If given, verify the whole file now, and require a signer in this set.
+            read_up_to: Files larger than this many bytes are memory-mapped instead of read.
+
+        Raises:
+            OSError: The file cannot be opened or read.
+            NotAnArtifact: It is not a MAIF file.
+            UnsupportedVersion: It has a MAIF version other than 2.1.
+            ArtifactCorrupt: It is damaged.
+            Unsigned: `trust` was given and the file is not signed.
+            UntrustedSigner: `trust` was given and does not contain the signer.
         """
         return cls._from_buffer(InputBuffer.open(path, read_up_to=read_up_to), trust)
 
@@ -138,7 +167,7 @@ class Artifact(Versioned):
     def from_bytes(
         cls, data: bytes | bytearray | memoryview, *, trust: TrustSet | None = None, path: str = ""
     ) -> Artifact:
-        """The artifact in a buffer, which must not change while it is used. `path` is for messages."""
+        """Like `load`, but from a buffer, which must not change while in use. `path` appears only in messages."""
         return cls._from_buffer(InputBuffer(memoryview(data).toreadonly(), path), trust)
 
     @classmethod
@@ -159,28 +188,28 @@ class Artifact(Versioned):
 
     @property
     def agent_id(self) -> str:
-        """The agent that the artifact belongs to."""
+        """The agent that owns the artifact."""
         return self._identity.agent_id
 
     @property
     def path(self) -> str | None:
-        """The path that it was loaded from or saved to last."""
+        """The path that the artifact was last loaded from or saved to, or None."""
         return None if self._document is None else self._document.path or None
 
     @property
     def estimated_size(self) -> int:
-        """The bytes that a save would write, without the few hundred that each version adds."""
+        """The number of bytes that a save would write, excluding a few hundred for each new version."""
         saved_size = 0 if self._document is None else self._document.source.size
         return saved_size + sum(draft.size for draft in self._drafts)
 
     @property
     def changed(self) -> bool:
-        """Whether something was added since it was loaded or saved."""
+        """Whether anything has been added since the artifact was loaded or saved."""
         return bool(self._drafts)
 
     @property
     def name(self) -> str | None:
-        """The name in its lineage, which a store or `name_as` gave it."""
+        """The name in the artifact's lineage, as set by a store or by `name_as`, or None."""
         return super().name
 
     @name.setter
@@ -189,51 +218,51 @@ class Artifact(Versioned):
 
     @property
     def file_id(self) -> str:
-        """The file's id, the same in all versions; 32 hex digits."""
+        """The id of the file, as 32 hex digits. All versions share it."""
         return self._identity.file_id.hex()
 
     @property
     def created(self) -> float:
-        """The time of its creation, in seconds of the epoch by its author's clock."""
+        """The creation time in seconds since the epoch, by the author's clock."""
         return self._identity.created / 1e6
 
     @property
     def modified(self) -> float:
-        """The time of the last save, in seconds of the epoch by its writer's clock; `created` before the first save."""
+        """The time of the last save in seconds since the epoch, by the writer's clock. Initially `created`."""
         return self.created if self._document is None else self._document.header.modified / 1e6
 
     @property
     def root(self) -> str:
-        """The Merkle root of the version that was loaded or saved last, in hex; empty before."""
+        """The Merkle root of the version last loaded or saved, in hex. Empty before the first save."""
         return "" if self._document is None else self._document.header.root.hex()
 
     @property
     def digest(self) -> str:
-        """SHA-256 of all bytes before the footer, as the footer says; hex, empty before it was saved."""
+        """The file's SHA-256 as recorded in its footer, in hex. Empty before the first save."""
         return "" if self._document is None else layout.footer_digest(self._document.footer).hex()
 
     @property
     def signer(self) -> str | None:
-        """The public key that signed the version that was loaded or saved last, in hex."""
+        """The public key that signed the version last loaded or saved, in hex, or None."""
         key = None if self._document is None else self._document.public_key
         return None if key is None else key.hex()
 
     @property
     def signer_id(self) -> str | None:
-        """The signer's id, as the signer wrote it into the file."""
+        """The id that the signer recorded in the file, or None."""
         if self._document is None or self.signer is None:
             return None
         return str(self._document.security.get("signer_id"))
 
     @property
     def version(self) -> Version | None:  # type: ignore[override]  # Versioned only reads it
-        """The newest version in its lineage. Raises ArtifactCorrupt when the lineage cannot be read."""
+        """The latest version in the lineage, or None. Raises ArtifactCorrupt if the lineage cannot be read."""
         document = self._document
         return None if document is None else self._parsed("its lineage", document.newest)
 
     @property
     def history(self) -> tuple[Version, ...]:
-        """The versions in its lineage, oldest first. Raises ArtifactCorrupt when verification fails."""
+        """The versions in the lineage, oldest first. Raises ArtifactCorrupt if verification fails."""
         if self._document is None:
             return ()
         self._require_verified()
@@ -241,7 +270,7 @@ class Artifact(Versioned):
 
     @property
     def provenance(self) -> list[dict[str, Any]]:
-        """The signed entries that say which agent did what, as loaded or saved last. Raises ArtifactCorrupt."""
+        """The signed record of which agent did what, as last loaded or saved. Raises ArtifactCorrupt."""
         if self._document is None:
             return []
         self._require_verified()
@@ -249,9 +278,9 @@ class Artifact(Versioned):
 
     @property
     def known_valid(self) -> bool:
-        """Whether a signed save of it is sure to pass verification.
+        """Whether a signed save of this artifact is certain to pass verification.
 
-        False if its file was not verified yet, or if it has bytes in a mapped file, which may change meanwhile.
+        False if its file has not been verified yet, or if it refers to a memory-mapped file, which could change.
         """
         old = self._document
         return (
@@ -270,7 +299,7 @@ class Artifact(Versioned):
         return f"<Artifact of {self.agent_id!r}{named}, {blocks + len(self._drafts)} blocks{changed}>"
 
     def _parsed(self, what: str, parse: Callable[[], T]) -> T:
-        """The result of `parse`. Raises its ValueError as ArtifactCorrupt."""
+        """Call `parse`, and convert its ValueError into ArtifactCorrupt."""
         try:
             return parse()
         except ValueError as error:
@@ -289,10 +318,27 @@ class Artifact(Versioned):
         encrypt: bool | None = None,
         anonymize: bool = False,
     ) -> str:
-        """Add a text. `anonymize=True` raises BadValue."""
+        """Add a text item. Like every `add_` method, this takes effect in the file at the next save.
+
+        Args:
+            text: The string to store.
+            title: A title, stored in the metadata. A mapping in this position is taken as `metadata`.
+            metadata: A JSON-serializable mapping with string keys, at most 1 MiB.
+            encrypt: Whether to encrypt the item, including its title and metadata. Defaults to True in a private
+                artifact and after `unlock`.
+            anonymize: Exists in the public MAIF library. Passing True raises BadValue.
+
+        Returns:
+            The id of the new item, as 32 hex digits.
+
+        Raises:
+            UnsupportedType: An argument has the wrong type.
+            BadValue: The text or the metadata cannot be stored.
+            Denied: The item must be encrypted, but the artifact uses a different key.
+        """
         if anonymize:
             raise BadValue(
-                "anonymize=True is refused: patterns miss names and addresses, and the text would only look "
+                "anonymize=True is not supported: patterns miss names and addresses, and the text would only look "
                 "anonymous; remove personal data before add_text, or hide the whole text with encrypt=True"
             )
         data = InputBuffer(contents.text_data(text))
@@ -301,7 +347,7 @@ class Artifact(Versioned):
     def add_json(
         self, value: Any, title: Title = None, metadata: Metadata = None, *, encrypt: bool | None = None
     ) -> str:
-        """Add a value as JSON text; `get_content_list` gives the value back as `content`."""
+        """Add a JSON-serializable value, which `get_content_list` returns as `content`. Otherwise like `add_text`."""
         raw = contents.metadata_of(title, metadata, **{contents.CONTENT_TYPE: contents.JSON})
         return self._add(b"TEXT", InputBuffer(contents.json_data(value)), raw, encrypt)
 
@@ -309,8 +355,10 @@ class Artifact(Versioned):
     def add_binary(
         self, data: Any, title: Title = None, metadata: Metadata = None, *, encrypt: bool | None = None
     ) -> str:
-        """Add bytes: a buffer, which is copied unless it is `bytes`, or the file at a Path, which must not change until
-        the artifact is saved. Raises: BadValue from 4 GiB on, OSError.
+        """Add binary data of less than 4 GiB. Otherwise like `add_text`.
+
+        `data` is a buffer, which is copied unless it is `bytes`, or the `Path` of a file, which must not change until
+        the artifact is saved. Raises OSError if that file cannot be read.
         """
         return self._add(b"BINA", contents.binary_data(data), contents.metadata_of(title, metadata), encrypt)
 
@@ -324,10 +372,11 @@ class Artifact(Versioned):
         extract_metadata: bool = False,
         encrypt: bool | None = None,
     ) -> str:
-        """Add an encoded image: bytes, or the file at a path (text or Path), as `add_binary` does.
+        """Add an encoded image, given as bytes or as a path (a string or a `Path`). Otherwise like `add_binary`.
 
-        The metadata gets `filename`; with `extract_metadata=True` also `format`, `mime_type`, `width` and `height`,
-        which Pillow reads. That raises BadConfig without Pillow, and BadValue when they cannot be read.
+        The name of the file is stored in the metadata as `filename`. With `extract_metadata=True`, Pillow also supplies
+        `format`, `mime_type`, `width` and `height`. That raises BadConfig if Pillow is not installed, and BadValue if
+        it cannot read the image.
         """
         return self._add_media(
             b"IMAG", data, contents.merge_title(title, metadata), extract_metadata, encrypt
@@ -372,10 +421,12 @@ class Artifact(Versioned):
         compress: bool = False,
         encrypt: bool | None = None,
     ) -> str:
-        """Add vectors as float32, shape (rows, dimensions): lists of numbers, or a 2-D array.
+        """Add vectors, stored as float32. Otherwise like `add_text`.
 
-        `model_name` is kept in the metadata as `model`. `compress=True` compresses them without loss, if that makes
-        the item smaller; other MAIF programs then see a binary block.
+        Args:
+            vectors: Lists of numbers or a 2-D array, of shape (rows, dimensions).
+            model_name: Stored in the metadata as `model`.
+            compress: Compress the vectors losslessly if that saves space. Other MAIF programs then see a binary block.
         """
         data, rows, dimensions = contents.embedding_data(vectors)
         fields = {"count": rows, "dimensions": dimensions, "dtype": "float32", "byte_order": "little"}
@@ -395,20 +446,20 @@ class Artifact(Versioned):
         use_acam: bool = False,
         encrypt: bool | None = None,
     ) -> str:
-        """Add several kinds at once, all or none, and return the id of the first item.
+        """Add several kinds of content atomically, and return the id of the first item.
 
-        The keys `text`, `image_path`, `video_path` and `embeddings` (one vector, or rows) become an item each, and all
-        other keys one JSON item. Each item gets the title, the metadata, the map under the key `metadata`, and a common
-        random id as `multimodal`. `use_acam=True` raises BadValue.
+        The keys `text`, `image_path`, `video_path` and `embeddings` (one vector, or several) of `content` each become
+        an item, and all other keys together become one JSON item. Every item gets `title`, `metadata`, the mapping
+        under the key `metadata`, and a common random id as `multimodal`. Passing `use_acam=True` raises BadValue.
         """
         if use_acam:
             raise BadValue(
-                "use_acam=True is refused: laila has no model that computes attention between the parts; leave it "
-                "out, and give the vectors of your own model under the key 'embeddings'"
+                "use_acam=True is not supported: laila has no model that computes attention between the parts; omit "
+                "it, and pass the vectors of your own model under the key 'embeddings'"
             )
         if not isinstance(content, Mapping):
             raise UnsupportedType(
-                f"add_multimodal takes a map such as {{'text': …}}, not {type(content).__name__}"
+                f"add_multimodal takes a mapping such as {{'text': …}}, not {type(content).__name__}"
             )
         rest = dict(content)
         shared = contents.merge_title(title, metadata) | contents.merge_title(
@@ -442,7 +493,7 @@ class Artifact(Versioned):
             kind, view, metadata, uuid.uuid4().bytes, now_us(), data if data.mapped else None
         )
         contents.check_size(draft.size)
-        if encrypt is None:  # also after `unlock`: any writer of the file can remove its first block
+        if encrypt is None:  # after `unlock` too, because any writer of the file can remove its first block
             encrypt = self._private or (self._key is not None and self._key.origin == "secret")
         if check_bool("encrypt", encrypt):
             draft = self._own_key().encrypt(draft)
@@ -453,11 +504,15 @@ class Artifact(Versioned):
     # ---- encryption ----
 
     def unlock(self, secret: str) -> Self:
-        """Encrypt and decrypt with the key that is derived from this secret, and return the artifact.
+        """Encrypt and decrypt with the key derived from `secret`, and return the artifact itself.
 
-        From now on this object encrypts every item that is added without `encrypt=False`. A new artifact without
-        items becomes private. Without a secret the key is derived from the identity of this node or user.
-        Raises: WeakSecret, Denied when the artifact has another key, ArtifactCorrupt.
+        From now on, this object encrypts every item that is added without `encrypt=False`. A new artifact that has no
+        items becomes private. If `unlock` is never called, the key is derived from the identity of this node or user.
+
+        Raises:
+            WeakSecret: The secret is too weak.
+            Denied: The artifact is encrypted with a different key.
+            ArtifactCorrupt: The file fails verification.
         """
         key = ItemKey(check_secret(secret))
         with self._lock:
@@ -500,11 +555,11 @@ class Artifact(Versioned):
     @enable_privacy.setter
     def enable_privacy(self, value: bool) -> None:
         raise BadValue(
-            "privacy is chosen at the start: create_maif(enable_privacy=True); or add with encrypt=True"
+            "privacy cannot be changed later; use create_maif(enable_privacy=True), or add items with encrypt=True"
         )
 
     def get_privacy_report(self) -> dict[str, Any]:
-        """`privacy_enabled`, the counts `total_blocks` and `encrypted_blocks` of items, and `cipher`. Needs no key."""
+        """Return `privacy_enabled`, `total_blocks`, `encrypted_blocks` and `cipher` in a dict. No key is needed."""
         key_ids = [key_id_of(block) for block in self._items() if not _marks_private(block)]
         encrypted = len(key_ids) - key_ids.count(None)
         return {
@@ -517,10 +572,17 @@ class Artifact(Versioned):
     # ---- reading ----
 
     def get_content_list(self, *, decrypt: bool = True) -> list[dict[str, Any]]:
-        """All items in order: maps with index, type, title, text, content, metadata, id.
+        """Return all items, in the order in which they were added.
 
-        With `decrypt=False` an encrypted item has the type "encrypted", and its ciphertext as content.
-        Raises: ArtifactCorrupt when the loaded file fails verification, Denied without the key of an item.
+        Args:
+            decrypt: If False, an encrypted item has the type "encrypted" and its ciphertext as content.
+
+        Returns:
+            A dict for each item, with the keys `index`, `type`, `title`, `text`, `content`, `metadata` and `id`.
+
+        Raises:
+            ArtifactCorrupt: The file fails verification.
+            Denied: An item is encrypted with a key that this program does not have.
         """
         items: list[dict[str, Any]] = []
         for block in self._items():
@@ -534,7 +596,7 @@ class Artifact(Versioned):
         return items
 
     def _items(self) -> Iterator[PendingBlock]:
-        """The blocks of the file, which is verified first, without its lineage; then those that were added since."""
+        """Verify the file, and yield its blocks except the lineage, followed by the unsaved blocks."""
         document = self._document
         if document is not None:
             self._require_verified()
@@ -545,13 +607,14 @@ class Artifact(Versioned):
 
     @property
     def texts(self) -> list[str]:
-        """The texts in order, without JSON items. Raises as `get_content_list`."""
+        """The text items in order, excluding JSON items. Raises the same errors as `get_content_list`."""
         return [item["text"] for item in self.get_content_list() if item["type"] == "text"]
 
     def search(self, query: str, top_k: int = 5) -> list[dict[str, Any]]:
-        """The `top_k` items whose titles and texts match the words of `query` best, each with a `score` above 0.
+        """Return the `top_k` items whose title and text best match `query`, each with a positive `score`.
 
-        The ranking is BM25: it compares words, not meanings. Each call reads all items. Raises as `get_content_list`.
+        Ranking uses BM25, which compares words, not meanings. Every call reads all items, and raises the same errors as
+        `get_content_list`.
         """
         from laila.artifacts.search import ranked  # compiles patterns that few programs need
 
@@ -559,9 +622,10 @@ class Artifact(Versioned):
 
     @property
     def blocks(self) -> list[dict[str, Any]]:
-        """All blocks of the file as stored, also its lineage; empty before the first save. Raises ArtifactCorrupt.
+        """All blocks as stored, including the lineage. Empty before the first save. Raises ArtifactCorrupt.
 
-        Each has index, type (its four letters as a big-endian number), size (bytes), hash (hex) and metadata.
+        Each is a dict with `index`, `type` (its four letters as a big-endian integer), `size` (in bytes), `hash` (in
+        hex) and `metadata`.
         """
         if (document := self._document) is None:
             return []
@@ -579,9 +643,9 @@ class Artifact(Versioned):
 
     @property
     def file_info(self) -> dict[str, Any]:
-        """The agent, counts of the items that are not encrypted, and after a load or save the file header's fields.
+        """A dict with the agent, counts of the unencrypted items and, once loaded or saved, the header's fields.
 
-        `embedding_count` counts vectors of known dimensions; times are microseconds of the epoch.
+        `embedding_count` counts the vectors whose dimensions are known. Times are in microseconds since the epoch.
         Raises ArtifactCorrupt.
         """
         items = self.get_content_list(decrypt=False)
@@ -611,7 +675,7 @@ class Artifact(Versioned):
         }
 
     def summary(self) -> str:
-        """A few lines for people: the agent, the file and the number of items of each type. Raises ArtifactCorrupt."""
+        """Return a few readable lines about the agent, the file and the items. Raises ArtifactCorrupt."""
         types = Counter(item["type"] for item in self.get_content_list(decrypt=False))
         lines = [f"Agent: {self.agent_id}"]
         if self._document is not None:
@@ -626,19 +690,29 @@ class Artifact(Versioned):
     def name_as(
         self, name: str, *, sequence: int, parent: str = "", fence: int = 0, tombstone: bool = False
     ) -> None:
-        """Make the next save version `sequence` of `name`, after the version with Merkle root `parent` (hex).
+        """Set the name and version number for the next save. Stores call this for you.
 
-        With `tombstone` the version is a tombstone: it records that the name was forgotten.
-        Without this call, saving a changed artifact that has a lineage continues it. Raises: BadName, BadValue.
+        Without this call, saving a changed artifact continues its lineage, if it has one.
+
+        Args:
+            name: The artifact's name.
+            sequence: The version number, starting at 1.
+            parent: The Merkle root of the previous version, in hex.
+            fence: The fencing token under which the version is published.
+            tombstone: Whether the version records that the name was deleted.
+
+        Raises:
+            BadName: `name` is not a valid name.
+            BadValue: Another argument is out of range.
         """
         version = Version(name, sequence, parent, fence, tombstone=tombstone)
         with self._lock:
             self._next_version = version
 
     def copy(self, agent_id: str | None = None) -> Artifact:
-        """A new artifact with this one's items, without its history: to continue under another name or agent.
+        """Return a new artifact with the same items and no history, to continue under another name or agent.
 
-        An agent id from another program that is not ASCII is changed to ASCII. Raises: ArtifactCorrupt, BadName.
+        A non-ASCII agent id written by another program is converted to ASCII. Raises ArtifactCorrupt or BadName.
         """
         other = Artifact(ascii_agent_id(self.agent_id) if agent_id is None else agent_id)
         other._key = self._key
@@ -647,7 +721,7 @@ class Artifact(Versioned):
         return other
 
     def as_loaded(self) -> Artifact:
-        """Another object for the file that was loaded or saved last, which is not parsed or verified again."""
+        """Return a second object for the file last loaded or saved, without parsing or verifying it again."""
         other = Artifact(self._identity)
         other._document, other._findings, other._unusual = self._document, self._findings, self._unusual
         return other
@@ -655,20 +729,16 @@ class Artifact(Versioned):
     # ---- verifying ----
 
     def check(self, trust: TrustSet | None = None) -> list[Finding]:
-        """All errors with their places; empty when there are none. With `trust` also whether the signer is trusted.
+        """Verify the artifact, and return a `Finding` forevery problem. The list is empty if there is none.
 
-        An artifact that was never saved has the finding that it is unsigned.
+        With `trust`, an untrusted signer is a problem too. An artifact that was never saved is reported as unsigned.
         """
         document = self._document
         if document is None:
             return [Finding(UNSIGNED, "the artifact", "was never saved, so it is not signed", 0)]
         findings = list(self._verify_once(document))
         if self._drafts:
-            findings.append(
-                Finding(
-                    UNSIGNED, "the artifact", "has content that was added and not saved", document.source.size
-                )
-            )
+            findings.append(Finding(UNSIGNED, "the artifact", "has unsaved content", document.source.size))
         if any(finding.kind == UNSIGNED for finding in findings):
             return findings
         key, signer_id = document.public_key, document.security.get("signer_id")
@@ -682,9 +752,9 @@ class Artifact(Versioned):
 
     @property
     def unusual(self) -> list[Finding]:
-        """Features that other programs write and laila does not, such as agents without did:maif.
+        """Features of the file that other programs write but laila does not, such as agents without `did:maif`.
 
-        They are read nevertheless. `copy` makes an artifact without them.
+        They do not prevent reading it. `copy` returns an artifact without them.
         """
         if self._document is not None:
             self._verify_once(self._document)
@@ -698,22 +768,25 @@ class Artifact(Versioned):
             return self._findings
 
     def verify(self, trust: TrustSet | None = None) -> bool:
-        """Whether it is undamaged and signed by the key that it names; with `trust` also whether the key is trusted."""
+        """Return whether the artifact is intact and signed by the key that it names.
+
+        Anyone can sign a file, so pass `trust` to require a trusted key as well. `check` explains a False result.
+        """
         return not self.check(trust)
 
     def verify_integrity(self, trust: TrustSet | None = None) -> bool:
-        """The same as `verify`: without a signature there is no proof of integrity."""
+        """Equivalent to `verify`, because integrity cannot be proved without a signature."""
         return self.verify(trust)
 
     def is_tampered(self, trust: TrustSet | None = None) -> bool:
-        """Whether the file that was loaded or saved last fails `verify`. An unsigned file does: it proves nothing."""
+        """Return whether the file last loaded or saved fails `verify`. An unsigned file always does."""
         if self._document is None:
             return False
         self._verify_once(self._document)
         return not self.as_loaded().verify(trust)  # without what was added since
 
     def require(self, trust: TrustSet | None = None) -> None:
-        """Verify it as `check` does. Raises: ArtifactCorrupt, Unsigned, UntrustedSigner."""
+        """Like `verify`, but raise ArtifactCorrupt, Unsigned or UntrustedSigner instead of returning False."""
         if findings := self.check(trust):
             raise_for(
                 findings, self.path or "", None if self._document is None else self._document.public_key
@@ -741,19 +814,31 @@ class Artifact(Versioned):
         before_publish: Callable[[], None] | None = None,
         read_up_to: int = READ_UP_TO,
     ) -> Saved:
-        """Write it to `path`, atomically: readers and crashes see the old file or the new one.
+        """Write the artifact atomically: a reader, or a crash, sees either the old file or the new one.
 
-        `key` signs; None is the identity of this node or user. `sign=False` writes hashes only: they detect accidental
-        damage, but not a deliberate change, the author is unknown, and `verify` returns False (UnsignedWarning is
-        issued). `durable=False` omits fsync: after a power cut the file may be missing or incomplete, which `verify`
-        detects. `before_publish` is called right before the rename; if it raises, the old file stays. A file
-        over `read_up_to` bytes is mapped afterwards, as by `load`, and not read back into memory.
-        Raises: StorageError (the old version is intact), ArtifactCorrupt when the loaded file fails verification,
-        BadValue.
+        Args:
+            path: The file to write.
+            sign: If False, write only hashes and issue an UnsignedWarning. Hashes detect accidental damage but not
+                tampering, the author is unknown, and `verify` returns False.
+            key: The signing key. Defaults to the identity of this node or user.
+            durable: If False, skip fsync. After a power failure the file may then be missing or incomplete, which
+                `verify` detects.
+            before_publish: Called just before the rename. If it raises, the old file is kept.
+            read_up_to: A file larger than this many bytes is memory-mapped afterwards, as by `load`.
+
+        Returns:
+            The path, Merkle root, digest, size and version number of the file.
+
+        Raises:
+            StorageError: The file could not be written. The old version is intact.
+            ArtifactCorrupt: The loaded file fails verification.
+            BadValue: The arguments are invalid, or the version does not follow the loaded one.
         """
         target = Path(path)
         if not target.name or "\0" in str(target):
-            raise BadValue(f"{os.fspath(path)!r} names no file; give the path of the .maif file to write")
+            raise BadValue(
+                f"{os.fspath(path)!r} does not name a file; pass the path of the .maif file to write"
+            )
         signer = self._signer(sign, key, stacklevel=4)  # `keyword_aliases` adds a frame
         with self._lock, FileOutput(target, read_up_to) as output:
             added, requested = len(self._drafts), self._next_version
@@ -771,7 +856,7 @@ class Artifact(Versioned):
             return Saved(os.fspath(target), self.root, self.digest, size, self.sequence)
 
     def to_bytes(self, sign: bool = True, key: Key | None = None) -> bytes:
-        """The file that `save` would write. Afterwards the artifact is in the same state as after a save."""
+        """Return the bytes that `save` would write, and leave the artifact in the same state as after a save."""
         signer = self._signer(sign, key)
         with self._lock:
             added, requested = len(self._drafts), self._next_version
@@ -788,9 +873,9 @@ class Artifact(Versioned):
         if sign:
             return key if isinstance(key, Signer) else Signer(default_identity() if key is None else key)
         if key is not None:
-            raise BadValue("a key was given together with sign=False; leave one of them out")
+            raise BadValue("a key cannot be combined with sign=False; omit one of them")
         warnings.warn(
-            "saved without signatures: the author of this artifact cannot be proved, and a changed copy can have "
+            "saved without signatures: the author of this artifact cannot be proved, and a modified copy can have "
             "valid hashes",
             UnsignedWarning,
             stacklevel=stacklevel,
@@ -817,7 +902,7 @@ class Artifact(Versioned):
             if old.header.did.rstrip(b"\0") != (layout.DID_PREFIX + ascii_agent_id(self.agent_id)).encode():
                 raise BadValue(
                     f"{self.path or 'this artifact'} belongs to {self.agent_id!r}, which another program wrote in a "
-                    "form that is only read here: go on with a copy()"
+                    "form that laila can read but not write; continue with a copy()"
                 )
         if version is not None:
             drafts.append(
@@ -838,17 +923,17 @@ class Artifact(Versioned):
         ):
             raise BadValue(
                 f"version {version.sequence} of {version.name!r} does not follow version {before.sequence} of "
-                f"{before.name!r}, which this artifact is; to go on under another name, copy() it"
+                f"{before.name!r}, the current version of this artifact; to continue under another name, use copy()"
             )
         certificate = "" if signer is None or signer.certificate is None else signer.certificate.hex()
         fields = version.name, version.sequence, version.parent, version.fence
         return Version(*fields, time.time(), certificate, tombstone=version.tombstone)
 
     def _adopt_written(self, written: ParsedFile, added: int, requested: Version | None) -> None:
-        """Continue from the file that was just written. It is not trusted: it is verified when it is used.
+        """Switch to the file that was just written. Like any other file, it is verified when it is used.
 
-        It has the first `added` drafts, and the version `requested`. Blocks that were added during the write are kept for
-        the next save.
+        It contains the first `added` drafts and the version `requested`. Blocks added during the write are kept for the
+        next save.
         """
         self._document = written
         self._drafts = self._drafts[added:]
@@ -857,9 +942,11 @@ class Artifact(Versioned):
 
 
 def require_artifact(method: str, value: object) -> None:
-    """Raise BadValue unless the value that was given to this method of a store is an artifact."""
+    """Raise BadValue unless `value`, passed to this method of a store, is an artifact."""
     if not isinstance(value, Artifact):
-        raise BadValue(f"{method} takes an artifact, such as create_maif() makes, not {type(value).__name__}")
+        raise BadValue(
+            f"{method} takes an artifact, such as one from create_maif(), not {type(value).__name__}"
+        )
 
 
 def _marks_private(block: PendingBlock) -> bool:

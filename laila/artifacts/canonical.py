@@ -17,24 +17,24 @@ from laila.errors import BadValue, UnsupportedType
 EMPTY = b"{}"
 """The stored form of empty metadata. The content hash does not include it."""
 MAX_METADATA = 1 << 20
-"""The most bytes of metadata that are written for one block."""
+"""Maximum size in bytes of the metadata written for one block."""
 MAX_ALL_METADATA = 32 << 20
-"""The most bytes of all metadata in a file: as Python objects, JSON takes twenty times its size."""
+"""Maximum size in bytes of all metadata in a file. Parsed JSON takes up to twenty times as much memory."""
 MAX_DEPTH = 64
-"""The deepest nesting of JSON in a file."""
+"""Maximum nesting depth of JSON in a file."""
 
 
 def json_bytes(what: str, value: Any, **options: Any) -> bytes:
-    """The value as JSON text. Raises UnsupportedType for other types, BadValue for what JSON or UTF-8 cannot hold."""
+    """Encode a value as JSON. Raises UnsupportedType, or BadValue for what JSON or UTF-8 cannot represent."""
     try:
         return _encoder(**options).encode(value).encode()
     except TypeError as error:
         raise UnsupportedType(
-            f"{what} must be JSON: texts, numbers, lists, maps with text keys; {error}"
+            f"{what} must be JSON: strings, numbers, lists and mappings with string keys; {error}"
         ) from error
     except (ValueError, RecursionError) as error:
         raise BadValue(
-            f"{what} must be JSON, without NaN, infinities, half characters and endless nesting: {error}"
+            f"{what} must be JSON, without NaN, infinity, lone surrogates or circular references: {error}"
         ) from error
 
 
@@ -44,16 +44,16 @@ def _encoder(**options: Any) -> json.JSONEncoder:
 
 
 def canonical(value: Any) -> bytes:
-    """The value as canonical JSON. Raises as `json_bytes`, and BadValue for too deep nesting."""
+    """The value as canonical JSON. Raises like `json_bytes`, or BadValue if it is nested too deeply."""
     raw = json_bytes("metadata", value, sort_keys=True)
-    _check_depth(value, raw)  # after the encoder, which finds circles
+    _check_depth(value, raw)  # after the encoder, which detects circular references
     return raw
 
 
 def load_json(raw: bytes, *, constant: Callable[[str], Any] | None = None) -> Any:
-    """Parse JSON from a file. Raises ValueError for invalid JSON, a key twice in one object, too deep nesting.
+    """Parse JSON from a file. Raises ValueError for invalid JSON, duplicate keys or excessive nesting.
 
-    NaN and infinities also raise ValueError, unless `constant` converts these words to values.
+    NaN and infinities also raise ValueError, unless `constant` converts them to values.
     """
     try:
         if constant is None:
@@ -86,37 +86,37 @@ def _children(value: Any) -> list[Any]:
 def _object_without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     result = dict(pairs)
     if len(result) != len(pairs):
-        raise ValueError("a key stands twice in one object")
+        raise ValueError("a key occurs twice in one object")
     return result
 
 
 def check_keys(raw: bytes) -> None:
-    """Raise BadValue if two keys of one map became the same JSON text, as 1 and "1" do: a reader would lose one."""
+    """Raise BadValue if two keys encode to the same JSON string, as 1 and "1" do: a reader would lose one."""
     try:
         _DECODER.decode(raw.decode())
     except (ValueError, RecursionError) as error:
-        raise BadValue(f"this value could not be read again: {error}; use texts as keys") from error
+        raise BadValue(f"this value could not be read back: {error}; use strings as keys") from error
 
 
 def _reject_constant(token: str) -> None:
-    raise ValueError(f"{token} is no number of JSON")
+    raise ValueError(f"{token} is not a JSON number")
 
 
 _DECODER = json.JSONDecoder(parse_constant=_reject_constant, object_pairs_hook=_object_without_duplicates)
 
 
 def load_object(raw: bytes, *, constant: Callable[[str], Any] | None = None) -> dict[str, Any]:
-    """As `load_json`, and raises ValueError when it is not a JSON object."""
+    """Like `load_json`, but raise ValueError if the value is not a JSON object."""
     value = load_json(raw, constant=constant)
     if type(value) is not dict:
-        raise ValueError("it is no JSON object")
+        raise ValueError("it is not a JSON object")
     return value
 
 
 def parse_metadata(raw: bytes, *, constant: Callable[[str], Any] = float) -> dict[str, Any]:
     """Parse a block's metadata. Raises ValueError when it is not a JSON object.
 
-    Python programs also write NaN and infinities there; `constant` converts these words to values.
+    Python programs also write NaN and infinities there; `constant` converts them to values.
     """
     return load_object(raw, constant=constant) if raw and raw != EMPTY else {}
 

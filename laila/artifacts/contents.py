@@ -22,14 +22,14 @@ CONTENT_TYPE = "content_type"
 """The metadata key that marks a JSON text, and compressed embeddings."""
 COMPRESSED = "application/x-laila-embeddings+zlib"
 MAX_RATIO = 8
-"""The most that compressed embeddings grow when they are read: a Huffman code has at least one bit for each byte."""
+"""Maximum expansion of compressed embeddings: a Huffman code uses at least one bit per byte."""
 Metadata = Mapping[str, Any] | None
 Title = str | Metadata
 
 
 @dataclass(slots=True)
 class PendingBlock:
-    """A block that can be written: its content, and what the writer adds. Times are microseconds of the epoch."""
+    """A block that can be written: its content, and what the writer adds. Times are microseconds since the epoch."""
 
     kind: bytes
     data: bytes | memoryview
@@ -39,7 +39,7 @@ class PendingBlock:
     source: InputBuffer | None = None
     """The mapped file that `data` is a view of, if any."""
     offset: int = 0
-    """Its place in the file that is being written, as the fields below."""
+    """The offset in the file being written. The writer sets this field and the following ones."""
     digest: bytes = NO_HASH
     previous: bytes = NO_HASH
     header: bytes = b""
@@ -54,42 +54,47 @@ class PendingBlock:
 
 
 def merge_title(title: Title, metadata: Metadata) -> dict[str, Any]:
-    """The caller's metadata, with the title under "title". `maif_api` has the metadata in the place of the title."""
+    """The caller's metadata, with the title under "title". `maif_api` passes the metadata in the title's position."""
     if metadata is not None and not isinstance(metadata, Mapping):
         raise UnsupportedType(
-            f"metadata is a map with text keys, not {type(metadata).__name__}; give options by name, as in encrypt=True"
+            f"metadata must be a mapping with string keys, not {type(metadata).__name__}; pass options by keyword, as "
+            "in encrypt=True"
         )
     if title is None or isinstance(title, str):
         return {**(metadata or {}), **({} if title is None else {"title": title})}
     if isinstance(title, Mapping) and metadata is None:
         return dict(title)
-    raise UnsupportedType(f"a title is text, not {type(title).__name__}")
+    raise UnsupportedType(f"a title must be a string, not {type(title).__name__}")
 
 
 def metadata_of(title: Title, metadata: Metadata, **extra: Any) -> bytes:
     """A block's metadata as stored: the caller's `merge_title`, and the fields of the kind of block."""
     combined = merge_title(title, metadata) | extra
     if invalid := [key for key in combined if not isinstance(key, str)]:
-        raise UnsupportedType(f"metadata is a map with text keys, not {invalid[0]!r}")
+        raise UnsupportedType(f"metadata must be a mapping with string keys, not {invalid[0]!r}")
     raw = canonical(combined)
     if len(raw) > MAX_METADATA:
         raise BadValue(
-            f"metadata of {len(raw)} bytes; at most {MAX_METADATA} fit, the rest belongs into the data"
+            f"the metadata has {len(raw)} bytes, but at most {MAX_METADATA} fit; move the rest into the data"
         )
     try:
         parse_metadata(raw)
     except ValueError as error:  # two keys may have the same JSON text
-        raise BadValue(f"this metadata could not be read again: {error}; use other keys") from error
+        raise BadValue(f"this metadata could not be read back: {error}; use other keys") from error
     return raw
 
 
 def text_data(text: object) -> bytes:
     if not isinstance(text, str):
-        raise UnsupportedType(f"add_text takes text, not {type(text).__name__}; use add_json or add_binary")
+        raise UnsupportedType(
+            f"add_text takes a string, not {type(text).__name__}; use add_json or add_binary"
+        )
     try:
         return text.encode()
     except UnicodeEncodeError as error:
-        raise BadValue(f"the text holds half a character at {error.start}; it cannot be stored") from error
+        raise BadValue(
+            f"the text has a lone surrogate at index {error.start}, which UTF-8 cannot encode"
+        ) from error
 
 
 def json_data(value: Any) -> bytes:
@@ -99,9 +104,9 @@ def json_data(value: Any) -> bytes:
 
 
 def binary_data(data: object) -> InputBuffer:
-    """The bytes of `bytes` without a copy, of a path's file, read or mapped, or of another buffer, copied.
+    """Return `data` as a buffer: `bytes` as is, a path's file read or mapped, and any other buffer copied.
 
-    Raises UnsupportedType for other objects, OSError for a file that cannot be read.
+    Raises UnsupportedType for other objects, and OSError if the file cannot be read.
     """
     if isinstance(data, bytes):
         return InputBuffer(data)
@@ -110,30 +115,30 @@ def binary_data(data: object) -> InputBuffer:
             return InputBuffer.open(data)
         except NotAnArtifact:
             raise BadValue(
-                f"{os.fspath(data)} is no regular file; give the path of a file, or its bytes"
+                f"{os.fspath(data)} is not a regular file; pass the path of a file, or its bytes"
             ) from None
     try:
         view = memoryview(data)  # type: ignore[arg-type]  # memoryview refuses what has no bytes
     except (TypeError, ValueError) as error:
         raise UnsupportedType(
-            f"{type(data).__name__} has no bytes; give bytes, a buffer or a Path"
+            f"{type(data).__name__} is not bytes-like; pass bytes, a buffer or a Path"
         ) from error
-    if "O" in "".join(view.format.split(":")[::2]):  # the names of fields stand between colons
-        raise UnsupportedType("an array of objects holds only their addresses; give its tolist() to add_json")
+    if "O" in "".join(view.format.split(":")[::2]):  # the names of fields are between colons
+        raise UnsupportedType("an array of objects holds only their addresses; pass its tolist() to add_json")
     return InputBuffer(bytes(view))
 
 
 def embedding_data(vectors: Any) -> tuple[bytes, int, int]:
-    """Rows of numbers as little-endian float32: bytes, rows, dimensions. Takes lists, or a buffer of two dimensions."""
+    """Encode lists of numbers or a 2-D buffer as little-endian float32. Return (data, rows, dimensions)."""
     import array
 
     if hasattr(vectors, "columns"):  # the tables of polars and Arrow iterate over their columns
-        raise BadValue("embeddings are rows of numbers, not a table; give numpy.asarray(table)")
+        raise BadValue("embeddings must be rows of numbers, not a table; pass numpy.asarray(table)")
     dimensions = 0
     with contextlib.suppress(TypeError, NotImplementedError):  # no buffer, or one with an unusual format
         view = memoryview(vectors)
         if view.ndim != 2:
-            raise BadValue("embeddings are rows of numbers, shape (rows, dimensions)")
+            raise BadValue("embeddings must be rows of numbers, shape (rows, dimensions)")
         # A memoryview cannot list float16; an array can.
         vectors, dimensions = getattr(vectors, "tolist", view.tolist)(), (view.shape or (0, 0))[1]
     try:
@@ -141,10 +146,10 @@ def embedding_data(vectors: Any) -> tuple[bytes, int, int]:
         values = array.array("f", [float(number) for row in rows for number in row])
     except (TypeError, ValueError, OverflowError, NotImplementedError) as error:
         raise BadValue(
-            f"embeddings are rows of numbers, such as [[0.1, 0.2], [0.3, 0.4]]: {error}"
+            f"embeddings must be rows of numbers, such as [[0.1, 0.2], [0.3, 0.4]]: {error}"
         ) from error
     if len({len(row) for row in rows}) > 1:
-        raise BadValue("embeddings are rows of the same length")
+        raise BadValue("embeddings must be rows of the same length")
     if not all(map(math.isfinite, values)):
         raise BadValue("embeddings are float32: a number is not finite, or out of range")
     if sys.byteorder == "big":
@@ -154,7 +159,7 @@ def embedding_data(vectors: Any) -> tuple[bytes, int, int]:
 
 def _row(row: Any) -> list[Any]:
     if isinstance(row, str | bytes | bytearray | Mapping | Set):
-        raise TypeError(f"a {type(row).__name__} is no row of numbers")
+        raise TypeError(f"a {type(row).__name__} is not a row of numbers")
     return list(row)
 
 
@@ -171,7 +176,7 @@ def compressed(floats: bytes) -> bytes | None:
 
 
 def _decompressed(data: memoryview) -> memoryview | None:
-    """The values that `compressed` was given; None for bytes that it cannot have made."""
+    """Reverse `compressed`. Return None for bytes that it cannot have produced."""
     decompressor = zlib.decompressobj()
     try:
         planes = decompressor.decompress(data, MAX_RATIO * len(data))
@@ -190,7 +195,8 @@ def check_size(size: int) -> None:
     """Raise BadValue for a block whose size does not fit a u32."""
     if size > MAX_BLOCK:
         raise BadValue(
-            f"a block of {size} bytes; header, data and metadata together stay under 4 GiB: split the data"
+            f"a block of {size} bytes is too large: header, data and metadata must total less than 4 GiB; split the "
+            "data"
         )
 
 
@@ -198,7 +204,7 @@ def item(index: int, block: PendingBlock) -> dict[str, Any]:
     """One entry of a content list. Raises ValueError for metadata that cannot be read.
 
     `content` is the text, the parsed value of a JSON block, a (rows, dimensions) view of float32, or the bytes (a view
-    above 1 MiB). `text` has the text of texts and JSON, else it is empty.
+    above 1 MiB). `text` is empty except for text and JSON items.
     """
     item_type, data, metadata = type_name(block.kind), memoryview(block.data), parse_metadata(block.metadata)
     text, content = "", _bytes(data)

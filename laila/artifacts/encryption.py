@@ -1,7 +1,7 @@
 """Encrypted items: AES-256-GCM over a block's type, metadata and data. docs/reference/maif.md describes the bytes.
 
 An encrypted item is stored as a BINA block, and signed like any other. So every MAIF reader verifies the file without
-the key, and none takes the ciphertext for text. The format's flag "encrypted" is not set: it names no cipher and no
+the key, and none mistakes the ciphertext for text. The format's flag "encrypted" is not set: it names no cipher and no
 key, and earlier releases of laila refuse a file that has it.
 """
 
@@ -20,7 +20,7 @@ CIPHER = "AES-256-GCM"
 PRIVATE = canonical({"type": "laila.private"})
 """The metadata of the first block of a private artifact. The block's data is the id of the key."""
 MAX_ENCRYPTED = (1 << 31) - 64
-"""Bytes of one item; `cryptography` takes less than 2 GiB in one call."""
+"""Maximum size of one item in bytes; `cryptography` accepts less than 2 GiB in one call."""
 _SCHEME = b"laila items, version 1"
 _NONCE, _TAG, _HEADER = 12, 16, 8
 _METADATA = b'{"cipher": "AES-256-GCM", "key_id": "%b", "type": "laila.encrypted"}'
@@ -37,7 +37,8 @@ def check_bool(name: str, value: object) -> bool:
     """Return True or False. Raises UnsupportedType: a secret in its place would select the identity's key."""
     if not isinstance(value, bool):
         raise UnsupportedType(
-            f"{name} is True or False, not {type(value).__name__}; give a secret to create_maif(secret=) or unlock()"
+            f"{name} must be True or False, not {type(value).__name__}; pass a secret to create_maif(secret=) or "
+            "unlock()"
         )
     return value
 
@@ -65,15 +66,15 @@ class ItemKey:
         """Raise Denied unless this key has that id."""
         if key_id != self.id:
             raise Denied(
-                f"{path or 'the artifact'} is encrypted with another key than that of this program's {self.origin}: "
-                "call unlock(secret) with its writer's secret; if the writer gave none, run as that user or node "
+                f"{path or 'the artifact'} is not encrypted with the key of this program's {self.origin}: "
+                "call unlock(secret) with its writer's secret; if the writer used none, run as that user or node "
                 "(its identity.key, LAILA_STATE_DIR). get_content_list(decrypt=False) needs no key"
             )
 
     def encrypt(self, block: PendingBlock) -> PendingBlock:
         """The BINA block that holds this one. Raises BadValue over `MAX_ENCRYPTED` bytes."""
         if (size := len(block.data) + len(block.metadata)) > MAX_ENCRYPTED:
-            raise BadValue(f"an item of {size} bytes; an encrypted one stays under 2 GiB: split the data")
+            raise BadValue(f"an encrypted item must be under 2 GiB, not {size} bytes; split the data")
         nonce = os.urandom(_NONCE)
         plain = b"".join((block.kind, len(block.metadata).to_bytes(4, "big"), block.metadata, block.data))
         data = nonce + self._cipher.encrypt(nonce, plain, _SCHEME)
@@ -85,15 +86,15 @@ class ItemKey:
 
         try:
             if not _NONCE + _HEADER + _TAG <= len(block.data) < 1 << 31:
-                raise ValueError("no encrypted item has its size")
+                raise ValueError("its size is impossible for an encrypted item")
             plain = memoryview(self._cipher.decrypt(block.data[:_NONCE], block.data[_NONCE:], _SCHEME))
             end = _HEADER + int.from_bytes(plain[4:_HEADER], "big")
             metadata = bytes(plain[_HEADER : min(end, _HEADER + MAX_METADATA)])
             parse_metadata(metadata)
         except (InvalidTag, ValueError) as error:
             raise ArtifactCorrupt(
-                f"{path or 'the artifact'} has an item that was changed after its encryption, or has a second key; "
-                "restore it from a replica or a copy",
+                f"{path or 'the artifact'} has an item that was changed after it was encrypted, or that uses a second "
+                "key; restore it from a replica or a copy",
                 path=path,
             ) from error
         return replace(block, kind=bytes(plain[:4]), data=plain[end:], metadata=metadata, source=None)

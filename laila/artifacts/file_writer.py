@@ -44,14 +44,14 @@ IN_MEMORY_LIMIT = 16 << 20
 """Smaller blocks are joined in memory when together they have fewer bytes than this."""
 _CHUNK = 8 << 20
 _MAX_BUFFERS = 512
-"""The most pieces in one system call; the kernel accepts 1024."""
+"""Maximum number of buffers in one system call; the kernel accepts 1024."""
 
 
 class FileOutput:
     """A temporary file next to `path`. Leaving the context removes it, unless it was published.
 
-    It is mapped only when no other kernel uses the file system. On a network volume, when the server is away, access to
-    a mapped file ends the process instead of raising an error.
+    It is mapped only when no other kernel uses the file system. On a network volume, accessing a mapped file while the
+    server is down kills the process instead of raising an error.
     """
 
     def __init__(self, path: Path, read_up_to: int = READ_UP_TO) -> None:
@@ -138,7 +138,7 @@ class FileOutput:
         self._published = True
         if durable:
             with reported(
-                f"make {self.path} durable (it is in place, but a power cut may bring the old one back)"
+                f"make {self.path} durable (it is in place, but a power failure may bring the old one back)"
             ):
                 sync_directory(self.path.parent)
 
@@ -155,7 +155,15 @@ class FileIdentity:
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """The result of a save: path, Merkle root and SHA-256 of all before the footer (hex), size in bytes, version."""
+    """The result of `Artifact.save`. It can be used wherever a path is expected.
+
+    Attributes:
+        path: The file that was written.
+        root: Its Merkle root, in hex.
+        digest: The SHA-256 of everything before the footer, in hex.
+        size: Its size in bytes.
+        sequence: Its version number, or 0 if it has no lineage.
+    """
 
     path: str
     root: str
@@ -171,7 +179,7 @@ class Saved:
 
 @dataclass(slots=True)
 class FileWriter:
-    """Writes one file. The blocks of the document `old` come first; `sign_again`: sign them with this key."""
+    """Writes one file. The blocks of `old` come first; with `sign_again` they are signed with the new key."""
 
     identity: FileIdentity
     signer: Signer | None
@@ -179,7 +187,7 @@ class FileWriter:
     old: ParsedFile | None = None
     sign_again: bool = False
     blocks: list[PendingBlock] = field(default_factory=list)
-    """Those that are signed: `drafts`, and with `sign_again` the old ones before them."""
+    """The blocks to sign: `drafts`, and with `sign_again` the old ones before them."""
     body_end: int = 0
     """The offset of the end of the blocks."""
     root: bytes = NO_HASH
@@ -230,7 +238,7 @@ class FileWriter:
         metadata = [block.metadata_size for block in old] + [len(draft.metadata) for draft in self.drafts]
         if sum(metadata) > MAX_ALL_METADATA:
             raise BadValue(
-                f"more than {MAX_ALL_METADATA} bytes of metadata in one artifact; put it into the data"
+                f"more than {MAX_ALL_METADATA} bytes of metadata in one artifact; move some into the data"
             )
         self.blocks, at = [*self.drafts], self._append_offset
         if self.old is not None and self.sign_again:
@@ -336,7 +344,7 @@ class FileWriter:
         raw = chain.finish()
         if len(raw) > MAX_PROVENANCE:
             raise BadValue(
-                f"its provenance has grown to {len(raw)} bytes; begin a new artifact with the content"
+                f"its provenance has grown to {len(raw)} bytes; start a new artifact with the same content"
             )
         return raw
 

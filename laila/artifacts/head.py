@@ -32,13 +32,30 @@ from laila.artifacts.verification import Finding, raise_for, untrusted
 from laila.errors import ArtifactCorrupt
 
 _TAIL = 4096
-"""Bytes that are read first from the end of the provenance; some five entries."""
+"""Bytes that are read first from the end of the provenance; about five entries."""
 _MAX_LINEAGE_BLOCK = BLOCK_HEADER + layout.MAX_LINEAGE + len(layout.LINEAGE)
 
 
 @dataclass(frozen=True, slots=True)
 class Head(Versioned):
-    """Raw header (444 bytes), footer (48) and last block if it is a lineage block (else empty), and their values."""
+    """The parts of a file that identify its version, as returned by `read_head`. Equal heads mean the same version.
+
+    Example:
+        >>> import tempfile
+        >>> from laila.artifacts import Artifact, read_head
+        >>> saved = Artifact("analyst").save(tempfile.mkdtemp() + "/empty.maif")
+        >>> read_head(saved).root == saved.root
+        True
+
+    Attributes:
+        header: The raw file header, 444 bytes.
+        footer: The raw footer, 48 bytes.
+        meta: The raw last block if it is a lineage block, otherwise empty.
+        path: The file's path.
+        size: The file's size in bytes.
+        root: The Merkle root, in hex.
+        version: The latest version in the lineage, or None.
+    """
 
     header: bytes
     footer: bytes
@@ -60,7 +77,7 @@ class Head(Versioned):
     def require(self, trust: TrustSet | None = None) -> None:
         """Verify the header's and the lineage block's own signatures, and with `trust` the signer.
 
-        Raises: ArtifactCorrupt, Unsigned, UntrustedSigner.
+        Raises ArtifactCorrupt, Unsigned, UntrustedSigner.
         """
         key = None if self.signer is None else bytes.fromhex(self.signer)
         findings: list[Finding] = []
@@ -108,7 +125,10 @@ class Head(Versioned):
 
 
 def read_head(path: str | os.PathLike[str]) -> Head:
-    """The head of the file at `path`. Raises: OSError, NotAnArtifact, UnsupportedVersion, ArtifactCorrupt."""
+    """Read the head of the file at `path` without verifying it. This is fast however large the file is.
+
+    Raises OSError, NotAnArtifact, UnsupportedVersion or ArtifactCorrupt.
+    """
     name = os.fspath(path)
     descriptor = os.open(name, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     try:
@@ -124,7 +144,7 @@ def read_head(path: str | os.PathLike[str]) -> Head:
         meta = _lineage_block(descriptor, last, header) if last else b""
         key = public_key_of(load_object(section[4:]))
         version = layout.decode_version(_data_of(meta), header.root.hex()) if meta else None
-    except (ValueError, struct.error) as error:  # also when the file is truncated during the read
+    except (ValueError, struct.error) as error:  # even when the file is truncated during the read
         raise ArtifactCorrupt(f"{name} is damaged: its head cannot be read: {error}", path=name) from error
     finally:
         os.close(descriptor)

@@ -43,7 +43,7 @@ class InputBuffer:
     def __init__(
         self, memory: bytes | bytearray | memoryview | mmap.mmap, path: str = "", descriptor: int = -1
     ) -> None:
-        """`descriptor`: of the mapped file; this object closes it."""
+        """`descriptor` belongs to the mapped file, and is closed with this object."""
         self._map = memory if isinstance(memory, mmap.mmap) else None
         self._view = memoryview(memory).cast("B") if not isinstance(memory, mmap.mmap) else memoryview(memory)
         self._patched: set[tuple[int, int, int]] = set()
@@ -56,9 +56,9 @@ class InputBuffer:
     def open(
         cls, path: str | os.PathLike[str], *, read_up_to: int = READ_UP_TO, max_size: int = sys.maxsize
     ) -> InputBuffer:
-        """Read or map a file.
+        """Read the file, or map it if it is larger than `read_up_to` bytes.
 
-        Raises OSError unchanged, NotAnArtifact when it is no regular file, ArtifactCorrupt for more than `max_size` bytes.
+        Raises OSError, NotAnArtifact if it is not a regular file, and ArtifactCorrupt if it exceeds `max_size` bytes.
         """
         name = os.fspath(path)
         descriptor = os.open(name, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
@@ -66,7 +66,7 @@ class InputBuffer:
             size = regular_file_size(descriptor, name)
             if size > max_size:
                 raise ArtifactCorrupt(
-                    f"{name} has {size} bytes; at most {max_size} are read: check its origin", path=name
+                    f"{name} has {size} bytes; the limit is {max_size}: check where it came from", path=name
                 )
             if size > read_up_to:
                 if not mount_of(descriptor).one_kernel:
@@ -163,9 +163,7 @@ class InputBuffer:
 
 
 def _mapped_copy(descriptor: int, size: int, name: str) -> mmap.mmap:
-    """A map of a private copy of the file. Access to a map of a file on a network volume ends the process when the
-    server is away.
-    """
+    """Map a private copy of the file. With a network volume, an outage would kill a process that mapped it."""
     with tempfile.TemporaryFile() as copy:
         done = 0
         while done < size:
@@ -190,9 +188,9 @@ def regular_file_size(descriptor: int, name: str) -> int:
     """The size of an open file. Raises NotAnArtifact for pipes, devices and directories."""
     status = os.fstat(descriptor)
     if not stat.S_ISREG(status.st_mode):
-        raise NotAnArtifact(f"{name} is no regular file; give the path of a .maif file", path=name)
+        raise NotAnArtifact(f"{name} is not a regular file; pass the path of a .maif file", path=name)
     return status.st_size
 
 
 def _truncated_error(name: str) -> ArtifactCorrupt:
-    return ArtifactCorrupt(f"{name} was shortened while it was read; load it again", path=name)
+    return ArtifactCorrupt(f"{name} was truncated while being read; load it again", path=name)

@@ -65,16 +65,16 @@ TYPES = {
     b"BINA": "binary",
     b"META": "metadata",
 }
-"""The eight block types, and the word in `add_<word>_block`."""
+"""The eight block types, and their names in `add_<word>_block`."""
 
 
 def type_name(kind: bytes) -> str:
-    """The word for a block type; "unknown" for other types, as other programs also write."""
+    """Return the name of a block type, or "unknown" for the extra types that other programs write."""
     return TYPES.get(kind, "unknown")
 
 
 class FileHeader(NamedTuple):
-    """The signed part of the file header, after magic and version. Times are microseconds of the epoch."""
+    """The signed part of the file header, after magic and version. Times are microseconds since the epoch."""
 
     flags: int
     created: int
@@ -194,9 +194,15 @@ _FIELDS = {"name": str, "sequence": int, "parent": str, "fence": int, "at": int,
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """One version. Hashes are hex, empty for none; `at` is seconds of the epoch by its writer's clock.
+    """One version in an artifact's lineage, as found in `Artifact.version` and `Artifact.history`.
 
-    `certificate_hex`: the certificate of the signer's key, in hex.
+    Attributes:
+        name: The artifact's name.
+        sequence: The version number, starting at 1.
+        parent: The Merkle root of the previous version in hex, or empty if there is none.
+        fence: The fencing token under which the version was published.
+        at: The time of the save in seconds since the epoch, by the writer's clock.
+        certificate_hex: The certificate of the signer's key in hex, or empty if there is none.
     """
 
     name: str
@@ -214,12 +220,10 @@ class Version:
         check_name("artifact", self.name)
         for what, number, minimum in (("sequence", self.sequence, 1), ("fencing token", self.fence, 0)):
             if type(number) is not int or not minimum <= number < _INT_LIMIT:
-                raise BadValue(
-                    f"the {what} of {self.name!r} is a whole number from {minimum}, not {number!r}"
-                )
+                raise BadValue(f"the {what} of {self.name!r} must be an integer >= {minimum}, not {number!r}")
         if type(self.parent) is not str or not _HASH.fullmatch(self.parent):
             raise BadValue(
-                f"the parent of a version of {self.name!r} is a Merkle root, 64 hex digits, or empty"
+                f"the parent of a version of {self.name!r} must be a Merkle root (64 hex digits) or empty"
             )
 
     @property
@@ -228,7 +232,7 @@ class Version:
         return bytes.fromhex(self.certificate_hex) or None
 
     def encode(self) -> bytes:
-        """The block's data: only integers and texts, so that programs in every language compute the same hash."""
+        """The block's data: only integers and strings, so that programs in every language compute the same hash."""
         tombstone = '"gone": 1, ' if self.tombstone else ""
         return (
             f'{{"at": {int(self.at * 1e6)}, "fence": {self.fence}, {tombstone}"name": {_quoted(self.name)}, '
@@ -238,7 +242,7 @@ class Version:
 
 
 class Versioned:
-    """The values of a file's newest version, for a class that has `version`."""
+    """A mixin that exposes the fields of `version`, with defaults for a file that has no lineage."""
 
     __slots__ = ()
     version: Version | None
@@ -269,7 +273,7 @@ def decode_version(data: bytes, root: str = "") -> Version:
         raise ValueError(f"it has {len(data)} bytes; at most {MAX_LINEAGE} are expected")
     value = load_json(data)
     if type(value) is not dict or value.get("scheme") != SCHEME:
-        raise ValueError(f"it is no lineage of scheme {SCHEME}")
+        raise ValueError(f"it is not a lineage of scheme {SCHEME}")
     fields: list[Any] = list(map(value.get, _FIELDS))
     name, sequence, parent, fence, at, certificate_hex = fields
     if list(map(type, fields)) != list(_FIELDS.values()):

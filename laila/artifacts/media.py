@@ -13,9 +13,9 @@ _VIDEOS = "mp4,mov,matroska,webm,avi"
 
 
 def describe(file: BinaryIO, *, video: bool) -> dict[str, Any]:
-    """`width` and `height` in pixels; of an image `format` and `mime_type`, of a video `codec` and `duration` (s).
+    """Return `width` and `height` in pixels, plus `format` and `mime_type`, or `codec` and `duration` in seconds.
 
-    Raises: BadConfig without the library, BadValue for other formats and damaged files.
+    Raises BadConfig if the library is missing, and BadValue for an unsupported format or a damaged file.
     """
     library = client_library("extract_metadata=True", "av" if video else "PIL.Image", "media")
     try:
@@ -30,5 +30,5 @@ def describe(file: BinaryIO, *, video: bool) -> dict[str, Any]:
     except Exception as error:  # neither library has one class for the errors of a damaged file
         raise BadValue(
             f"the metadata cannot be extracted ({error}): laila reads {_VIDEOS if video else ','.join(_IMAGES)}; "
-            "leave out extract_metadata=True, and give the values as metadata="
+            "omit extract_metadata=True, and pass the values as metadata="
         ) from error

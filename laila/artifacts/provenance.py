@@ -48,15 +48,15 @@ Sign = Callable[[bytes], bytes]
 def parse(raw: bytes) -> list[dict[str, Any]]:
     """Parse all entries. Raises ValueError with the reason."""
     if raw != b"[]" and not (raw.startswith(b"[{") and raw.endswith(b"}]")):
-        raise ValueError("it is no list of entries, or has white space around it")
+        raise ValueError("it is not a list of entries, or has white space around it")
     if raw.count(b"{") + raw.count(b"[") > len(raw) // 40 + 16 or raw.count(b",") > len(raw) // 6 + 16:
         raise ValueError("it holds more values than entries of its size can")
     entries = load_json(raw)
     if type(entries) is not list or not all(type(entry) is dict for entry in entries):
-        raise ValueError("it is no list of entries")
+        raise ValueError("it is not a list of entries")
     for position, entry in enumerate(entries):
         if entry.keys() != _FIELDS.keys():
-            raise ValueError(f"entry {position} has other fields than it must have")
+            raise ValueError(f"entry {position} has missing or unexpected fields")
         if invalid := [name for name, kind in _FIELDS.items() if type(entry[name]) is not kind]:
             raise ValueError(f"entry {position}: {invalid[0]} is of the wrong type")
         # A lone surrogate raises UnicodeEncodeError, a ValueError.
@@ -120,7 +120,7 @@ class Chain:
         return self._before + separator + ", ".join(texts).encode("ascii") + b"]"
 
     def genesis(self, created: int, file_id: bytes, creator_id: bytes) -> None:
-        """Append the first entry. `created` is the file's, in microseconds of the epoch."""
+        """Append the first entry. `created` is the file's, in microseconds since the epoch."""
         file, creator = f'"file_id": "{file_id.hex()}"', f'"creator_id": "{creator_id.hex()}"'
         rest = f'"format_version": "{FORMAT_VERSION}", "key_algorithm": "Ed25519"'
         hash = genesis_hash(self._agent_id, created)
@@ -208,27 +208,27 @@ def signed_by(entry: dict[str, Any], key: bytes) -> bool:
 
 
 def chain_errors(entries: list[dict[str, Any]], document: ParsedFile) -> Iterator[tuple[int, str]]:
-    """The errors in the chain of this file, as (position, words)."""
+    """The errors in the chain of this file, as (position, message)."""
     blocks = document.blocks
     previous, added, tree = "", 0, MerkleTree()
     for position, entry in enumerate(entries):
         if entry["chain_position"] != position:
-            yield position, f"it says that it is entry {entry['chain_position']}"
+            yield position, f"it claims to be entry {entry['chain_position']}"
         if entry["previous_entry_hash"] != previous:
             yield position, "it does not follow the entry before it"
         previous = entry["entry_hash"]
         if entry_hash(entry) != previous:
-            yield position, "its hash is not that of its content"
+            yield position, "its hash does not match its content"
         action = entry["action"]
         if (action == "genesis") != (position == 0):
-            yield position, "genesis is the first entry, and the first entry only"
+            yield position, "genesis must be the first entry, and only the first"
         elif action == "genesis":
             yield from ((position, message) for message in _genesis_errors(entry, document.header))
         elif action == "finalize":
             if entry["block_hash"] != tree.root.hex() or entry["metadata"].get("block_count") != added:
                 yield position, "its root or count does not match the blocks before it"
         elif added >= len(blocks) or _mismatch(entry, blocks[added]):
-            yield position, f"{action!r} is about another block than the file's block {added}"
+            yield position, f"{action!r} does not describe the file's block {added}"
             added += 1
         else:
             tree.add(blocks[added].content_hash)
@@ -251,9 +251,9 @@ def _mismatch(entry: dict[str, Any], block: Block) -> bool:
 def _genesis_errors(entry: dict[str, Any], header: FileHeader) -> Iterator[str]:
     created, metadata = header.created, entry["metadata"]
     if entry["block_hash"] != genesis_hash(entry["agent_id"], created) or entry["timestamp"] != created:
-        yield "genesis does not fit the time and agent of the file"
+        yield "genesis does not match the time and agent of the file"
     if [metadata.get("file_id"), metadata.get("creator_id")] != [
         header.file_id.hex(),
         header.creator_id.hex(),
     ]:
-        yield "genesis names another file or creator than the file header"
+        yield "genesis and the file header name different files or creators"

@@ -19,7 +19,7 @@ from laila.errors import ArtifactCorrupt, ArtifactError, NotAnArtifact, Unsuppor
 
 MAX_SECURITY = 64 << 10
 MAX_PROVENANCE = 64 << 20
-"""Bytes; some 90,000 entries. JSON takes ten times its size in memory."""
+"""In bytes; about 90,000 entries. JSON takes ten times its size in memory."""
 _U32 = struct.Struct(">I")
 
 
@@ -118,7 +118,7 @@ def _blocks(source: InputBuffer, header: FileHeader) -> list[Block]:
             _fail(source.path, f"block {number}", at, f"begins {end - at} bytes before the provenance")
         block = layout.unpack_block(at, source.read(at, BLOCK_HEADER))
         if not BLOCK_HEADER + block.metadata_size <= block.size <= end - at:
-            what = f"says that it has {block.size} bytes; {end - at} are there"
+            what = f"claims to have {block.size} bytes; {end - at} are available"
             _fail(source.path, f"block {number}", at, what)
         if (metadata_size := metadata_size + block.metadata_size) > MAX_ALL_METADATA:
             _too_large(source.path, "metadata", MAX_ALL_METADATA)
@@ -133,9 +133,9 @@ def _section(source: InputBuffer, name: str, at: int, end: int) -> bytes:
     where = f"the {name} section"
     size = _U32.unpack(source.read(at, 4))[0] if end - at >= 4 else -1
     if at + 4 + size != end:
-        _fail(source.path, where, at, f"says that it has {size} bytes; {end - at - 4} are there")
+        _fail(source.path, where, at, f"claims to have {size} bytes; {end - at - 4} are available")
     if name == "security" and size > MAX_SECURITY:
-        _fail(source.path, where, at, f"has {size} bytes; at most {MAX_SECURITY} are read")
+        _fail(source.path, where, at, f"has {size} bytes; the limit is {MAX_SECURITY}")
     if size > MAX_PROVENANCE:
         _too_large(source.path, name, MAX_PROVENANCE)
     return source.read(at + 4, size)
@@ -144,8 +144,8 @@ def _section(source: InputBuffer, name: str, at: int, end: int) -> bytes:
 def _too_large(path: str, what: str, limit: int) -> NoReturn:
     """Refuse a file that may be valid, but whose JSON would take ten times its size in memory."""
     raise ArtifactError(
-        f"{path or 'the artifact'} has more than {limit} bytes of {what}, which is not read; write the file again with "
-        "that content in data blocks",
+        f"{path or 'the artifact'} has more than {limit} bytes of {what}, which is over the limit; write the file "
+        "again with that content in data blocks",
         path=path,
     )
 
@@ -153,22 +153,22 @@ def _too_large(path: str, what: str, limit: int) -> NoReturn:
 def check_header(raw: bytes, size: int, path: str) -> FileHeader:
     """Parse the file header of a file of `size` bytes, and check that its sections fit into the file.
 
-    Raises: NotAnArtifact, UnsupportedVersion, ArtifactCorrupt.
+    Raises NotAnArtifact, UnsupportedVersion, ArtifactCorrupt.
     """
-    name = path or "these bytes"
+    name = path or "the data"
     if not raw.startswith(layout.MAGIC):
         what = "is empty" if not size else "does not begin with 'MAIF'"
-        raise NotAnArtifact(f"{name} is no artifact: it {what}", path=path)
+        raise NotAnArtifact(f"{name} is not an artifact: it {what}", path=path)
     if len(raw) < 8:
-        _fail(path, "the file header", 0, f"is cut off after {size} bytes")
+        _fail(path, "the file header", 0, f"is truncated after {size} bytes")
     if (version := struct.unpack(">HH", raw[4:8])) != (layout.MAJOR, layout.MINOR):
         raise UnsupportedVersion(
-            f"{name} is MAIF {version[0]}.{version[1]}; this reads {layout.MAJOR}.{layout.MINOR}: "
+            f"{name} is MAIF {version[0]}.{version[1]}, but laila reads only {layout.MAJOR}.{layout.MINOR}: "
             "convert it with the program that wrote it",
             path=path,
         )
     if size < FILE_HEADER + FOOTER + 8:
-        _fail(path, "the file", size, f"is cut off: {size} bytes are too few for header and footer")
+        _fail(path, "the file", size, f"is truncated: {size} bytes are too few for header and footer")
     header, end = layout.unpack_file_header(raw), size - FOOTER
     sections = (header.provenance_at, header.security_at, header.index_at)
     if not FILE_HEADER <= sections[0] < sections[1] < sections[2] <= end:

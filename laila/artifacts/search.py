@@ -1,6 +1,6 @@
 """Rank the items of an artifact by the words of a query: Okapi BM25 (Robertson and Zaragoza, 2009).
 
-Words are compared without case, and without the plural endings of English. Chinese and Japanese have no spaces, so
+Words are compared ignoring case and English plural endings. Chinese and Japanese have no spaces, so
 each of their characters counts as a word. There is no language model: a synonym is not found.
 """
 
@@ -19,7 +19,7 @@ K1, B = 1.2, 0.75
 """The usual parameters of BM25: how soon repeats of a word stop counting, and how much a long text is discounted."""
 _UNSPACED = "\u3040-\u30ff\u3400-\u9fff"
 _INDIC = (
-    "\u0900-\u0963\u0966-\u0dff"  # their vowel signs are no letters for `re`; 0964 and 0965 end a sentence
+    "\u0900-\u0963\u0966-\u0dff"  # their vowel signs are not letters to `re`; 0964 and 0965 end a sentence
 )
 _WORD = re.compile(f"[{_UNSPACED}]|(?:[^\\W_{_UNSPACED}]+|[{_INDIC}]+)+")
 _PIECE = re.compile(r".{1,255}(?:\s|\Z)|.{1,256}", re.DOTALL)
@@ -33,9 +33,11 @@ Item = dict[str, Any]
 def ranked(items: list[Item], query: str, top_k: int) -> list[Item]:
     """The `top_k` best items that have a word of the query, each with its `score`. Equal ones keep their order."""
     if not isinstance(query, str):
-        raise UnsupportedType(f"search takes words, not {type(query).__name__}; it does not compare vectors")
+        raise UnsupportedType(
+            f"search takes a string, not {type(query).__name__}; it does not compare vectors"
+        )
     if not isinstance(top_k, int) or top_k < 0:
-        raise BadValue(f"top_k is the most results to return, a whole number from 0, not {top_k!r}")
+        raise BadValue(f"top_k must be a non-negative integer, not {top_k!r}")
     counted = [(item, words) for item in items if (words := Counter(_words_of(item)))]
     total = sum(words.total() for _, words in counted)
     document_frequency = {word: sum(word in words for _, words in counted) for word in _words(query)}

@@ -1,4 +1,4 @@
-"""The functions of the simple interface that make an artifact, or write a whole file in one call."""
+"""Functions of MAIF's simple interface that create an artifact, or write a whole file in one call."""
 
 from __future__ import annotations
 
@@ -21,11 +21,20 @@ def create_maif(
 @overload
 def create_maif(output_path: FilePath, *, embeddings: Any, agent_id: str = ...) -> str: ...
 def create_maif(*args: Any, **options: Any) -> Artifact | str:
-    """Make an empty artifact, or write a file with the given content.
+    """Create an empty artifact, or write a signed file in one call.
 
-    `create_maif(agent_id, enable_privacy=None, secret=…)` returns a new `Artifact`, which describes the arguments.
-    `create_maif(output_path, texts=None, embeddings=None, agent_id=…)` saves a signed file and returns its path.
-    A single text is always an agent's id, also if it ends with ".maif".
+    `create_maif(agent_id, enable_privacy=None, secret=…)` returns a new `Artifact`; see that class for the arguments.
+    A single string argument is always an agent id, even if it ends with ".maif".
+
+    `create_maif(output_path, texts=None, embeddings=None, agent_id=…)` saves a file with a list of strings and with
+    vectors, as `add_text` and `add_embeddings` take them, and returns its path.
+
+    Example:
+        >>> from laila.maif import create_maif
+        >>> artifact = create_maif("analyst")
+        >>> item_id = artifact.add_text("Revenue rose by 4%.")
+        >>> artifact.texts
+        ['Revenue rose by 4%.']
     """
     if len(args) == 1 and not options and isinstance(args[0], str):  # the stores do this for each save
         return Artifact(args[0])
@@ -45,7 +54,7 @@ def _write(
     agent_id: str = DEFAULT_AGENT,
 ) -> str:
     if isinstance(texts, str | Mapping):
-        raise UnsupportedType("texts is a list of texts; put the one text in brackets")
+        raise UnsupportedType("texts must be a list of strings; wrap a single string in a list")
     artifact = Artifact(agent_id)
     for text in () if texts is None else texts:
         artifact.add_text(text)
@@ -57,11 +66,11 @@ def _write(
 def quick_text_maif(
     text: str, output_path: FilePath, *unnamed: object, title: str | None = None, agent_id: str = "quick"
 ) -> str:
-    """Save a signed file with one text, and return its path. Raises as `add_text` and `save` of `Artifact`."""
+    """Save a signed file with one text, and return its path. Raises like `Artifact.add_text` and `Artifact.save`."""
     if unnamed:
         raise BadValue(
             "the third argument is the title in the MAIF documentation, and the agent in maif_api; "
-            "give it by name: title= or agent_id="
+            "pass it by keyword: title= or agent_id="
         )
     artifact = Artifact(agent_id)
     artifact.add_text(text, title)
@@ -79,7 +88,7 @@ def quick_multimodal_maif(
 def quick_multimodal_maif(*args: Any, **options: Any) -> str:
     """Save a signed file with several kinds of content, and return its path.
 
-    `quick_multimodal_maif(content, output_path, title=None)` takes a map, as `Artifact.add_multimodal` does.
+    `quick_multimodal_maif(content, output_path, title=None)` takes a mapping, as `Artifact.add_multimodal` does.
     `quick_multimodal_maif(texts, embeddings, output_path, agent_id=…)` takes lists, as `create_maif` does.
     """
     if "content" in options or (args and isinstance(args[0], Mapping)):

@@ -1,7 +1,7 @@
 """Signers: an Ed25519 key, the agent that uses it, and its certificate from the cluster's authority.
 
 A program without a key of its own signs with the identity of its node (`LAILA_STATE_DIR`), or else with that of its
-user, which is made at the first signature and kept.
+user, which is created on first use and then kept.
 """
 
 from __future__ import annotations
@@ -31,9 +31,23 @@ CERTIFICATE_SCHEME = b"laila signer, version 1\0"
 
 
 class Signer:
-    """A private key and the agent that uses it. `agent_id` None: the agent that the artifact belongs to.
+    """A signing key, with the agent that uses it and its certificate. Pass it as `key` to `Artifact.save`.
 
-    `certificate`: the key's certificate from the cluster's authority.
+    Example:
+        >>> from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+        >>> from laila.artifacts import Artifact, Signer
+        >>> signer = Signer(Ed25519PrivateKey.generate(), agent_id="reviewer")
+        >>> Artifact.from_bytes(Artifact("analyst").to_bytes(key=signer)).signer_id
+        'reviewer'
+
+    Args:
+        key: The private key, or an identity that holds it.
+        agent_id: The agent to record as the signer. Defaults to the owner of each artifact.
+        certificate: The key's certificate from the cluster's authority. `Signer.of` derives it from the secret.
+
+    Raises:
+        BadValue: `key` has the wrong type.
+        BadName: `agent_id` is not valid.
     """
 
     __slots__ = ("_key", "agent_id", "certificate", "public_key", "sign_cached")
@@ -49,27 +63,27 @@ class Signer:
             key = key.key
         if not isinstance(key, Ed25519PrivateKey):
             raise BadValue(
-                f"artifacts are signed by an Identity or an Ed25519PrivateKey, not by {type(key).__name__}"
+                f"the signing key must be an Identity or an Ed25519PrivateKey, not {type(key).__name__}"
             )
         self._key = key
         self.public_key = key.public_key().public_bytes_raw()
         self.agent_id = None if agent_id is None else check_agent_id(agent_id)
         self.certificate = certificate
         self.sign_cached: Callable[[bytes], bytes] = functools.lru_cache(maxsize=8)(key.sign)
-        """As `sign`, for a short message that is signed again and again."""
+        """Like `sign`, but cached, for a short message that is signed repeatedly."""
 
     @classmethod
     def of(
         cls, key: Identity | Ed25519PrivateKey, secret: str | None = None, *, agent_id: str | None = None
     ) -> Signer:
-        """The signer with this key. With the cluster's `secret` the key is certified by the cluster's authority."""
+        """Return a signer for `key`. If the cluster's `secret` is given, its authority certifies the key."""
         signer = cls(key, agent_id=agent_id)
         if secret is not None:
             signer.certificate = certify(secret, signer.public_key)
         return signer
 
     def sign(self, message: Any) -> bytes:
-        """The signature, 64 bytes, of any buffer. The interpreter lock is released meanwhile."""
+        """Return the 64-byte signature of a buffer. The GIL is released while signing."""
         return self._key.sign(message)
 
     def __repr__(self) -> str:
@@ -81,9 +95,9 @@ class Signer:
 def check_agent_id(agent_id: object) -> str:
     """Return a valid agent id. Raises BadName unless it is printable ASCII, 1 to 55 bytes."""
     if not isinstance(agent_id, str) or not agent_id or not agent_id.isascii() or not agent_id.isprintable():
-        raise BadName(f"{agent_id!r} cannot be an agent's id: give printable ASCII text")
+        raise BadName(f"{agent_id!r} is not a valid agent id: it must be a printable ASCII string")
     if len(agent_id) > MAX_AGENT_ID:
-        raise BadName(f"{agent_id[:80]!r} cannot be an agent's id: at most {MAX_AGENT_ID} bytes fit the file")
+        raise BadName(f"{agent_id[:80]!r} is not a valid agent id: the limit is {MAX_AGENT_ID} bytes")
     return agent_id
 
 
@@ -102,14 +116,18 @@ def agent_id_of(name: str) -> str:
 
 
 def certify(secret: str, public_key: bytes) -> bytes:
-    """The certificate of a public key, 64 bytes, by the authority whose key is derived from `secret`."""
+    """Return the 64-byte certificate of a raw public key, signed by the authority derived from `secret`."""
     from laila.peering.transport.tls import authority_key  # loads TLS, which few signers need
 
     return authority_key(secret).sign(CERTIFICATE_SCHEME + public_key)
 
 
 def default_identity() -> Identity:
-    """The identity of this node, or of this user. Raises: StorageError, BadConfig."""
+    """Return the identity of this node or user, creating it on first use.
+
+    It is stored in LAILA_STATE_DIR if that is set, otherwise in the user's state directory. Raises StorageError or
+    BadConfig if it cannot be loaded or created.
+    """
     if state := os.environ.get("LAILA_STATE_DIR"):
         return _identity_at(Path(state))
     home = os.environ.get("XDG_STATE_HOME") or expanded(
@@ -130,7 +148,7 @@ its old blocks again. Only successful verifications are kept."""
 
 
 def verify_signature(public_key: bytes, signature: bytes, message: Any) -> bool:
-    """Whether this key made the signature for this message."""
+    """Return whether `signature` is this key's signature of `message`."""
     cache_key = b""
     if len(message) <= _MAX_CACHED_MESSAGE:
         digest = sha256(public_key + signature)  # 32 and 64 bytes
@@ -153,7 +171,7 @@ def did_of(agent_id: str) -> str:
     return DID_PREFIX + agent_id
 
 
-# -- work that releases the interpreter lock (hashing, signing, writing), on several cores if that is faster --
+# -- work that releases the GIL (hashing, signing, writing), on several cores if that is faster --
 
 PARALLEL_THRESHOLD = 4 << 20
 """Bytes of work below which threads cost more than they save."""
@@ -176,7 +194,7 @@ def split_by_cores(work: Sequence[T]) -> Iterator[Sequence[T]]:
 
 
 def run_jobs(jobs: Sequence[Callable[[], object]], *, cost: int) -> None:
-    """Run all jobs, in parallel from `PARALLEL_THRESHOLD` bytes of work (`cost`) on. Raises the first error at the end."""
+    """Run all jobs, in parallel if their `cost` in bytes reaches `PARALLEL_THRESHOLD`. Raises the first error."""
     in_threads(jobs, 1 if cost < PARALLEL_THRESHOLD else cores(), "laila-artifact-work")
 
 

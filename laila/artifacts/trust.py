@@ -36,7 +36,7 @@ KEY_SIZE = 32
 CERTIFIED_KEY_SIZE = KEY_SIZE + 64
 """Bytes of a public key and its certificate."""
 MAX_CERTIFICATES = 1 << 16
-"""The most certificates in one collection."""
+"""Maximum number of certificates in one collection."""
 CertifiedKey = tuple[bytes, bytes]
 """A public key, 32 bytes, and its certificate, 64 bytes."""
 
@@ -45,7 +45,7 @@ _node_id = functools.lru_cache(maxsize=256)(node_id)
 
 
 class KeyCertificates:
-    """A collection of certificates by public key. Safe under threads."""
+    """A collection of certificates by public key. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = unlocked_in_child(threading.Lock())
@@ -98,12 +98,27 @@ def unpack_certificates(data: bytes) -> list[CertifiedKey]:
 
 
 class TrustSet:
-    """Keys whose signatures are trusted.
+    """The keys whose signatures a reader accepts.
 
-    `keys`: pinned (64 hex digits, 32 raw bytes, a public key, an Identity). `node_ids`: ids of known nodes, which are
-    hashes of their keys: a set, the live mapping `policy.peers`, or a function. `secret`: the cluster's; every key that
-    its authority certified is trusted. `also_accept`: further secrets, while the cluster changes its own.
-    Raises: BadValue for an invalid key, WeakSecret.
+    A valid signature proves only that a file is unchanged since some key signed it. A trust set says which keys count.
+
+    Example:
+        >>> from laila.artifacts import Artifact, TrustSet, default_identity
+        >>> artifact = Artifact.from_bytes(Artifact("analyst").to_bytes())
+        >>> artifact.verify(TrustSet([default_identity()])), artifact.verify(TrustSet())
+        (True, False)
+
+    Args:
+        keys: Pinned public keys, each as 64 hex digits, 32 raw bytes, an `Ed25519PublicKey`, an `Identity` or a
+            `Signer`.
+        node_ids: The ids of trusted nodes, which are hashes of their keys. Either a collection, which may change later
+            as `policy.peers` does, or a function that returns one.
+        secret: The cluster's secret. Every key certified by its authority is trusted.
+        also_accept: Additional secrets, for use while the cluster rotates its secret.
+
+    Raises:
+        BadValue: A key is not valid.
+        WeakSecret: A secret is too weak.
     """
 
     def __init__(
@@ -115,11 +130,11 @@ class TrustSet:
         also_accept: Sequence[str] = (),
     ) -> None:
         if isinstance(keys, str | bytes):
-            raise BadValue("a trust set takes a list of keys; put the one key in brackets")
+            raise BadValue("a trust set takes a list of keys; wrap a single key in a list")
         self._keys = frozenset(raw_key(key) for key in keys)
         self._node_ids = node_ids
         if isinstance(node_ids, str | bytes):
-            raise BadValue("node_ids is a collection of ids; put the one id in brackets")
+            raise BadValue("node_ids must be a collection of ids; wrap a single id in a list")
         secrets = [*([] if secret is None else [secret]), *also_accept]
         self._authorities = tuple(dict.fromkeys(_authority_of(check_secret(value)) for value in secrets))
         self.learned = KeyCertificates()
@@ -129,10 +144,10 @@ class TrustSet:
 
     @classmethod
     def default(cls, identity: Identity | None = None, secret: str | None = None) -> TrustSet:
-        """This process's own key and, if the cluster's secret is known, every key that its authority certified.
+        """Return a set that trusts this process's own key and, if the secret is known, the whole cluster.
 
-        The secret is `secret`, or the one in the file that LAILA_SECRET_FILE names. Further ones are in the files that
-        LAILA_ALSO_ACCEPT names.
+        `secret` defaults to the content of the file named by LAILA_SECRET_FILE. Additional secrets are read from the
+        files named by LAILA_ALSO_ACCEPT.
         """
         return cls(
             [identity or default_identity()],
@@ -141,7 +156,7 @@ class TrustSet:
         )
 
     def trusts(self, public_key: bytes, certificate: bytes | None = None) -> str | None:
-        """Why this key is trusted, in words; None when it is not. `certificate`: the certificate that came with it."""
+        """Return why the key is trusted, or None if it is not. `certificate` is the one that came with the key."""
         if public_key in self._keys:
             return "a pinned key"
         ids = self._node_ids() if callable(self._node_ids) else self._node_ids
@@ -156,7 +171,7 @@ class TrustSet:
         return None
 
     def advice(self, certificate: bytes | None) -> str:
-        """Why a signer with this certificate is not trusted, and what to do about it."""
+        """Explain why a signer with this certificate is not trusted, and what to do about it."""
         if certificate is None:
             if self._authorities:
                 return (
@@ -164,33 +179,30 @@ class TrustSet:
                     "save it again, or add the key to the trust set"
                 )
             return (
-                f"neither its signer nor this program has the secret of a cluster{self._missing_file_hint()}: name the same "
-                "secret's file in LAILA_SECRET_FILE for both, or add the key to the trust set"
+                f"neither its signer nor this program has the secret of a cluster{self._missing_file_hint()}: name "
+                "the same secret's file in LAILA_SECRET_FILE for both, or add the key to the trust set"
             )
         if self._authorities:
             return (
-                "its signer has another secret than this program: give both the same one; while a cluster changes its "
-                "secret, name the file of the old one in LAILA_ALSO_ACCEPT"
+                "its signer and this program use different secrets: give both the same one; while a cluster rotates "
+                "its secret, name the file of the old one in LAILA_ALSO_ACCEPT"
             )
         return (
-            f"its signer belongs to a cluster, and this program does not have its secret{self._missing_file_hint()}: name the "
-            "secret's file in LAILA_SECRET_FILE, or add the key to the trust set"
+            f"its signer belongs to a cluster, and this program does not have its secret{self._missing_file_hint()}: "
+            "name the secret's file in LAILA_SECRET_FILE, or add the key to the trust set"
         )
 
     @staticmethod
     def _missing_file_hint() -> str:
         named = os.environ.get("LAILA_SECRET_FILE")
-        return f" (LAILA_SECRET_FILE names {named}, which is not there or empty)" if named else ""
+        return f" (LAILA_SECRET_FILE names {named}, which is missing or empty)" if named else ""
 
     def learn(self, certificates: Iterable[CertifiedKey]) -> None:
-        """Add renewed certificates (see above), which may come from any source.
-
-        Those that no authority of this set made are ignored.
-        """
+        """Add renewed certificates from any source. Those not issued by an authority of this set are ignored."""
         self.learned.add(pair for pair in certificates if pair not in self.learned and self.certifies(*pair))
 
     def with_keys(self, *keys: Key) -> TrustSet:
-        """A trust set with these keys added."""
+        """Return a copy that also trusts these keys."""
         duplicate = copy.copy(self)
         duplicate._keys = self._keys | {raw_key(key) for key in keys}
         return duplicate
@@ -223,23 +235,23 @@ def raw_key(key: Any) -> bytes:
         try:
             key = bytes.fromhex(key)
         except ValueError:
-            raise BadValue(f"{key[:80]!r} is no public key: give 64 hex digits") from None
+            raise BadValue(f"{key[:80]!r} is not a public key: expected 64 hex digits") from None
     if isinstance(key, bytes) and len(key) == 32:
         return key
-    raise BadValue("a public key is 64 hex digits, 32 bytes, an Ed25519PublicKey or an Identity")
+    raise BadValue("a public key must be 64 hex digits, 32 bytes, an Ed25519PublicKey or an Identity")
 
 
 def known_secret() -> str | None:
     """The cluster's secret, from the file that LAILA_SECRET_FILE names. Raises BadConfig when it cannot be read.
 
-    None when there is none. That includes a missing file in SECRETS_DIR: the images name one in any case.
+    None when there is none. That includes a missing file in SECRETS_DIR: the images always name one.
     """
     path = os.environ.get("LAILA_SECRET_FILE")
     return _secret_in(path) if path else None
 
 
 def additional_secrets() -> list[str]:
-    """Further accepted secrets, while the cluster's secret changes, from the files that LAILA_ALSO_ACCEPT names."""
+    """Return the secrets in the files named by LAILA_ALSO_ACCEPT, which are accepted during a rotation."""
     paths = os.environ.get("LAILA_ALSO_ACCEPT", "").split(",")
     found = (_secret_in(path.strip()) for path in paths if path.strip())
     return [secret for secret in found if secret is not None]
@@ -251,7 +263,7 @@ def _secret_in(path: str) -> str | None:
     except (OSError, ValueError) as error:
         if isinstance(error, FileNotFoundError) and Path(path).is_relative_to(SECRETS_DIR):
             return None
-        why = (error.strerror if isinstance(error, OSError) else None) or "it is no text of a secret"
+        why = (error.strerror if isinstance(error, OSError) else None) or "it is not ASCII text"
         raise BadConfig(
             f"the secret in {path} cannot be read: {why}; check the file, its permissions, and the variable that "
             "names it (LAILA_SECRET_FILE or LAILA_ALSO_ACCEPT)"

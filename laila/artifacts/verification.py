@@ -1,9 +1,9 @@
 """Verify a file in full, before its content is used.
 
 The check covers structure, hashes, chain, Merkle root, every signature, provenance and lineage, and with a trust set
-also the signer. All errors are listed with their places; the check ends early only when the rest cannot be read.
+also the signer. All errors are listed with their offsets; the check ends early only when the rest cannot be read.
 Features that other programs write and laila does not (agents without did:maif, block types that the format does not
-name) are unusual, but no errors.
+name) are reported as unusual, not as errors.
 """
 
 from __future__ import annotations
@@ -27,15 +27,22 @@ from laila.errors import ArtifactCorrupt, Unsigned, UntrustedSigner
 UNSIGNED, UNTRUSTED = "unsigned", "untrusted"
 """Kinds of findings about the signer, not about damage."""
 UNUSUAL = "unusual"
-"""The kind of findings that are no errors."""
+"""The kind of findings that are not errors."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One error, or unusual feature. `offset` is bytes from the start of the file."""
+    """One problem or unusual feature found by `Artifact.check`. `str()` gives a readable sentence.
+
+    Attributes:
+        where: The part of the file, such as "block 3".
+        what: What is wrong with it.
+        offset: Its position, in bytes from the start of the file.
+    """
 
     kind: str
-    """structure, footer, index, hash, chain, root, signature, provenance, lineage, unsigned, untrusted, unusual."""
+    """One of structure, footer, index, hash, chain, root, signature, provenance, lineage, unsigned, untrusted, unusual.
+    """
     where: str
     what: str
     offset: int
@@ -56,7 +63,7 @@ class Verification:
         self._signed = document.signed
 
     def run(self) -> list[Finding]:
-        """All findings, in the order of their places."""
+        """All findings, in the order of their offsets."""
         doc = self._doc
         self._check_header()
         self._check_index()
@@ -119,9 +126,7 @@ class Verification:
     def _check_header(self) -> None:
         doc, header = self._doc, self._doc.header
         if any(doc.header_raw[FILE_HEADER - 4 : FILE_HEADER]):
-            self._report(
-                "structure", "the file header", "has bytes where zeros are reserved", FILE_HEADER - 4
-            )
+            self._report("structure", "the file header", "has non-zero reserved bytes", FILE_HEADER - 4)
         expected = layout.FILE_FINAL | layout.FILE_PROVENANCE | (layout.FILE_SIGNED if self._signed else 0)
         if header.flags != expected:
             self._report(
@@ -137,7 +142,7 @@ class Verification:
             self._report("structure", "the file header", "was modified before it was created", 20)
         field = doc.header_raw[SIGNED_PART : SIGNED_PART + layout.SIGNATURE_FIELD]
         if not self._signed:
-            self._report(UNSIGNED, "the file", "is not signed: anybody may have written or changed it", 8)
+            self._report(UNSIGNED, "the file", "is not signed: anyone could have written or changed it", 8)
             if field != layout.NO_SIGNATURE:
                 self._report("signature", "the file header", "is unsigned but holds a signature", SIGNED_PART)
             if doc.security.get("public_key") != "" or doc.security.get("key_algorithm") != "none":
@@ -151,7 +156,7 @@ class Verification:
     def _check_signature(self, where: str, field: bytes, message: bytes | memoryview, at: int) -> None:
         raw = layout.raw_signature(field)
         if raw is None:
-            self._report("signature", where, "has a signature field of another form", at)
+            self._report("signature", where, "has a malformed signature field", at)
         elif self._key is not None and not verify_signature(self._key, raw, message):
             self._report("signature", where, "was not signed by the key that the file names", at)
 
@@ -161,7 +166,7 @@ class Verification:
             self._report("signature", "the security section", "names no Ed25519 key", at)
         for name in ("key_algorithm", "signature_algorithm"):
             if security.get(name) != "Ed25519":
-                self._report("signature", "the security section", f"has another {name} than Ed25519", at)
+                self._report("signature", "the security section", f"has a {name} other than Ed25519", at)
         signer = security.get("signer_id")
         did = security.get("signer_did")
         if type(signer) is not str or type(did) is not str:
@@ -193,12 +198,12 @@ class Verification:
                 self._report(
                     UNUSUAL,
                     where,
-                    f"is of type {block.kind!r}, which the format does not name",
+                    f"is of type {block.kind!r}, which the format does not define",
                     block.offset + 4,
                 )
             if block.version != 1 or any(block.reserved):
                 self._report(
-                    "structure", where, "has another version, or bytes where zeros are reserved", block.offset
+                    "structure", where, "has an unknown version or non-zero reserved bytes", block.offset
                 )
             expected = layout.BLOCK_IMMUTABLE | (layout.BLOCK_SIGNED if self._signed else 0)
             if block.flags != expected:
@@ -207,7 +212,7 @@ class Verification:
             if not self._signed and block.signature != layout.NO_SIGNATURE:
                 self._report("signature", where, "is unsigned but holds a signature", block.offset + 104)
         if tree.root != self._doc.header.root:
-            self._report("root", "the file header", "has another Merkle root than the blocks make", 152)
+            self._report("root", "the file header", "has a Merkle root that does not match the blocks", 152)
 
     def _check_lineage(self) -> None:
         doc = self._doc
@@ -219,7 +224,7 @@ class Verification:
         for (_, before), (number, version) in pairwise(versions):
             linked = version.parent == before.root and version.fence >= before.fence
             if not linked or (version.name, version.sequence) != (before.name, before.sequence + 1):
-                what = f"says version {version.sequence} of {version.name!r}, which does not follow the one before it"
+                what = f"claims version {version.sequence} of {version.name!r}, which does not follow the one before it"
                 self._report("lineage", f"block {number}", what, doc.blocks[number].offset)
         if versions and versions[-1][0] != len(doc.blocks) - 1:
             at = doc.blocks[versions[-1][0] + 1].offset
@@ -233,7 +238,9 @@ class Verification:
         if doc.footer != layout.pack_footer(doc.source.size, named):
             self._report("footer", "the footer", "does not end a file of this size", at)
         if named != digest(doc):
-            self._report("footer", "the footer", "has another hash than the bytes before it", at + 12)
+            self._report(
+                "footer", "the footer", "has a hash that does not match the bytes before it", at + 12
+            )
 
     def _check_contents(self) -> None:
         doc = self._doc
@@ -268,7 +275,7 @@ class Verification:
             self._report("provenance", f"provenance entry {position}", message, at)
         signer = [doc.security.get(name) for name in ("signer_id", "signer_did")]
         if entries and self._signed and [entries[-1]["agent_id"], entries[-1]["agent_did"]] != signer:
-            self._report("provenance", "the last provenance entry", "was made by another than the signer", at)
+            self._report("provenance", "the last provenance entry", "was not made by the signer", at)
         return entries
 
     def _check_entries(self, entries: Sequence[dict[str, Any]]) -> None:
@@ -311,7 +318,7 @@ def untrusted(
     offset: int = 0,
     signer_label: str = "",
 ) -> list[Finding]:
-    """The finding that this key, which signed that version, is not trusted; none when it is, or `trust` is None."""
+    """Return a finding if `trust` is given and does not trust the key that signed this version."""
     certificate = None if version is None else version.certificate
     if trust is None or (key is not None and trust.trusts(key, certificate)):
         return []
@@ -332,7 +339,7 @@ def raise_for(findings: Sequence[Finding], path: str, public_key: bytes | None) 
         raise ArtifactCorrupt(message, path=path, findings=tuple(map(str, damage[:20])))
     if any(finding.kind == UNSIGNED for finding in findings):
         raise Unsigned(
-            f"{name} is not signed, so anybody may have changed it; have its author sign it", path=path
+            f"{name} is not signed, so anyone could have changed it; have its author sign it", path=path
         )
     signer = "" if public_key is None else public_key.hex()
     raise UntrustedSigner(f"{name}: {findings[0].what}", path=path, signer=signer)

@@ -1,12 +1,12 @@
-"""Locks across threads, processes and nodes: one interface over flock, Redis, etcd, PostgreSQL and Kubernetes.
+"""Locks across threads, processes and nodes: one interface to flock, Redis, etcd, PostgreSQL and Kubernetes.
 
 >>> from laila.locks import connect
 >>> with connect("./locks") as service, service.lock("report") as hold:
-...     hold.check()  # raises LockLost when the lock is no longer held
+...     hold.check()  # raises LockLost if the lock is no longer held
 
-Which service to use: `flock` on one host, or on a shared volume that `laila volume check` calls SAFE; one of the others
-where there is no such volume. No service stops a holder that was paused between its last check and its write. So the
-storage must compare `hold.token`, which rises with every exclusive hold, and refuse a smaller one.
+Use `flock` on a single host, or on a shared volume that `laila volume check` reports as SAFE. Otherwise use one of the
+servers. No lock service can stop a holder that is paused between its last check and its write. To be safe against that,
+the storage must compare `hold.token`, which increases with every exclusive hold, and reject a smaller one.
 """
 
 from __future__ import annotations
@@ -25,15 +25,23 @@ __all__ = ["FlockService", "Hold", "Holder", "Lock", "LockCapabilities", "LockSe
 
 
 def connect(url: str, **options: Any) -> LockService:
-    """Return the lock service at an address. Options are the service's own, such as `node="n1"`.
+    """Return the lock service at `url`. Close it when you are done, or use it as a context manager.
 
-    - a path, or `flock:/mnt/shared/locks`: lock files in this directory
-    - `redis://[user:password@]host[:port][/db]`, `rediss://...` (TLS), `unix:///run/redis.sock`
-    - `etcd://host[:port]`, `etcds://...` (TLS)
-    - `postgresql://user@host/database`
-    - `kubernetes://NAMESPACE[?context=NAME][&kubeconfig=FILE]`, one Lease object per name
+    Args:
+        url: One of the following.
 
-    Raises BadConfig for an unknown kind of address or an unknown option, and LockUnavailable when the service does.
+            - A directory for lock files, as a path or as `flock:/mnt/shared/locks`.
+            - `redis://[user:password@]host[:port][/db]`, `rediss://...` for TLS, or `unix:///run/redis.sock`.
+            - `etcd://host[:port]`, or `etcds://...` for TLS.
+            - `postgresql://user@host/database`.
+            - `kubernetes://NAMESPACE[?context=NAME][&kubeconfig=FILE]`, which uses one Lease object per lock.
+        **options: `node` is this node's name in messages about the holder. The servers also accept `ttl` (seconds
+            until a dead holder's lock is released, 10 by default), `timeout` (seconds per request, 5 by default) and
+            `prefix` (prepended to every lock name). These three can be given in the URL too, as in `?ttl=5`.
+
+    Raises:
+        BadConfig: The scheme or an option is unknown.
+        LockUnavailable: The directory's volume is not mounted. Servers are not contacted until first use.
     """
     scheme, colon, _ = url.partition(":")
     if not colon or "/" in scheme:
@@ -42,8 +50,8 @@ def connect(url: str, **options: Any) -> LockService:
     if scheme not in _SCHEMES:
         known = ", ".join(f"{s}:" for s in _SCHEMES)
         raise BadConfig(
-            f"no lock service is reached by an address that begins with {scheme!r}; "
-            f"give a directory, or one that begins with one of {known}"
+            f"there is no lock service for the scheme {scheme!r}; "
+            f"use a directory, or a URL that begins with one of {known}"
         )
     module, name = _SCHEMES[scheme]
     open_service: Callable[..., LockService] = getattr(import_module(f".{module}", __name__), name)
@@ -51,7 +59,7 @@ def connect(url: str, **options: Any) -> LockService:
         return open_service(url.removeprefix("flock:"), **options)
     except TypeError as error:
         raise BadConfig(
-            f"a lock service of kind {scheme} cannot be opened with {sorted(options)}: {error}"
+            f"the {scheme} lock service cannot be opened with {sorted(options)}: {error}"
         ) from error
 
 

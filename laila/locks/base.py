@@ -1,15 +1,15 @@
-"""The interface of all lock services: locks by name, which exclude each other between threads, processes and nodes.
+"""The interface of all lock services: named locks that provide mutual exclusion across threads, processes and nodes.
 
-Strategy: a backend implements `_acquire`, `_inspect`, `_disconnect` and `_after_fork` of LockService, `_check_loss` and `_unlock`
-of Hold, and states its guarantees in `capabilities`. Checking of names, re-entrancy, messages, context managers, the
-asynchronous side, closing and forks are implemented here once. So all backends behave alike, and one conformance suite
+A backend implements `_acquire`, `_inspect`, `_disconnect` and `_after_fork` of LockService, implements `_check_loss`
+and `_unlock` of Hold, and states its guarantees in `capabilities`. Name checks, re-entrancy checks, messages, context
+managers, asyncio support, closing and forks are handled here. So all backends behave alike, and one conformance suite
 (tests/locks/lock_conformance.py) tests them all.
 
 Rules
-- A lock is not re-entrant: a thread or asyncio task that holds a name of a service and asks for it again gets
-  LockReentered at once, in either mode. Two services in one process exclude each other like two nodes.
-- A forked child holds nothing: its copies of holds are lost, and releasing them does not affect the parent's holds.
-- The `async` methods never block an event loop; each wait has a thread of its own.
+- Locks are not re-entrant. A thread or asyncio task that requests a lock it already holds gets LockReentered
+  immediately, in either mode. Two services in one process exclude each other like two nodes.
+- A forked child holds nothing: its copies of holds are lost, and releasing them does not affect the parent.
+- The `async` methods never block the event loop, because each wait runs in its own thread.
 """
 
 from __future__ import annotations
@@ -32,23 +32,36 @@ __all__ = ["Deadline", "Hold", "Holder", "Lock", "LockCapabilities", "LockServic
 
 @dataclass(frozen=True, slots=True)
 class LockCapabilities:
-    """The guarantees of a kind of lock service."""
+    """The guarantees of a lock backend, available as `service.capabilities`."""
 
     leased: bool
-    """A hold ends by itself when it is not renewed in time, so a dead or cut-off holder blocks others only briefly."""
+    """Whether a hold expires unless it is renewed, so that a dead or disconnected holder blocks others only briefly."""
     survives_holder_pause: bool
-    """A holder that was stopped (SIGSTOP, a suspended machine) still holds it afterwards; no other process got it."""
+    """Whether a holder keeps its lock while it is paused, as by SIGSTOP or a suspended machine."""
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False, repr=False)
 class Hold(ABC):
-    """One acquisition of a lock. Release it, or use it as a context manager (also `async with`).
+    """One acquisition of a lock, returned by `Lock.acquire`. Call `release`, or use it in `with` or `async with`.
 
-    `token` is the fencing token: the token of an exclusive hold is greater than all earlier ones under this name; a
-    shared hold has the token of the last exclusive one. `since` is in seconds since the epoch, by this machine's clock.
+    A process can be paused right after `check()` and lose its lock before its next instruction. To be safe against
+    that, the storage that the lock protects must compare tokens and reject a smaller one.
 
-    A hold does not guarantee that other processes do nothing while this process is stopped between `check()` and its
-    next instruction. The storage of the guarded data must compare tokens and refuse a smaller one.
+    Example:
+        >>> import tempfile
+        >>> from laila.locks import connect
+        >>> with connect(tempfile.mkdtemp()) as service:
+        ...     with service.lock("report").acquire(timeout=5) as hold:
+        ...         hold.check()
+        ...     hold.loss
+        'it was released'
+
+    Attributes:
+        token: The fencing token. An exclusive hold has a greater token than all earlier holds of this lock. A shared
+            hold has the token of the last exclusive one.
+        shared: Whether the hold is shared.
+        since: The time of acquisition in seconds since the epoch, by this machine's clock.
+        purpose: The purpose that was passed to `acquire`.
     """
 
     _lock: Lock
@@ -70,7 +83,7 @@ class Hold(ABC):
 
     @abstractmethod
     def _unlock(self) -> None:
-        """Release the lock, also when it was lost, and keep nothing open for it. Called once; must not raise."""
+        """Release the lock, even when it was lost, and keep nothing open for it. Called once; must not raise."""
 
     @property
     def name(self) -> str:
@@ -79,29 +92,29 @@ class Hold(ABC):
 
     @property
     def loss(self) -> str:
-        """Why the lock is no longer held; "" while it is held."""
+        """The reason why the lock is no longer held, or "" while it is."""
         if not self._loss:
             if self._released.locked():
                 self._loss = "it was released"
             elif found := self._check_loss():
-                # While another thread releases, the backend can report a loss that is none.
+                # While another thread releases, the backend can report a spurious loss.
                 self._loss = "it was released" if self._released.locked() else found
         return self._loss
 
     @property
     def lost(self) -> bool:
-        """Whether the lock is no longer held: lost, or released. Asks the backend; once True it stays True."""
+        """Whether the lock has been lost or released. This queries the backend. Once True, it stays True."""
         return bool(self.loss)
 
     def check(self) -> None:
-        """Raise LockLost when the lock is no longer held. Call it right before publishing the guarded data."""
+        """Raise LockLost if the lock is no longer held. Call this just before publishing the protected data."""
         if loss := self.loss:
             raise LockLost(
-                f"lock {self.name!r} is held no longer: {loss}; acquire it again and redo the work"
+                f"lock {self.name!r} is no longer held: {loss}; acquire it again and redo the work"
             )
 
     def release(self) -> None:
-        """Release the lock. Idempotent; releasing a lost hold is no error."""
+        """Release the lock. It is not an error to call this again, or after the lock was lost."""
         if not self._released.acquire(False):
             return
         self._unlock()  # first, because others wait for it
@@ -137,11 +150,25 @@ class Hold(ABC):
 
 
 class Lock:
-    """One name of a lock service; a program may have many Lock objects for it. Thread-safe.
+    """A named readers-writer lock, returned by `LockService.lock`. Thread-safe, but not re-entrant.
 
-    `with lock as hold:` and `async with lock as hold:` hold it exclusively and wait at most `timeout` seconds (the
-    service's `lock(name, timeout=...)`, 30 by default). NOT re-entrant: a thread or task that holds it and asks again
-    gets LockReentered at once.
+    `with lock as hold:` and `async with lock as hold:` acquire it exclusively, waiting up to `timeout` seconds. A
+    thread or task that requests a lock it already holds gets LockReentered immediately. All `Lock` objects with the
+    same name and service refer to the same lock.
+
+    Example:
+        >>> import tempfile
+        >>> from laila.locks import connect
+        >>> with connect(tempfile.mkdtemp()) as service:
+        ...     lock = service.lock("report", timeout=5)
+        ...     with lock.hold(purpose="nightly update"):
+        ...         lock.holder().purpose
+        'nightly update'
+
+    Attributes:
+        service: The service that the lock belongs to.
+        name: The lock's name.
+        timeout: Seconds that `with lock:` waits, or None for no limit.
     """
 
     def __init__(self, service: LockService, name: str, timeout: float | None) -> None:
@@ -153,18 +180,26 @@ class Lock:
         self._entered: dict[object, Hold] = {}
 
     def holder(self) -> Holder | None:
-        """Return the exclusive holder, as far as the service knows; None when there is none, or when it is dead.
+        """Return the exclusive holder as far as the service knows, or None if there is none or it has died.
 
-        Raises LockUnavailable when the service does not answer, or was closed.
+        Raises LockUnavailable if the service does not respond or has been closed.
         """
         self.service.require_open()
         return self.service._inspect(self)[0]
 
     def acquire(self, timeout: float | None = None, *, shared: bool = False, purpose: str = "") -> Hold:
-        """Acquire the lock: exclusively, or shared. `timeout` in seconds: None = no limit, 0 = do not wait.
+        """Acquire the lock, and return the hold.
 
-        Raises LockTimeout (names the holder), LockReentered, LockUnavailable (the service or the volume cannot lock
-        now), BadValue.
+        Args:
+            timeout: Seconds to wait. None waits forever, and 0 does not wait.
+            shared: Acquire it as a reader, together with other readers.
+            purpose: A short note that others see while they wait. The first 60 characters are recorded.
+
+        Raises:
+            LockTimeout: The lock was not free in time. The message names the holder.
+            LockReentered: This thread or task already holds the lock.
+            LockUnavailable: The service or the volume cannot lock at the moment.
+            BadValue: `timeout` or `purpose` is not valid.
         """
         hold = self._try_until(Deadline(timeout), shared, purpose)
         if hold is None:
@@ -172,7 +207,7 @@ class Lock:
         return hold
 
     def try_acquire(self, *, shared: bool = False, purpose: str = "") -> Hold | None:
-        """Return a hold if the lock is free now, else None. Raises as `acquire` does, except LockTimeout."""
+        """Like `acquire`, but return None immediately if the lock is not free."""
         return self._try_until(Deadline(0), shared, purpose)
 
     def _try_until(self, deadline: Deadline, shared: bool, purpose: str) -> Hold | None:
@@ -184,7 +219,7 @@ class Lock:
     async def acquire_async(
         self, timeout: float | None = None, *, shared: bool = False, purpose: str = ""
     ) -> Hold:
-        """`acquire` for coroutines: never blocks the event loop. Cancelling ends the wait and leaks no hold."""
+        """Like `acquire`, without blocking the event loop. Cancelling it ends the wait and never leaks a hold."""
         owner = current_owner()
         self._check_request(owner, purpose, False)
         cancelled = threading.Event()
@@ -203,7 +238,7 @@ class Lock:
     ) -> Holding:
         """Return a context manager: `with lock.hold(5, purpose="...") as hold:`, also `async with`.
 
-        The default timeout is the lock's own.
+        The arguments are those of `acquire`, but `timeout` defaults to the lock's own.
         """
         return Holding(self, self.timeout if isinstance(timeout, EllipsisType) else timeout, shared, purpose)
 
@@ -213,7 +248,7 @@ class Lock:
 
     @property
     def held(self) -> Hold | None:
-        """The hold of the current thread or task under this name, by any Lock object of this service; else None."""
+        """The current thread's or task's hold on this lock, through any `Lock` object of this service, or None."""
         return self._holds.get((self.name, current_owner()))
 
     @property
@@ -225,7 +260,7 @@ class Lock:
     def _check_request(self, owner: object, purpose: str, blocks: bool) -> None:
         """Raise when the request is not allowed. `blocks`: the caller's thread will wait."""
         if not isinstance(purpose, str):
-            raise BadValue(f"the purpose of a hold is text, not {type(purpose).__name__}")
+            raise BadValue(f"the purpose of a hold must be a string, not {type(purpose).__name__}")
         self.service.require_open()
         holds = self._holds
         reentered = (self.name, owner) in holds
@@ -234,8 +269,8 @@ class Lock:
         if reentered:
             caller = "thread" if isinstance(owner, threading.Thread) else "event loop"
             raise LockReentered(
-                f"lock {self.name!r} is held by this {caller}"
-                " already and is not re-entrant; release that hold first, or pass it on"
+                f"lock {self.name!r} is already held by this {caller}"
+                " and is not re-entrant; release that hold first, or pass it on"
             )
 
     def _register(self, hold: Hold, owner: object) -> Hold:
@@ -256,7 +291,8 @@ class Lock:
         by = f" by {holder}" if holder else " by an unknown holder"
         waited = f" after {timeout:g} s" if timeout else ""
         return LockTimeout(
-            f"lock {self.name!r} is{' still' if timeout else ''} held{by}{waited}; try again later, or wait longer",
+            f"lock {self.name!r} is{' still' if timeout else ''} held{by}{waited}; try again later, or use a longer "
+            "timeout",
             holder=holder,
         )
 
@@ -282,7 +318,7 @@ class Lock:
 
 @dataclass(slots=True, eq=False, repr=False)
 class Holding:
-    """A context manager: acquires on entry, releases on exit. Made by `Lock.hold` and `Lock.shared`; use once."""
+    """A single-use context manager that acquires on entry and releases on exit. See `Lock.hold`."""
 
     _lock: Lock
     _timeout: float | None
@@ -306,9 +342,19 @@ class Holding:
 
 
 class LockService(Closable):
-    """A set of locks by name. Use it as a context manager or call `close()`, which releases all its holds.
+    """A set of named locks, and the base class of every backend. `connect` returns one.
 
-    `node` is this node's name in holder records: as given, else LAILA_NAME, else the host's name.
+    Use it as a context manager, or call `close`, which releases all of its holds.
+
+    Example:
+        >>> import tempfile
+        >>> from laila.locks import connect
+        >>> with connect(tempfile.mkdtemp(), node="n1") as service, service.lock("report"):
+        ...     service.kind, service.lock("report").holder().node
+        ('flock', 'n1')
+
+    Args:
+        node: This node's name in holder records. Defaults to LAILA_NAME, or else the host name.
     """
 
     kind: ClassVar[str]
@@ -322,24 +368,20 @@ class LockService(Closable):
         forks.connected.add(self)
 
     def _state_for(self, name: str) -> Any:
-        """Return what this service keeps for a name, for `state` of its locks."""
+        """Return the backend's per-name state, which a `Lock` keeps as `state`."""
         return None
 
     @abstractmethod
     def _acquire(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> Hold | None:
-        """Return a hold, or None when `deadline` is over; try at least once.
+        """Try at least once to acquire the lock. Return the hold, or None if the deadline expires.
 
-        Called from any thread, also from several at once.
-
-        Raises LockUnavailable when the service cannot lock now. Leaves nothing behind when it returns None or raises.
+        May be called from several threads at once. Raises LockUnavailable if the service cannot lock at the moment.
+        Must leave nothing behind when it returns None or raises.
         """
 
     @abstractmethod
     def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:
-        """Return the exclusive holder, and without one a description of the shared holders, "" when they are unknown.
-
-        Raises LockUnavailable.
-        """
+        """Return the exclusive holder, or None and a description of any shared holders. Raises LockUnavailable."""
 
     @abstractmethod
     def _disconnect(self) -> None:
@@ -350,9 +392,16 @@ class LockService(Closable):
         """Run in a forked child: drop the parent's connections and descriptors, send nothing, make new mutexes."""
 
     def lock(self, name: str, *, timeout: float | None = 30.0) -> Lock:
-        """Return the lock of this name; `timeout` is how long `with lock:` waits, in seconds, None = no limit.
+        """Return the lock with this name, without acquiring it.
 
-        Raises BadName, BadValue, and LockUnavailable when the service was closed.
+        Args:
+            name: The lock's name.
+            timeout: Seconds that `with lock:` waits, or None for no limit.
+
+        Raises:
+            BadName: `name` is not a valid name.
+            BadValue: `timeout` is negative or not a number.
+            LockUnavailable: The service has been closed.
         """
         Deadline(timeout)
         checked = check_name("lock", name)

@@ -1,12 +1,12 @@
-"""The callers of a lock: who holds it, who asks, how long it still waits, and how a coroutine waits for blocking work.
+"""The callers of a lock: their identity, their deadlines, and how a coroutine waits for blocking work.
 
-A caller is an asyncio task where one runs, else a thread. Locks are not re-entrant: a holder that asks again would wait
-for itself; `current_owner` and `shares_thread` detect that.
+A caller is the current asyncio task if there is one, and otherwise the current thread. Locks are not re-entrant, so a
+holder that asked again would wait for itself. `current_owner` and `shares_thread` detect that.
 
-A backend gets a `Deadline`: it checks `expired` between attempts and sleeps by `sleep`. `in_thread` runs blocking work in
-a thread of its own, so the event loop continues, and waiters cannot use up a shared thread pool.
+A backend receives a `Deadline`: it checks `expired` between attempts, and waits with `sleep`. `in_thread` runs blocking
+work in a dedicated thread, so that the event loop keeps running and waiters cannot exhaust a shared thread pool.
 
-Rule: when a coroutine was cancelled, the result that its thread obtained is released, exactly once.
+Rule: if a coroutine is cancelled, the result that its thread obtained is released exactly once.
 """
 
 from __future__ import annotations
@@ -31,7 +31,16 @@ MAX_PURPOSE = 60
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """The process that holds a lock exclusively, by its own record; `since` is in seconds since the epoch."""
+    """The process that holds a lock exclusively, as returned by `Lock.holder`. The holder itself supplied the values.
+
+    Attributes:
+        node: The name of its node.
+        host: Its host name.
+        pid: Its process id, or 0 if it left no record.
+        since: The time of acquisition in seconds since the epoch, by its own clock.
+        purpose: The purpose that it passed to `acquire`.
+        token: Its fencing token.
+    """
 
     node: str
     host: str
@@ -86,10 +95,10 @@ def shares_thread(owner: object) -> bool:
 
 
 class Deadline:
-    """The time that a caller has left: `timeout` in seconds, None = no limit, 0 = one attempt without waiting.
+    """The time that a caller has left. `timeout` is in seconds; None means no limit, and 0 a single attempt.
 
-    Any thread may set `cancelled` when the caller went away: pauses end then, and `expired` is True.
-    Raises BadValue for a timeout that is negative or not a number.
+    Any thread may set the event `cancelled`, which interrupts `sleep` and makes `expired` true. Raises BadValue if the
+    timeout is negative or not a number.
     """
 
     __slots__ = ("_cancelled", "deadline", "timeout")
@@ -97,7 +106,7 @@ class Deadline:
     def __init__(self, timeout: float | None, cancelled: threading.Event | None = None) -> None:
         if timeout is not None:
             if not timeout >= 0:
-                raise BadValue(f"a timeout is None or a number of seconds from 0, not {timeout!r}")
+                raise BadValue(f"a timeout must be None or a non-negative number of seconds, not {timeout!r}")
             if timeout == math.inf:
                 timeout = None
         self.timeout = timeout
@@ -106,17 +115,17 @@ class Deadline:
 
     @property
     def unbounded(self) -> bool:
-        """Whether only success can end this wait: it has no timeout and cannot be given up."""
+        """Whether only success can end this wait: it has no timeout and cannot be cancelled."""
         return self.deadline is None and self._cancelled is None
 
     @property
     def cancelled(self) -> bool:
-        """Whether the caller went away."""
+        """Whether the caller has cancelled the wait."""
         return self._cancelled is not None and self._cancelled.is_set()
 
     @property
     def expired(self) -> bool:
-        """Whether the time is up or the caller went away: make no further attempt."""
+        """Whether the time is up or the wait was cancelled, so that no further attempt may be made."""
         return self.cancelled or (self.deadline is not None and time.monotonic() >= self.deadline)
 
     def remaining(self, maximum: float) -> float:

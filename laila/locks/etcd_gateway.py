@@ -1,7 +1,7 @@
-"""Access to etcd's HTTP gateway by etcd3gw: choice of the member, login, transactions and waiting for a key's deletion.
+"""A client for etcd's HTTP gateway, built on etcd3gw: member selection, login, transactions and watches.
 
-Every method raises LockUnavailable, naming the server, when no member carried out the request within `timeout` seconds.
-Keys and values are text; etcd's JSON has them in base64, and numbers as text.
+Every method raises LockUnavailable, naming the server, if no member completes the request within `timeout` seconds.
+Keys and values are strings. etcd's JSON encodes them in base64, and numbers as strings.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class EtcdAddress:
         # Debian 12's urlsplit refuses a list of hosts with an IPv6 address in it, so it gets the address without hosts.
         found = _PARTS.fullmatch(url)
         if found is None:
-            raise BadConfig(f"this is no address of etcd; write it as {EXAMPLE}")
+            raise BadConfig(f"this is not an etcd URL; write it as {EXAMPLE}")
         parts = urlsplit(f"{found['scheme']}://{found['rest']}")
         login, _, hosts = found["authority"].rpartition("@")
         user, _, password = login.partition(":")
@@ -69,7 +69,7 @@ class EtcdAddress:
         unknown = files.keys() - ({"ca", "cert", "key"} if secure else set())
         if unknown or parts.path.strip("/"):
             what = f"option {min(unknown)!r}" if unknown else "path"
-            raise BadConfig(f"an address of etcd has no {what}; write it as {EXAMPLE}")
+            raise BadConfig(f"an etcd URL takes no {what}; write it as {EXAMPLE}")
         return cls(
             tuple(_host(host) for host in hosts.split(",")), secure, unquote(user), unquote(password),
             files.get("ca", ""), files.get("cert", ""), files.get("key", ""),
@@ -86,7 +86,7 @@ def _host(text: str) -> tuple[str, int]:
         name, port = split_address(text if has_port else f"{text}:{PORT}")
         if not {"[", "]"} & set(name):
             return name, port
-    raise BadConfig(f"{text!r} is no host of etcd; write it as {EXAMPLE}")
+    raise BadConfig(f"{text!r} is not a valid etcd host; write it as {EXAMPLE}")
 
 
 class EtcdGateway:
@@ -133,7 +133,7 @@ class EtcdGateway:
         return self._call(timeout, lambda client: Lease(lease, client).refresh()) > 0
 
     def revoke(self, timeout: float, lease: int) -> None:
-        """End a lease and delete all keys attached to it; a lease that has ended is no error."""
+        """End a lease and delete all keys attached to it; a lease that has ended is not an error."""
         from etcd3gw.lease import Lease
 
         def work(client: Etcd3Client) -> None:

@@ -1,4 +1,4 @@
-"""Locks in etcd, by etcd3gw over its HTTP gateway: leases that one thread renews, and queues in order of revision.
+"""Locks in etcd, through its HTTP gateway: leases that one thread renews, and queues in order of revision.
 
 The readers-and-writer recipe of etcd, as transactions. {base} is the prefix and the name of a lock:
 
@@ -11,9 +11,9 @@ queue; the revision of that write is its fencing token. Readers get the revision
 before its own.
 
 Rules
-- A hold is lost when the lease is over by our own clock, which is before the server ends it (leases.py), or when its
-  key is gone.
-- A lease that is over by our own clock is never used again, even if the server still has it.
+- A hold is lost when the lease has expired by our own clock, which is before the server ends it (leases.py), or when
+  its key is gone.
+- A lease that has expired by our own clock is never used again, even if the server still has it.
 
 Limit: locks are as durable as the data of etcd's majority. A cluster that was restored from an older snapshot continues
 at an older revision, and so do the tokens (etcd's `--bump-revision` prevents that).
@@ -70,7 +70,7 @@ class EtcdHold(LeasedHold):
         self._conflicting = queue.writers if shared else queue.all
         self._created = self._revision = 0
         self._blocker = self._watched = ""
-        """The youngest key that blocked this one at the last request, and at the last watch."""
+        """The newest key that blocked this one at the last request, and at the last watch."""
 
     def try_acquire(self, queue: bool) -> int | None:
         self.since = time.time()
@@ -165,10 +165,10 @@ class EtcdHold(LeasedHold):
 
 
 class EtcdService(LockService):
-    """Locks at `etcd://[user:password@]host[:port][,host...]`, or `etcds://` (TLS, files by `?ca=`, `cert=`, `key=`).
+    """Locks in etcd 3.4 or later. Create it with `connect`, which describes the options. It connects on first use.
 
-    Options, also in the address as `?ttl=5`: `ttl` seconds of a lease (whole ones; etcd has a minimum of its own),
-    `timeout` of one request, `prefix` of the keys. etcd 3.4 or later. Raises BadConfig; connects when first used.
+    The URL is `etcd://[user:password@]host[:port][,host...]`. For TLS use `etcds://`, and name files with `?ca=`,
+    `cert=` and `key=`. `ttl` is rounded up to whole seconds, and etcd has a minimum of its own. Raises BadConfig.
     """
 
     kind = "etcd"

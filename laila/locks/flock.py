@@ -1,4 +1,4 @@
-"""Locks by flock() on files of one directory: the default on one host, and on shared volumes that were checked.
+"""Locks that use flock() on files in one directory: the default on one host, and on shared volumes that were checked.
 
 A lock named `report` is the file `report.lock`, which plain `fcntl.flock` programs may lock as well, and `.report.gate`
 beside it.
@@ -6,10 +6,10 @@ beside it.
 Guarantees of flock: the kernel, or the file server, admits one exclusive holder. The lock of a holder that dies is
 released at once (for a client that lost its file server: when the server's lease on it ends). A stopped holder keeps
 the lock; on one host no other process gets it. Limits:
-- On some volumes a successful call excludes no process on other nodes (s3fs, sshfs, NFS with `nolock` or `local_lock`,
-  SMB with `nobrl`, bind mounts of Docker Desktop). Run `laila volume check` from two nodes first.
-- A holder gets no notice when a file server gave its lock to another client. `check` detects a removed or replaced lock
-  file, a greater token, and I/O errors. Tokens protect the time between `check` and the next write.
+- On some volumes the call succeeds without excluding processes on other nodes (s3fs, sshfs, NFS with `nolock` or
+  `local_lock`, SMB with `nobrl`, bind mounts of Docker Desktop). Run `laila volume check` from two nodes first.
+- A holder is not notified when a file server gives its lock to another client. `check` detects a removed or replaced
+  lock file, a greater token, and I/O errors. Tokens protect the time between `check` and the next write.
 - A waiter whose timeout has passed may still get the lock for an instant, and releases it. A request with timeout 0 may
   find it held just then.
 - Programs that lock the file without laila write no token; after them, tokens prove nothing.
@@ -36,7 +36,7 @@ from laila.locks.lock_file_state import LockFileState
 from laila.locks.lockfile import LockDirectory, LockFile
 
 _MAX_CACHED_NAMES = 128
-"""Names whose files stay open between acquisitions, per service."""
+"""Maximum number of locks per service whose files stay open between acquisitions."""
 
 
 class FlockHold(Hold):
@@ -54,10 +54,25 @@ class FlockHold(Hold):
 
 
 class FlockService(LockService):
-    """Locks as files `<directory>/<name>.lock`. A missing directory is created if possible.
+    """Locks that use flock() on the files `<directory>/<name>.lock`, for one host or a checked shared volume.
 
-    Acquiring raises LockUnavailable when the directory does not exist, or when the volume has no flock or is read-only
-    here: then there are only shared holds, of lock files that exist.
+    Acquiring raises LockUnavailable if the directory does not exist or the volume does not support flock. On a
+    read-only volume only shared holds are possible, and only of lock files that already exist.
+
+    Example:
+        >>> import tempfile
+        >>> from laila.locks import FlockService
+        >>> with FlockService(tempfile.mkdtemp()) as service, service.lock("report") as hold:
+        ...     hold.lost
+        False
+
+    Args:
+        directory: The directory for the lock files.
+        node: This node's name in holder records. Defaults to LAILA_NAME, or else the host name.
+        create: Whether to create the directory if it is missing.
+
+    Raises:
+        LockUnavailable: `create` is true and the directory's volume is not mounted.
     """
 
     kind: ClassVar[str] = "flock"

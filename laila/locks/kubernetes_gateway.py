@@ -1,8 +1,9 @@
-"""Access to Lease objects in a Kubernetes cluster, by the official client: configuration, requests and their errors.
+"""Access to Lease objects in a Kubernetes cluster through the official client: configuration, requests and their
+errors.
 
 Objects are plain dictionaries, through the client's API for objects of any kind, so fields that this version of the
-client does not know are preserved. Every method raises LockUnavailable, with a readable reason, when the API server did
-not carry out the request within `timeout` seconds. A lost race is a return value, not an error.
+client does not know are preserved. Every method raises LockUnavailable, with a readable reason, when the API server
+does not complete the request within `timeout` seconds. A lost race is a return value, not an error.
 """
 
 from __future__ import annotations
@@ -55,14 +56,12 @@ class KubernetesAddress:
             parts = urlsplit(url)
             options = dict(parse_qsl(parts.query, keep_blank_values=True))
         except ValueError:
-            raise BadConfig(f"this is no address of Kubernetes locks; write it as {EXAMPLE}") from None
+            raise BadConfig(f"this is not a Kubernetes lock URL; write it as {EXAMPLE}") from None
         if unknown := options.keys() - {"kubeconfig", "context"}:
-            raise BadConfig(
-                f"an address of Kubernetes locks has no option {min(unknown)!r}; write it as {EXAMPLE}"
-            )
+            raise BadConfig(f"a Kubernetes lock URL has no option {min(unknown)!r}; write it as {EXAMPLE}")
         if parts.path.strip("/") or (parts.netloc and not _NAMESPACE.fullmatch(parts.netloc)):
             raise BadConfig(
-                f"an address of Kubernetes locks names a namespace and nothing else; write it as {EXAMPLE}"
+                f"a Kubernetes lock URL names a namespace and nothing else; write it as {EXAMPLE}"
             )
         return cls(parts.netloc, options.get("kubeconfig", ""), options.get("context", ""))
 
@@ -116,7 +115,7 @@ class KubernetesGateway:
         return self._call(timeout, replace, (404, 409), name=name, body=body)
 
     def watch(self, timeout: float, name: str, version: int, seconds: int) -> Any:
-        """Start a watch of at most `seconds`; return its answer, for `events` and `interrupt`."""
+        """Start a watch of at most `seconds`; return its response, for `events` and `interrupt`."""
         return self._call(
             timeout,
             self._api.list_namespaced_custom_object,
@@ -129,7 +128,7 @@ class KubernetesGateway:
         )
 
     def events(self, response: Any) -> Iterator[tuple[bool, dict[str, Any]]]:
-        """Yield at each change whether the object exists, and the object. Ends with the answer. Raises Expired."""
+        """Yield at each change whether the object exists, and the object. Ends with the response. Raises Expired."""
         pending = b""
         try:
             for chunk in response.stream(amt=None, decode_content=False):
@@ -150,7 +149,7 @@ class KubernetesGateway:
 
     @staticmethod
     def interrupt(response: Any) -> None:
-        """End an answer that another thread reads."""
+        """Interrupt a response that another thread is reading."""
         with contextlib.suppress(ValueError, RuntimeError, OSError, AttributeError):  # it has ended already
             response.shutdown()
 
@@ -200,7 +199,7 @@ class KubernetesGateway:
         message = str(details.get("message") or error.reason or f"status {error.status}")
         causes = (details.get("details") or {}).get("causes") or []
         if error.status == 401:
-            return f"it does not know this user ({message}): the token or certificate is wrong or has expired"
+            return f"it did not authenticate this user ({message}): the token or certificate is wrong or has expired"
         if any(entry.get("reason") == "NamespaceTerminating" for entry in causes):
             return f"the namespace {self.namespace!r} is being deleted ({message})"
         if error.status == 403 and "quota" not in message:
@@ -211,7 +210,7 @@ class KubernetesGateway:
         if error.status == 404 and _is_namespace(details):
             return f"there is no namespace {self.namespace!r}; create it, or name another one: {EXAMPLE}"
         if error.status == 404:
-            return f"it has no Leases ({message}): coordination.k8s.io/v1 came with Kubernetes 1.14"
+            return f"it has no Leases ({message}): coordination.k8s.io/v1 requires Kubernetes 1.14"
         return message
 
 
@@ -231,7 +230,7 @@ def _load_config(config: ModuleType, configuration: Any, address: KubernetesAddr
         where = f"the kubeconfig {file}" if file else "the service account of this pod"
         more = "" if file else ": does the pod have automountServiceAccountToken: true?"
         raise BadConfig(
-            f"{where} leads to no cluster ({one_line(error)}){more}; set KUBECONFIG, or give {EXAMPLE}"
+            f"{where} does not describe a usable cluster ({one_line(error)}){more}; set KUBECONFIG, or use {EXAMPLE}"
         ) from None
 
 

@@ -1,17 +1,17 @@
 """Locks in a Kubernetes cluster: one Lease object per name, changed by compare-and-swap on its resourceVersion.
 
-Strategy: each request joins the end of the queue in the object (kubernetes_queue.py) and shows by a changing number,
-its beat, that it is alive. One thread renews the beats of all holds and requests of this service. A hold is lost by our
-own clock before another process that saw its last beat may treat it as dead (leases.py, lease_cache.py). Waiters watch
-the object.
+Strategy: each request joins the end of the queue in the object (kubernetes_queue.py) and shows that it is alive by
+incrementing a heartbeat counter, its beat. One thread renews the beats of all holds and requests of this service. A
+hold is lost by our own clock before another process that saw its last beat may treat it as dead (leases.py,
+lease_cache.py). Waiters watch the object.
 
 Rules
-- A hold that is over by our own clock is never renewed again, even if it is still in the object.
-- A request that failed may have been written all the same. The renewer thread removes it later, and writes even if it
-  is not in the queue, so that a request that is still on its way meets a newer version and fails.
+- A hold that has expired by our own clock is never renewed again, even if it is still in the object.
+- A request that failed may have been written anyway. The renewer thread removes it later, and writes even if it
+  is not in the queue, so that a request that is still in flight meets a newer version and fails.
 
 Limit: when a Lease object is deleted, its lock is lost without notice. Then two processes can hold it at once, until
-the first one asks (`lost`, `check`) or renews, which happens three times in a lease. Tokens still rise.
+the first one asks (`lost`, `check`) or renews, which happens three times per lease. Tokens still increase.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ class KubernetesHold(LeasedHold):
     def query_loss(self, timeout: float) -> str:
         if self.cache.refresh(timeout).holds(self.request_id) is None:
             self.lease.invalidate(
-                "it is no longer in the Lease object: it was taken out, or the object was deleted"
+                "it is no longer in the Lease object: it was removed, or the object was deleted"
             )
         return self.lease.loss
 
@@ -128,18 +128,18 @@ class KubernetesHold(LeasedHold):
             nonlocal written
             if written and state.find(self.request_id) is None:
                 return None
-            written = True  # else a request that is still on its way could join the queue later
+            written = True  # else a request that is still in flight could join the queue later
             return state.without({self.request_id})
 
         self.cache.change(timeout, update, create=False)
 
 
 class KubernetesService(LockService):
-    """Locks at `kubernetes://[NAMESPACE]`: by KUBECONFIG, else the pod's service account, else `~/.kube/config`.
+    """Locks in Lease objects. Create it with `connect`, which describes the options. It connects on first use.
 
-    Options in the address: `kubeconfig` (a file), `context`; and, also as arguments, `ttl` seconds of a lease (whole
-    ones), `timeout` of one request, `prefix` of the names. The account needs a Role, see `k8s/locks`. Raises BadConfig;
-    connects when first used.
+    The URL is `kubernetes://[NAMESPACE][?kubeconfig=FILE][&context=NAME]`. Credentials come from that file, KUBECONFIG,
+    the pod's service account or `~/.kube/config`, in that order. The account needs the Role in `k8s/locks`. `ttl` is
+    rounded up to whole seconds. Raises BadConfig.
     """
 
     kind = "kubernetes"

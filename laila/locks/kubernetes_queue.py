@@ -1,4 +1,4 @@
-"""The queue of one lock in a Lease object: holders and waiters, in order of arrival. Without I/O and clock.
+"""The queue of one lock in a Lease object: holders and waiters, in order of arrival. No I/O and no clock.
 
 The standard fields of `spec` are for people and other programs: holderIdentity, leaseDurationSeconds, acquireTime,
 renewTime and leaseTransitions, the number of exclusive holds so far. The lock itself is in the annotation
@@ -61,7 +61,7 @@ class QueueEntry:
         """Parse a row. Raises ValueError or TypeError for an invalid one."""
         request_id, mode, beat, seconds, token, node, host, pid, since, purpose = row
         if mode not in ("x", "r") or int(seconds) < 1:
-            raise ValueError(f"no member of a queue: {row}")
+            raise ValueError(f"not a queue entry: {row}")
         texts, numbers = (
             (str(request_id), str(node), str(host), str(purpose)),
             (int(beat), int(seconds), int(token)),
@@ -148,7 +148,7 @@ class QueueState:
     def with_token(self, request_id: str, version: int, beat: int, since: float) -> QueueState:
         """Return a copy in which that writer holds the lock.
 
-        Its token is above all earlier ones, also if `version` is not.
+        Its token is above all earlier ones, even if `version` is not.
         """
         token = max(version, self.token + 1)
         queue = tuple(
@@ -183,7 +183,7 @@ def new_lease(namespace: str, name: str, full_name: str) -> dict[str, Any]:
 
 
 def state_of(lease: Mapping[str, Any], full_name: str) -> QueueState:
-    """Return the queue in a Lease. Raises ValueError with a readable clause when the Lease is not of this lock."""
+    """Return the queue in a Lease. Raises ValueError with the reason when the Lease is not of this lock."""
     annotations = lease["metadata"].get("annotations") or {}
     if annotations.get(NAME) != full_name:
         raise ValueError(
@@ -198,10 +198,10 @@ def state_of(lease: Mapping[str, Any], full_name: str) -> QueueState:
 
 
 def version_of(lease: Mapping[str, Any]) -> int:
-    """Return the resourceVersion. Raises ValueError with a readable clause when it is not a number."""
+    """Return the resourceVersion. Raises ValueError with the reason when it is not a number."""
     text = str(lease["metadata"].get("resourceVersion", ""))
     if not text.isdecimal():
-        raise ValueError(f"its resourceVersion is {text!r}, and fencing tokens need numbers that rise")
+        raise ValueError(f"its resourceVersion is {text!r}, and fencing tokens need increasing numbers")
     return int(text)
 
 
@@ -209,7 +209,9 @@ def updated_lease(lease: Mapping[str, Any], old: QueueState, new: QueueState, at
     """Return the changed object; `at` in seconds since the epoch. Raises ValueError when the queue is too long."""
     text = dataclasses.replace(new, writes=old.writes + 1).text()
     if len(text.encode()) > MAX_BYTES:
-        raise ValueError(f"{len(new.queue)} hold it or wait for it already, more than an annotation can name")
+        raise ValueError(
+            f"{len(new.queue)} clients already hold it or wait for it, more than fit in an annotation"
+        )
     spec = dict(lease.get("spec") or {})
     for key in ("holderIdentity", "leaseDurationSeconds", "acquireTime", "renewTime"):
         spec.pop(key, None)

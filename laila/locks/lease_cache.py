@@ -31,7 +31,7 @@ from laila.locks.kubernetes_queue import (
 from laila.locks.leases import now
 
 WATCH_SECONDS = 20
-"""Seconds of one watch: the thread ends after a watch when no waiter is left."""
+"""The duration of one watch. The thread ends after a watch when no waiter is left."""
 POLL_INTERVAL, FALLBACK_POLL_INTERVAL = 5.0, 0.5
 INITIAL_BACKOFF = 0.02
 """Maximum seconds before the next try after a lost race; it doubles each time, up to sixteen times that."""
@@ -48,7 +48,7 @@ class LeaseCache:
         self.name = object_name(full_name)
         self.changed = threading.Condition()
         self.serial = 0
-        """Rises with every change that was seen."""
+        """Increases with every change that was seen."""
         self.state = QueueState()
         self.version = 0
         self._gateway = gateway
@@ -72,10 +72,10 @@ class LeaseCache:
     def change(
         self, timeout: float, update: Update, *, use_cached: bool = False, create: bool = True
     ) -> tuple[QueueState, int]:
-        """Apply a wish; return the resulting state and its version. `create`: create a missing object.
+        """Apply `update`, and return the resulting state and its version. `create` creates a missing object.
 
-        With `use_cached`, a wish that changes nothing is checked against the cached state only. A write may have been
-        carried out although this raises.
+        With `use_cached`, an update that changes nothing is checked only against the cached state. The write may have
+        succeeded even if this raises.
         """
         until = now() + timeout
         backoff, current = INITIAL_BACKOFF, False
@@ -100,9 +100,9 @@ class LeaseCache:
                 elif (done := self._write(lease, state, wanted, max(until - now(), 0.01))) is not None:
                     return done
                 elif now() >= until:
-                    raise self._gateway.failed(f"others changed the Lease {self.name} all the time")
+                    raise self._gateway.failed(f"other clients keep changing the Lease {self.name}")
                 else:
-                    time.sleep(random.uniform(0, backoff))  # noqa: S311  # so that rivals come one after another
+                    time.sleep(random.uniform(0, backoff))  # noqa: S311  # jitter, so that competitors take turns
                     backoff = min(backoff * 2, INITIAL_BACKOFF * 16)
                 self.refresh(max(until - now(), 0.01))
                 current = True

@@ -28,13 +28,13 @@ from laila.locks.lock_server import ActiveRequests, ServerSettings
 
 LEASED = LockCapabilities(leased=True, survives_holder_pause=False)
 VALID_FRACTION = 0.9
-"""The part of a lease that counts as valid; the rest allows for clocks that run at different rates."""
+"""The fraction of a lease that counts as valid; the rest allows for clocks that run at different rates."""
 RENEWALS_PER_LEASE = 3
 """Renewals in one lease: two in a row may fail."""
 RELEASE_RETRY_DELAY = 0.2
 """Seconds until the first retry of a failed release."""
 
-# On macOS, CLOCK_MONOTONIC goes on while the machine sleeps; `time.monotonic` does not.
+# On macOS, CLOCK_MONOTONIC keeps running while the machine sleeps; `time.monotonic` does not.
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
@@ -58,7 +58,7 @@ class Lease:
         self._ends = max(self._ends, sent + self.ttl * VALID_FRACTION)
 
     def invalidate(self, why: str) -> None:
-        """End the lease, because the server ended it; `why` is a clause for people."""
+        """Mark the lease as ended by the server. `why` is a clause for error messages."""
         self._invalid_reason = self._invalid_reason or why
 
     @property
@@ -68,16 +68,16 @@ class Lease:
 
     @property
     def loss(self) -> str:
-        """Why the lease is over; "" while it is valid."""
+        """The reason why the lease has ended, or "" while it is valid."""
         if self._invalid_reason or now() < self._ends:
             return self._invalid_reason
         return f"its lease of {self.ttl:g} s was not renewed in time"
 
 
 class LeaseRenewer:
-    """One thread that calls `renew` while holds need renewal; `renew` returns the seconds until its next call.
+    """A thread that calls `renew` while holds need renewal. `renew` returns the seconds until its next call.
 
-    It starts with `wake`. It ends by itself when `idle()` is true at a beat, and by `close`. `renew` must not raise.
+    `wake` starts the thread. It exits when `idle()` is true at a renewal, or on `close`. `renew` must not raise.
     """
 
     def __init__(self, renew: Callable[[], float], idle: Callable[[], bool], first_delay: float) -> None:
@@ -92,7 +92,7 @@ class LeaseRenewer:
     def wake(self, within: float | None = None) -> None:
         """Start the thread if needed; call it after `idle()` became false.
 
-        The next beat is within that many seconds.
+        If `within` is given, the next renewal happens within that many seconds.
         """
         with self._changed:
             due = now() + (self._first_delay if within is None else within)
@@ -130,9 +130,9 @@ class LeaseRenewer:
 
 
 class LeasedHold(Hold):
-    """One request for a lock, and the hold that it becomes: it asks, waits and holds. For one thread, until it holds.
+    """One request for a lock, which becomes the hold once it is granted. Until then only one thread uses it.
 
-    `lost` asks the server, for at most a second; without an answer our own clock decides.
+    `lost` queries the server for at most a second. If the server does not respond, the local clock decides.
     """
 
     service: LeaseBackend
@@ -153,7 +153,7 @@ class LeasedHold(Hold):
 
     @abstractmethod
     def wait_for_turn(self, deadline: Deadline) -> None:
-        """Wait until it is worth asking again, at most as long as `deadline`. Raises LockUnavailable."""
+        """Wait until another attempt is worthwhile, or the deadline expires. Raises LockUnavailable."""
 
     @abstractmethod
     def query_loss(self, timeout: float) -> str:
@@ -161,7 +161,7 @@ class LeasedHold(Hold):
 
     @abstractmethod
     def remove(self, timeout: float) -> None:
-        """Release the lock, or leave the queue; no error when neither is so. Raises LockUnavailable."""
+        """Release the lock, or leave the queue; do nothing if it is in neither. Raises LockUnavailable."""
 
     def _check_loss(self) -> str:
         if not self.lease.loss:

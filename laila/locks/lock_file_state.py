@@ -1,15 +1,16 @@
 """One lock name in one directory, for all threads of a service: its descriptors, its waiters and its tokens.
 
 How the lock is acquired, in this order:
-1. For TIME_SLICE seconds this process may take a free lock again and again with a non-blocking call. After that, a thread
-that comes back quickly, and every reader, looks at the gate file first (waiters.py). While others wait, it joins them
+1. For TIME_SLICE seconds this process may take a free lock repeatedly with a non-blocking call. After that, a thread
+that comes back quickly, and every reader, checks the gate file first (waiters.py). While others wait, it joins them
 and lets them go first.
 2. A waiter is visible at the gate file, and blocks in the kernel: without a timeout by itself, else through a helper
 thread. All requests are in the kernel's own queue, so a process that was stopped there, or died, blocks no other.
 Under gevent and eventlet a waiter polls instead.
-3. With a timeout, a waiter also tries by itself every RETRY_INTERVAL seconds: some file systems wake blocked requests late.
+3. With a timeout, a waiter also tries by itself every RETRY_INTERVAL seconds: some file systems wake blocked requests
+   late.
 4. A reader also waits, for at most READER_WAIT seconds, while a writer is waiting and others read. Otherwise readers
-with overlapping holds would keep a writer out for ever.
+with overlapping holds would keep a writer out forever.
 After that the path must still lead to the locked file; if the file was replaced, the new one is locked instead.
 """
 
@@ -62,15 +63,15 @@ def parse_proc_locks(lines: list[str], device: int, inode: int) -> tuple[int, se
 
 
 TIME_SLICE = 0.002
-"""Seconds for which a process may take the lock again and again before it checks for waiters."""
+"""Seconds for which a process may take the lock repeatedly before it checks for waiters."""
 YIELD_TIME = 0.00005
 """Seconds that waiters get to go first after a release: about the time that waking up takes."""
 RETRY_INTERVAL = 0.25
-"""Seconds after which a waiter tries by itself, and checks whether its caller went away or its service was closed."""
+"""Seconds after which a waiter tries by itself, and checks whether it was cancelled or its service closed."""
 READER_WAIT = 1.0
 """Maximum seconds that a reader waits for a writer that came before."""
 READER_BACKOFF = 30.0
-"""Seconds in which readers do not wait for writers, after such a wait was in vain: that writer may be stopped."""
+"""Seconds in which readers do not wait for writers, after such a wait has timed out: that writer may be stopped."""
 _FIRST_POLL, _LONGEST_POLL = 0.001, 0.02  # seconds between two tries under gevent and eventlet
 _EXCLUSIVE_NOW = LOCK_EX | LOCK_NB
 _SHARED_NOW = LOCK_SH | LOCK_NB
@@ -112,7 +113,7 @@ class LockFileState:
             if file is None or self._verified(file):
                 return file
         raise LockUnavailable(
-            f"{self._path} is replaced all the time; find the program that does that, and stop it"
+            f"{self._path} keeps being replaced; find the program that replaces it, and stop it"
         )
 
     def _must_queue(self, shared: bool) -> bool:
@@ -343,7 +344,7 @@ class LockFileState:
         return recorded
 
     def kernel_holders(self) -> tuple[int, set[int]]:
-        """Return the holders of the file that this kernel lists, as `parse_proc_locks` does; none where it lists nothing."""
+        """Return the file's holders according to /proc/locks, or none if that is unavailable."""
         try:
             status = os.lstat(self._path)
             lines = _LOCKS.read_text().splitlines()
@@ -398,7 +399,7 @@ class LockFileState:
         self._gate.close()
 
     def close(self) -> None:
-        """Close for good; waiters get None within RETRY_INTERVAL seconds."""
+        """Close permanently; waiters get None within RETRY_INTERVAL seconds."""
         self.closed = True
         self._waiter_thread.close()
         self.close_idle()

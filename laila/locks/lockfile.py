@@ -13,8 +13,8 @@ A lock file contains its last exclusive holder and that holder's token, in 512 b
     end of token     1763812345678902
 
 The holder writes it in one call under the exclusive lock. The record stays when the lock is released, so it does not
-prove that its holder still has the lock. The token stands at both ends, at fixed places, so that it is read quickly and
-a torn or damaged record is detected. `since_us` is in microseconds since the epoch.
+prove that its holder still has the lock. The token appears at both ends, at fixed offsets, so that it is read quickly
+and a torn or damaged record is detected. `since_us` is in microseconds since the epoch.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ class LockFile:
             share(fd, Path(path).parent)
         if not stat.S_ISREG(file.mode):
             file.close()
-            raise LockUnavailable(f"{path} is no regular file, so it cannot be a lock; remove it")
+            raise LockUnavailable(f"{path} is not a regular file, so it cannot be a lock; remove it")
         return file
 
     def read(self) -> bytes:
@@ -157,7 +157,7 @@ class LockFile:
 
 
 def record_template(own: Holder) -> bytes:
-    """Return the record of a holder with three numbers missing; `template % (token, since_us, token)` fills them in."""
+    """Return a holder's record as a template, to be completed with `template % (token, since_us, token)`."""
     fields = (
         f'"purpose":{_quoted(printable_line(own.purpose))},"pid":{own.pid},'
         f'"host":{_quoted(own.host)},"node":{_quoted(own.node)}'
@@ -227,23 +227,26 @@ class LockDirectory:
             point = mount_of(self.path).point
             if self._mount_point not in ("", point) and Path(self._mount_point).is_relative_to(point):
                 raise LockUnavailable(
-                    f"the volume of {self.path} is not mounted at {self._mount_point} any more; mount it, then try again"
+                    f"the volume of {self.path} is no longer mounted at {self._mount_point}; mount it, then try again"
                 )
             self._mount_point = point
         self._identity = now
 
 
 def unavailable(path: str, error: OSError) -> LockUnavailable:
-    """Return the LockUnavailable for an error of the system, with its meaning and a remedy."""
+    """Return the LockUnavailable for an OS error, with its meaning and a remedy."""
     directory = Path(path).parent
     reason = errno.errorcode.get(error.errno or 0, "?")
     if error.errno in READ_ONLY:
-        text = f"{path} cannot be locked, because this place is read-only here ({reason})"
+        text = f"{path} cannot be locked, because it is read-only for this process ({reason})"
         remedy = "get write permission, or read artifacts without a lock"
     elif error.errno in (errno.ENOENT, errno.ENOTDIR):
-        text, remedy = f"the directory {directory} is not there ({reason})", "make it, or mount the volume"
+        text, remedy = (
+            f"the directory {directory} does not exist ({reason})",
+            "create it, or mount the volume",
+        )
     elif error.errno in _NO_LOCKS:
-        text = f"{path} cannot be locked: this volume has no flock ({reason})"
+        text = f"{path} cannot be locked: this volume does not support flock ({reason})"
         remedy = "use another lock service: redis://, etcd:// or postgresql://"
     elif error.errno == errno.ELOOP:
         text, remedy = f"{path} is a symbolic link", "remove it: a lock file must be a regular file"

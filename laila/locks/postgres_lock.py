@@ -1,4 +1,4 @@
-"""Advisory locks of PostgreSQL, by psycopg: a connection for each hold, and a row with the fencing token for each name.
+"""PostgreSQL advisory locks, using psycopg: a connection for each hold, and a row with the fencing token for each name.
 
 Strategy: the lock is `pg_advisory_lock`, or its shared form, on a 64-bit hash of prefix and name. The server queues the
 waiters, and releases the lock when the connection ends. Under the lock, the row of the name in table `laila_locks` gets
@@ -16,7 +16,7 @@ Rules
 
 Limit: a hold lasts as long as its connection. A holder that is stopped keeps it. A holder whose machine failed, or was
 cut off, loses it after about `ttl` seconds (TCP keep-alives on both sides), and its next `lost` or `check` reports
-that. After a failover the new server does not have the locks; the tokens are in a table, and still rise.
+that. After a failover the new server does not have the locks; the tokens are in a table, and still increase.
 """
 
 from __future__ import annotations
@@ -90,14 +90,14 @@ Result = TypeVar("Result")
 
 
 class PostgresService(LockService):
-    """Locks at `postgresql://user@host/database`, with all other options of libpq; PostgreSQL 12 or later.
+    """Locks in PostgreSQL 12 or later. Create it with `connect`, which describes the options. It connects on first use.
 
-    Options, also in the address as `?ttl=5`: `ttl` seconds after which the lock of a holder whose machine failed is
-    released, `timeout` of one request, `prefix` of the names. Creates the table `laila_locks` where it is missing; all
-    nodes need the same database and schema. Raises BadConfig; connects when first used.
+    The URL is `postgresql://user@host/database`, with any libpq options. `ttl` is the time after which the lock of a
+    holder whose machine has failed is released. The table `laila_locks` is created if it is missing, and all nodes must
+    use the same database and schema. Raises BadConfig.
 
-    A pooler must be in session mode; in transaction mode, acquiring a lock raises LockUnavailable.
-    See docs/operate/servers.md.
+    A connection pooler must be in session mode. In transaction mode, acquiring a lock raises LockUnavailable. See
+    docs/operate/servers.md.
     """
 
     kind = "postgresql"
@@ -288,10 +288,10 @@ class PostgresHold(Hold):
             claim, token = answer.rows[0]
             if claim != self._session.id:
                 return "a pooler gave its connection to another client"
-            return "another client took it since" if (token or 0) > self.token else ""
+            return "another client has taken it" if (token or 0) > self.token else ""
 
     def _unlock(self) -> None:
-        with self._session_lock:  # waits for a question in progress; later ones see the release
+        with self._session_lock:  # waits for a query in progress; later ones see the release
             session = self._session
         suffix = "_shared" if self.shared else ""
         if not session.broken:

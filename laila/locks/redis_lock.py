@@ -1,7 +1,7 @@
-"""Locks in a Redis server (or Valkey), by redis-py: leases that one thread renews, and a fair queue.
+"""Locks in a Redis server (or Valkey), using redis-py: leases that one thread renews, and a fair queue.
 
 The Lua scripts below make all decisions in the server: each is atomic, and sending it twice does no harm. A waiter
-blocks on a list of its own (BLPOP), its bell, and is woken when it has its turn. Every third of a lease it asks without
+blocks on its own signal list (BLPOP), and is woken when it has its turn. Every third of a lease it asks without
 being woken, since no message comes from a holder that died.
 
 Keys of one name, in one slot of a cluster:
@@ -10,19 +10,19 @@ Keys of one name, in one slot of a cluster:
   Q   sorted    waiters -> their place in the queue
   W   sorted    waiters -> when each counts as dead
   T   string    the last exclusive token; never expires
-  T:<id>       list, the bell of one waiter: it blocks on it
-`request_id` is `x` or `r` (exclusive, shared) and a random id, new for each acquisition. All times are the server's
+  T:<id>        the signal list on which one waiter blocks
+A request id is `x` or `r` (exclusive, shared) and a random suffix, new for each acquisition. All times are the server's
 milliseconds.
 
 Waiters are served in order of arrival. Readers get the lock together, but never before a writer that came first. A
-client that leaves wakes those that have their turn, through their bells. A dead holder wakes no waiter; the next
+client that leaves wakes those that have their turn, through their signal lists. A dead holder wakes no waiter; the next
 attempt of the waiters finds that the lock is free.
 
 A server that may evict keys is refused at each acquisition, since it could drop a held lock and grant it again.
 
 Limit: a lock is as durable as the server's data. The locks are lost when a server restarts without persistence, fails
 over to a replica that lags, or is flushed. Then two processes can hold a lock at once, until the first one asks
-(`lost`, `check`) or renews, which happens three times in a lease. Fencing tokens still rise, as long as the server's
+(`lost`, `check`) or renews, which happens three times per lease. Fencing tokens still increase, as long as the server's
 wall clock does. Only one server is used; there is no quorum of several.
 """
 
@@ -155,7 +155,7 @@ tidy()
 wake()
 return 1
 """
-"""id, ttl -> 1: `request_id` neither holds nor waits afterwards."""
+"""id, ttl -> 1: the request neither holds nor waits afterwards."""
 
 INSPECT = """
 local held = redis.call('HMGET', X, 'token', 'record')
@@ -165,7 +165,7 @@ return {held[1] or '', held[2] or '', redis.call('ZCOUNT', R, now, '+inf')}
 
 
 class RedisHold(LeasedHold):
-    """The requests of one `request_id`."""
+    """One lock request, known to the server by `request_id`."""
 
     service: RedisService
 
@@ -186,7 +186,7 @@ class RedisHold(LeasedHold):
         return None
 
     def wait_for_turn(self, deadline: Deadline) -> None:
-        """Wait until the server wakes `request_id`, it is time to ask again, the wait is over or the service is closed."""
+        """Block until the server signals, a retry is due, the deadline expires or the service is closed."""
         service = self.service
         while not (deadline.expired or service.closed or now() >= self._retry_at):
             seconds = max(0.01, deadline.remaining(min(self._retry_at - now(), service.poll_interval)))
@@ -205,13 +205,13 @@ class RedisHold(LeasedHold):
 
 
 class RedisService(LockService):
-    """Locks at `redis://[user:password@]host[:port][/db]`, `rediss://` (TLS) or `unix:///path`; Redis 6 or later.
+    """Locks in Redis 6 or later. Create it with `connect`, which describes the options. It connects on first use.
 
-    Options, also in the address as `?ttl=5`: `ttl` seconds of a lease, `timeout` of one request, `prefix` of the keys.
-    The address may contain options of redis-py, such as `ssl_ca_certs`. Raises BadConfig; connects when first used.
+    The URL is `redis://[user:password@]host[:port][/db]`, `rediss://...` for TLS, or `unix:///path`. It may contain
+    redis-py options such as `ssl_ca_certs`. Raises BadConfig.
 
-    The server must be a primary with `maxmemory-policy noeviction`, or without `maxmemory`; otherwise acquiring a lock
-    raises LockUnavailable. See docs/operate/servers.md.
+    The server must be a primary, and must have `maxmemory-policy noeviction` or no `maxmemory`. Otherwise acquiring a
+    lock raises LockUnavailable. See docs/operate/servers.md.
     """
 
     kind = "redis"

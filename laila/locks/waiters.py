@@ -4,15 +4,16 @@ The gate file `.<name>.gate` is beside the lock file.
 - A waiter holds a shared lock on the gate file. A process that wants the lock without having waited checks first
   whether there are waiters. No process ever blocks at the gate file, so a waiter that was stopped there (SIGSTOP)
   blocks no other process; the others only let it go first in vain.
-- The file contains a ceiling: no token above it was ever given. So when the lock file was truncated (`open(path, "w")`
-  does that), damaged or removed, the next token is above the ceiling, and tokens still rise even where clocks disagree.
+- The file contains a ceiling: no token above it was ever issued. So when the lock file was truncated (`open(path, "w")`
+  does that), damaged or removed, the next token is above the ceiling, and tokens still increase even where clocks
+  disagree.
 
 flock() has no timeout, and polling is slow and unfair. So a caller queues a request and waits for its result, while a
 thread blocks in flock(). One thread serves one lock name of one service, one request at a time, in order of arrival.
 When a request was withdrawn while the thread was blocked for it, the thread gets a lock without a caller. The next
-request of the same mode gets this lock; without one it is released. The thread ends when it was idle for IDLE_TIMEOUT seconds,
-or when its lock name is closed; a thread that is blocked then ends after it got the lock. The code between getting the
-lock and giving it to the caller is short, because the lock is held but unused in that time.
+request of the same mode gets this lock; without one it is released. The thread ends when it was idle for IDLE_TIMEOUT
+seconds, or when its lock name is closed; a thread that is blocked then ends after it got the lock. The code between
+getting the lock and giving it to the caller is short, because the lock is held but unused in that time.
 """
 
 from __future__ import annotations
@@ -126,7 +127,7 @@ class WaitersFile:
     def _flock(self, mode: int) -> bool:
         """Lock or unlock without waiting. Return False when others hold it.
 
-        A gate file that does not work makes waiting unfair, but is no error.
+        A gate file that does not work makes waiting unfair, but is not an error.
         """
         try:
             if self._file is None:
@@ -150,7 +151,7 @@ IDLE_TIMEOUT = 2.0
 
 @dataclass(slots=True, eq=False)
 class WaiterThread:
-    """The thread of one lock name, started when needed. `block(shared)` returns a locked file, `release` unlocks it."""
+    """The thread for one lock, started on demand. `block(shared)` returns a locked file; `release` unlocks it."""
 
     _name: str
     _block: Callable[[bool], LockFile]
@@ -203,7 +204,9 @@ class WaiterThread:
                 self._release(file)
 
     def _next(self) -> tuple[Future[LockFile], bool] | None:
-        """Wait for a request. Return None when none came for IDLE_TIMEOUT seconds, or the name was closed: the thread ends."""
+        """Wait for a request. Return None when none came for IDLE_TIMEOUT seconds, or the name was closed: the thread
+        ends.
+        """
         with self._changed:
             self._changed.wait_for(lambda: self._requests or self._closed, IDLE_TIMEOUT)
             self._running = bool(self._requests)

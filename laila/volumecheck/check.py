@@ -1,8 +1,8 @@
-"""`laila volume check`: lets real nodes test a volume together, and judges the results.
+"""`laila volume check`: has real nodes test a volume together, and evaluates the results.
 
 Any bad evidence makes the volume UNSAFE. Without bad evidence it is SAFE only when every trial was finished with a
 clear result. It stays UNKNOWN when a node failed, when a trial was too short, or when the nodes are one client of a
-network volume. All files are in `PATH/.laila/probe-ID`, which is removed afterwards, also after Ctrl-C.
+network volume. All files are in `PATH/.laila/probe-ID`, which is removed afterwards, even after Ctrl-C.
 """
 
 from __future__ import annotations
@@ -49,16 +49,23 @@ def run(
     progress: Progress = lambda line: None,
     grace: float = STEP_GRACE,
 ) -> VolumeVerdict:
-    """Let the nodes test the volume at `path` (absolute; a node's own `path` takes precedence), and return the verdict.
+    """Test a volume from several nodes, and return the verdict. Unless it is UNKNOWN, it is stored on the volume.
 
-    `seconds`: for all trials that are repeated for some time; the rest takes a few more. `progress`: gets lines of
-    progress. `grace`: seconds beyond a step's own limit after which its node counts as hanging. Raises BadValue for
-    arguments out of range; all failures on the nodes are evidence. The verdict is stored on the volume, unless it is
-    UNKNOWN.
+    Failures on the nodes are reported as evidence, not raised.
+
+    Args:
+        path: The absolute path of the volume. A node's own `path` takes precedence.
+        nodes: The nodes that take part.
+        seconds: The total duration of the timed trials, from 1 to 600. The other trials take a few seconds more.
+        progress: Called with each line of progress.
+        grace: Seconds beyond a step's own limit after which its node counts as hung.
+
+    Raises:
+        BadValue: `seconds` is out of range.
     """
     if not MIN_SECONDS <= seconds <= MAX_SECONDS:
         raise BadValue(
-            f"a check of {seconds:g} s is out of range; give {MIN_SECONDS:g} to {MAX_SECONDS:g} seconds"
+            f"a check of {seconds:g} s is out of range; use {MIN_SECONDS:g} to {MAX_SECONDS:g} seconds"
         )
     group = Participants(nodes, path, progress, grace)
     try:
@@ -75,7 +82,7 @@ def run(
 
 
 def _run_trials(group: Participants, seconds: float) -> Iterator[Evidence]:
-    """Do the trials, until a node is gone or runs another laila.
+    """Run the trials, stopping if a node is lost or runs a different version of laila.
 
     Where nodes do not see each other's files, only flock is tested: usually it does not exclude either.
     """
@@ -98,12 +105,14 @@ def _inconclusive(check: str, error: Exception) -> Evidence:
     text = str(error)
     if not isinstance(error, NodeFailed | BadValue):
         kind = type(error).__name__
-        text = f"a node gave an answer that cannot be read ({kind}: {error}); do all run the same laila?"
+        text = (
+            f"a node's answer cannot be read ({kind}: {error}); do all nodes run the same version of laila?"
+        )
     return Evidence(check, "unknown", text)
 
 
 def _connect_nodes(group: Participants) -> list[Evidence]:
-    """Let the nodes begin. Return what they are."""
+    """Start the check on all nodes, and return evidence that describes them."""
     try:
         group.connect()
     except _FAILURES as error:
@@ -134,9 +143,9 @@ def _judge(group: Participants, evidence: list[Evidence]) -> VolumeVerdict:
     if bad:
         answer, reason = UNSAFE, _unsafe_reason(bad, mounts)
     elif unknown:
-        answer, reason = UNKNOWN, f"the check was not finished: {unknown[0].text}"
+        answer, reason = UNKNOWN, f"the check did not finish: {unknown[0].text}"
     elif len(mounts) < 2:
-        answer, reason = UNKNOWN, "one node alone shows nothing about others; name more with --with NODE"
+        answer, reason = UNKNOWN, "one node alone proves nothing about others; add more with --with NODE"
     elif one_kernel:
         answer, reason = SAFE, f"{len(mounts)} processes excluded each other on {first.fstype}: {ONE_KERNEL}"
     elif group.clients < 2:
@@ -167,7 +176,9 @@ def _unsafe_reason(bad: Sequence[Evidence], mounts: Sequence[Mount]) -> str:
 
 
 def _store_verdict(group: Participants, verdict: VolumeVerdict) -> VolumeVerdict:
-    """Store the verdict by the first node that can; an UNSAFE one by all, as they may see different directories."""
+    """Store the verdict through the first node that can. All nodes store an UNSAFE one, as they may see different
+    directories.
+    """
     problems: list[str] = []
     for member in group.members:
         try:
@@ -179,7 +190,7 @@ def _store_verdict(group: Participants, verdict: VolumeVerdict) -> VolumeVerdict
                 return verdict
     if not problems:
         return verdict
-    text = f"the verdict could not be kept at {group.members[0].path}/{LAILA}/{FILE}: {'; '.join(problems)}"
+    text = f"the verdict could not be stored at {group.members[0].path}/{LAILA}/{FILE}: {'; '.join(problems)}"
     return replace(verdict, evidence=(*verdict.evidence, Evidence("kept", NOTE, text)))
 
 
@@ -194,9 +205,9 @@ _NO_LOCKS = {
     "fuse.blobfuse2": "blobfuse keeps files in an object store, which has no locks",
     "fuse.rclone": "rclone mount has no locks between machines",
     "fuse.sshfs": "sshfs keeps locks on each machine",
-    "fuse.bindfs": "bindfs keeps locks of each mount to itself, unless it has --enable-lock-forwarding",
-    "fuse.mergerfs": "mergerfs keeps locks of each mount to itself",
-    "fuse.gocryptfs": "gocryptfs keeps locks of each mount to itself",
+    "fuse.bindfs": "bindfs keeps locks local to each mount, unless it has --enable-lock-forwarding",
+    "fuse.mergerfs": "mergerfs keeps locks local to each mount",
+    "fuse.gocryptfs": "gocryptfs keeps locks local to each mount",
     "fuse.grpcfuse": "bind mounts of Docker Desktop keep locks on each side",
     "fuse.osxfs": "bind mounts of Docker Desktop keep locks on each side",
     "fakeowner": "bind mounts of Docker Desktop keep locks on each side",
@@ -259,5 +270,5 @@ def likely_cause(mounts: Iterable[Mount], *, locks: bool) -> str:
 def alternative(*, stale: bool) -> str:
     """Return the alternative, as half a sentence. `stale`: reads were stale; else the locks did not exclude."""
     if stale:
-        return "no lock service helps against stale reads: switch the caches off, or use another volume"
-    return 'use locks of redis, etcd or postgresql (laila.locks.connect("redis://…")), or another volume'
+        return "no lock service helps against stale reads: turn the caches off, or use another volume"
+    return 'use redis, etcd or postgresql locks (laila.locks.connect("redis://…")), or another volume'

@@ -3,9 +3,9 @@
 `flock` belongs to the open file. `fcntl` locks one byte for the process, and closing any descriptor of the file in that
 process releases it. So a process must not open a file with an `fcntl` lock twice.
 
-Run as a program of its own, with the standard library only, `locking.py DIRECTORY-DESCRIPTOR NAME HOW` is the holder
-that dies in the check: it takes a lock, prints "held" or the name of the error, and keeps the lock until it is killed,
-its input ends, or a minute is over.
+Run as a standalone program that needs only the standard library, `locking.py DIRECTORY-DESCRIPTOR NAME HOW` is the
+holder that dies in the check: it takes a lock, prints "held" or the name of the error, and keeps the lock until it is
+killed, its input ends, or a minute is over.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ def step_error(kind: str, message: str, reason: str = "") -> LailaError:
 
 
 class NodeLink(Closable):
-    """A node that carries out steps. `path`: the volume's path on that node, None: the same path as on the others."""
+    """A node that runs steps. `path`: the volume's path on that node, None: the same path as on the others."""
 
     name: str
     path: str | None = None
@@ -80,8 +80,8 @@ class NodeLink(Closable):
 class AgentNode(NodeLink):
     """A process with the protocol of `laila volume probe`, here or at the other end of docker, kubectl or ssh.
 
-    It runs in a session of its own, so that Ctrl-C reaches only the coordinator, which then ends it in order. Raises
-    BadConfig when the program cannot be started.
+    It runs in a session of its own, so that Ctrl-C reaches only the coordinator, which then shuts it down cleanly.
+    Raises BadConfig when the program cannot be started.
     """
 
     def __init__(self, argv: Sequence[str] = LOCAL, *, name: str = "", path: str | None = None) -> None:
@@ -102,14 +102,14 @@ class AgentNode(NodeLink):
             ) from None
         except PeerLost as gone:
             self._client.close(EXIT_TIMEOUT)  # waits for its exit code and for the rest of its stderr
-            ended = f"has ended with exit code {self._program.code()}"
+            ended = f"exited with code {self._program.code()}"
             raise PeerLost(f"the program of {self.name} {ended}{self.stderr_tail()}") from gone
         if answer["ok"] is True and isinstance(answer.get("answer"), dict):
             return dict(answer["answer"])
         error = answer.get("error")
         if not isinstance(error, dict) or not isinstance(error.get("message"), str):
             raise ProtocolError(
-                f"{self.name} answered neither a result nor an error; does it run another laila?"
+                f"{self.name} returned neither a result nor an error; does it run a different version of laila?"
             )
         raise step_error(str(error.get("kind")), error["message"], str(error.get("reason", "")))
 
@@ -120,14 +120,14 @@ class AgentNode(NodeLink):
                 return answer
         excerpt = (line + b"\n")[:100].decode("utf-8", "replace")
         raise ProtocolError(
-            f"{self.name} answered {excerpt!r}, which is no answer of `laila volume probe`; "
-            f"does it run that?{self.stderr_tail()}"
+            f"{self.name} answered {excerpt!r}, which is not a response from `laila volume probe`; "
+            f"is it running that command?{self.stderr_tail()}"
         )
 
     def stderr_tail(self) -> str:
         """Return the last lines of its stderr, in parentheses, for messages."""
         lines = self._channel.stderr()[-_MAX_STDERR:].strip().splitlines()
-        return f" (it says: {' / '.join(lines[-3:])})" if lines else ""
+        return f" (stderr: {' / '.join(lines[-3:])})" if lines else ""
 
     def close(self) -> None:
         self._client.close(EXIT_TIMEOUT)
@@ -176,16 +176,16 @@ class ParticipantSpec:
             if kind not in LAUNCHERS and split_address(node):
                 return cls(node, (), path)
         raise BadConfig(
-            f"--with {text!r} is no node; write {EXAMPLE}, with =/PATH behind it where its path differs"
+            f"--with {text!r} is not a node; use {EXAMPLE}, followed by =/PATH if its path differs"
         )
 
     @classmethod
     def _parse_command(cls, text: str) -> ParticipantSpec:
-        """Parse the command after `exec:`, and the path behind it."""
+        """Parse the command after `exec:`, and the path that follows it."""
         try:
             argv = shlex.split(text.removeprefix("exec:"))
         except ValueError as error:
-            raise BadConfig(f"--with {text!r} cannot be read as a command: {error}") from error
+            raise BadConfig(f"--with {text!r} cannot be parsed as a command: {error}") from error
         path = argv.pop()[1:] if argv and argv[-1].startswith("=/") else None
         if not argv:
             example = "exec:'kubectl exec -i pod -- laila volume probe'"

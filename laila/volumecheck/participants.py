@@ -22,7 +22,7 @@ from laila.volumecheck.nodes import NodeLink, unique_name
 from laila.volumecheck.steps import MAX_START, MAX_WAIT, boot_id
 
 STEP_GRACE = 15.0
-"""Seconds beyond its own limit that a step may take on a slow volume; after that its node counts as hanging."""
+"""Seconds beyond its own limit that a step may take on a slow volume; after that its node counts as hung."""
 RACE_LEAD_TIME = 0.1
 """Seconds between the request for a race and its start, in addition to the network delay."""
 _PINGS = 5
@@ -36,7 +36,7 @@ class NodeFailed(Exception):
 
     def __init__(self, name: str, error: LailaError) -> None:
         self.incompatible = isinstance(error, BadValue) and str(error).startswith("`do` is one of")
-        text = f"{error}; does it run the same laila?" if self.incompatible else str(error)
+        text = f"{error}; does it run the same version of laila?" if self.incompatible else str(error)
         named = text.startswith((f"{name} ", f"the program of {name} "))
         super().__init__(text if named else f"{name}: {text}")
         self.gone = isinstance(error, LinkError | DeadlineExceeded)
@@ -51,7 +51,8 @@ class StepAnswer(dict[str, Any]):
 
     def __missing__(self, field: str) -> Any:
         raise NodeFailed(
-            self._name, ProtocolError(f"its answer lacks {field!r}; does it run the same laila?")
+            self._name,
+            ProtocolError(f"its answer has no field {field!r}; does it run the same version of laila?"),
         )
 
 
@@ -122,7 +123,9 @@ class Participants:
         process = (str(hello["boot"]), str(hello["space"]), int(hello["pid"]))
         for member in self.members:
             if member.process == process:
-                raise BadValue(f"{link.name} and {member.name} are one process; name two nodes")
+                raise BadValue(
+                    f"{link.name} and {member.name} are the same process; name two different nodes"
+                )
         begun = self._send(link, {"do": "begin", "path": path, "probe": self._probe}, self._grace)
         mount = build(Mount, begun["mount"], "its answer", others=True, defaults=False)
         host, device = str(hello["host"]), int(begun["device"])
@@ -157,7 +160,7 @@ class Participants:
         began = [member.link for member in self.members]
         left = f"may have left {self._path}/.laila/probe-{self._probe}"
         if began and all(link in problems or link in self._gone for link in began):
-            return [f"the check {left}: no node was there to remove it"]
+            return [f"the check {left}: no node was available to remove it"]
         return [f"{link.name} {left}: {problems[link]}" for link in began if link in problems]
 
     # ---- requests ----
@@ -170,7 +173,7 @@ class Participants:
     def ask_all(self, steps: Sequence[Request], seconds: float = 0.0) -> list[StepAnswer]:
         """Return the answers to several steps, sent at the same time. Raises NodeFailed once all have answered.
 
-        With `seconds` it is a race: the steps start at one moment on all nodes, and last so long.
+        With `seconds` it is a race: the steps start at one moment on all nodes, and last that long.
         """
         if seconds:
             lead = RACE_LEAD_TIME + min(4 * max(member.uncertainty for member, _, _ in steps), MAX_START / 2)

@@ -42,7 +42,7 @@ def open_volume(path: str, roots: Sequence[Path] | None = None) -> int:
     a path that is not absolute, StorageError.
     """
     if not path.startswith("/") or "\0" in path:
-        raise BadValue(f"{path[:200]!r} is no absolute path; give the volume's path on that node")
+        raise BadValue(f"{path[:200]!r} is not an absolute path; use the volume's path on that node")
     with reported(f"use the directory {path}"):
         volume = os.open(path, _DIRECTORY)
     if roots is not None:
@@ -103,7 +103,7 @@ class ProbeDirectory:
 
     def __init__(self, path: str, probe: str, roots: Sequence[Path] | None = None) -> None:
         if not _PROBE.fullmatch(probe):
-            raise BadValue("a check is named by 16 hexadecimal digits")
+            raise BadValue("the id of a check must be 16 hexadecimal digits")
         self.path = path
         self._name = f"probe-{probe}"
         with closing(open_volume(path, roots)) as volume, reported(f"write in {path}"):
@@ -118,7 +118,7 @@ class ProbeDirectory:
     def open(self, name: str, flags: int) -> int:
         """Open one of the check's files and return its descriptor. Raises BadValue, OSError."""
         if not _NAME.fullmatch(name):
-            raise BadValue(f"{name[:80]!r} is no name for a file of a check")
+            raise BadValue(f"{name[:80]!r} is not a valid file name for a check")
         flags |= os.O_NOFOLLOW | os.O_CLOEXEC
         if not flags & os.O_CREAT or flags & os.O_EXCL:
             return os.open(name, flags, 0o666, dir_fd=self.directory)
@@ -187,7 +187,7 @@ def version_bytes(version: int) -> bytes:
 
 
 def version_of(data: bytes) -> int | None:
-    """Return the version, or None for bytes that are no complete version."""
+    """Return the version, or None for bytes that are not a complete version."""
     head = data[:12]
     return int(head) if head.isdigit() and data == version_bytes(int(head)) else None
 
@@ -208,5 +208,5 @@ def _remove(laila: int, name: str) -> None:
                 raise
             time.sleep(0.1 * attempt)
     raise StorageError(
-        f"the directory {name} of a check does not become empty; remove it", reason="ENOTEMPTY"
+        f"the directory {name} of a check could not be emptied; remove it by hand", reason="ENOTEMPTY"
     )

@@ -5,7 +5,7 @@
 "StorageError", "message": …, "reason": "ENOSPC"}}`. The program writes only answers and does one step at a time. When
 its input ends, or it gets SIGTERM or SIGHUP, it releases every lock and removes the files of its check.
 
-The service lets a peer carry out steps only on the volumes that the node offers. The caller is an authenticated peer,
+The service lets a peer run steps only on the volumes that the node offers. The caller is an authenticated peer,
 but can access only `<volume>/.laila/probe-*`: see probe_directory.py. A check belongs to the peer that began it.
 Abandoned checks are ended when the next one begins, or with the node.
 """
@@ -73,9 +73,9 @@ def _parse_request(line: bytes) -> dict[str, Any]:
     try:
         request = json.loads(line)
     except (ValueError, RecursionError) as error:
-        raise BadValue(f"a line is no JSON: {error}") from error
+        raise BadValue(f"a line is not valid JSON: {error}") from error
     if not isinstance(request, dict) or not isinstance(request.get("step"), dict):
-        raise BadValue('a line is an object like {"id": 1, "step": {"do": "hello"}}')
+        raise BadValue('a line must be an object like {"id": 1, "step": {"do": "hello"}}')
     return request
 
 
@@ -94,7 +94,7 @@ STEP_LOCK_TIMEOUT = 10.0
 
 @dataclass(slots=True)
 class _Check:
-    """One peer's check. Its steps are carried out one at a time."""
+    """One peer's check. Its steps run one at a time."""
 
     runner: StepRunner
     last: float
@@ -111,7 +111,7 @@ class VolumeService:
         self._closed = False
 
     def __call__(self, caller: Caller, step: dict[str, Any], buffers: Sequence[Any] = ()) -> dict[str, Any]:
-        """Carry out one step. Raises Denied, BadValue, Busy, StorageError."""
+        """Run one step. Raises Denied, BadValue, Busy, StorageError."""
         peer = (caller.node_id, caller.origin[0] if caller.origin is not None else "")
         if step.get("do") in ("hello", "time", "keep"):  # these need no check
             return StepRunner(roots=self._roots).run(step)
@@ -119,9 +119,9 @@ class VolumeService:
         if check is None:
             if step.get("do") in ("end", "remove"):
                 return {}  # its check never began
-            raise BadValue("no check of this peer is under way here; the first step is `begin`")
+            raise BadValue("no check of this peer is in progress here; the first step is `begin`")
         if not check.busy.acquire(timeout=STEP_LOCK_TIMEOUT):
-            raise Busy("another step of this check is still being carried out; ask again later")
+            raise Busy("another step of this check is still running; try again later")
         try:
             check.last = time.monotonic()
             return check.runner.run(step)
@@ -145,7 +145,7 @@ class VolumeService:
         now = time.monotonic()
         with self._lock:
             if self._closed:
-                raise Busy("this node is stopping; ask another")
+                raise Busy("this node is shutting down; use another one")
             stale = {
                 key: check
                 for key, check in self._checks.items()
@@ -154,7 +154,7 @@ class VolumeService:
             for key in stale:
                 del self._checks[key]
             if len(self._checks) >= MAX_CHECKS:
-                raise Busy(f"{MAX_CHECKS} checks of volumes are under way here already; try again later")
+                raise Busy(f"{MAX_CHECKS} volume checks are already in progress here; try again later")
             check = self._checks[peer] = _Check(StepRunner(roots=self._roots), now)
         for abandoned in stale.values():
             _end(abandoned)

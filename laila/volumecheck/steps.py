@@ -1,8 +1,8 @@
-"""The steps that one node carries out in a check: each is a small operation on the volume.
+"""The steps that one node runs in a check: each is a small operation on the volume.
 
-A step is a table with `do` and its arguments; its answer is a table. An expected refusal of the volume (of a lock, of a
-link) is part of the answer, by its errno name; other errors are raised. Every step that waits is limited by MAX_WAIT.
-`begin` comes first, `end` and `remove` last; all steps in between use only the directory of that one check.
+A step is a dict with `do` and its arguments, and its answer is a dict too. An expected refusal of the volume (of a
+lock, of a link) is part of the answer, by its errno name; other errors are raised. Every step that waits is limited by
+MAX_WAIT. `begin` comes first, `end` and `remove` last; all steps in between use only the directory of that one check.
 
 Times are this node's CLOCK_MONOTONIC, which the coordinator converts to its own. Steps with `start` are races: several
 nodes begin them at one moment and end them `seconds` later, even if the volume is slow; then there are fewer rounds.
@@ -79,7 +79,7 @@ def _choice(*allowed: str) -> Kind:
     return f"one of {', '.join(allowed)}", lambda value: value in allowed
 
 
-_TEXT: Kind = "a text", lambda value: isinstance(value, str) and len(value) <= 1 << 16
+_TEXT: Kind = "a string", lambda value: isinstance(value, str) and len(value) <= 1 << 16
 ARGUMENTS: Mapping[str, Kind] = {
     **dict.fromkeys(("path", "probe", "file", "lock", "text"), _TEXT),
     "how": _choice(*METHODS),
@@ -96,7 +96,7 @@ ARGUMENTS: Mapping[str, Kind] = {
 
 
 class StepRunner:
-    """Carries out the steps of one check at a time. Not thread-safe. Close it. `roots`: all that a peer may use."""
+    """Runs the steps of one check at a time, only below `roots` if given. Not thread-safe. Must be closed."""
 
     def __init__(self, *, roots: Sequence[Path] | None = None) -> None:
         self._roots = roots
@@ -105,7 +105,7 @@ class StepRunner:
         """How each lock that is held here is released, by file."""
 
     def run(self, step: Mapping[str, Any]) -> Answer:
-        """Do one step. Raises BadValue for an invalid step, StorageError when the volume fails, Denied."""
+        """Run one step. Raises BadValue for an invalid step, StorageError when the volume fails, Denied."""
         action = STEPS.get(str(step.get("do")))
         if action is None:
             raise BadValue(f"`do` is one of {', '.join(STEPS)}, not {str(step.get('do'))[:80]!r}")
@@ -119,9 +119,7 @@ class StepRunner:
             kind, accepts = ARGUMENTS[name]
             if not accepts(value):
                 raise BadValue(f"the step {step['do']!r} needs `{name}`, {kind}")
-        with reported(
-            f"carry out the step {step['do']!r} in {self._files.path if self._files else 'no volume'}"
-        ):
+        with reported(f"run the step {step['do']!r} in {self._files.path if self._files else 'no volume'}"):
             return action(self, **arguments)
 
     @property
@@ -164,7 +162,7 @@ class StepRunner:
     def begin(self, path: str, probe: str) -> Answer:
         """Create or open the directory of the check at `path`. Answers the mount."""
         if self._files is not None:
-            raise BadValue("a check is under way here; `end` and `remove` come before another")
+            raise BadValue("a check is in progress here; send `end` and `remove` before starting another")
         self._files = ProbeDirectory(path, probe, self._roots)
         mount = mount_of(path)
         about = asdict(mount) | {"options": list(mount.options)}
@@ -185,7 +183,9 @@ class StepRunner:
     def keep(self, path: str, verdict: object) -> Answer:
         """Store a verdict on the volume at `path`."""
         if self._roots is not None:
-            raise BadValue("no verdict is kept over peering; run `laila volume check` on a node itself")
+            raise BadValue(
+                "a verdict cannot be stored over peering; run `laila volume check` on a node itself"
+            )
         return {"at": str(keep(path, VolumeVerdict.from_dict(verdict)))}
 
     # ---- steps: one file, one lock ----
@@ -269,7 +269,7 @@ class StepRunner:
     def _require_free(self, file: str) -> None:
         if file in self._held:
             # opening and closing the file would release an fcntl lock
-            raise BadValue(f"{file} is locked here already")
+            raise BadValue(f"{file} is already locked here")
 
     @contextlib.contextmanager
     def _locked(self, lock: str, how: str) -> Iterator[None]:
@@ -370,7 +370,7 @@ class StepRunner:
     def look(
         self, file: str, seconds: float, version: int = UNREACHABLE_VERSION, start: object = None
     ) -> Answer:
-        """Open the file again and again, until it has at least `version` or the time is over.
+        """Open the file repeatedly, until it has at least `version` or the time is over.
 
         Answers the `first` version that was seen and the last one (`seen`, None when that read failed), how many
         `versions` there were, the `seconds` it took, the number of reads (`looks`), how many of them were `torn`, found
@@ -420,7 +420,7 @@ def boot_id() -> str:
 
 
 def parse_counter(text: object) -> int | None:
-    """Return the number in the counter; None for a text that is none."""
+    """Return the number in the counter; None if the text is not a counter."""
     return int(text) if isinstance(text, str) and len(text) == COUNTER_WIDTH and text.isdigit() else None
 
 
@@ -439,7 +439,9 @@ def _await_start(start: Any) -> float:
     if start is None:
         return now
     if isinstance(start, bool) or not isinstance(start, int | float) or not start <= now + MAX_START:
-        raise BadValue(f"`start` is a time of this node's monotonic clock, at most {MAX_START:g} s ahead")
+        raise BadValue(
+            f"`start` must be a time on this node's monotonic clock, at most {MAX_START:g} s ahead"
+        )
     _sleep_until(start)
     return max(float(start), now)
 

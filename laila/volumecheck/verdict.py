@@ -44,8 +44,11 @@ _OUTCOMES = (OK, BAD, NOTE, "unknown")
 class Evidence:
     """One result of a check.
 
-    `check`: the name of the trial, such as "flock"; `outcome`: "ok", "bad" (makes the volume UNSAFE), "unknown" (no
-    clear result) or "note"; `text`: what was done and seen; `numbers`: the same for machines.
+    Attributes:
+        check: The name of the trial, such as "flock".
+        outcome: "ok", "bad" (which makes the volume UNSAFE), "unknown" (inconclusive) or "note".
+        text: What was done and observed.
+        numbers: The measurements, for programs.
     """
 
     check: str
@@ -55,7 +58,9 @@ class Evidence:
 
     def __post_init__(self) -> None:
         if self.outcome not in _OUTCOMES:
-            raise BadValue(f"the outcome of a check is one of {', '.join(_OUTCOMES)}, not {self.outcome!r}")
+            raise BadValue(
+                f"the outcome of a check must be one of {', '.join(_OUTCOMES)}, not {self.outcome!r}"
+            )
 
 
 def exclusion_checks(how: str) -> set[str]:
@@ -73,11 +78,17 @@ def shows_stale(evidence: Iterable[Evidence]) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class VolumeVerdict:
-    """The result of a check of a volume, or of its kind of file system alone.
+    """The result of checking a volume, or of judging it by its file system type alone.
 
-    `answer`: "SAFE", "UNSAFE" or "UNKNOWN"; `reason`: one sentence, with an alternative; `mount`: the first node's;
-    `mounts`: those of all nodes; `nodes`: their names; `at`: the time, in seconds since the epoch; `one_kernel`: all
-    nodes used one kernel.
+    Attributes:
+        answer: "SAFE", "UNSAFE" or "UNKNOWN".
+        reason: One sentence that explains the answer and suggests a remedy.
+        evidence: The results of the trials.
+        mount: The first node's mount.
+        nodes: The names of the nodes.
+        at: The time of the check, in seconds since the epoch.
+        one_kernel: Whether all nodes ran on one kernel.
+        mounts: The mounts of all nodes.
     """
 
     answer: str
@@ -91,11 +102,11 @@ class VolumeVerdict:
 
     def __post_init__(self) -> None:
         if self.answer not in _ANSWERS:
-            raise BadValue(f"a verdict is one of {', '.join(_ANSWERS)}, not {self.answer!r}")
+            raise BadValue(f"a verdict must be one of {', '.join(_ANSWERS)}, not {self.answer!r}")
 
     @property
     def stale(self) -> bool:
-        """Whether a node read something else than another had written: locks do not help against that."""
+        """Whether a node read something other than what another had written: locks do not help against that."""
         return shows_stale(self.evidence)
 
     def applies_to(self, mount: Mount) -> bool:
@@ -120,7 +131,7 @@ def keep(path: str | os.PathLike[str], verdict: VolumeVerdict) -> Path:
     data = json.dumps(verdict.to_dict(), ensure_ascii=False, indent=1).encode("utf-8", "replace")
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     parent = open_volume(str(Path(path).absolute()))
-    with closing(parent), reported(f"keep the verdict at {path}/{LAILA}/{FILE}"):
+    with closing(parent), reported(f"store the verdict at {path}/{LAILA}/{FILE}"):
         with closing(open_laila(parent, make=True)) as laila:
             write_and_rename(os.open(temporary, flags, 0o644, dir_fd=laila), temporary, FILE, laila, data)
             sync_directory_entries(laila)
@@ -142,7 +153,7 @@ def assess(path: str | os.PathLike[str]) -> VolumeVerdict:
         reason = f"{mount.fstype}{layer}: {ONE_KERNEL}"
         return VolumeVerdict(SAFE, reason, (), mount, at=time.time(), one_kernel=True)
     reason = (
-        f"{mount.fstype} may lock or not{f' ({why_not})' if why_not else ''}; "
+        f"{mount.fstype} may or may not support locks{f' ({why_not})' if why_not else ''}; "
         f"run `laila volume check {os.fspath(path)} --with NODE` from two nodes"
     )
     return VolumeVerdict(UNKNOWN, reason, (), mount, at=time.time())
@@ -152,7 +163,7 @@ def find_verdict(path: str | os.PathLike[str]) -> tuple[VolumeVerdict | None, st
     """Return the stored verdict about the mount of `path`, or None and the reason why an existing file does not count.
 
     The file is searched at `path` and then upwards to the mount point. Above `path` a file counts only if it belongs to
-    root, to this user or to the owner of its directory. Raises StorageError when the mount cannot be found out.
+    root, to this user or to the owner of its directory. Raises StorageError when the mount cannot be determined.
     """
     mount = mount_of(path)
     start, why_not = Path(path).resolve(), ""
@@ -164,13 +175,13 @@ def find_verdict(path: str | os.PathLike[str]) -> tuple[VolumeVerdict | None, st
         except FileNotFoundError:
             continue
         except (OSError, ValueError, RecursionError) as error:
-            why_not = f"{parent / LAILA / FILE} does not count: {error}"
+            why_not = f"{parent / LAILA / FILE} is ignored: {error}"
             continue
         if mount_of(parent).point != mount.point:
             break
         if verdict.applies_to(mount):
             return verdict, ""
-        why_not = f"{parent / LAILA / FILE} is about another mount: {verdict.mount}, while this is {mount}"
+        why_not = f"{parent / LAILA / FILE} describes another mount: {verdict.mount}, while this is {mount}"
     return None, why_not
 
 

@@ -76,7 +76,7 @@ def _race_durations(seconds: float, enough: Callable[[], bool]) -> Iterator[floa
 
 @dataclass(frozen=True, slots=True)
 class _Lock:
-    """The lock on one file. `check` and `numbers`: for evidence that the volume is unfit."""
+    """The lock on one file. `check` and `numbers`: for evidence that the volume is unsafe."""
 
     group: Participants
     how: str
@@ -90,7 +90,7 @@ class _Lock:
         """
         answer = self.group.ask(member, "lock", file=self.file, how=self.how, mode=mode, wait=wait)
         if answer["error"]:
-            raise self.unsafe(f"{member} cannot lock by {self.how}: {answer['error']}")
+            raise self.unsafe(f"{member} cannot lock with {self.how}: {answer['error']}")
         return float(answer["seconds"]) if answer["held"] else None
 
     def must_acquire(self, member: Participant, mode: str = EXCLUSIVE) -> None:
@@ -152,7 +152,7 @@ def _check_shared(lock: _Lock) -> Evidence:
     lock.release(holder, *others)
     if not denied:
         return Evidence(lock.how, OK, f"all {len(others) + 1} nodes held a shared {lock.how} lock together")
-    text = f"shared {lock.how} locks exclude each other ({', '.join(denied)} got none beside {holder}): readers wait"
+    text = f"shared {lock.how} locks exclude each other ({', '.join(denied)} and {holder}): readers wait"
     return Evidence(lock.how, NOTE, text, {"denied": len(denied)})
 
 
@@ -164,7 +164,7 @@ def killed_holder_trial(group: Participants, how: str, seconds: float) -> Iterat
         lock = _Lock(group, how, file, name, {})
         answer = group.ask(holder, "hold", file=file, how=how)
         if not answer["held"]:
-            raise lock.unsafe(f"a process of {holder} cannot lock by {how}: {answer['error']}")
+            raise lock.unsafe(f"a process of {holder} cannot lock with {how}: {answer['error']}")
         if lock.acquire(other) is not None:
             raise lock.unsafe(f"{other} got the {how} lock while a process of {holder} held it")
         group.ask(holder, "unlock", file=file)
@@ -183,7 +183,9 @@ def killed_holder_trial(group: Participants, how: str, seconds: float) -> Iterat
 
 
 class HeldSpan(NamedTuple):
-    """One hold of the lock: from `entered` to `left`, each known up to `uncertainty`; `number` is the count that it wrote."""
+    """One hold of the lock: from `entered` to `left`, each known up to `uncertainty`; `number` is the count that it
+    wrote.
+    """
 
     node: str
     entered: float
@@ -193,7 +195,7 @@ class HeldSpan(NamedTuple):
 
 
 def overlaps(holds: Sequence[HeldSpan]) -> list[tuple[float, HeldSpan, HeldSpan]]:
-    """Return for each hold its longest overlap with an earlier one of another node: at least so many seconds."""
+    """Return for each hold its longest overlap with an earlier one of another node, as a lower bound in seconds."""
     found = []
     open_holds: list[HeldSpan] = []
     for hold in sorted(holds, key=lambda hold: hold.entered - hold.uncertainty):
@@ -265,8 +267,8 @@ def contention_trial(group: Participants, how: str, seconds: float) -> Iterator[
 def judge_holds(
     how: str, holds: list[HeldSpan], per_node: Mapping[str, int], refused: int, rubbish: int, lost_count: int
 ) -> Iterator[Evidence]:
-    """Judge the holds of all nodes. `per_node`: holds by node; `refused`: tries that met another holder; `rubbish`: reads
-    without a number; `lost_count`: counts that were lost.
+    """Judge the holds of all nodes. `per_node`: holds by node; `refused`: tries that met another holder; `rubbish`:
+    reads without a number; `lost_count`: counts that were lost.
     """
     share = ", ".join(f"{name} {count}" for name, count in per_node.items())
     rounds = f"{len(holds)} holds ({share})"
@@ -287,11 +289,14 @@ def judge_holds(
         )
     elif min(per_node.values()) < MIN_HOLDS or (not refused and len(holds) < CONTENDED):
         outcome = "unknown"
-        text = f"too few holds to tell anything ({share}); a slow volume needs a longer --time"
+        text = f"too few holds to be conclusive ({share}); a slow volume needs a longer --time"
     elif not refused:
-        outcome, text = BAD, f"{rounds} and no node was ever refused: there must be contention, and was none"
+        outcome, text = (
+            BAD,
+            f"{rounds} and no node was ever refused: contention was expected, but there was none",
+        )
     else:
-        outcome, text = OK, f"{rounds}, {refused} tries refused, no two holds overlap"
+        outcome, text = OK, f"{rounds}, {refused} attempts refused, no two holds overlap"
     yield Evidence(f"{how} hammer", outcome, text, numbers)
     if lost_count or rubbish:
         why = "" if found else ": the lock excludes, but nodes read stale bytes under it"
@@ -301,7 +306,7 @@ def judge_holds(
             f"{lost_count} of {len(holds)} counts under the {how} lock were lost{unread}{why}",
         )
     else:
-        outcome, text = OK, f"all {len(holds)} counts under the {how} lock are there"
+        outcome, text = OK, f"all {len(holds)} counts under the {how} lock were kept"
     yield Evidence(f"{how} counter", outcome, text, numbers)
 
 
@@ -341,8 +346,8 @@ def visibility_trial(group: Participants, kind: str, seconds: float) -> Iterator
         for other, answer in zip(others, answers, strict=True):
             if answer["text"] != arguments["text"]:
                 text = (
-                    f"{other} does not see the writes of {member}, for {VISIBILITY_TIMEOUT:g} s: these are two directories, "
-                    "or the volume does not pass changes on"
+                    f"{other} does not see the writes of {member}, for {VISIBILITY_TIMEOUT:g} s: these are two "
+                    "directories, or the volume does not pass changes on"
                 )
                 raise UnsafeEvidence(ONE_VOLUME, text)
             slowest = max(slowest, float(answer["seconds"]))
@@ -374,7 +379,7 @@ def clock_trial(group: Participants, kind: str, seconds: float) -> Iterator[Evid
 
 def creation_race_trial(group: Participants, name: str, seconds: float) -> Iterator[Evidence]:
     """Let all nodes create the same names at the same moments: exactly one must create each."""
-    group.progress(f"{name}: all nodes make the same names for {seconds:.1f} s")
+    group.progress(f"{name}: all nodes create the same names for {seconds:.1f} s")
     kind = "link" if name == "link" else "create"
     numbers = {"rounds": 0, "doubles": 0, "nobody": 0}
     won, errors = Counter[str](), Counter[str]()
@@ -395,10 +400,10 @@ def creation_race_trial(group: Participants, name: str, seconds: float) -> Itera
             break
     rounds, doubles, nobody = numbers.values()
     if doubles:
-        text = f"{name}: two nodes made the same name in {doubles} of {rounds} rounds"
+        text = f"{name}: two nodes created the same name in {doubles} of {rounds} rounds"
         yield Evidence(name, BAD, text, numbers)
     elif errors and set(errors) <= _UNSUPPORTED and name == "link" and not won.total():
-        yield Evidence(name, NOTE, f"the volume makes no hard links ({', '.join(sorted(errors))})")
+        yield Evidence(name, NOTE, f"the volume does not support hard links ({', '.join(sorted(errors))})")
     elif errors:
         yield Evidence(name, "unknown", f"{name} failed with {', '.join(sorted(errors))}")
     elif rounds < MIN_RACE_ROUNDS:
@@ -431,7 +436,10 @@ def rename_trial(group: Participants, kind: str, seconds: float) -> Iterator[Evi
             slowest = max(slowest, float(seen["seconds"]))
             stale += seen["first"] != version or bool(seen["torn"])
             if seen["seen"] != version:
-                text = f"{other} still saw version {seen['seen']} {VISIBILITY_TIMEOUT:g} s after {writer} had renamed {version} in"
+                text = (
+                    f"{other} still saw version {seen['seen']} {VISIBILITY_TIMEOUT:g} s after {writer} "
+                    f"had published version {version}"
+                )
                 raise UnsafeEvidence("rename", text, {"rounds": version, "stale": stale})
     text = f"the next open showed the new version after each of {version} renames"
     if stale:
@@ -465,9 +473,9 @@ def _replace_continuously(group: Participants, version: int, seconds: float) -> 
     elif total["back"]:
         outcome, text = BAD, f"an older version came after a newer one {total['back']} times ({did})"
     elif longest > VISIBILITY_TIMEOUT:
-        outcome, text = BAD, f"a file that was replaced was gone for {longest:.1f} s ({did})"
+        outcome, text = BAD, f"a file that was replaced was missing for {longest:.1f} s ({did})"
     elif total["versions"] < MIN_VERSIONS:
-        outcome, text = "unknown", f"too few versions were seen to tell anything ({did})"
+        outcome, text = "unknown", f"too few versions were seen to be conclusive ({did})"
     else:
         away = f"; {total['gone']} of them found no file, for up to {longest * 1000:.1f} ms"
         outcome, text = OK, f"no read was torn or went back ({did}{away if total['gone'] else ''})"

@@ -213,7 +213,7 @@ def test_the_trust_set(me: Identity, stranger: Identity) -> None:
     for wrong in ("zz", b"short", "ab" * 31, 3):
         with pytest.raises(BadValue):
             TrustSet([wrong])  # type: ignore[list-item]  # on purpose
-    with pytest.raises(BadValue, match="brackets"):
+    with pytest.raises(BadValue, match="in a list"):
         TrustSet("ab" * 32)
 
 

@@ -129,7 +129,7 @@ def test_another_user_verifies_but_neither_reads_nor_adds_a_second_key(
             lambda: loaded.add_text("more", encrypt=None if private else True),
             lambda: loaded.unlock(new_secret()),
         ):
-            with pytest.raises(Denied, match=r"a\.maif is encrypted with another key.*unlock\(secret\)"):
+            with pytest.raises(Denied, match=r"a\.maif is not encrypted with the key.*unlock\(secret\)"):
                 call()
         assert [(item["type"], item["text"]) for item in loaded.get_content_list(decrypt=False)] == [
             ("encrypted", "")
@@ -156,7 +156,7 @@ def test_a_changed_ciphertext_is_found_also_under_a_new_signature() -> None:
     for changed in (b"", data[:20], data[:-1], *flipped):
         forged = create_maif("agent")
         forged.add_binary(changed, metadata=item["metadata"])
-        with pytest.raises(ArtifactCorrupt, match="changed after its encryption"):
+        with pytest.raises(ArtifactCorrupt, match="changed after it was encrypted"):
             forged.get_content_list()
 
 

@@ -558,7 +558,7 @@ def test_white_space_around_the_provenance_is_a_finding(tmp_path: Path, me: Iden
         (b'"chain_position": 1', b'"chain_position": 1' + b"0" * 400),
         (b'"chain_position": 1', b'"chain_position": NaN'),
     ],
-    ids=["half a character", "deep", "twice", "huge", "nan"],
+    ids=["lone surrogate", "deep", "twice", "huge", "nan"],
 )
 def test_strange_json_in_the_provenance_is_a_finding(me: Identity, old: bytes, new: bytes) -> None:
     data = forge(me)
@@ -652,7 +652,7 @@ def test_an_empty_or_weak_secret_is_no_authority() -> None:
 
 @pytest.mark.parametrize("name", ["", ".", "/", "a\0b"])
 def test_a_path_that_names_no_file(name: str, me: Identity) -> None:
-    with pytest.raises(BadValue, match="names no file"):
+    with pytest.raises(BadValue, match="does not name a file"):
         create_maif("a").save(name, key=me)
 
 

@@ -68,15 +68,15 @@ def test_what_is_refused_says_what_to_do_and_adds_nothing() -> None:
     artifact = create_maif()
     for call, advice in (
         (lambda: artifact.add_text("x", anonymize=True), "remove personal data"),
-        (lambda: artifact.add_multimodal({"text": "x"}, use_acam=True), "leave it out"),
+        (lambda: artifact.add_multimodal({"text": "x"}, use_acam=True), "omit it"),
         (lambda: artifact.add_text(text="x", content="y"), "only one of them"),
-        (lambda: artifact.add_text("x", "title", True), "options by name"),
-        (lambda: artifact.add_text("x", {"a": 1}, {"b": 2}), "a title is text"),
+        (lambda: artifact.add_text("x", "title", True), "options by keyword"),
+        (lambda: artifact.add_text("x", {"a": 1}, {"b": 2}), "a title must be a string"),
         (lambda: artifact.add_multimodal("x"), "takes a map"),
-        (lambda: artifact.add_image(b"no image", extract_metadata=True), "leave out extract_metadata"),
+        (lambda: artifact.add_image(b"no image", extract_metadata=True), "omit extract_metadata"),
         (lambda: setattr(artifact, "name", "x"), r"name_as\('x'"),
         (lambda: quick_text_maif("x", "a.maif", "who"), "title= or agent_id="),
-        (lambda: create_maif("a.maif", texts="x"), "in brackets"),
+        (lambda: create_maif("a.maif", texts="x"), "in a list"),
     ):
         with pytest.raises(BadValue, match=advice):
             call()
@@ -145,7 +145,7 @@ def test_extraction_is_off_by_default_and_can_be_overruled() -> None:
     assert overruled == {"format": "PNG", "mime_type": "image/png", "width": 1, "height": 32}
     with pytest.raises(FileNotFoundError):
         artifact.add_video("absent.mp4")
-    with pytest.raises(BadValue, match="no regular file"):
+    with pytest.raises(BadValue, match="not a regular file"):
         artifact.add_video(str(MEDIA))
 
 
@@ -156,7 +156,7 @@ def test_extraction_refuses_other_formats_and_names_its_extra(monkeypatch: pytes
     Image.new("RGB", (2, 2)).save(other, "PPM")  # both libraries could read it
     for add, module in ((artifact.add_image, "PIL.Image"), (artifact.add_video, "av")):
         for data in (other.getvalue(), b"", MP4.read_bytes()[:40]):
-            with pytest.raises(BadValue, match="leave out extract_metadata"):
+            with pytest.raises(BadValue, match="omit extract_metadata"):
                 add(data, extract_metadata=True)
         monkeypatch.setitem(sys.modules, module, None)
         with pytest.raises(BadConfig, match=r"laila-kit\[media\]"):

@@ -86,7 +86,7 @@ def test_the_signer_cannot_be_renamed() -> None:
     data[-36:-4] = hashlib.sha256(data[:-48]).digest()
     assert struct.unpack(">Q", data[-44:-36]) == (len(data),)
     findings = Artifact.from_bytes(data).check()
-    assert ["another than the signer" in finding.what for finding in findings] == [True]
+    assert ["not made by the signer" in finding.what for finding in findings] == [True]
 
 
 def test_the_command_says_what_is_unusual(capsys: pytest.CaptureFixture[str]) -> None:

@@ -429,7 +429,7 @@ class TestPlaces:
         with FlockService(tmp_path / "x" / "y") as service:
             service.lock("a").acquire(0).release()
         with FlockService(tmp_path / "z", create=False) as service:
-            with pytest.raises(LockUnavailable, match="is not there"):
+            with pytest.raises(LockUnavailable, match="does not exist"):
                 service.lock("a").acquire(0)
             assert service.lock("a").holder() is None
             (tmp_path / "z").mkdir()
@@ -437,7 +437,7 @@ class TestPlaces:
         (tmp_path / "file").touch()
         with (
             FlockService(tmp_path / "file" / "sub") as service,
-            pytest.raises(LockUnavailable, match="not there"),
+            pytest.raises(LockUnavailable, match="does not exist"),
         ):
             service.lock("a").acquire(0)
 
@@ -447,7 +447,7 @@ class TestPlaces:
         with lock.acquire(0) as hold:
             place.rename(place.with_name("away"))
             assert hold.lost
-        with pytest.raises(LockUnavailable, match="not there"):
+        with pytest.raises(LockUnavailable, match="does not exist"):
             lock.acquire(0)
         place.with_name("away").rename(place)
         lock.acquire(0).release()
@@ -461,8 +461,8 @@ class TestPlaces:
                 directory.chmod(0o755)
         report = json.loads(run(AS_STRANGER, place, strange=True))
         assert report["shared"] == "held, not lost"
-        assert "read-only here (EACCES)" in report["exclusive"]
-        assert "read-only here (EACCES)" in report["new"]
+        assert "read-only for this process (EACCES)" in report["exclusive"]
+        assert "read-only for this process (EACCES)" in report["new"]
 
     def test_on_a_read_only_mount(
         self, service: FlockService, place: Path, read_only_view: Callable[[Path], Path]
@@ -476,9 +476,9 @@ class TestPlaces:
             with service.lock("a").acquire(0):
                 assert there.lock("a").try_acquire(shared=True) is None
                 assert there.lock("a").holder() is not None
-            with pytest.raises(LockUnavailable, match=r"read-only here \(EROFS\)"):
+            with pytest.raises(LockUnavailable, match=r"read-only for this process \(EROFS\)"):
                 there.lock("a").acquire(0)
-            with pytest.raises(LockUnavailable, match=r"read-only here \(EROFS\)"):
+            with pytest.raises(LockUnavailable, match=r"read-only for this process \(EROFS\)"):
                 there.lock("new").acquire(0, shared=True)
             (place / "naive.lock").touch()
             with there.lock("naive").shared(0) as hold:

@@ -121,7 +121,7 @@ class TestKubernetesLock(LeasedLock):
     def at_port(self, server: Any, port: int) -> str:
         return str(server.as_user(PASSWORD, port))
 
-    refusal = "does not know this user"
+    refusal = "did not authenticate this user"
 
     def protected(self) -> tuple[Any, str, str]:
         server = started(self.server_class)

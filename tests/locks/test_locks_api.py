@@ -205,12 +205,12 @@ def test_the_kernels_list_is_read() -> None:
 @pytest.mark.parametrize(
     ("number", "says"),
     [
-        (errno.EROFS, "read-only here"),
-        (errno.EACCES, "read-only here"),
+        (errno.EROFS, "read-only for this process"),
+        (errno.EACCES, "read-only for this process"),
         (errno.ENOLCK, "redis://, etcd:// or postgresql://"),
-        (errno.ENOSYS, "no flock"),
-        (errno.EOPNOTSUPP, "no flock"),
-        (errno.ENOENT, "not there"),
+        (errno.ENOSYS, "does not support flock"),
+        (errno.EOPNOTSUPP, "does not support flock"),
+        (errno.ENOENT, "does not exist"),
         (errno.ENOSPC, "full"),
         (errno.EDQUOT, "full"),
         (errno.ESTALE, "ESTALE"),

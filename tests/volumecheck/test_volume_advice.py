@@ -53,7 +53,7 @@ def test_what_may_serve_stale_bytes(fstype: str, options: tuple[str, ...], words
 
 def test_a_lock_service_is_no_help_against_stale_reads() -> None:
     """It is named where it helps, and where it does not, that is said."""
-    assert "use locks of redis, etcd or postgresql" in alternative(stale=False)
+    assert "use redis, etcd or postgresql locks" in alternative(stale=False)
     assert "no lock service helps" in alternative(stale=True)
 
 

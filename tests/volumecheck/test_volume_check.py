@@ -112,25 +112,25 @@ def test_one_process_twice_is_no_second_node(tmp_path: Path) -> None:
     link = AgentNode(name="n1")
     verdict = checked(tmp_path, [link, link])
     assert verdict.answer == "UNKNOWN"
-    assert "one process" in verdict.reason
+    assert "the same process" in verdict.reason
 
 
 LOCKS = {
     f"{how}{what}" for how in ("flock", "fcntl") for what in ("", " hammer", " counter", " holder killed")
 }
 MUTANTS = {
-    "no_lock": (LOCKS, "got the exclusive flock lock while n1 held the exclusive one; use locks of redis"),
+    "no_lock": (LOCKS, "got the exclusive flock lock while n1 held the exclusive one; use redis"),
     "no_flock": ({name for name in LOCKS if name.startswith("flock")}, "n2 got the exclusive flock lock"),
     "refuse_locks": (
         {"flock", "fcntl", "flock holder killed", "fcntl holder killed"},
-        "n1 cannot lock by flock: ENOLCK; use locks of redis, etcd or postgresql",
+        "n1 cannot lock with flock: ENOLCK; use redis, etcd or postgresql locks",
     ),
     "leaky_lock": ({"flock hammer"}, "two nodes held one flock lock at the same time"),
     "stale_read": (
         {"flock counter", "fcntl counter", "flock read-after-write", "fcntl read-after-write", "rename"},
         "the lock excludes, but nodes read stale bytes under it; no lock service helps",
     ),
-    "open_anyway": ({"O_EXCL"}, "O_EXCL: two nodes made the same name in"),
+    "open_anyway": ({"O_EXCL"}, "O_EXCL: two nodes created the same name in"),
     "overwrite": ({"replace"}, "reads were torn"),
     "no_rename": (
         {"atomic rename"},
@@ -165,7 +165,7 @@ def test_a_broken_volume_is_unsafe(how: str, tmp_path: Path, monkeypatch: pytest
 def test_no_hard_links_are_no_fault(tmp_path: Path) -> None:
     verdict = checked(tmp_path, agents(None, None, argv=(sys.executable, str(BROKEN), "no_link")))
     assert verdict.answer == "SAFE"
-    assert "the volume makes no hard links (ENOTSUP)" in [line.text for line in verdict.evidence]
+    assert "the volume does not support hard links (ENOTSUP)" in [line.text for line in verdict.evidence]
 
 
 DYING = """
@@ -177,9 +177,9 @@ print("about to go", file=sys.stderr, flush=True)
 sys.exit(service.run())
 """
 FAILING = {
-    "dies": ("os._exit(7)", "has ended with exit code 7 (it says: about to go)"),
+    "dies": ("os._exit(7)", "exited with code 7 (stderr: about to go)"),
     "hangs": ("time.sleep(60)", "did not answer the step 'hammer' within"),
-    "rubbish": ("os.write(1, b'what?\\n'); time.sleep(60)", "answered 'what?\\n', which is no answer"),
+    "rubbish": ("os.write(1, b'what?\\n'); time.sleep(60)", "answered 'what?\\n', which is not a response"),
     "an empty answer": ("return {}", "its answer lacks 'refused'"),
     "nonsense": ("return {'holds': [['n2']], 'refused': 0, 'rubbish': 0}", "cannot be read (ValueError"),
     "no space": ("raise OSError(28, 'No space left on device')", "No space left on device (ENOSPC)"),
@@ -217,7 +217,7 @@ def test_a_node_with_another_laila_leaves_it_unknown(tmp_path: Path) -> None:
     )
     verdict = checked(tmp_path, [AgentNode(name="n1"), AgentNode((sys.executable, "-c", old), name="n2")])
     assert verdict.answer == "UNKNOWN"
-    assert "does it run the same laila?" in verdict.reason
+    assert "does it run the same version of laila?" in verdict.reason
     assert left(tmp_path) == []
 
 
@@ -243,7 +243,7 @@ def test_a_verdict_that_cannot_be_kept_is_still_given(tmp_path: Path) -> None:
     verdict = checked(tmp_path, agents(None, None))
     assert verdict.answer == "SAFE"
     assert verdict.evidence[-1].check == "kept"
-    assert "could not be kept" in verdict.evidence[-1].text
+    assert "could not be stored" in verdict.evidence[-1].text
     assert "EISDIR" in verdict.evidence[-1].text
 
 

@@ -58,7 +58,7 @@ def test_check_says_unknown(tmp_path: Path) -> None:
         "check", str(tmp_path), "--not-here", "--with", "exec:false", "--with", "local", "--time", "1"
     )
     assert done.returncode == 2
-    assert done.stdout.startswith("UNKNOWN: the check was not finished: the program of exec:false has ended")
+    assert done.stdout.startswith("UNKNOWN: the check did not finish: the program of exec:false exited")
     assert laila("show", "/proc").returncode == 2
 
 
@@ -79,8 +79,8 @@ WRONG = [
         ("check", "/not/here"),
         "/not/here is not a directory on this machine; to use only the nodes of --with",
     ),
-    (("check", "rel", "--not-here"), "rel is no absolute path"),
-    (("check", "/", "--with", "node2"), "--with 'node2' is no node; write docker:CONTAINER"),
+    (("check", "rel", "--not-here"), "rel is not an absolute path"),
+    (("check", "/", "--with", "node2"), "--with 'node2' is not a node; use docker:CONTAINER"),
     (
         ("check", "/", "--with", "127.0.0.1:1", "--secret-file", "/none"),
         "secret_file (--secret-file): /none cannot be",

@@ -115,8 +115,8 @@ def test_a_late_answer_is_not_taken_for_the_next_one() -> None:
 @pytest.mark.parametrize(
     ("answer", "error", "words"),
     [
-        ("hello", ProtocolError, "'hello\\\\n', which is no answer"),
-        ("[1]", ProtocolError, "which is no answer"),
+        ("hello", ProtocolError, "'hello\\\\n', which is not a response"),
+        ("[1]", ProtocolError, "which is not a response"),
         ('{"id": 1, "ok": true, "answer": 3}', ProtocolError, "neither a result nor an error"),
         ('{"id": 1, "ok": false, "error": {}}', ProtocolError, "neither a result nor an error"),
         (
@@ -124,7 +124,7 @@ def test_a_late_answer_is_not_taken_for_the_next_one() -> None:
             RemoteError,
             "MemoryError: none",
         ),
-        ("[" * 100_000, ProtocolError, "which is no answer"),
+        ("[" * 100_000, ProtocolError, "which is not a response"),
     ],
     ids=["text", "list", "no table", "no message", "strange error", "deep"],
 )
@@ -136,7 +136,7 @@ def test_rubbish_is_an_error(answer: str, error: type[Exception], words: str) ->
 def test_an_agent_that_ends_says_why() -> None:
     with program("sys.stdin.readline(); print('one\\ntwo', file=sys.stderr); sys.exit(5)") as node:
         for _ in range(2):
-            with pytest.raises(PeerLost, match=r"has ended with exit code 5 \(it says: one / two\)"):
+            with pytest.raises(PeerLost, match=r"exited with code 5 \(stderr: one / two\)"):
                 node.ask({"do": "time"}, 120)
 
 

@@ -68,9 +68,9 @@ def test_nothing_outside_its_volumes(volume: Path, tmp_path: Path) -> None:
             with pytest.raises(Denied, match="list it under `volumes` there"):
                 peer.ask("volume", begin(path))
         peer.ask("volume", begin(volume))
-        with pytest.raises(BadValue, match="no name for a file"):
+        with pytest.raises(BadValue, match="not a valid file name"):
             peer.ask("volume", {"do": "write", "file": "../../x", "text": ""})
-        with pytest.raises(BadValue, match="no verdict is kept over peering"):
+        with pytest.raises(BadValue, match="cannot be stored over peering"):
             peer.ask("volume", {"do": "keep", "path": str(volume), "verdict": {}})
     assert list(outside.iterdir()) == []
 
@@ -95,7 +95,7 @@ def test_what_is_given_up_is_ended(volume: Path, monkeypatch: pytest.MonkeyPatch
         assert [place.name for place in (volume / ".laila").iterdir()] == ["probe-" + "3" * 16]
         offered.close()
         assert list((volume / ".laila").iterdir()) == []
-        with pytest.raises(Busy, match="stopping"):
+        with pytest.raises(Busy, match="shutting down"):
             one.ask("volume", begin(volume))
 
 

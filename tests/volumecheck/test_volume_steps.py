@@ -72,7 +72,7 @@ def test_a_lock_is_kept_until_it_is_let_go(how: str, hands: StepRunner, tmp_path
     answer = hands.run({"do": "hold", "file": "x", "how": how})
     assert answer["held"] is True
     assert held(place(tmp_path) / "x", how)
-    with pytest.raises(BadValue, match="locked here already"):
+    with pytest.raises(BadValue, match="already locked here"):
         hands.run({"do": "hold", "file": "x", "how": how})
     other, words = StepRunner(), {"do": "lock", "file": "x", "how": how, "mode": "exclusive"}
     other.run({"do": "begin", "path": str(tmp_path), "probe": PROBE})
@@ -161,7 +161,7 @@ def test_a_race_against_oneself_is_won(kind: str, hands: StepRunner) -> None:
 WRONG: list[tuple[dict[str, Any], str]] = [
     ({}, "`do` is one of hello, time, begin"),
     ({"do": "close"}, "`do` is one of"),
-    ({"do": "begin", "path": "/tmp", "probe": PROBE}, "under way here"),  # noqa: S108  nothing is written
+    ({"do": "begin", "path": "/tmp", "probe": PROBE}, "in progress here"),  # noqa: S108  nothing is written
     ({"do": "write", "file": "x"}, "needs `text`, a text"),
     ({"do": "write", "file": "x", "text": "x" * 70_000}, "needs `text`, a text"),
     ({"do": "lock", "file": "x", "how": "hope", "mode": "shared"}, "needs `how`, one of flock, fcntl"),
@@ -172,11 +172,11 @@ WRONG: list[tuple[dict[str, Any], str]] = [
     ({"do": "lock", "file": "x", "how": "flock", "mode": "shared", "wait": float("nan")}, "`wait`, a number"),
     ({"do": "hammer", "how": "flock", "lock": "l", "file": "f", "seconds": 3600}, "a number from 0 to 5"),
     ({"do": "hammer", "how": "flock", "lock": "l", "file": "f", "seconds": True}, "a number from 0 to 5"),
-    ({"do": "look", "file": "f", "seconds": 1, "start": 1e12}, "`start` is a time"),
-    ({"do": "look", "file": "f", "seconds": 1, "start": float("nan")}, "`start` is a time"),
+    ({"do": "look", "file": "f", "seconds": 1, "start": 1e12}, "`start` must be a time"),
+    ({"do": "look", "file": "f", "seconds": 1, "start": float("nan")}, "`start` must be a time"),
     ({"do": "keep", "path": "/nowhere", "verdict": {}}, "VolumeVerdict needs answer"),
     *(
-        ({"do": "write", "file": name, "text": ""}, "is no name for a file")
+        ({"do": "write", "file": name, "text": ""}, "is not a valid file name")
         for name in ("../x", "/etc/x", "a/b", "..", ".", "", ".hidden", "a\0b", "x" * 65, "é")
     ),
 ]
@@ -210,7 +210,7 @@ def test_a_step_before_the_beginning_is_refused() -> None:
 
 
 def test_a_path_is_absolute_and_a_directory(tmp_path: Path) -> None:
-    with pytest.raises(BadValue, match="no absolute path"):
+    with pytest.raises(BadValue, match="not an absolute path"):
         StepRunner().run({"do": "begin", "path": "here", "probe": PROBE})
     (tmp_path / "file").touch()
     with pytest.raises(StorageError, match="Not a directory"):

@@ -78,7 +78,8 @@ def test_other_kinds_of_file_system_are_unknown_until_checked() -> None:
     found = assess("/proc/self")
     assert found.answer == "UNKNOWN"
     assert (
-        found.reason == "proc may lock or not; run `laila volume check /proc/self --with NODE` from two nodes"
+        found.reason
+        == "proc may or may not support locks; run `laila volume check /proc/self --with NODE` from two nodes"
     )
 
 

@@ -1,15 +1,6 @@
-"""Agents that find each other and their results in a shared directory.
+"""Agents that find each other, and each other's results, in a shared directory.
 
-    >>> import tempfile
-    >>> from laila.stores.agents import DistributedAgent
-    >>> shared = tempfile.mkdtemp()
-    >>> with DistributedAgent("worker-1", shared, capabilities=["resize"]) as agent:
-    ...     known = agent.register()
-    ...     published = agent.publish_result("task-001", {"output": "done"})
-    ...     [one["agent_id"] for one in agent.get_active_agents(capability="resize")]
-    ['worker-1']
-
-The files are described in signed_files.py, and the clock that tells which agents are alive in liveness.py.
+signed_files.py describes the files, and liveness.py the clock that determines which agents are alive.
 """
 
 from __future__ import annotations
@@ -67,16 +58,23 @@ _FIRST_POLL, _POLL_FACTOR, _MAX_POLL = 0.002, 1.6, 0.25
 
 
 class AgentDirectory:
-    """Reads a shared directory of agents, without a lock, a key or write access. Safe under threads.
+    """A read-only view of a directory of agents. It needs no lock, key or write access, and is thread-safe.
 
-    Files that a key in `trust` signed are trusted.
-
+    Example:
         >>> import tempfile
         >>> from laila.artifacts import TrustSet
         >>> AgentDirectory(tempfile.mkdtemp(), TrustSet()).agents()
         []
 
-    Raises: ArtifactNotFound when there is no such directory (with `create` it is made), StorageError.
+    Args:
+        shared_path: The directory that the agents share.
+        trust: The keys whose registrations and results are trusted.
+        clock: This process's clock. Tests can replace it.
+        create: Whether to create the directory if it is missing.
+
+    Raises:
+        ArtifactNotFound: The directory does not exist, and `create` is false.
+        StorageError: The directory cannot be used.
     """
 
     timeout = 30.0
@@ -98,23 +96,32 @@ class AgentDirectory:
         self._results = Results(files, self._registry)
 
     def _require_open(self) -> None:
-        """Raise StorageError when the directory that was opened is out of reach. Each operation begins with this."""
+        """Raise StorageError if the directory has become unreachable. Every operation calls this first."""
         self._files.require()
 
     def get_active_agents(self, capability: str | None = None) -> list[dict[str, Any]]:
-        """Trusted agents with a heartbeat within their expiry; only those with `capability`, if it is given.
+        """Return the trusted agents whose last heartbeat is within their expiry.
 
-        Maps with the keys of public MAIF programs (`agent_id`, `registered_at`, `status`) and `capabilities`,
-        `metadata`, `last_seen`, `age` (seconds, by the volume's clock), `expiry`, `node`, `host`, `pid`, `signed_by`,
-        `signer`. Agents that a public MAIF program registered send no heartbeats; their `last_seen` is None.
-        Raises StorageError.
+        Args:
+            capability: If given, return only the agents that have this capability.
+
+        Returns:
+            A dict for each agent, with the keys that public MAIF programs use (`agent_id`, `registered_at`, `status`)
+            and with `capabilities`, `metadata`, `last_seen`, `age` (in seconds, by the volume's clock), `expiry`,
+            `node`, `host`, `pid`, `signed_by` and `signer`. Agents registered by a public MAIF program send no
+            heartbeats, so their `last_seen` is None.
+
+        Raises:
+            StorageError: The directory cannot be read.
         """
         found = [agent for agent in self.agents() if agent["status"] == ACTIVE]
         return [agent for agent in found if capability is None or capability in agent["capabilities"]]
 
     def agents(self) -> list[dict[str, Any]]:
-        """Every agent: `status` is active, expired, gone, or untrusted, unsigned, damaged, rolled back with a
-        `problem`.
+        """Like `get_active_agents`, but return every agent, whatever its status.
+
+        `status` is "active", "expired" or "gone". For a registration that cannot be used it is "untrusted", "unsigned",
+        "damaged" or "rolled back", and `problem` explains why.
         """
         self._require_open()
         known = self._registry.all()
@@ -122,19 +129,26 @@ class AgentDirectory:
         return sorted(known, key=itemgetter("agent_id"))
 
     def get_result(self, task_id: str) -> dict[str, Any] | None:
-        """The first trusted result of a task; None when there is no result.
+        """Return the first trusted result of a task, or None if there is no result yet.
 
-        A map with the keys of public MAIF programs (`task_id`, `agent_id`, `result`, `timestamp`) and `signed_by` (the
-        node, and why it is trusted), `signer` (its key, hex), `registered` (whether the agent is, with this key).
-        Raises: UntrustedSigner when there are results, but none is signed by a trusted key that may sign for its agent;
-        ArtifactCorrupt, Unsigned; StorageError; BadName.
+        Returns:
+            A dict with the keys that public MAIF programs use (`task_id`, `agent_id`, `result`, `timestamp`) and with
+            `signed_by` (the node, and why it is trusted), `signer` (its key, in hex) and `registered` (whether the
+            agent is registered with that key).
+
+        Raises:
+            UntrustedSigner: There are results, but none is signed by a trusted key that may sign for its agent.
+            ArtifactCorrupt: There is no usable result, and the first one is damaged.
+            Unsigned: There is no usable result, and the first one is not signed.
+            StorageError: The directory cannot be read.
+            BadName: `task_id` is not a valid name.
         """
         self._require_open()
         found = self._results.get(check_name("task", task_id))
         return None if found is None else found.describe()
 
     def get_results(self, task_id: str) -> list[dict[str, Any]]:
-        """The results of all agents for a task, the first one first.
+        """Return every agent's result for a task, starting with the first one published.
 
         Damaged and untrusted results are listed with `result` None, a `status` other than "ok", and a `problem`.
         """
@@ -142,18 +156,21 @@ class AgentDirectory:
         return [result.describe() for result in self._results.of_task(check_name("task", task_id))]
 
     def results(self) -> list[dict[str, Any]]:
-        """Every result of every agent, without its content: `task_id`, `agent_id`, `timestamp`, `status`,
-        `signed_by`, …
-        """
+        """Return every result of every task, as `get_results` does but without the `result` key."""
         self._require_open()
         tasks = self._results.tasks()
         described = [result.describe() for task_id in tasks for result in self._results.of_task(task_id)]
         return [{name: value for name, value in result.items() if name != "result"} for result in described]
 
     def wait_result(self, task_id: str, timeout: float | None = None) -> dict[str, Any]:
-        """Wait for a result and return it as `get_result` does. The pauses between reads are at most 0.25 s.
+        """Wait until a task has a result, and return it as `get_result` does. Polls at least every 0.25 seconds.
 
-        Raises: DeadlineExceeded after `timeout` seconds (the agent's by default), and what `get_result` raises.
+        Args:
+            task_id: The task to wait for.
+            timeout: Seconds to wait. Defaults to `self.timeout`.
+
+        Raises:
+            DeadlineExceeded: No result appeared in time. The errors of `get_result` are raised too.
         """
         delays = self._poll_delays(task_id, timeout)
         while (found := self._poll_result(task_id)) is None:
@@ -170,16 +187,17 @@ class AgentDirectory:
         return found
 
     def _poll_delays(self, task_id: str, timeout: float | None) -> Iterator[float]:
-        """Seconds to sleep before each further look. Raises DeadlineExceeded at the end, BadValue for a wrong one."""
+        """Yield the seconds to sleep between polls. Raises DeadlineExceeded at the end, BadValue for a bad timeout."""
         timeout = self.timeout if timeout is None else timeout
         if not isinstance(timeout, int | float) or not timeout >= 0:
-            raise BadValue(f"a timeout is a number of seconds from 0, not {timeout!r}")
+            raise BadValue(f"a timeout must be a non-negative number of seconds, not {timeout!r}")
         end, pause = time.monotonic() + timeout, _FIRST_POLL
         while (remaining := end - time.monotonic()) > 0:
             yield min(pause, remaining)
             pause = min(pause * _POLL_FACTOR, _MAX_POLL)
         raise DeadlineExceeded(
-            f"waited {timeout:g} s for a result of task {task_id!r}; wait longer, or check that an agent works on it"
+            f"waited {timeout:g} s for a result of task {task_id!r}; wait longer, or check that an agent is working "
+            "on it"
         )
 
     def _poll_result(self, task_id: str) -> dict[str, Any] | None:
@@ -191,19 +209,40 @@ class AgentDirectory:
 
 
 class DistributedAgent(AgentDirectory, Closable):
-    """One agent in the shared directory `shared_path`. Safe under threads.
+    """An agent that registers itself, finds other agents and exchanges results through a shared directory.
 
-    `identity` signs this agent's files (default: this node's or user's). `secret` is the cluster's: agents with the
-    same secret trust each other's signatures. `trust` replaces that with other trusted keys. `locks`: a lock service or
-    the address of one (`laila.locks.connect`); None is flock on the volume. `expiry`: seconds without a heartbeat after
-    which the agent counts as dead. `timeout`: seconds to wait for a lock, and for results by default. `node`: this
-    node's name.
+    Call `register` once. Then call `heartbeat` more often than every `expiry` seconds, or let `start_heartbeat` do it.
+    An agent that sends no heartbeats expires. Its next heartbeat makes it active again, unless another key has
+    registered its id in the meantime. Thread-safe. An unchecked network volume causes an UnprobedVolume warning.
 
-    Call `register` once, then `heartbeat` more often than `expiry`, or `start_heartbeat`. An agent without heartbeats
-    expires. Its next heartbeat makes it active again, unless another key has registered its id meanwhile.
+    Example:
+        >>> import tempfile
+        >>> from laila.stores.agents import DistributedAgent
+        >>> with DistributedAgent("worker-1", tempfile.mkdtemp(), capabilities=["resize"]) as agent:
+        ...     registration = agent.register()
+        ...     published = agent.publish_result("task-001", {"output": "done"})
+        ...     [other["agent_id"] for other in agent.get_active_agents(capability="resize")]
+        ['worker-1']
 
-    Raises: BadName, BadValue, UnsafeVolume when locks on the volume are known not to exclude and no service is given,
-    StorageError. Warns (UnprobedVolume) when the volume was not checked.
+    Args:
+        agent_id: This agent's name.
+        shared_path: The directory that the agents share. It is created if it is missing.
+        identity: The key that signs this agent's files. Defaults to the identity of this node or user.
+        trust: The keys to trust besides this agent's own. Defaults to every node that has the cluster's secret.
+        secret: The cluster's secret. Defaults to the content of the file named by LAILA_SECRET_FILE.
+        locks: A lock service, or a URL for `laila.locks.connect`. Defaults to flock on the volume.
+        capabilities: Names of things that this agent can do, at most 256. Other agents can search by them.
+        expiry: Seconds without a heartbeat after which the agent counts as dead.
+        timeout: Seconds to wait for a lock, and the default for `wait_result`.
+        node: This node's name. Defaults to LAILA_NAME, or else the host name.
+        clock: This process's clock. Tests can replace it.
+
+    Raises:
+        UnsafeVolume: Nodes are known to read stale files on the volume, or its locks are known not to work and `locks`
+            was not given.
+        StorageError: The directory cannot be used.
+        BadName: `agent_id` or a capability is not a valid name.
+        BadValue: Another argument is out of range.
     """
 
     def __init__(
@@ -252,12 +291,22 @@ class DistributedAgent(AgentDirectory, Closable):
     def register(
         self, capabilities: Iterable[str] | None = None, metadata: Mapping[str, Any] | None = None
     ) -> dict[str, Any]:
-        """Register, or register again, durably. Return this agent as `get_active_agents` lists it.
+        """Durably register this agent, or update its registration.
 
-        `capabilities` None are those of the constructor; `metadata` must be JSON values, at most 64 KiB.
-        Raises: Denied when another key has registered this id and that agent is alive; LockTimeout, LockLost or
-        LockUnavailable (the registration may be written; registering again is safe), StorageError, BadValue,
-        LimitExceeded.
+        Args:
+            capabilities: Replaces the capabilities given to the constructor, for this registration.
+            metadata: A JSON-serializable mapping of at most 64 KiB, which other agents can read.
+
+        Returns:
+            This agent, as `get_active_agents` lists it.
+
+        Raises:
+            Denied: Another key has registered this id, and that agent is alive.
+            LockError: The lock timed out, was lost or is unavailable. The registration may have been written, and it is
+                safe to register again.
+            StorageError: The registration could not be written.
+            BadValue: The arguments cannot be stored.
+            LimitExceeded: There are too many capabilities, or the metadata is too large.
         """
         self._require_open()
         registration = Registration(
@@ -288,8 +337,10 @@ class DistributedAgent(AgentDirectory, Closable):
     def heartbeat(self) -> None:
         """Keep this agent alive for another `expiry` seconds.
 
-        Raises: ArtifactNotFound when it is not registered (any more), Denied when another key has taken the id
-        over, StorageError.
+        Raises:
+            ArtifactNotFound: The agent is not registered, or no longer.
+            Denied: Another key has taken over the id.
+            StorageError: The heartbeat could not be written.
         """
         self._require_open()
         with self._mutex:
@@ -326,7 +377,7 @@ class DistributedAgent(AgentDirectory, Closable):
         return self
 
     def stop_heartbeat(self) -> None:
-        """Stop the heartbeats in the background. Idempotent."""
+        """Stop the background heartbeats, if they are running."""
         with self._mutex:
             thread, self._heartbeat_thread = self._heartbeat_thread, None
         if thread is not None:
@@ -334,15 +385,18 @@ class DistributedAgent(AgentDirectory, Closable):
 
     @property
     def heartbeat_error(self) -> Exception | None:
-        """The error of the last heartbeat in the background; None when it succeeded."""
+        """The error of the last background heartbeat, or None if it succeeded."""
         thread = self._heartbeat_thread
         return None if thread is None else thread.last_error
 
     def deregister(self) -> None:
-        """Remove the registration: any key may then register the id. Results stay. Idempotent.
+        """Remove the registration, so that any key may register the id. Results are kept. Idempotent.
 
-        Raises: ArtifactNotFound when this id is not registered, Denied when another key has registered it,
-        StorageError, and the errors of locks.
+        Raises:
+            ArtifactNotFound: The id has never been registered.
+            Denied: Another key has registered it.
+            LockError: The lock timed out, was lost or is unavailable.
+            StorageError: The change could not be written.
         """
         self._require_open()
         self.stop_heartbeat()
@@ -350,17 +404,29 @@ class DistributedAgent(AgentDirectory, Closable):
             marker = self._registry.deregister(self.agent_id, self._advance())
             with self._mutex:
                 self._registered = False
-                with reported("remove the beat"):
+                with reported("remove the heartbeat file"):
                     self._files.beat(self.agent_id).unlink(missing_ok=True)
         if marker is not None:
             self._summary.merge(marker)
 
     def publish_result(self, task_id: str, result: Mapping[str, Any]) -> dict[str, Any]:
-        """Publish this agent's only result for a task, durably. Return it as `get_result` does.
+        """Durably publish this agent's result for a task. It cannot be changed, but may be published again.
 
-        `result` must be JSON values, at most 16 MiB. Publishing the same result again is no error.
-        Raises: AlreadyPublished when it published another one, Denied when another key has registered this id,
-        BadName, UnsupportedType, BadValue, LimitExceeded, StorageError.
+        Args:
+            task_id: The task's name.
+            result: A JSON-serializable mapping of at most 16 MiB.
+
+        Returns:
+            The published result, as `get_result` returns it.
+
+        Raises:
+            AlreadyPublished: This agent has published a different result for the task.
+            Denied: Another key has registered this id.
+            UnsupportedType: `result` is not a JSON-serializable mapping.
+            BadValue: `result` contains a value that JSON cannot represent, such as NaN.
+            LimitExceeded: `result` is too large.
+            BadName: `task_id` is not a valid name.
+            StorageError: The result could not be written.
         """
         self._require_open()
         check_name("task", task_id)
@@ -369,7 +435,7 @@ class DistributedAgent(AgentDirectory, Closable):
         found = self._results.publish(Result(task_id, self.agent_id, value, iso(self._clock.wall())))
         return found.describe()
 
-    # -- the rest ----------------------------------------------------------------------------------------
+    # -- closing -----------------------------------------------------------------------------------------
 
     def close(self) -> None:
         """Stop the heartbeats and close the locks. The registration stays until it expires. Idempotent."""
@@ -394,21 +460,19 @@ class DistributedAgent(AgentDirectory, Closable):
 
     def _require_open(self) -> None:
         if self._closed:
-            raise Closed(f"agent {self.agent_id!r} was closed; make another DistributedAgent")
+            raise Closed(f"agent {self.agent_id!r} was closed; create a new DistributedAgent")
         super()._require_open()
 
     def _require_ownership(self) -> None:
         found = self._registry.find(self.agent_id, expected=True)
         if found is None or found.registration.status != ACTIVE:
             self._registered = False
-            raise ArtifactNotFound(
-                f"agent {self.agent_id!r} is not registered any more; call register() again"
-            )
+            raise ArtifactNotFound(f"agent {self.agent_id!r} is no longer registered; call register() again")
         if found.signed.signer != self._files.own_key:
             self._registered = False
             raise Denied(
-                f"agent {self.agent_id!r} did not beat for {self.expiry:g} s, and node {found.signed.node_id} took "
-                "the id over; register under another id"
+                f"agent {self.agent_id!r} sent no heartbeat for {self.expiry:g} s, and node {found.signed.node_id} "
+                "took over the id; register under another id"
             )
 
     def _advance(self) -> int:
@@ -430,5 +494,5 @@ class DistributedAgent(AgentDirectory, Closable):
 
 def _check_seconds(name: str, value: float, minimum: float, maximum: float) -> float:
     if isinstance(value, bool) or not isinstance(value, int | float) or not minimum <= value <= maximum:
-        raise BadValue(f"{name} is a number of seconds from {minimum:g} to {maximum:g}, not {value!r}")
+        raise BadValue(f"{name} must be a number of seconds from {minimum:g} to {maximum:g}, not {value!r}")
     return float(value)

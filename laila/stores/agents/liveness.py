@@ -1,6 +1,6 @@
 """Which agents are alive: the volume's clock, and the heartbeats that advance it.
 
-The clock has milliseconds that are kept on the volume, independent of the wall clocks of machines.
+The clock counts milliseconds and is stored on the volume, so it does not depend on any machine's wall clock.
 
 File times cannot be used: network file systems take them from different clocks (the server's, or that of the machine
 that writes), and machines' clocks may be hours apart or be set while agents work. A counter per agent would be enough
@@ -18,7 +18,7 @@ heartbeats, or cannot be right, `settle` watches whether the clock moves before 
 
 A heartbeat is one small line per agent, rewritten in place, with the last time of the volume's clock at which the agent
 was certainly alive. It is not fsynced and not signed. A process that can write on the volume can forge one, and so make
-a dead agent look alive, or the other way round. The keys of agents and their results do not depend on heartbeats.
+a dead agent look alive, or vice versa. The keys of agents and their results do not depend on heartbeats.
 """
 
 from __future__ import annotations
@@ -48,17 +48,15 @@ from laila.errors import ArtifactNotFound, Denied, LailaError
 
 RESOLUTION = 50
 """Milliseconds: a value is published only when it is at least this much later than the current one."""
-_POLL_INTERVAL = 0.1  # seconds between two looks while watching
+_POLL_INTERVAL = 0.1  # seconds between two reads while watching
 _MAX_SKEW = 1000
-"""Milliseconds by which the clocks of machines may differ that are set by NTP."""
+"""Milliseconds by which two clocks synchronized by NTP may differ."""
 MAX_TIME = 10**14
 """A greater value (more than three thousand years) is invalid. Names and heartbeats have room for one more digit."""
 
 
 class VolumeClock:
-    """The clock in `directory`, on the volume at `root`. Safe under threads. `clock` is this process's own, with a
-    monotonic `now`.
-    """
+    """The clock stored in `directory`, on the volume at `root`. `clock` is this process's own. Thread-safe."""
 
     def __init__(self, directory: Path, clock: Clock, *, one_clock: bool, root: Path | None = None) -> None:
         self._directory, self._root = directory, root
@@ -70,7 +68,7 @@ class VolumeClock:
         self._highest_seen = 0
         """The highest value that was ever seen on the volume."""
         self._listed = 0
-        """The highest value on the volume at the last look."""
+        """The highest value on the volume at the last refresh."""
         self._base, self._since = 0, 0.0
         """A value of the clock, and the local time at which it was reached or passed."""
         self._stopped_for = 0
@@ -102,7 +100,7 @@ class VolumeClock:
 
     @property
     def missing(self) -> bool:
-        """Whether the last look found no value: there was no heartbeat yet, or the clock's files were removed."""
+        """Whether the last refresh found no value: there was no heartbeat yet, or the clock's files were removed."""
         return not self._listed
 
     def advance_to(self, value: int) -> None:
@@ -129,8 +127,8 @@ class VolumeClock:
     def settle(self, expiry: float) -> bool:
         """Find out whether the clock runs when file times may be wrong: wait until it moves, at most `expiry` seconds.
 
-        Return whether it had to wait. `was_stopped` has the result. This happens only after the first look, and only on
-        volumes whose file times several machines make.
+        Return whether it had to wait. `was_stopped` has the result. This happens only after the first refresh, and only
+        on volumes whose file times several machines make.
         """
         with self._mutex:
             stopped_for = self._unconfirmed
@@ -152,7 +150,7 @@ class VolumeClock:
         return self._base + self._stopped_for + int((now - self._since) * 1000)
 
     def _estimate_stopped_time(self, top: int) -> None:
-        """At the first look, estimate from file times how long the clock has stood still."""
+        """At the first refresh, estimate from file times how long the clock has stood still."""
         if not top:
             return
         try:
@@ -257,8 +255,10 @@ _ATTEMPTS = 4  # a line that is being rewritten is whole a moment later
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """`instance`: the id of the agent's run (32 hex digits); `count`: its heartbeats so far; `at`: milliseconds by the
-    volume's clock.
+    """One heartbeat of an agent.
+
+    `instance` identifies the agent's run (32 hex digits), `count` is the number of heartbeats so far, and `at` is the
+    time in milliseconds by the volume's clock.
     """
 
     instance: str

@@ -1,4 +1,4 @@
-"""Registrations and results as JSON texts: those that public MAIF programs read and write, with more keys.
+"""Registrations and results as JSON: the format of public MAIF programs, with additional keys.
 
 The times `registered_at` and `timestamp` are for people. They are from the writer's wall clock, and no decision depends
 on them.
@@ -23,16 +23,16 @@ REGISTRATION, RESULT = "Agent Registration", "Result"
 """The beginnings of titles; the name follows after a colon."""
 MAX_CAPABILITIES, MAX_METADATA, MAX_RESULT = 256, 64 << 10, 16 << 20
 MAX_FORMER_KEYS = 64
-"""The most earlier keys of an agent whose results are still trusted."""
+"""Maximum number of an agent's former keys whose results are still trusted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Registration:
-    """One agent. `expiry`: seconds without a heartbeat after which it counts as dead; `at`: milliseconds by the
-    volume's clock.
+    """The registration of one agent.
 
-    `sequence` rises with each registration of the agent. It is 0 when a public MAIF program wrote the registration;
-    these programs send no heartbeats.
+    `expiry` is the number of seconds without a heartbeat after which it counts as dead. `at` is in milliseconds by the
+    volume's clock. `sequence` increases with each registration of the agent. It is 0 in registrations written by public
+    MAIF programs, which send no heartbeats.
     """
 
     agent_id: str
@@ -54,15 +54,15 @@ class Registration:
 
     @classmethod
     def parse(cls, text: str) -> Registration:
-        """Parse a registration. Raises ValueError when the text is none or a field has a wrong type."""
+        """Parse a registration. Raises ValueError if the text is not one, or a field has a wrong type."""
         fields = {"registered_at": "", "status": "", "capabilities": [], **_object(text)}
-        if type(fields["capabilities"]) is list:  # public MAIF programs may list other values than texts
+        if type(fields["capabilities"]) is list:  # public MAIF programs may list values other than strings
             fields["capabilities"] = [str(value) for value in fields["capabilities"]]
         found = build(cls, fields, "the text", others=True)
         if found.status not in (ACTIVE, GONE):
             raise ValueError(f"its status is {found.status!r}")
         if not all(0 <= number < math.inf for number in (found.expiry, found.at, found.sequence)):
-            raise ValueError("a number is negative or endless")
+            raise ValueError("a number is negative or infinite")
         return found
 
 
@@ -90,14 +90,14 @@ def _object(text: str) -> dict[str, Any]:
     except RecursionError as error:
         raise ValueError("it is nested too deeply") from error
     if type(value) is not dict:
-        raise ValueError("it is no JSON object")
+        raise ValueError("it is not a JSON object")
     return value
 
 
 def check_capabilities(capabilities: Iterable[str]) -> tuple[str, ...]:
     """The capabilities, sorted and without duplicates. Raises BadName, BadValue, LimitExceeded."""
     if isinstance(capabilities, str | bytes):
-        raise BadValue("capabilities are a list of names; put the one in brackets")
+        raise BadValue("capabilities must be a list of names; wrap a single name in a list")
     found = tuple(sorted({check_name("capability", name) for name in capabilities}))
     if len(found) > MAX_CAPABILITIES:
         raise _limit_error("an agent's capabilities", "max_capabilities", MAX_CAPABILITIES, len(found))
@@ -105,9 +105,9 @@ def check_capabilities(capabilities: Iterable[str]) -> tuple[str, ...]:
 
 
 def as_json(what: str, value: Mapping[str, Any], limit: str, maximum: int) -> dict[str, Any]:
-    """The value as JSON keeps it: tuples as lists, keys as texts. Raises UnsupportedType, BadValue, LimitExceeded."""
+    """The value as JSON keeps it: tuples as lists, keys as strings. Raises UnsupportedType, BadValue, LimitExceeded."""
     if not isinstance(value, Mapping):
-        raise UnsupportedType(f"{what} is a map with text keys, not {type(value).__name__}")
+        raise UnsupportedType(f"{what} must be a mapping with string keys, not {type(value).__name__}")
     data = json_bytes(what, dict(value), ensure_ascii=False)
     if len(data) > maximum:
         raise _limit_error(f"{what}, {len(data)} bytes as JSON,", limit, maximum, len(data))
@@ -118,7 +118,7 @@ def as_json(what: str, value: Mapping[str, Any], limit: str, maximum: int) -> di
 
 def _limit_error(what: str, limit: str, maximum: int, got: int) -> LimitExceeded:
     return LimitExceeded(
-        f"{what} may have at most {maximum}; put more into an artifact and give its name here",
+        f"{what} must not exceed {maximum}; store the rest in an artifact and refer to it by name",
         limit=limit,
         allowed=maximum,
         got=got,
@@ -126,5 +126,5 @@ def _limit_error(what: str, limit: str, maximum: int, got: int) -> LimitExceeded
 
 
 def iso(seconds: float) -> str:
-    """Seconds of the epoch as an ISO 8601 text in UTC."""
+    """Seconds since the epoch as an ISO 8601 string in UTC."""
     return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="microseconds")

@@ -58,7 +58,7 @@ class SignedRegistration:
 def describe_agent(
     agent_id: str, status: str, problem: str = "", stored: SignedRegistration | None = None
 ) -> dict[str, Any]:
-    """An agent as listings show it: a map with the keys that public MAIF programs use, and more."""
+    """An agent as listings show it: a dict with the keys that public MAIF programs use, and more."""
     found: dict[str, Any] = {"agent_id": agent_id, "status": status, "capabilities": [], "metadata": {}}
     unknown = ("registered_at", "last_seen", "age", "expiry", "node", "host", "pid", "signed_by", "signer")
     found |= dict.fromkeys(unknown)
@@ -72,7 +72,7 @@ def describe_agent(
 
 
 class AgentRegistry:
-    """The registrations in one directory. Safe under threads."""
+    """The registrations in one directory. Thread-safe."""
 
     def __init__(self, files: AgentFiles, clock: VolumeClock) -> None:
         self._files = files
@@ -84,7 +84,7 @@ class AgentRegistry:
     def find(self, agent_id: str, *, expected: bool = False) -> SignedRegistration | None:
         """The registration of an agent; None when there is none.
 
-        Raises: UntrustedSigner, Unsigned, ArtifactCorrupt, RolledBack (a newer one was seen before),
+        Raises UntrustedSigner, Unsigned, ArtifactCorrupt, RolledBack (a newer one was seen before),
         StorageError.
         """
         path = self._files.registration(agent_id)
@@ -94,9 +94,7 @@ class AgentRegistry:
         registration, version = signed.record(Registration.parse, path), signed.version
         refuse_case_clash(path, agent_id, registration.agent_id)
         if version is None or (version.name, version.sequence) != (agent_id, registration.sequence):
-            raise ArtifactCorrupt(
-                f"{path} holds another file than the registration of {agent_id!r}", path=str(path)
-            )
+            raise ArtifactCorrupt(f"{path} does not hold the registration of {agent_id!r}", path=str(path))
         if registration.agent_id != agent_id:
             raise ArtifactCorrupt(f"{path} is the registration of {registration.agent_id!r}", path=str(path))
         if registration.sequence < self._seen.get(agent_id, 0):
@@ -172,7 +170,7 @@ class AgentRegistry:
     def register(self, registration: Registration) -> str:
         """Register. Return the marker of the registration. `registration.at` is the current time.
 
-        Raises: Denied when another key owns the id, LockTimeout, LockLost, LockUnavailable, StorageError.
+        Raises Denied when another key owns the id, LockTimeout, LockLost, LockUnavailable, StorageError.
         """
         path = self._files.registration(registration.agent_id)
         if not path.exists() and (marker := self._write(None, registration, None)) is not None:
@@ -191,7 +189,7 @@ class AgentRegistry:
     def deregister(self, agent_id: str, at: int) -> str | None:
         """Deregister. Return the marker, or None when the agent had deregistered before.
 
-        Raises: ArtifactNotFound, Denied, and as `register`.
+        Raises ArtifactNotFound, Denied, and the errors of `register`.
         """
         path = self._files.registration(agent_id)
         with self._files.lock(f"the registration of {agent_id}", path) as hold:
@@ -221,7 +219,8 @@ class AgentRegistry:
         if self.describe([before])[0]["status"] == ACTIVE:
             raise Denied(
                 f"agent {registration.agent_id!r} is registered by another key, of node {signed.node_id}, and alive; "
-                f"choose another id, or wait until it deregisters or has not beaten for {registration.expiry:g} s"
+                "choose another id, or wait until it deregisters or has sent no heartbeat for "
+                f"{registration.expiry:g} s"
             )
 
     def _write(
@@ -229,7 +228,7 @@ class AgentRegistry:
     ) -> str | None:
         """Write the version that follows `before`, or the first one, and return its marker.
 
-        None when another first one is there already.
+        Returns None if another process wrote the first one in the meantime.
         """
         former = () if before is None else (*before.registration.former_keys, before.signed.signer)
         others = tuple(dict.fromkeys(key for key in former if key != self._files.own_key))

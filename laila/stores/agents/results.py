@@ -51,7 +51,7 @@ class ResultFile:
         return "ok" if self.error is None else status_of(self.error)
 
     def describe(self) -> dict[str, Any]:
-        """As a map, with the keys that public MAIF programs use and more."""
+        """Return a dict with the keys that public MAIF programs use and more."""
         result, signed, error = self.result, self.signed, self.error
         return {
             "task_id": result.task_id,
@@ -68,7 +68,7 @@ class ResultFile:
 
 @dataclass(eq=False)
 class Results:
-    """The results in one directory. Safe under threads."""
+    """The results in one directory. Thread-safe."""
 
     _files: AgentFiles
     _registry: AgentRegistry
@@ -104,7 +104,7 @@ class Results:
         return first if found is None or found.error else found
 
     def of_task(self, task_id: str) -> list[ResultFile]:
-        """The results of all agents for a task, the first one first. Raises StorageError."""
+        """The results of all agents for a task, starting with the first one published. Raises StorageError."""
         files = self.by_agent(task_id)
         path = self._files.first_result(task_id)
         for file in files:
@@ -142,7 +142,8 @@ class Results:
             refuse_case_clash(path, task_id, result.task_id)
             refuse_case_clash(path, agent_id, result.agent_id)
             raise ArtifactCorrupt(
-                f"{path} holds the result of agent {result.agent_id!r} for task {result.task_id!r}; it was put there",
+                f"{path} holds the result of agent {result.agent_id!r} for task {result.task_id!r}; it was copied or "
+                "moved there",
                 path=str(path),
             )
         keys = self._registry.keys(result.agent_id)
@@ -160,13 +161,13 @@ class Results:
     def publish(self, result: Result) -> ResultFile:
         """Publish durably, unless the same result was published before. Return the published result.
 
-        Raises: AlreadyPublished, Denied when the agent is registered under another key, LockTimeout and
+        Raises AlreadyPublished, Denied when the agent is registered under another key, LockTimeout and
         LockUnavailable (only where a lock is needed), StorageError.
         """
         path = self._files.result(result.task_id, result.agent_id)
         if (keys := self._registry.keys(result.agent_id)) and self._files.own_key not in keys:
             raise Denied(
-                f"agent {result.agent_id!r} is registered under another key than this one's, so no reader would trust "
+                f"agent {result.agent_id!r} is registered under a different key, so no reader would trust "
                 "its result; publish under another id, or with that key"
             )
         self._files.make_directory(path.parent)
@@ -231,6 +232,6 @@ def _same_file(path: Path, other: Path) -> bool:
 def _require_same(found: ResultFile, result: Result) -> None:
     if json.dumps(found.result.result, sort_keys=True) != json.dumps(result.result, sort_keys=True):
         raise AlreadyPublished(
-            f"agent {result.agent_id!r} published another result for task {result.task_id!r} at "
+            f"agent {result.agent_id!r} published a different result for task {result.task_id!r} at "
             f"{found.result.timestamp}; results are written once: use another task id"
         )

@@ -97,7 +97,7 @@ class Text:
 
 @dataclass(frozen=True, slots=True)
 class SignedFile(Versioned):
-    """A verified file. `digest`: the footer's SHA-256 (hex); `trust_reason`: why `signer` (hex) is trusted, or empty."""
+    """A verified file. `digest` and `signer` are in hex. `trust_reason` is empty if the signer is not trusted."""
 
     texts: tuple[Text, ...]
     signer: str
@@ -105,7 +105,7 @@ class SignedFile(Versioned):
     root: str
     digest: str
     created: float
-    """Seconds of the epoch by the signer's clock; only used to order results."""
+    """Seconds since the epoch by the signer's clock; only used to order results."""
     trust_reason: str = ""
 
     @property
@@ -123,14 +123,14 @@ class SignedFile(Versioned):
             return parse(self.texts[0].text if self.texts else "")
         except ValueError as error:
             raise ArtifactCorrupt(
-                f"{path} is signed but holds no such record: {error}", path=str(path)
+                f"{path} is signed but does not hold a valid record: {error}", path=str(path)
             ) from error
 
 
 class AgentFiles(StoreDirectory):
-    """The files of one directory, for a reader that trusts the keys in `trust`. Safe under threads.
+    """The files of one directory, for a reader that trusts the keys in `trust`. Thread-safe.
 
-    A missing directory is made, or with `make=False` refused. Methods that write need `enable_writing` first.
+    A missing directory is created, unless `create` is false. Methods that write need `enable_writing` first.
     Raises StorageError, ArtifactNotFound.
     """
 
@@ -141,7 +141,7 @@ class AgentFiles(StoreDirectory):
     def __init__(self, shared_path: str | os.PathLike[str], trust: TrustSet, *, create: bool = True) -> None:
         if not create and not Path(shared_path).is_dir():
             raise ArtifactNotFound(
-                f"{os.fspath(shared_path)} is no directory; give the one that the agents share"
+                f"{os.fspath(shared_path)} is not a directory; use the one that the agents share"
             )
         with reported(f"use {os.fspath(shared_path)} as a directory of agents"):
             super().__init__(shared_path)
@@ -196,11 +196,17 @@ class AgentFiles(StoreDirectory):
     def read(
         self, path: Path, *, max_size: int = MAX_FILE, expected: bool = False, untrusted_ok: bool = False
     ) -> SignedFile | None:
-        """The file at `path`; None when there is none. `expected`: the file was seen before, so retry if it is missing.
-        `untrusted_ok`: accept untrusted signers too, for listings; `trust_reason` is empty then.
+        """Read and verify the file at `path`, or return None if there is none.
 
-        Raises: NotAnArtifact, UnsupportedVersion, ArtifactCorrupt (also for more than `max_size` bytes), Unsigned,
-        UntrustedSigner, StorageError.
+        Args:
+            path: The file.
+            max_size: A file with more bytes than this raises ArtifactCorrupt.
+            expected: The file was seen before, so retry if it is missing.
+            untrusted_ok: Accept an untrusted signer, for listings. `trust_reason` is then empty.
+
+        Raises:
+            ArtifactError: The file is damaged, unsigned or untrusted.
+            StorageError: It cannot be read.
         """
         attempt = partial(InputBuffer.open, path, read_up_to=max_size, max_size=max_size)
         try:
@@ -259,7 +265,7 @@ class AgentFiles(StoreDirectory):
             return True
 
     def add_name(self, path: Path, new: Path) -> bool:
-        """Give a file a second name, or a copy where there are no hard links. Otherwise as `add`."""
+        """Give a file a second name, or a copy where there are no hard links. Otherwise like `add`."""
         if (linked := _link(path, new)) is not None:
             return linked
         with reported(f"copy {path}"):
@@ -303,7 +309,7 @@ class FencedHold(Closable):
         self._hold.check()
         if (fence := _fence(path)) > self.fence:
             raise LockLost(
-                f"{path} was replaced meanwhile under fence {fence}, after this one's {self.fence}; do it again"
+                f"{path} was replaced under fence {fence}, which is newer than this holder's {self.fence}; try again"
             )
 
     def replace(self, path: Path, data: bytes, check: Callable[[], None] = lambda: None) -> None:
@@ -312,7 +318,7 @@ class FencedHold(Closable):
             self.publish(file, path, check)
 
     def publish(self, file: AtomicWrite, path: Path, check: Callable[[], None] = lambda: None) -> None:
-        """`replace` by a file that was written already."""
+        """Like `replace`, with a file that has already been written."""
         with self._files.locking.gate(SUMMARY):
             self._files.require()
             self.check(path)
@@ -329,7 +335,7 @@ class FencedHold(Closable):
         with reported(f"set {path} aside"):
             make_directory(target.parent, below=self._files.root)
             if move_durably(path, target):
-                log.warning("%s was in the way and is kept as %s: %s", path, target, why)
+                log.warning("%s failed verification and was moved to %s: %s", path, target, why)
 
 
 def _verify(source: InputBuffer) -> SignedFile:

@@ -4,19 +4,19 @@ laila itself does not need it. It updates the file for public MAIF programs, and
 wrote. Texts that laila wrote have a `sequence`, the others have none.
 
 The format cannot append: to add a text, the whole file is written, hashed and signed. So each registration makes a
-marker, an empty file named after agent and sequence, and the next holder of the lock takes all markers into one new
-version (a group commit). An agent whose marker is gone is in the summary, and need not write.
+marker, an empty file named after agent and sequence, and the next holder of the lock merges all marked registrations
+into one new version (a group commit). An agent whose marker is gone is in the summary, and need not write.
 
 While the summary is small, `merge` returns only when the summary has the registration. A larger one is rewritten
 only when the pending registrations are at least a quarter of it, so that the bytes written grow with the number of
-agents and not with its square. Heartbeats take in the rest (`merge_overdue`): each takes in the registrations that were
+agents and not with its square. Heartbeats merge the rest (`merge_overdue`): each merges the registrations that were
 pending at the one before it. So public MAIF programs see a new agent at once among a few hundred, and after about two
 heartbeats among thousands.
 
 Rules
 - A marker is made before its registration and removed after the summary has it. After a crash at any point the
-  registration is taken in later.
-- Only registrations with a trusted signature are taken in. A damaged or untrusted summary is moved to quarantine and
+  registration is merged later.
+- Only registrations with a trusted signature are merged. A damaged or untrusted summary is moved to quarantine and
   written again.
 - When another program wrote the summary, all registrations that are missing in it are put back: public MAIF programs
   take no lock, so they may overwrite a version that was saved after they loaded theirs.
@@ -52,7 +52,7 @@ from laila.stores.shared.version_reader import head_of
 AUTHOR = "agent-states"
 """The agent id with which public MAIF programs create the file."""
 IMMEDIATE_LIMIT = 256
-"""Blocks up to which each registration is in the summary when `register` returns."""
+"""While the summary has at most this many blocks, it contains each registration when `register` returns."""
 REWRITE_DIVISOR = 4
 _DIGEST_FILE = ".summary"
 _ATTEMPTS = 5  # a program that takes no lock may save between the last check and the rename
@@ -89,7 +89,7 @@ class Contents:
 
 
 class Summary:
-    """The summary of one directory. Safe under threads."""
+    """The summary of one directory. Thread-safe."""
 
     def __init__(self, files: AgentFiles, registry: AgentRegistry, clock: VolumeClock) -> None:
         self._files = files
@@ -99,10 +99,9 @@ class Summary:
         self._pending_before: frozenset[str] = frozenset()
 
     def read(self, *, untrusted_ok: bool = False) -> Contents:
-        """The current contents; empty when there is no summary. `untrusted_ok`: accept an untrusted signer too, for
-        listings.
+        """Return the current contents, which are empty if there is no summary. Listings pass `untrusted_ok`.
 
-        Raises: UntrustedSigner, Unsigned, ArtifactCorrupt, NotAnArtifact, UnsupportedVersion, StorageError.
+        Raises UntrustedSigner, Unsigned, ArtifactCorrupt, NotAnArtifact, UnsupportedVersion, StorageError.
         """
         signed = self._files.read(self._files.summary, max_size=MAX_SUMMARY, untrusted_ok=untrusted_ok)
         if signed is None:
@@ -137,9 +136,9 @@ class Summary:
     # -- writing, by an agent ----------------------------------------------------------------------------
 
     def merge(self, marker: str) -> None:
-        """Take in this registration and all others that are pending, unless a large summary is not due for a rewrite.
+        """Merge this registration and all others that are pending, unless a large summary is not due for a rewrite.
 
-        Raises: LockTimeout, LockLost, LockUnavailable, StorageError. The registration is valid nevertheless.
+        Raises LockTimeout, LockLost, LockUnavailable, StorageError. The registration is valid nevertheless.
         """
         if not self._due():
             return
@@ -148,7 +147,7 @@ class Summary:
                 self._rewrite(hold)
 
     def merge_overdue(self) -> None:
-        """Take in the registrations that were pending at the last call, if the lock is free. Raises as `merge`."""
+        """Merge the registrations that were pending at the last call, if the lock is free. Raises like `merge`."""
         pending = frozenset(self._markers())
         old, self._pending_before = pending & self._pending_before, pending
         if old and (hold := self._files.try_lock("agent_states.maif", self._files.summary)):
@@ -209,7 +208,7 @@ class Summary:
         try:
             found = self._registry.find(agent_id)
         except (ArtifactError, BadName):
-            return True  # nothing to take in; listings show the error
+            return True  # nothing to merge; listings show the error
         if found is None or found.registration.sequence < min_sequence:
             return False
         if found.registration.status == GONE:
@@ -225,7 +224,7 @@ class Summary:
         artifact = create_maif(AUTHOR)
         for text in (*before.others, *agents.values()):
             artifact.add_text(text.text, title=text.title or None)
-        # A new one after one in quarantine needs a higher number than that.
+        # A summary that replaces a quarantined one must have a higher number.
         last = self._clock.now() if before.signed is None else before.signed.sequence
         parent = "" if before.signed is None else before.signed.root
         artifact.name_as(SUMMARY, sequence=last + 1, parent=parent, fence=hold.fence)

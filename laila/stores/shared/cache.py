@@ -1,13 +1,13 @@
 """Verified private copies of shared artifacts.
 
-A copy is named after the SHA-256 in its version's footer, so a name has only one content and no copy gets stale. The
+A copy is named after the SHA-256 in its version's footer, so a name has only one content and no copy goes stale. The
 current version is always read from the shared volume (its head: header, lineage and footer, a few small reads). A copy
 counts as unchanged by its fingerprint. It is hashed again when the fingerprint proves nothing: after a change, soon
 after a change, and in each new process.
 
     artifacts/<digest>.maif    a verified copy, mode 0400
     used/<digest>              an empty file; its mtime says when the copy was last used
-    new/…                      copies that are being made; locked while their maker lives
+    new/…                      copies that are being made; locked while their creator is alive
 
 Rules
 - A copy gets its name by rename, when it has that hash, and each process that uses it verifies it under that name: the
@@ -46,11 +46,9 @@ _CHUNK = 16 << 20
 
 
 def _copy(source: int, directory: Path, stack: contextlib.ExitStack) -> tuple[Path, str]:
-    """A new copy of an open file, which `stack` removes, and the hash of all but the footer."""
+    """Copy an open file to a temporary one that `stack` removes. Return its path, and its hash without the footer."""
     at, end, digest = 0, os.fstat(source).st_size - FOOTER, hashlib.sha256()
-    action = (
-        f"copy into the cache {directory.parent} (give a local_cache elsewhere if it has too little space)"
-    )
+    action = f"copy into the cache {directory.parent} (if it is short of space, choose another local_cache)"
     with reported(action):
         copy = stack.enter_context(AtomicWrite(directory, private=True))
     while piece := os.pread(source, _CHUNK, at):
@@ -76,7 +74,7 @@ _SETTLE_THRESHOLD = 4 << 20  # bytes; hashing more takes longer than a step of t
 class Cache:
     """Copies in one private directory, of at most `capacity` bytes (plus those that are in use).
 
-    Safe under threads and processes.
+    Safe to use from several threads and processes.
     """
 
     def __init__(self, directory: Path, capacity: int) -> None:
@@ -97,9 +95,10 @@ class Cache:
                 part.mkdir(mode=0o700, exist_ok=True)
 
     def get(self, head: Head, trust: TrustSet, *, rehash: bool = False) -> Artifact | None:
-        """The artifact of this version, from its copy; None when there is no valid copy. `rehash`: always hash it.
+        """Load this version from its copy, or return None if there is no valid copy. `rehash` forces a full check.
 
-        The caller has verified the head: trusted keys may have changed since the copy was made. Raises StorageError.
+        The caller must have verified the head, because the trusted keys may have changed since the copy was made.
+        Raises StorageError.
         """
         path = self._path(head.digest)
         with self._mutex:
@@ -119,10 +118,11 @@ class Cache:
             return None
 
     def fill(self, source: Path, check_version: Callable[[Head], None], trust: TrustSet) -> Artifact:
-        """Copy the file `source`, verify the copy, keep and load it. `check_version` may refuse the version that was copied.
+        """Copy `source` into the cache, verify the copy, and load it. `check_version` may reject the copied version.
 
-        Raises: what `check_version` and `Artifact.load` raise, OSError when `source` cannot be read, StorageError when the copy
-        cannot be written or is removed each time. A FileNotFoundError is always about `source`, never about the copy.
+        Raises the errors of `check_version` and `Artifact.load`, OSError if `source` cannot be read, and StorageError
+        if the copy cannot be written or keeps being removed. A FileNotFoundError always refers to `source`, never to
+        the copy.
         """
         for _ in range(_FILL_ATTEMPTS):
             artifact = self._fill(source, check_version, trust)
@@ -130,12 +130,12 @@ class Cache:
                 return artifact
         raise StorageError(
             f"copies in {self.directory} vanish as fast as they are made: its disk is full, or another program clears "
-            "it; free space there, or give a local_cache of its own"
+            "it; free space there, or use a dedicated local_cache"
         )
 
     def _fill(self, source: Path, check_version: Callable[[Head], None], trust: TrustSet) -> Artifact | None:
         """One attempt of `fill`. None when another process evicted the copy before it could be read."""
-        # O_NONBLOCK: opening a named pipe that another user put there would block for ever.
+        # O_NONBLOCK: opening a named pipe that another user put there would block forever.
         with (
             os.fdopen(os.open(source, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK), "rb") as original,
             contextlib.ExitStack() as stack,
@@ -153,7 +153,7 @@ class Cache:
             if digest != head.digest:  # before the rename, which could replace a valid copy
                 Artifact.load(copy, trust=trust)
                 raise ArtifactCorrupt(
-                    f"{source} was changed while it was copied; load it again", path=str(source)
+                    f"{source} was changed while being copied; load it again", path=str(source)
                 )
             path = self._path(head.digest)
             try:
@@ -173,7 +173,7 @@ class Cache:
                 raise
         if artifact is None:  # the copy had this head, so it was changed since
             raise StorageError(
-                f"another program is changing {path}; give a local_cache that no other program uses"
+                f"another program is changing {path}; use a local_cache that no other program uses"
             )
         self._account_for(head)
         return self._mark_used(head.digest, artifact, "fills")
@@ -188,14 +188,14 @@ class Cache:
         return artifact if known.matches(path.lstat()) else None
 
     def _load_verified(self, path: Path, head: Head, trust: TrustSet) -> Artifact | None:
-        """The copy, verified in full; None when it is valid, but has another head than `head`.
+        """The copy, verified in full; None when it is valid, but its head differs from `head`.
 
         Raises ArtifactError when its content does not match its name.
         """
         before = Fingerprint.of(path.lstat())
         artifact = Artifact.load(path, trust=trust)
         if artifact.digest != head.digest:
-            raise ArtifactCorrupt(f"{path} is another artifact than its name says", path=str(path))
+            raise ArtifactCorrupt(f"{path} does not match the digest in its name", path=str(path))
         if read_head(path) != head:
             return None
         if before.matches(path.lstat()):
@@ -208,7 +208,7 @@ class Cache:
 
     def _discard(self, digest: str, why: str) -> None:
         path = self._path(digest)
-        log.warning("the cached copy %s was changed and is fetched again: %s", path, why)
+        log.warning("the cached copy %s was changed and will be fetched again: %s", path, why)
         with self._mutex:
             self._verified.pop(digest, None)
             self.counts["damaged"] += 1
@@ -256,7 +256,7 @@ class Cache:
                     continue
                 try:
                     if not remove_unlocked(self._path(digest), os.O_RDONLY):
-                        continue  # its maker has not read it yet
+                        continue  # its creator has not read it yet
                 except OSError:  # it is gone, or a symbolic link
                     self._path(digest).unlink(missing_ok=True)
                 (self._used / digest).unlink(missing_ok=True)

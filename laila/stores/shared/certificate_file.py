@@ -28,7 +28,7 @@ from laila.stores.shared.store_directory import FORMAT, SUFFIX, Fingerprint
 
 
 class CertificateFile:
-    """The key certificates of one directory. Safe under threads."""
+    """The key certificates of one directory. Thread-safe."""
 
     def __init__(self, directory: str | os.PathLike[str]) -> None:
         self._path = Path(directory) / ".laila" / "vouchers"
@@ -108,7 +108,7 @@ def _artifacts(directory: Path) -> Iterator[Path]:
     """Every artifact below, with tombstones and agents' files, and without those that were set aside as damaged."""
 
     def stop(error: OSError) -> None:
-        if not isinstance(error, FileNotFoundError):  # agents come and go meanwhile
+        if not isinstance(error, FileNotFoundError):  # agents may come and go during the walk
             raise error
 
     for parent, subdirectories, names in os.walk(directory, onerror=stop):

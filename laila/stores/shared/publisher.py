@@ -1,14 +1,15 @@
-"""Publish a version: only by the holder of the lock, only after the version that it began from, and all or nothing.
+"""Publishing a version: atomically, only by the lock's holder, and only on top of the version that it started from.
 
 Protocol, under the exclusive lock and its fencing token:
 
 1. read the current head: the base. A trusted key must have signed it, and it must not be older than a version seen.
 2. the new version is base.sequence + 1, its parent is the base's Merkle root, and it carries the token.
 3. write it to a temporary file in the same directory, fsync (a crash up to here leaves the old version).
-4. the last check, within the gate (store_locks.py): the volume is there, the hold is valid, the head is still the base.
+4. the last check, within the gate (store_locks.py): the volume is mounted, the hold is valid, the head is still the
+   base.
 5. rename, fsync of the directory.
 
-A holder that was overtaken fails at 4 with LockLost, and the current version stays. Tokens rise in each lineage: a
+A holder that was overtaken fails at 4 with LockLost, and the current version stays. Tokens increase in each lineage: a
 holder whose token is not greater than the base's was overtaken, too. Removing an artifact leaves a signed version, so
 that the numbers continue when the name is used again.
 """
@@ -51,8 +52,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class BaseVersion:
-    """The version that a new one follows. `current`: the head of the current file, its fingerprint when it is not valid,
-    or None when there is no file.
+    """The version that a new one follows.
+
+    `current` is the head of the current file, its fingerprint if the file is invalid, or None if there is no file.
     """
 
     current: Head | Fingerprint | None
@@ -102,9 +104,10 @@ class Publisher:
     def exclusive(
         self, name: str, purpose: str, *, accept_invalid: bool = False
     ) -> Iterator[tuple[Hold, BaseVersion]]:
-        """The exclusive lock, and the base of the next version. With `accept_invalid`, an invalid file is accepted.
+        """Hold the exclusive lock, and yield the hold and the base of the next version.
 
-        Raises: ArtifactError when the current file is damaged or untrusted, StorageError, and the errors of the lock.
+        Raises ArtifactError if the current file is damaged or untrusted, unless `accept_invalid` is true. Also raises
+        StorageError and the lock's errors.
         """
         bases: list[BaseVersion] = []
 
@@ -134,17 +137,19 @@ class Publisher:
         return self._base_without_file(name, None)
 
     def load_base(self, name: str, base: BaseVersion) -> Artifact:
-        """The artifact at the base, verified. Raises as `turn`, and LockLost when it has been replaced since."""
+        """Load and verify the base version. Raises like `exclusive`, or LockLost if it has been replaced since."""
         with reported_unless_missing(f"read {self._directory.artifact(name)}"):
             artifact = self._reader.load_once(name)
         if artifact.root != base.root:
-            raise LockLost(f"{name!r} was replaced while its lock is held: a process writes without the lock")
+            raise LockLost(
+                f"{name!r} was replaced while its lock was held: a process is writing without the lock"
+            )
         return artifact
 
     def publish(self, name: str, artifact: Artifact, base: BaseVersion, hold: Hold) -> None:
         """Make `artifact` the version after `base`, durably.
 
-        Raises: LockLost when another holder published in between, AlreadyPublished when the artifact was loaded before
+        Raises LockLost when another holder published in between, AlreadyPublished when the artifact was loaded before
         `base` was published, BadValue when it is another artifact's version, StorageError. The old version stays then.
         """
         hold.check()
@@ -152,9 +157,9 @@ class Publisher:
 
     @contextlib.contextmanager
     def publishing_in_place(self, name: str, base: BaseVersion, hold: Hold) -> Iterator[None]:
-        """Make the file that the block leaves at the artifact's path its next version, also when the block raises.
+        """Make the file that the block leaves at the artifact's path its next version, even when the block raises.
 
-        Raises: ArtifactError when readers would refuse the file, and as `publish`.
+        Raises ArtifactError when readers would refuse the file, and the errors of `publish`.
         """
         path = self._directory.artifact(name)
         before = _fingerprint(path)
@@ -165,7 +170,9 @@ class Publisher:
                 try:
                     self._publish_in_place(name, base, hold)
                 except LailaError as publish_error:
-                    error.add_note(f"besides, the file left at {path} is no version: {publish_error}")
+                    error.add_note(
+                        f"in addition, the file left at {path} is not a valid version: {publish_error}"
+                    )
             raise
         if _fingerprint(path) != before:
             self._publish_in_place(name, base, hold)
@@ -193,6 +200,7 @@ class Publisher:
         self.publish(name, artifact, replace(base, current=current), hold)
 
     def write_tombstone(self, name: str, base: BaseVersion, hold: Hold) -> None:
+        """Remove the artifact, leaving a signed version that records the removal."""
         tombstone = create_maif(agent_id_of(name))
         tombstone.add_text(f"{name} was removed", title="Removed")
         with reported_unless_missing(f"remove {self._directory.artifact(name)}"):
@@ -211,7 +219,7 @@ class Publisher:
             record.save(self._directory.restored, key=self._signer)
         self._reader.apply_restore_record()
 
-    # -- parts -------------------------------------------------------------------------------------------
+    # -- steps -------------------------------------------------------------------------------------------
 
     def _save(
         self, name: str, artifact: Artifact, base: BaseVersion, hold: Hold, *, tombstone: bool = False
@@ -242,7 +250,7 @@ class Publisher:
         publish_error = storage_error(f"publish {self._directory.artifact(name)}", error.__cause__)
         with contextlib.suppress(OSError, LailaError):  # if reading fails too, the first error says why
             if self._read_current(name) != base.current:
-                risk = "the new version is there already, but may not survive a power cut"
+                risk = "the new version is already in place, but may not survive a power failure"
                 return StorageError(f"{publish_error}; {risk}", reason=publish_error.reason)
         return publish_error
 
@@ -282,8 +290,8 @@ class Publisher:
             return BaseVersion(None, version.sequence, version.root, version.fence, fence)
         if (version.sequence, version.root) != (base.sequence, base.root):
             raise AlreadyPublished(
-                f"this artifact was loaded at version {version.sequence} of {name!r}, which is at version "
-                f"{base.sequence} by now: load it again and add to that, or use edit()"
+                f"this artifact was loaded at version {version.sequence} of {name!r}, which is now at version "
+                f"{base.sequence}: load it again and add to that, or use edit()"
             )
         return base
 
@@ -301,8 +309,9 @@ class Publisher:
         if isinstance(now, Head) and now.sequence:
             what = f"version {now.sequence}"
         raise LockLost(
-            f"{what} is at {self._directory.artifact(name)}, where version {base.sequence} was when this holder began: "
-            "another one overtook it, or a process writes without the lock; load it again and redo the work"
+            f"{what} is at {self._directory.artifact(name)}, where version {base.sequence} was when this holder "
+            "started: another holder overtook it, or a process is writing without the lock; load it again and redo "
+            "the work"
         )
 
 
@@ -321,6 +330,6 @@ def _require_descent(artifact: Artifact, base: BaseVersion) -> None:
 
 
 def _fingerprint(path: Path) -> Fingerprint | None:
-    with contextlib.suppress(FileNotFoundError), reported_unless_missing(f"look at {path}"):
+    with contextlib.suppress(FileNotFoundError), reported_unless_missing(f"stat {path}"):
         return Fingerprint.of(path.lstat())
     return None

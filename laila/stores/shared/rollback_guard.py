@@ -4,7 +4,7 @@ There is a directory per name, and in it an empty file `<sequence>.<root>` for e
 file and then removes the lower ones. So no lock is needed, no file can be half written, and the highest version stays
 when a process is killed at any point. Each reader asks for the highest version *before* it reads the volume: the file
 that it finds may be newer, never older. All processes of the user (or node) share the record, and it outlives them. It
-is not fsynced, so a power cut may lose its last seconds.
+is not fsynced, so a power failure may lose its last seconds.
 
 Two versions with the same sequence and different roots are a fork: two histories under one name, of which only one can
 be right.
@@ -37,7 +37,7 @@ class HighWaterMark:
 
 
 class RollbackGuard:
-    """The versions of one store that this user's processes have seen. Safe under threads and processes."""
+    """The versions of one store that this user's processes have seen. Thread-safe and process-safe."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -83,7 +83,7 @@ class RollbackGuard:
                 self._store(name, mark, stored)
         except StorageError as error:
             if not self._warned:
-                log.warning("other programs may take an older version that is put back: %s", error)
+                log.warning("other programs will not detect a rollback to an older version: %s", error)
             self._warned = True
         with self._mutex:
             known = self._highest.get(name)
@@ -157,7 +157,7 @@ def rollback_error(
     found = f"version {mark.sequence}" if mark.sequence else "a file without a version"
     return RolledBack(
         f"{path} holds {found} of {name!r}, but version {known.sequence} was seen before: an older file was put back, "
-        "or this volume shows stale data; restore the newest one, or call forget_seen() if the old one is meant; after "
-        "a backup was restored, `laila volume restored DIRECTORY` tells all readers",
+        "or this volume shows stale data; restore the newest one, or call forget_seen() if the rollback is intended; "
+        "after a backup was restored, `laila volume restored DIRECTORY` tells all readers",
         path=path,
     )

@@ -1,8 +1,8 @@
 """Signed artifacts on a volume that several nodes share.
 
-The interface of the public MAIF library's store (`locked_artifact`, `create`, `load`, `load_cached`), and more methods.
-Reading is described in version_reader.py, publishing in publisher.py, the guarantees of the locks in store_locks.py,
-the cache in cache.py, and the paths of the files in store_directory.py.
+The store has the interface of the public MAIF library's store (`locked_artifact`, `create`, `load`, `load_cached`) and
+some more methods. It checks their arguments, and delegates to a `VersionReader` and a `Publisher`. Those two share the
+store's directory (store_directory.py), locks (store_locks.py) and rollback guard (rollback_guard.py).
 """
 
 from __future__ import annotations
@@ -37,21 +37,40 @@ CACHE_BYTES = 4 * GIB
 
 
 class SharedArtifactStore(Closable):
-    """Artifacts by name in the directory `shared_path`, for any number of threads, processes and nodes.
+    """A directory of named, versioned artifacts that any number of threads, processes and nodes can share.
 
-    `local_cache`: the directory of private copies and of the record of versions seen (a sub-directory for each store);
-    by default in LAILA_STATE_DIR or the user's cache directory. `cache_bytes`: the most that the copies may take.
-    `identity` signs (default: this node's or user's). `secret` is the cluster's: nodes with the same secret trust each
-    other's signatures. `trust` replaces that with other trusted keys. `locks`: a lock service, or the address of one
-    (see `laila.locks.connect`); None is flock on the volume. `timeout`: seconds to wait for a lock, None = no limit.
-    `node`: the name of this node in lock messages.
+    Writers exclude each other. A reader gets the latest version, complete, under its own name and signed by a trusted
+    key, or else an error. A writer that is killed leaves either the old version or the new one. These guarantees need
+    a volume on which locks work: run `laila volume check`. An unchecked network volume causes an UnprobedVolume
+    warning.
 
-    Guarantees: writers exclude each other. Readers get the newest version, whole, signed by a trusted key and under
-    its own name, or an error. A killed writer leaves the old version or the new one. The limits of the locks are
-    described in laila/stores/shared/store_locks.py.
+    Example:
+        >>> import tempfile
+        >>> from laila.stores.shared import SharedArtifactStore
+        >>> with SharedArtifactStore(tempfile.mkdtemp(), tempfile.mkdtemp()) as store:
+        ...     path = store.create("notes", "first")
+        ...     with store.edit("notes") as artifact:
+        ...         item_id = artifact.add_text("second")
+        ...     store.load("notes").texts
+        ['first', 'second']
 
-    Raises: UnsafeVolume when locks on the volume are known not to exclude and no service is given, or when nodes are
-    known to read stale files there, StorageError, BadConfig. Warns (UnprobedVolume) when the volume was not checked.
+    Args:
+        shared_path: The shared directory. It is created if it is missing.
+        local_cache: A private directory for cached copies and for the record of versions seen. Each store uses its own
+            subdirectory. Defaults to a directory in LAILA_STATE_DIR, or else in the user's cache directory.
+        identity: The identity that signs new versions. Defaults to that of this node or user.
+        trust: The keys to trust. Defaults to `identity` and every node that has the cluster's secret.
+        secret: The cluster's secret. Defaults to the content of the file named by LAILA_SECRET_FILE.
+        locks: A lock service, or a URL for `laila.locks.connect`. Defaults to flock on the volume.
+        timeout: Seconds to wait for a lock, or None for no limit.
+        node: This node's name in messages about locks.
+        cache_bytes: The maximum total size of the cached copies, in bytes.
+
+    Raises:
+        UnsafeVolume: Nodes are known to read stale files on the volume, or its locks are known not to work and `locks`
+            was not given.
+        StorageError: A directory cannot be used.
+        BadConfig: The secret cannot be read, or the URL in `locks` is not valid.
     """
 
     def __init__(
@@ -68,7 +87,7 @@ class SharedArtifactStore(Closable):
         cache_bytes: int = CACHE_BYTES,
     ) -> None:
         if not isinstance(cache_bytes, int) or cache_bytes < 0:
-            raise BadValue(f"cache_bytes is a number of bytes from 0, not {cache_bytes!r}")
+            raise BadValue(f"cache_bytes must be a non-negative integer, not {cache_bytes!r}")
         home = Path(local_cache).absolute() if local_cache is not None else cache_home()
         self._directory = directory = StoreDirectory(shared_path, home)
         self.shared_path = str(directory.root)
@@ -91,14 +110,22 @@ class SharedArtifactStore(Closable):
 
     @contextlib.contextmanager
     def locked_artifact(self, name: str, mode: str = "r") -> Iterator[str]:
-        """The path of an artifact, while its lock is held: exclusively for "w", with other readers for "r".
+        """Lock an artifact, and yield the path of its file.
 
-        The file that a "w" block writes becomes a version of the artifact when the block ends, also by an exception:
-        the path is the real one, so the file is there already. Use `edit` for all or nothing. On a volume that this
-        process may only read, "r" takes no lock: an opened file stays the same version.
+        A file written in a "w" block becomes the next version when the block ends, even if it ends with an exception,
+        because the path is the real one. Use `edit` for an all-or-nothing change.
 
-        Raises: LockTimeout (names the holder), LockReentered, LockLost, BadName, ArtifactError when the block left
-        a file that readers would refuse.
+        Args:
+            name: The artifact's name.
+            mode: "w" for an exclusive lock, or "r" for one shared with other readers. On a read-only volume "r" takes
+                no lock, which is safe because an open file never changes its version.
+
+        Raises:
+            LockTimeout: The lock was not free in time. The message names the holder.
+            LockReentered: This thread already holds the lock.
+            LockLost: The lock was lost before the version was published.
+            ArtifactError: The block left a file that readers would reject.
+            BadName: `name` is not a valid name.
         """
         path = self._path(name)
         if mode == "r":
@@ -112,13 +139,24 @@ class SharedArtifactStore(Closable):
             ):
                 yield str(path)
         else:
-            raise BadValue(f"the mode of a locked artifact is 'r' or 'w', not {mode!r}")
+            raise BadValue(f"the mode of a locked artifact must be 'r' or 'w', not {mode!r}")
 
     def create(self, name: str, content: str, *, title: str | None = None, exclusive: bool = False) -> str:
-        """Publish an artifact with this text and return its path. If the name exists, this is its next version.
+        """Publish an artifact that contains one text, and return its path.
 
-        Raises: AlreadyPublished with `exclusive` when the name exists, LockTimeout, LockLost, StorageError (the old
-        version is unchanged), ArtifactError when the current version is damaged or untrusted, BadName.
+        Args:
+            name: The artifact's name. If it already exists, the new artifact replaces it as its next version.
+            content: The text.
+            title: The title of the text.
+            exclusive: If True, fail instead of replacing an existing artifact.
+
+        Raises:
+            AlreadyPublished: `exclusive` is true and the name exists.
+            LockTimeout: The lock was not free in time.
+            LockLost: The lock was lost before the version was published.
+            ArtifactError: The current version is damaged or untrusted.
+            StorageError: The file could not be written. The old version is unchanged.
+            BadName: `name` is not a valid name.
         """
         self._path(name)
         artifact = create_maif(agent_id_of(name))
@@ -146,29 +184,33 @@ class SharedArtifactStore(Closable):
         self._path(name)
         return self._reader.load_cached(name)
 
-    # -- and more ----------------------------------------------------------------------------------------
+    # -- other methods -----------------------------------------------------------------------------------
 
     def put(self, name: str, artifact: Artifact, *, exclusive: bool = False) -> str:
-        """Publish an artifact as the next version of `name` and return its path.
+        """Publish `artifact` as the next version of `name`, and return its path. Otherwise like `create`.
 
-        Raises AlreadyPublished when the artifact was loaded from a version that is no longer the newest, BadValue for
-        a version of another name or a value that is not an artifact, and as `create`.
+        Raises:
+            AlreadyPublished: The artifact was loaded from a version that is no longer the latest.
+            BadValue: It is a version of another name, or not an artifact at all.
         """
         path = self._path(name)
         require_artifact("put", artifact)
         self._publisher.prepare()
         with self._publisher.exclusive(name, "publishing") as (hold, base):
             if exclusive and base.current is not None:
-                raise AlreadyPublished(f"there is an artifact {name!r} already in {self.shared_path}")
+                raise AlreadyPublished(f"the artifact {name!r} already exists in {self.shared_path}")
             self._publisher.publish(name, artifact, base, hold)
         return str(path)
 
     @contextlib.contextmanager
     def edit(self, name: str, *, create: bool = False) -> Iterator[Artifact]:
-        """The newest version, to add to under the exclusive lock. It is published when the block ends without an error.
+        """Lock an artifact exclusively, yield its latest version, and publish your additions when the block ends.
 
-        Nothing is published when nothing was added. With `create`, a missing artifact begins empty.
-        Raises: ArtifactNotFound, and as `create` and `load`.
+        Nothing is published if the block raises or adds nothing. Raises the same errors as `create` and `load`.
+
+        Args:
+            name: The artifact's name.
+            create: If True, start with an empty artifact instead of raising ArtifactNotFound.
         """
         self._path(name)
         self._publisher.prepare()
@@ -189,7 +231,7 @@ class SharedArtifactStore(Closable):
     def add(
         self, name: str, text: str, title: str | None = None, metadata: Mapping[str, Any] | None = None
     ) -> str:
-        """Add a text to an existing artifact, as its next version. Return the block's id. Raises as `edit`."""
+        """Publish a new version with one more text, and return that item's id. Raises the same errors as `edit`."""
         with self.edit(name) as artifact:
             block = artifact.add_text(text, title=title, metadata=metadata)
         return block
@@ -212,20 +254,20 @@ class SharedArtifactStore(Closable):
         return self._reader.exists(name)
 
     def names(self) -> list[str]:
-        """The names of all artifacts, sorted. The files are not verified. Raises StorageError."""
+        """Return the sorted names of all artifacts, without verifying their files. Raises StorageError."""
         self._require_open()
         self._directory.require()
         return names_in(self._directory.root, SUFFIX)
 
     def holder(self, name: str) -> Holder | None:
-        """The exclusive holder of the artifact's lock, as far as it is known. Raises LockUnavailable."""
+        """Return the exclusive holder of the artifact's lock, or None if none is known. Raises LockUnavailable."""
         self._path(name)
         return self._locks.lock(name).holder()
 
     def remove(self, name: str) -> None:
-        """Remove an artifact, valid or not, durably. A later artifact with its name continues its version numbers.
+        """Durably remove an artifact, even a damaged one. If the name is used again, its version numbers continue.
 
-        Raises: ArtifactNotFound, LockTimeout, LockLost, StorageError.
+        Raises ArtifactNotFound, LockTimeout, LockLost or StorageError.
         """
         self._path(name)
         with self._publisher.exclusive(name, "removing", accept_invalid=True) as (hold, base):
@@ -234,20 +276,20 @@ class SharedArtifactStore(Closable):
             self._publisher.write_tombstone(name, base, hold)
 
     def forget_seen(self, name: str) -> None:
-        """Accept the next version that is found as the newest: for an operator who restored an older one on purpose."""
+        """Forget which versions of `name` this user has seen, so that a deliberately restored older one is accepted."""
         self._path(name)
         self._guard.forget(name)
 
     def restored(self) -> None:
-        """Record that a backup of the volume was restored: every reader then accepts the versions that are there.
+        """Record that the volume was restored from a backup, so that every reader accepts the older versions.
 
-        Readers must trust this store's signer. Raises StorageError.
+        This affects only readers that trust this store's identity. Raises StorageError.
         """
         self._require_open()
         self._publisher.write_restore_record()
 
     def close(self) -> None:
-        """Release locks and descriptors. Idempotent. Loaded artifacts stay usable."""
+        """Release all locks and file descriptors. Loaded artifacts remain usable. Calling this again does nothing."""
         if not self._closed:
             self._closed = True
             self._locks.close()
@@ -255,7 +297,7 @@ class SharedArtifactStore(Closable):
     def __repr__(self) -> str:
         return f"<SharedArtifactStore {self.shared_path!r}{' closed' if self._closed else ''}>"
 
-    # -- parts -------------------------------------------------------------------------------------------
+    # -- checks ------------------------------------------------------------------------------------------
 
     def _path(self, name: str) -> Path:
         """Check the name and the store, and return the artifact's path. Raises BadName, Closed or StorageError."""

@@ -1,4 +1,4 @@
-"""The paths of a store's files, whether its volume may have a store, and is still the one that was opened.
+"""The paths of a store's files, and checks that its volume is safe and is still the one that was opened.
 
 <shared>/<name>.maif                    the artifact, replaced by rename only
 <shared>/<name>.lock                    its lock file
@@ -10,8 +10,8 @@
 
 A fingerprint shows whether a file may have changed, without reading it. A change of a file updates its ctime, which no
 program can set. But that clock moves in steps, so a second change within one step does not show (Git calls this
-"racy"). Therefore a fingerprint taken sooner than `SETTLE_TIME` seconds after the file's last change proves nothing, and is
-marked as `unsettled`.
+"racy"). Therefore a fingerprint taken sooner than `SETTLE_TIME` seconds after the file's last change proves nothing,
+and is marked as `unsettled`.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class StoreDirectory:
         make_directory(removed, below=self.root)
 
     def require(self) -> None:
-        """Raise StorageError when the directory that was opened is out of reach, or has got an unknown format.
+        """Raise StorageError when the directory that was opened is unreachable, or now has an unknown format.
 
         The same volume, mounted again, is accepted.
         """
@@ -103,16 +103,15 @@ class StoreDirectory:
 
     def _unmounted_error(self) -> StorageError:
         return StorageError(
-            f"{self.root} is out of reach: {self.mount} is not mounted there any more; mount it, then try again",
+            f"{self.root} is unreachable: {self.mount} is no longer mounted there; mount it, then try again",
             reason="ESTALE",
         )
 
 
 def names_in(directory: Path, suffix: str = "", *, checked: bool = True) -> list[str]:
-    """The names in a directory that end with `suffix`, without it, sorted; none when the directory is missing.
-    `checked`: only names that `check_name` accepts.
+    """Return the sorted names that end with `suffix`, without it. A missing directory counts as empty.
 
-    Raises StorageError.
+    With `checked`, only names that `check_name` accepts are returned. Raises StorageError.
     """
     with reported_unless_missing(f"list {directory}"):
         try:
@@ -169,7 +168,10 @@ _mutex = unlocked_in_child(threading.Lock())
 
 
 class UnprobedVolume(UserWarning):
-    """It was not checked whether locks work on this volume, and whether files of other nodes appear at once."""
+    """Issued when a store opens a network volume that `laila volume check` has not tested.
+
+    It is then unknown whether locks exclude other nodes, and whether their writes are visible immediately.
+    """
 
 
 def check_volume(
@@ -196,7 +198,7 @@ def check_volume(
     verdict = assess(path)
     if verdict.stale:
         raise UnsafeVolume(
-            f"{path} is a volume on which nodes overwrite each other's updates unseen, whatever locks they use: "
+            f"{path} is a volume on which nodes silently overwrite each other's updates, whichever locks they use: "
             f"{verdict.reason}",
             reason="UNSAFE",
         )

@@ -5,7 +5,7 @@ Guarantees when locks on the volume exclude (`laila volume check` says SAFE):
 - flock on the volume (the default): one exclusive holder at a time. A stopped holder keeps its lock, so no other
   process overtakes it. It can be overtaken only if it loses its lock (a replaced lock file, a file system that dropped
   the lock after a partition): then the lock file is another one or has a greater token, and its publishing is refused.
-- a leased service (Redis, etcd): a stopped holder *is* overtaken when its lease ends. Therefore each publishing takes
+- a leased service (Redis, etcd): a stopped holder *is* overtaken when its lease ends. Therefore each publication takes
   the volume's own flock during the last check and the rename (`gate`). Between the two no other process can publish,
   and a holder that was overtaken finds its lease ended or another version, and changes nothing.
 
@@ -14,9 +14,9 @@ some microseconds remains between the last check and the rename: a holder that i
 its lease, replaces its successor's version when it continues. No check before a rename can close that window. But it is
 detected: both versions have the same number, so readers that saw the first refuse the second (RolledBack).
 
-Fencing tokens rise with each version of a file, also when the lock service changes. A writer that was overtaken has a
-lower token than its successor, and must not publish. But only tokens of one service can be compared, and only while it
-keeps its count: flock tokens are microseconds of a clock, etcd tokens count its writes, and a service that lost its
+Fencing tokens increase with each version of a file, even when the lock service changes. A writer that was overtaken has
+a lower token than its successor, and must not publish. But only tokens of one service can be compared, and only while
+it keeps its count: flock tokens are microseconds of a clock, etcd tokens count its writes, and a service that lost its
 data restarts. So an offset, kept beside the files in `.laila/fencing` (a decimal number), is added to each token. It is
 raised when a lock that was acquired *after* a version had been seen has a lower token than that version: then the
 service's count did not continue.
@@ -42,9 +42,10 @@ log = logging.getLogger("laila.stores.shared")
 
 
 class StoreLocks:
-    """Locks by artifact. `locks` None is flock on the volume. `close` does not close a `LockService` that was given.
+    """The locks of a store, one per artifact. If `locks` is None, they are flock locks on the volume.
 
-    Raises BadValue for an invalid timeout, and the errors of the service.
+    `close` does not close a `LockService` that the caller passed in. Raises BadValue for an invalid timeout, and the
+    service's errors.
     """
 
     def __init__(
@@ -69,10 +70,10 @@ class StoreLocks:
     def claim(
         self, name: str, purpose: str, current_fence: Callable[[], int], *, wait: bool = True
     ) -> tuple[Hold, int] | None:
-        """The exclusive lock, and its fencing token, which is greater than `current_fence()`, that of the current version.
+        """Acquire the exclusive lock. Return the hold, and a fencing token greater than `current_fence()`.
 
-        None when another holder has the lock and `wait` is False. Raises LockTimeout, LockReentered,
-        LockUnavailable, StorageError, and what `current_fence` raises. The lock may be acquired twice.
+        Returns None if the lock is taken and `wait` is False. The lock may be acquired twice. Raises LockTimeout,
+        LockReentered, LockUnavailable, StorageError and the errors of `current_fence`.
         """
         seen = -1
         while True:
@@ -138,7 +139,9 @@ class StoreLocks:
         except LockUnavailable as error:
             if not self._warned:
                 log.warning(
-                    "no locks on the volume itself, only those of %s are used: %s", self.service.kind, error
+                    "the volume itself cannot lock, so only the %s locks are used: %s",
+                    self.service.kind,
+                    error,
                 )
                 self._warned = True
             return contextlib.nullcontext()

@@ -44,7 +44,7 @@ RESTORED = "laila-restored"
 """The name of the record of a restored backup."""
 
 _RETRY_DELAYS = (0.0, 0.005, 0.01, 0.02, 0.04, 0.08, 0.1, 0.1)
-"""Seconds between attempts, on file systems that have more than one kernel."""
+"""Seconds between attempts, on file systems that several machines share."""
 
 
 class VersionReader:
@@ -86,7 +86,7 @@ class VersionReader:
     # -- one attempt -------------------------------------------------------------------------------------
 
     def load_once(self, name: str) -> Artifact:
-        """`load` in one attempt, without waiting. Raises OSError unchanged."""
+        """Like `load`, but a single attempt that never waits. OSError is not converted."""
         path = self._directory.artifact(name)
         if path.stat().st_size > READ_UP_TO:
             # `Artifact.load` would map it, and truncating a mapped file on the volume kills this process.
@@ -121,7 +121,7 @@ class VersionReader:
         return head
 
     def _check_version(self, name: str, floor: HighWaterMark | None, found: Artifact | Head) -> None:
-        """Raise RolledBack for a version below `floor`, ArtifactCorrupt or BadName for another artifact's."""
+        """Raise RolledBack for a version below `floor`, and ArtifactCorrupt or BadName for one with another name."""
         path, version = self._directory.artifact(name), found.version
         if version is not None and version.name != name:
             refuse_case_clash(path, name, version.name)
@@ -145,7 +145,7 @@ class VersionReader:
         mark = HighWaterMark(version.sequence, version.root)
         if self._guard.highest(name) != mark:
             self.apply_restore_record()  # so all marks are older than a record that is found later
-            # A rename is visible before it is on disk, and a power cut would undo it.
+            # A rename is visible before it is on disk, and a power failure would undo it.
             with contextlib.suppress(PermissionError):
                 sync_directory(self._directory.root)
         try:
@@ -180,7 +180,7 @@ class VersionReader:
     # -- more than one attempt ---------------------------------------------------------------------------
 
     def _read(self, name: str, attempt: Callable[[str], T]) -> T:
-        """The result of one attempt; after an ArtifactError, the result of a second one under the lock."""
+        """Call `attempt`. After an ArtifactError, call it once more under the shared lock."""
         try:
             return self._retry(name, lambda: attempt(name))
         except ArtifactError:
@@ -194,7 +194,7 @@ class VersionReader:
                 return self._retry(name, lambda: attempt(name))
 
     def _retry(self, name: str, attempt: Callable[[], T]) -> T:
-        """`retry_transient`, with the error to raise for an artifact."""
+        """Call `attempt` through `retry_transient`, and convert OSError into one of laila's errors."""
         try:
             return retry_transient(attempt, one_kernel=self._directory.mount.one_kernel)
         except LailaError:
@@ -206,7 +206,7 @@ class VersionReader:
             known = self._guard.highest(name)
             before = f" (version {known.sequence} was seen there before)" if known is not None else ""
             raise ArtifactNotFound(
-                f"there is no artifact {name!r} in {self._directory.root}{before}; names() lists those there are"
+                f"there is no artifact {name!r} in {self._directory.root}{before}; names() lists the existing ones"
             ) from error
 
 
@@ -221,9 +221,9 @@ def head_of(path: Path, trust: TrustSet | None = None) -> Head | None:
 
 
 def retry_transient(attempt: Callable[[], T], *, one_kernel: bool, retry_missing: bool = True) -> T:
-    """The result of `attempt`, which is retried for a bounded time after errors that may be temporary.
+    """Call `attempt`, retrying for a bounded time after errors that may be transient.
 
-    `one_kernel`: of the volume's mount; there no error is. `retry_missing`: whether a missing file may be.
+    No error is transient on a volume that only `one_kernel` uses. A missing file counts only with `retry_missing`.
     """
     for pause in () if one_kernel else _RETRY_DELAYS:
         try:

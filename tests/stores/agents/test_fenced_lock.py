@@ -46,7 +46,7 @@ def test_a_file_of_a_later_turn(files: AgentFiles, tmp_path: Path) -> None:
             version(path, fence)
             turn.check(path)
         version(path, turn.fence + 1)
-        with pytest.raises(LockLost, match="do it again"):
+        with pytest.raises(LockLost, match="try again"):
             turn.check(path)
         path.write_bytes(b"no artifact")
         turn.check(path)

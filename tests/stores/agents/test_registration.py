@@ -181,7 +181,7 @@ def test_a_name_is_free_after_expiry(make: Make, nodes: Nodes) -> None:
     second = make("worker-1", **nodes.options(1))
     wait_until(lambda: statuses(second) == {"worker-1": "expired"}, "expiry")
     second.register()
-    with pytest.raises(Denied, match="took the id over"):
+    with pytest.raises(Denied, match="took over the id"):
         first.heartbeat()
     with pytest.raises(ArtifactNotFound):
         first.heartbeat()
@@ -280,7 +280,7 @@ def test_another_agents_registration_in_its_place(make: Make, shared: Path) -> N
 
 
 @pytest.mark.parametrize(
-    "wrong", ["no lineage", "another name", "another number", "no JSON", "another agent", "no text"]
+    "wrong", ["no lineage", "another name", "another number", "not a JSON", "another agent", "no text"]
 )
 def test_signed_nonsense(make: Make, shared: Path, wrong: str) -> None:
     """A file that somebody trusted signed, but which is no registration of this agent, is damage."""
@@ -293,7 +293,7 @@ def test_signed_nonsense(make: Make, shared: Path, wrong: str) -> None:
     if wrong == "no text":
         artifact.add_binary(text.encode())
     else:
-        said = {"no JSON": "hello", "another agent": text.replace("worker-1", "worker-2")}
+        said = {"not a JSON": "hello", "another agent": text.replace("worker-1", "worker-2")}
         artifact.add_text(said.get(wrong, text))
     if wrong != "no lineage":
         name = "worker-2" if wrong == "another name" else "worker-1"

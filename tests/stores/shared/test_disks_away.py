@@ -145,7 +145,7 @@ with connect(disk) as service:
 
 
 def test_a_volume_of_locks_that_is_unmounted_in_the_middle(tmp_path: Path) -> None:
-    assert "is not mounted at" in run(GONE, tmp_path / "ours", before=mounted(tmp_path / "ours"))
+    assert "is no longer mounted at" in run(GONE, tmp_path / "ours", before=mounted(tmp_path / "ours"))
 
 
 EXCHANGED = """

@@ -45,7 +45,7 @@ def test_it_is_taken_with_a_lock_service_elsewhere(shared: Path) -> None:
 @pytest.mark.parametrize("failed", ["read-after-write", "flock rename", "atomic rename", "one volume"])
 def test_no_lock_service_makes_up_for_stale_files(shared: Path, failed: str) -> None:
     judge(shared, UNSAFE, failed)
-    with pytest.raises(UnsafeVolume, match="whatever locks they use"):
+    with pytest.raises(UnsafeVolume, match="whichever locks they use"):
         SharedArtifactStore(shared, locks="redis://127.0.0.1:1/0?timeout=1")
 
 

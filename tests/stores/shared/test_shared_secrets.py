@@ -15,7 +15,7 @@ CASES = {
     "nobody has a secret": ("", "", "neither its signer nor this program has the secret"),
     "the writer has none": ("", "one", "signed without the cluster's secret: give its writer the secret"),
     "the reader has none": ("one", "", "belongs to a cluster, and this program does not have its secret"),
-    "they have two": ("one", "another", "has another secret than this program: give both the same one"),
+    "they have two": ("one", "another", "and this program use different secrets: give both the same one"),
 }
 
 

@@ -103,7 +103,7 @@ def test_a_disk_that_fails_says_whether_the_new_version_is_there(
         with pytest.raises(StorageError) as said:
             store.create("doc", "second")
     assert store.load("doc").sequence == 1 + renamed
-    assert ("is there already" in str(said.value)) == renamed
+    assert ("is already in place" in str(said.value)) == renamed
 
 
 FULL_CACHE = """
