@@ -6,13 +6,11 @@ user, which is created on first use and then kept.
 
 from __future__ import annotations
 
-import contextlib
 import functools
+import operator
 import os
-import threading
 import unicodedata
 from collections.abc import Callable, Iterator, Sequence
-from contextvars import copy_context
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, TypeVar
@@ -21,6 +19,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from laila.artifacts.layout import DID_PREFIX, MAX_AGENT_ID
+from laila.common.concurrency import in_parallel
 from laila.common.system.home import expanded
 from laila.errors import BadName, BadValue
 from laila.peering.transport.identity import Identity
@@ -195,39 +194,8 @@ def split_by_cores(work: Sequence[T]) -> Iterator[Sequence[T]]:
 
 def run_jobs(jobs: Sequence[Callable[[], object]], *, cost: int) -> None:
     """Run all jobs, in parallel if their `cost` in bytes reaches `PARALLEL_THRESHOLD`. Raises the first error."""
-    in_threads(jobs, 1 if cost < PARALLEL_THRESHOLD else cores(), "laila-artifact-work")
-
-
-def in_threads(jobs: Sequence[Callable[[], object]], most: int, name: str) -> None:
-    """Run all jobs in up to `most` threads, the calling one included. Raises the first error at the end."""
-    count = min(most, len(jobs))
-    if count < 2:
+    if cost < PARALLEL_THRESHOLD:
         for job in jobs:
             job()
-        return
-    waiting = list(reversed(jobs))
-    errors: list[BaseException] = []
-
-    def work() -> None:
-        while not errors:
-            try:
-                job = waiting.pop()
-            except IndexError:
-                return
-            try:
-                job()
-            except BaseException as error:  # it is raised again in the calling thread
-                errors.append(error)
-
-    threads = []
-    with contextlib.suppress(RuntimeError):  # the system has no further thread: the others do its work
-        for _ in range(count - 1):
-            # A daemon, because a job may hang on a dead disk. The context has the caller's `Activity`.
-            thread = threading.Thread(target=copy_context().run, args=(work,), name=name, daemon=True)
-            thread.start()
-            threads.append(thread)
-    work()
-    for thread in threads:
-        thread.join()
-    if errors:
-        raise errors[0]
+    else:
+        in_parallel(operator.call, jobs, max_threads=cores(), name="laila-artifact-work", fail_fast=True)

@@ -18,14 +18,15 @@ Rules
 
 from __future__ import annotations
 
+import operator
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar, cast
 
-from laila.artifacts.signing import in_threads
 from laila.artifacts.trust import CertifiedKey
+from laila.common.concurrency import in_parallel
 from laila.peering.call_future import CallFuture
 from laila.stores.replicated.model.version_file import CHUNK, IncomingVersion, VersionFile
 from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo
@@ -232,7 +233,7 @@ class Replica(ABC):
         """
         found: dict[VersionFile, VersionInfo] = {}
         jobs = [lambda copy=copy: found.setdefault(copy, self.put(copy, number)) for copy in copies]
-        in_threads(jobs, PARALLEL, "laila-replica-put")
+        in_parallel(operator.call, jobs, max_threads=PARALLEL, name="laila-replica-put", fail_fast=True)
         return [found[copy] for copy in copies]
 
     def begin_stat(self, names: Sequence[str], number: int) -> PendingCall[list[Found]] | None:

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import operator
 import os
 import threading
 import time
@@ -27,7 +28,7 @@ from pathlib import Path
 
 from laila.artifacts import TrustSet
 from laila.artifacts.layout import FOOTER
-from laila.artifacts.signing import in_threads
+from laila.common.concurrency import in_parallel
 from laila.common.system.durable_files import (
     AtomicWrite,
     closing,
@@ -454,7 +455,13 @@ def _sync(files: Sequence[AtomicWrite]) -> None:
     began = time.monotonic()
     files[0].sync()
     threads = PARALLEL if time.monotonic() - began >= SLOW else 1
-    in_threads([file.sync for file in files[1:]], threads, "laila-replica-sync")
+    in_parallel(
+        operator.call,
+        [file.sync for file in files[1:]],
+        max_threads=threads,
+        name="laila-replica-sync",
+        fail_fast=True,
+    )
 
 
 def follows(info: VersionInfo, slot: IndexEntry) -> bool:

@@ -14,12 +14,12 @@ def writes_in_place(module):
     def put(self, name, artifact, *, exclusive=False):
         path = f"{self.shared_path}/{name}.maif"
         begun = Path(f"{self.shared_path}/.{name}.begun")
-        with self._turn(name, "writing"):
+        with self._publisher.exclusive(name, "writing"):
             torn = begun.exists()
         time.sleep(torn)
-        with self._turn(name, "writing") as (_, base):
+        with self._publisher.exclusive(name, "writing") as (_, base):
             artifact.name_as(name, sequence=base.sequence + 1, parent=base.root, fence=base.next_fence)
-            data = artifact.to_bytes(key=self._signer)
+            data = artifact.to_bytes(key=self._publisher._signer)
             with Path(path).open("wb", buffering=0) as file:
                 begun.touch()
                 for at in range(0, len(data), 1000):
