@@ -314,7 +314,7 @@ class StepRunner:
                 release(descriptor, how)
                 holds.append((entered, left, (count or 0) + 1))
                 time.sleep(random.uniform(0.0, HOLD_TIME))  # noqa: S311  else polling nodes never get the lock
-        return {"holds": [list(hold) for hold in holds], "refused": refused, "rubbish": corrupt}
+        return {"holds": [list(hold) for hold in holds], "refused": refused, "corrupt": corrupt}
 
     def race(self, kind: str, file: str, seconds: float, gap: float, start: object = None) -> Answer:
         """Create the file `file-i` in round i, due at start + i * gap, by O_EXCL or by a hard link.
@@ -367,22 +367,22 @@ class StepRunner:
                 return {"last": version + count - 1, "count": count, "error": None}
             time.sleep(0.002)
 
-    def look(
+    def observe(
         self, file: str, seconds: float, version: int = UNREACHABLE_VERSION, start: object = None
     ) -> Answer:
         """Open the file repeatedly, until it has at least `version` or the time is over.
 
         Answers the `first` version that was seen and the last one (`seen`, None when that read failed), how many
-        `versions` there were, the `seconds` it took, the number of reads (`looks`), how many of them were `torn`, found
+        `versions` there were, the `seconds` it took, the number of reads (`reads`), how many of them were `torn`, found
         no file (`gone`) or an older version after a newer one (`back`), and the seconds of the `longest_gone`.
         """
         files, begun = self.files, _await_start(start)
-        count, versions = Counter(looks=0, torn=0, gone=0, back=0), set[int]()
+        count, versions = Counter(reads=0, torn=0, gone=0, back=0), set[int]()
         first: int | None = None
         missing: float | None = None  # since when
         newest, longest_gone = -1, 0.0
         while True:
-            seen, count["looks"] = None, count["looks"] + 1
+            seen, count["reads"] = None, count["reads"] + 1
             try:
                 seen = version_of(files.read(file))
                 count["torn"] += seen is None
@@ -410,7 +410,7 @@ STEPS: Mapping[str, Callable[..., Answer]] = {
     name: getattr(StepRunner, name)
     for name in (
         "hello", "time", "begin", "end", "remove", "clock", "write", "read", "lock", "unlock", "hold", "hammer",
-        "race", "publish", "look", "keep",
+        "race", "publish", "observe", "keep",
     )
 }  # fmt: skip
 

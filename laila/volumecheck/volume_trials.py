@@ -240,7 +240,7 @@ def contention_trial(group: Participants, how: str, seconds: float) -> Iterator[
     group.ask_all([(other, "read", {**zero, "wait": GRANT_TIMEOUT}) for other in others])
     holds: list[HeldSpan] = []
     per_node = Counter({member.name: 0 for member in group.members})
-    tries = Counter(refused=0, rubbish=0)
+    tries = Counter(refused=0, corrupt=0)
 
     def enough() -> bool:
         return (min(per_node.values()) >= MIN_HOLDS and tries["refused"] > 0) or bool(overlaps(holds))
@@ -265,9 +265,9 @@ def contention_trial(group: Participants, how: str, seconds: float) -> Iterator[
 
 
 def judge_holds(
-    how: str, holds: list[HeldSpan], per_node: Mapping[str, int], refused: int, rubbish: int, lost_count: int
+    how: str, holds: list[HeldSpan], per_node: Mapping[str, int], refused: int, corrupt: int, lost_count: int
 ) -> Iterator[Evidence]:
-    """Judge the holds of all nodes. `per_node`: holds by node; `refused`: tries that met another holder; `rubbish`:
+    """Judge the holds of all nodes. `per_node`: holds by node; `refused`: tries that met another holder; `corrupt`:
     reads without a number; `lost_count`: counts that were lost.
     """
     share = ", ".join(f"{name} {count}" for name, count in per_node.items())
@@ -298,9 +298,9 @@ def judge_holds(
     else:
         outcome, text = OK, f"{rounds}, {refused} attempts refused, no two holds overlap"
     yield Evidence(f"{how} hammer", outcome, text, numbers)
-    if lost_count or rubbish:
+    if lost_count or corrupt:
         why = "" if found else ": the lock excludes, but nodes read stale bytes under it"
-        unread = f" and {rubbish} found no number" if rubbish else ""
+        unread = f" and {corrupt} found no number" if corrupt else ""
         outcome, text = (
             BAD,
             f"{lost_count} of {len(holds)} counts under the {how} lock were lost{unread}{why}",
@@ -430,7 +430,7 @@ def rename_trial(group: Participants, kind: str, seconds: float) -> Iterator[Evi
             )
         others = group.others(writer)
         arguments = {"file": VERSIONED, "version": version, "seconds": VISIBILITY_TIMEOUT}
-        answers = group.ask_all([(other, "look", arguments) for other in others])
+        answers = group.ask_all([(other, "observe", arguments) for other in others])
         for other, seen in zip(others, answers, strict=True):
             gone += int(seen["gone"])
             slowest = max(slowest, float(seen["seconds"]))
@@ -457,17 +457,17 @@ def _replace_continuously(group: Participants, version: int, seconds: float) -> 
     total, longest = Counter(replaced=0, answers=0, torn=0, back=0, gone=0, versions=0), 0.0
     for length in _race_durations(seconds, lambda: total["versions"] >= MIN_VERSIONS):
         steps: list[Request] = [(writer, "publish", {"file": VERSIONED, "version": version + 1})]
-        steps += [(reader, "look", {"file": VERSIONED}) for reader in readers]
+        steps += [(reader, "observe", {"file": VERSIONED}) for reader in readers]
         written, *answers = group.ask_all(steps, length)
         version = int(written["last"])
         if written["error"]:
             raise UnsafeEvidence(RENAME, f"{writer} cannot replace a file: {written['error']}", dict(total))
         total["replaced"] += int(written["count"])
         for answer in answers:
-            total.update({name: int(answer[name]) for name in ("looks", "torn", "back", "gone")})
+            total.update({name: int(answer[name]) for name in ("reads", "torn", "back", "gone")})
             longest = max(longest, float(answer["longest_gone"]))
         total["versions"] += min(int(answer["versions"]) for answer in answers)
-    did = f"{total['replaced']} replacements, {total['looks']} opens"
+    did = f"{total['replaced']} replacements, {total['reads']} opens"
     if total["torn"]:
         outcome, text = BAD, f"{total['torn']} reads were torn ({did})"
     elif total["back"]:

@@ -94,14 +94,14 @@ def test_every_cut_is_an_error(raw: bytes) -> None:
 
 
 def test_what_is_no_artifact_says_so(tmp_path: Path) -> None:
-    for name, content, words in (
+    for name, content, expected_text in (
         ("empty", b"", "is empty"),
         ("png", b"\x89PNG\r\n\x1a\n" * 100, "MAIF"),
         ("text", b"MAI", "MAIF"),
         ("zeros", bytes(10_000), "MAIF"),
     ):
         (tmp_path / name).write_bytes(content)
-        with pytest.raises(NotAnArtifact, match=words):
+        with pytest.raises(NotAnArtifact, match=expected_text):
             load_maif(tmp_path / name)
     with pytest.raises(FileNotFoundError):
         load_maif(tmp_path / "absent")
@@ -132,17 +132,17 @@ def test_another_version_is_named(raw: bytes, version: tuple[int, int]) -> None:
     [(124, ">I"), (128, ">Q"), (136, ">Q"), (144, ">Q"), (444, ">I"), (444 + 360, ">I")],
     ids=["block count", "provenance", "security", "index", "block size", "metadata size"],
 )
-def test_sizes_that_lie_are_errors(raw: bytes, offset: int, form: str, trust: TrustSet) -> None:
+def test_forged_sizes_are_errors(raw: bytes, offset: int, form: str, trust: TrustSet) -> None:
     """Every number that says where something is, at its extremes and around the truth."""
     truth = struct.unpack_from(form, raw, offset)[0]
     most = (1 << (8 * struct.calcsize(form))) - 1
-    for lie in {0, 1, truth - 1, truth + 1, len(raw), len(raw) - 48, most, most - 1, 444, truth * 2} - {
+    for forged in {0, 1, truth - 1, truth + 1, len(raw), len(raw) - 48, most, most - 1, 444, truth * 2} - {
         truth
     }:
         data = bytearray(raw)
-        struct.pack_into(form, data, offset, lie & most)
+        struct.pack_into(form, data, offset, forged & most)
         error = refused(data, trust)
-        assert isinstance(error, ArtifactCorrupt), lie
+        assert isinstance(error, ArtifactCorrupt), forged
         assert "offset" in str(error)
 
 
@@ -152,11 +152,11 @@ def test_a_section_that_says_four_gigabytes_costs_no_memory(raw: bytes, tmp_path
     """Nothing is allocated by what a header says: with 300 MiB of address space left the lies are still refused."""
     header = bytearray(raw[:444])
     struct.pack_into(">I", header, 124, 0xFFFFFFFF)
-    lies = [bytes(header) + raw[444:], raw[:444] + b"\xff\xff\xff\xff" + raw[448:]]
+    forgeries = [bytes(header) + raw[444:], raw[:444] + b"\xff\xff\xff\xff" + raw[448:]]
     provenance_at = struct.unpack_from(">Q", raw, 128)[0]
-    lies.append(raw[:provenance_at] + b"\xff\xff\xff\xff" + raw[provenance_at + 4 :])
-    for number, lie in enumerate(lies):
-        (tmp_path / f"{number}.maif").write_bytes(lie)
+    forgeries.append(raw[:provenance_at] + b"\xff\xff\xff\xff" + raw[provenance_at + 4 :])
+    for number, forged in enumerate(forgeries):
+        (tmp_path / f"{number}.maif").write_bytes(forged)
     program = (
         "import resource, sys\n"
         "from laila.maif import load_maif\n"
@@ -170,7 +170,7 @@ def test_a_section_that_says_four_gigabytes_costs_no_memory(raw: bytes, tmp_path
         "        continue\n"
         "    sys.exit(path)\n"
     )
-    paths = [str(tmp_path / f"{number}.maif") for number in range(len(lies))]
+    paths = [str(tmp_path / f"{number}.maif") for number in range(len(forgeries))]
     done = subprocess.run([sys.executable, "-c", program, *paths], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
 
@@ -322,7 +322,7 @@ def test_content_of_a_forged_file_is_not_handed_out(me: Identity) -> None:
         Artifact.from_bytes(replace_content_and_clear_signed(forge(me))).get_content_list()
 
 
-def test_a_strangers_signature_is_valid_and_not_believed(
+def test_a_strangers_signature_is_valid_and_not_trusted(
     me: Identity, stranger: Identity, trust: TrustSet
 ) -> None:
     data = forge(stranger)
@@ -463,16 +463,16 @@ def test_a_new_version_that_cannot_be_read_back_is_not_published(
     assert load_maif(path).verify()
 
 
-def test_a_forged_voucher_is_none(me: Identity, stranger: Identity) -> None:
+def test_a_forged_certificate_is_rejected(me: Identity, stranger: Identity) -> None:
     from laila.common.secret import new_secret
 
     secret, other = new_secret(), new_secret()
-    for certificate, believed in ((Signer.of(stranger, secret), True), (Signer.of(stranger, other), False)):
+    for certificate, trusted in ((Signer.of(stranger, secret), True), (Signer.of(stranger, other), False)):
         artifact = create_maif("demo")
         artifact.add_text("x")
         artifact.name_as("doc", sequence=1)
         data = artifact.to_bytes(key=certificate)
-        assert (refused(data, TrustSet(secret=secret)) is None) is believed
+        assert (refused(data, TrustSet(secret=secret)) is None) is trusted
     stolen = Signer(Ed25519PrivateKey.generate(), certificate=Signer.of(stranger, secret).certificate)
     artifact = create_maif("demo")
     artifact.name_as("doc", sequence=1)
@@ -485,17 +485,17 @@ def cut_and_unsigned(data: bytes, keep: int) -> bytes:
     index = data[index_at:-48]
     end = struct.unpack_from(">Q", index, 24 * keep)[0]
     entries = json.loads(data[provenance_at + 4 : security_at])[: 1 + keep]
-    told = json.dumps(entries).encode()
+    encoded = json.dumps(entries).encode()
     header = bytearray(data[:184])
     struct.pack_into(">I", header, 8, 6)
-    offsets = (end, end + 4 + len(told), end + 4 + len(told) + index_at - security_at)
+    offsets = (end, end + 4 + len(encoded), end + 4 + len(encoded) + index_at - security_at)
     struct.pack_into(">IQQQ", header, 124, keep, *offsets)
     leaves, at = [], 444
     while at < end:
         leaves.append(data[at + 72 : at + 104])
         at += struct.unpack_from(">I", data, at)[0]
     header[152:184] = independent.merkle(leaves)
-    section = struct.pack(">I", len(told)) + told
+    section = struct.pack(">I", len(encoded)) + encoded
     body = (
         bytes(header) + bytes(260) + data[444:end] + section + data[security_at:index_at] + index[: 24 * keep]
     )
@@ -538,8 +538,8 @@ def test_many_threads_verify_one_mapped_file(tmp_path: Path, me: Identity) -> No
 def test_white_space_around_the_provenance_is_a_finding(tmp_path: Path, me: Identity) -> None:
     data = forge(me)
     provenance_at, security_at, _ = parts(data)
-    told = data[provenance_at + 4 : security_at]
-    for changed in (told.replace(b'": ', b'":', 1) + b" ", b" " + told, told + b"\n"):
+    encoded = data[provenance_at + 4 : security_at]
+    for changed in (encoded.replace(b'": ', b'":', 1) + b" ", b" " + encoded, encoded + b"\n"):
         bad = with_section(data, "provenance", changed)
         assert "white space" in str(Artifact.from_bytes(bad).check())
         (tmp_path / "a.maif").write_bytes(bad)
@@ -563,8 +563,8 @@ def test_white_space_around_the_provenance_is_a_finding(tmp_path: Path, me: Iden
 def test_strange_json_in_the_provenance_is_a_finding(me: Identity, old: bytes, new: bytes) -> None:
     data = forge(me)
     provenance_at, security_at, _ = parts(data)
-    told = data[provenance_at + 4 : security_at].replace(old, new)
-    artifact = Artifact.from_bytes(with_section(data, "provenance", told))
+    encoded = data[provenance_at + 4 : security_at].replace(old, new)
+    artifact = Artifact.from_bytes(with_section(data, "provenance", encoded))
     assert any(finding.kind == "provenance" for finding in artifact.check())
     with pytest.raises(ArtifactCorrupt):
         _ = artifact.provenance

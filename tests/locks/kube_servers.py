@@ -108,7 +108,7 @@ class LeaseApi(KubeServer):
         program = str(Path(__file__).with_name("lease_api.py"))
         return [sys.executable, program, str(self.port), str(self.folder), PASSWORD, *tls]
 
-    def mind(self, **change: Any) -> dict[str, Any]:
+    def behavior(self, **change: Any) -> dict[str, Any]:
         """Change what it does; what it thinks then."""
         found: dict[str, Any] = self.ask("POST", "/standin", change)
         return found
@@ -157,7 +157,7 @@ class ApiServer(KubeServer):
         made = self.ask("POST", "/api/v1/namespaces", {"metadata": {"generateName": "laila-"}})
         self.namespace = made["metadata"]["name"]
 
-    def mended(self) -> None:
+    def restore_access(self) -> None:
         """Whatever a test did to it."""
         assert self.process is not None
         if self.process.poll() is None:

@@ -7,7 +7,7 @@ bookmarks that end and expire (410), no such object or namespace (404), no permi
 users are tokens. The same suite runs against a real API server when LAILA_TEST_KUBE_BIN or LAILA_TEST_KUBECONFIG is
 set (servers.py); whatever differs there is a mistake here.
 
-Run as `python lease_api.py PORT FOLDER TOKEN [CERTIFICATE KEY]`. Tests change its mind by POST /standin.
+Run as `python lease_api.py PORT FOLDER TOKEN [CERTIFICATE KEY]`. Tests change its behavior with POST /standin.
 """
 
 from __future__ import annotations
@@ -94,8 +94,8 @@ class Store:
         if (namespace, name) in self.objects:
             message = f'leases.coordination.k8s.io "{name}" already exists'
             raise Refused(409, "AlreadyExists", message, name=name, kind="leases")
-        stamp = datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        given = {"namespace": namespace, "uid": str(uuid.uuid4()), "creationTimestamp": stamp}
+        timestamp = datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        given = {"namespace": namespace, "uid": str(uuid.uuid4()), "creationTimestamp": timestamp}
         return self.change("ADDED", {**body, "metadata": {**body["metadata"], **given}})
 
     def replace(self, namespace: str, name: str, body: dict[str, Any]) -> dict[str, Any]:
@@ -149,7 +149,7 @@ class Handler(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
     store: ClassVar[Store]
     token: ClassVar[str]
-    mind: ClassVar[dict[str, Any]] = {"forbid": [], "busy": 0, "asked": {}}
+    behavior: ClassVar[dict[str, Any]] = {"forbid": [], "busy": 0, "asked": {}}
 
     def do_GET(self) -> None:
         self._serve("GET")
@@ -182,7 +182,7 @@ class Handler(BaseHTTPRequestHandler):
         if scheme.lower() != "bearer" or token != self.token:
             raise Refused(401, "Unauthorized", "Unauthorized")
         if parts.path == "/standin":
-            return self._changed_mind(body)
+            return self._change_behavior(body)
         namespace, _, rest = parts.path.removeprefix(GROUP).partition("/")
         name = rest.removeprefix("leases").strip("/")
         if not parts.path.startswith(GROUP) or not rest.startswith("leases"):
@@ -208,9 +208,9 @@ class Handler(BaseHTTPRequestHandler):
             return {"kind": "LeaseList", "items": items, "metadata": {"resourceVersion": str(store.version)}}
 
     def _admit(self, verb: str, namespace: str, name: str) -> None:
-        mind = self.mind
-        mind["asked"][verb] = mind["asked"].get(verb, 0) + 1
-        if verb in mind["forbid"]:
+        behavior = self.behavior
+        behavior["asked"][verb] = behavior["asked"].get(verb, 0) + 1
+        if verb in behavior["forbid"]:
             of = f' "{name}"' if name else ""
             raise Refused(
                 403, "Forbidden",
@@ -218,19 +218,19 @@ class Handler(BaseHTTPRequestHandler):
                 f'group "coordination.k8s.io" in the namespace "{namespace}"',
                 name=name, group="coordination.k8s.io", kind="leases",
             )  # fmt: skip
-        if mind["busy"] > 0 and verb != "watch":
-            mind["busy"] -= 1
+        if behavior["busy"] > 0 and verb != "watch":
+            behavior["busy"] -= 1
             raise Refused(
                 429, "TooManyRequests", "the server has received too many requests", retryAfterSeconds=1
             )
 
-    def _changed_mind(self, body: dict[str, Any]) -> dict[str, Any]:
+    def _change_behavior(self, body: dict[str, Any]) -> dict[str, Any]:
         with self.store.changed:
             if body.pop("compact", False):
                 self.store.events.clear()
                 self.store.oldest = self.store.version
-            self.mind.update(body)
-            return dict(self.mind)
+            self.behavior.update(body)
+            return dict(self.behavior)
 
     def _watch(self, namespace: str, query: dict[str, str]) -> None:
         store = self.store

@@ -47,7 +47,7 @@ class LockConformance:
             yield locker
 
     @pytest.fixture
-    def mortal(self, other: Locker) -> Locker:
+    def short_lived(self, other: Locker) -> Locker:
         """Another process whose holds end within `freed_within` when it is killed or stopped."""
         return other
 
@@ -274,7 +274,7 @@ class LockConformance:
                 with another.lock("a", timeout=0.1):
                     pass
 
-    def test_a_hold_stands_until_it_is_released(self, service):
+    def test_a_hold_lasts_until_it_is_released(self, service):
         """`lost` is False and `check` silent while held; afterwards `lost` is True and `check` raises."""
         hold = service.lock("a").acquire(0)
         assert not hold.lost
@@ -323,20 +323,20 @@ class LockConformance:
         assert mine.holder() is None
         assert theirs.holder() is None
 
-    def test_a_killed_holder_gives_it_up(self, service, mortal):
+    def test_a_killed_holder_gives_it_up(self, service, short_lived):
         """After kill -9 somebody else gets it with a greater token, and the dead one is named no longer."""
-        token = mortal("acquire", "a", SOON)
-        assert service.lock("a").holder().pid == mortal.pid
-        mortal.kill()
+        token = short_lived("acquire", "a", SOON)
+        assert service.lock("a").holder().pid == short_lived.pid
+        short_lived.kill()
         with service.lock("a").acquire(self.freed_within) as hold:
             assert hold.token > token
             assert service.lock("a").holder().pid == os.getpid()
         assert service.lock("a").holder() is None
 
-    def test_a_dead_holder_is_not_named(self, service, mortal):
+    def test_a_dead_holder_is_not_named(self, service, short_lived):
         """Also while nobody has taken the lock after it."""
-        mortal("acquire", "a", SOON)
-        mortal.kill()
+        short_lived("acquire", "a", SOON)
+        short_lived.kill()
         until = time.monotonic() + self.freed_within
         while service.lock("a").holder() is not None:
             assert time.monotonic() < until

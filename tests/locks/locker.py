@@ -17,7 +17,7 @@ from typing import Any, Self
 
 from tests.support.forked import Forked
 
-PATIENCE = 60.0
+WAIT_TIMEOUT = 60.0
 """Seconds after which an answer of another process is overdue."""
 ROOT = Path(__file__).resolve().parents[2]
 CLIENTS = {"etcd": ["etcd3gw.client"], "postgresql": ["psycopg"], "redis": ["redis"]}
@@ -44,13 +44,13 @@ class Locker:
         self.process.stdin.write(json.dumps([command, *arguments]).encode() + b"\n")
         self.process.stdin.flush()
 
-    def answer(self, patience: float = PATIENCE) -> Any:
+    def answer(self, timeout: float = WAIT_TIMEOUT) -> Any:
         """The next answer; fails when it does not come in time."""
         assert self.process.stdout is not None
-        until = time.monotonic() + patience
+        until = time.monotonic() + timeout
         while b"\n" not in self._pending:
             ready, _, _ = select.select([self.process.stdout], [], [], max(0.0, until - time.monotonic()))
-            assert ready, f"pid {self.pid} did not answer within {patience} s"
+            assert ready, f"pid {self.pid} did not answer within {timeout} s"
             chunk = os.read(self.process.stdout.fileno(), 1 << 20)
             assert chunk, f"pid {self.pid} ended with {self.process.wait(60)}"
             self._pending += chunk
@@ -64,7 +64,7 @@ class Locker:
     def stop(self) -> None:
         """SIGSTOP: no thread of it does anything any more, and its locks stay."""
         os.kill(self.pid, signal.SIGSTOP)
-        until = time.monotonic() + PATIENCE
+        until = time.monotonic() + WAIT_TIMEOUT
         for stat in Path(f"/proc/{self.pid}/task").glob("*/stat"):
             while stat.read_text().rsplit(")", 1)[1].split()[0] not in "Tt":
                 assert time.monotonic() < until
@@ -76,7 +76,7 @@ class Locker:
     def kill(self) -> None:
         """SIGKILL, and wait until it is gone."""
         self.process.kill()
-        self.process.wait(PATIENCE)
+        self.process.wait(WAIT_TIMEOUT)
 
     def __enter__(self) -> Self:
         return self
@@ -131,11 +131,11 @@ class Worker:
 
     def hammer(self, name: str, turns: int, held: float, share: float = 0.0) -> list[list[Any]]:
         """[from, to, token, shared] of so many holds; every `share`-th part of them shared."""
-        lock, intervals, debt = self.lock(name), [], 0.0
+        lock, intervals, shared_credit = self.lock(name), [], 0.0
         for _ in range(turns):
-            debt += share
-            shared = debt >= 1
-            debt -= shared
+            shared_credit += share
+            shared = shared_credit >= 1
+            shared_credit -= shared
             with lock.hold(60, shared=shared) as hold:
                 start = time.monotonic()
                 time.sleep(held)

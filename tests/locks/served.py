@@ -57,7 +57,7 @@ class ServedLock(LockConformance):
         return server.at(ttl=ttl, timeout=SOON, prefix=prefix)
 
     @pytest.fixture
-    def mortal(self, server: Server, prefix: str) -> Iterator[Locker]:
+    def short_lived(self, server: Server, prefix: str) -> Iterator[Locker]:
         with Locker(server.at(ttl=TTL, timeout=SOON, prefix=prefix)) as locker:
             yield locker
 
@@ -97,19 +97,19 @@ class ServedLock(LockConformance):
             assert service.lock("r").try_acquire() is None
 
     @short_leases
-    def test_a_dead_waiter_blocks_nobody(self, service, another, mortal):
+    def test_a_dead_waiter_blocks_nobody(self, service, another, short_lived):
         """A waiter that is killed loses its place in the queue."""
         hold = service.lock("a").acquire(0)
-        mortal.send("acquire", "a", SOON)
+        short_lived.send("acquire", "a", SOON)
         time.sleep(0.5)
-        mortal.kill()
+        short_lived.kill()
         with ThreadPoolExecutor(1) as pool:
             waiting = pool.submit(another.lock("a").acquire, self.freed_within)
             time.sleep(0.1)
             hold.release()
             waiting.result(SOON).release()
 
-    def test_who_waits_comes_in_order(self, server, service):
+    def test_waiters_are_served_in_order(self, server, service):
         """First come, first served."""
         order: list[int] = []
 
@@ -330,24 +330,24 @@ class ServedLock(LockConformance):
 class LeasedLock(ServedLock):
     """Those whose holds end by themselves."""
 
-    def test_a_paused_holder_is_overtaken_and_learns_it(self, service, mortal):
+    def test_a_paused_holder_is_overtaken_and_learns_it(self, service, short_lived):
         """SIGSTOP for longer than its lease: the next one has a greater token, and the first one sees its loss."""
-        token = mortal("acquire", "a", SOON)
-        mortal.stop()
+        token = short_lived("acquire", "a", SOON)
+        short_lived.stop()
         with service.lock("a").acquire(self.freed_within) as hold:
             assert hold.token > token
-            mortal.go_on()
-            assert "lease" in mortal("loss", "a")
-            assert mortal("release", "a") == "released"
+            short_lived.go_on()
+            assert "lease" in short_lived("loss", "a")
+            assert short_lived("release", "a") == "released"
             assert not hold.lost
             assert service.lock("b").try_acquire() is not None
 
-    def test_a_paused_reader_is_overtaken_and_learns_it(self, service, mortal):
+    def test_a_paused_reader_is_overtaken_and_learns_it(self, service, short_lived):
         """The same for a shared hold."""
-        mortal("acquire", "a", SOON, True)
-        mortal.stop()
+        short_lived("acquire", "a", SOON, True)
+        short_lived.stop()
         with service.lock("a").acquire(self.freed_within) as hold:
-            mortal.go_on()
-            assert "lease" in mortal("loss", "a")
-            mortal("release", "a")
+            short_lived.go_on()
+            assert "lease" in short_lived("loss", "a")
+            short_lived("release", "a")
             assert not hold.lost

@@ -35,7 +35,7 @@ from cryptography.x509.oid import NameOID
 
 from tests.support.ports import free_port
 
-PATIENCE = 60.0
+WAIT_TIMEOUT = 60.0
 """Seconds that a server may take to come up or to end; the machine may be busy."""
 PASSWORD = "never-to-be-shown-7Qz"  # noqa: S105  # of servers that live for one test
 
@@ -83,7 +83,7 @@ class Server:
                 [*guard, *self.command()], cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
                 **self.credentials(),
             )  # fmt: skip
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + WAIT_TIMEOUT
         while not self.answers():
             assert self.process.poll() is None, f"{self.package} ended: {self.tail()}"
             assert time.monotonic() < deadline, f"{self.package} did not come up: {self.tail()}"
@@ -117,10 +117,10 @@ class Server:
         self.signal(signal.SIGCONT)
         self.process.send_signal(self.crash)
         try:
-            self.process.wait(PATIENCE)
+            self.process.wait(WAIT_TIMEOUT)
         except subprocess.TimeoutExpired:
             self.signal(signal.SIGKILL)
-            self.process.wait(PATIENCE)
+            self.process.wait(WAIT_TIMEOUT)
 
     def close(self) -> None:
         self.stop()
@@ -278,7 +278,7 @@ class PostgresServer(Server):
                 str(Path(self.program() or "postgres").with_name("initdb")), "-D", str(self.folder / "data"),
                 "-U", "laila", "-A", "scram-sha-256", "--pwfile", str(secret), "--no-sync", "-E", "UTF8",
             ],
-            check=True, cwd=self.folder, capture_output=True, timeout=PATIENCE, **identity,
+            check=True, cwd=self.folder, capture_output=True, timeout=WAIT_TIMEOUT, **identity,
         )  # fmt: skip
         PostgresServer._archive = subprocess.check_output(["tar", "-c", "data"], cwd=self.folder)
 
@@ -300,7 +300,7 @@ class DurablePostgresServer(PostgresServer):
 
 def _until_stopped(pid: int) -> None:
     """A signal is under way for a moment, and each thread of a process stops for itself."""
-    until = time.monotonic() + PATIENCE
+    until = time.monotonic() + WAIT_TIMEOUT
     tasks = Path(f"/proc/{pid}/task")
     while any(
         task.joinpath("stat").read_text().rpartition(")")[2].split()[0] not in "TtZ"

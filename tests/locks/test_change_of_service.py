@@ -91,7 +91,7 @@ def test_a_clock_that_was_ahead_when_the_power_failed(
         assert store.load("doc").sequence == 2
 
 
-def test_who_was_overtaken_is_told_whatever_the_offset_is(
+def test_an_overtaken_holder_fails_whatever_the_offset_is(
     services: dict[str, str | None], tmp_path: Path
 ) -> None:
     with (

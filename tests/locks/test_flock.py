@@ -66,8 +66,8 @@ class TestRecord:
         head, body, *_, end = text.splitlines()
         assert head == f"laila lock, last taken with token {hold.token:20d} by"
         assert end == f"end of token {hold.token:20d}"
-        told = json.loads(body)
-        assert (told["pid"], told["node"], told["purpose"]) == (os.getpid(), "here", "indexing")
+        record = json.loads(body)
+        assert (record["pid"], record["node"], record["purpose"]) == (os.getpid(), "here", "indexing")
 
     @pytest.mark.parametrize("damage", [b"", b"\0" * 512, b"garbage\n", None])
     def test_tokens_rise_over_a_damaged_record(

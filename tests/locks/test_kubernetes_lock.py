@@ -73,7 +73,7 @@ class TestKubernetesLock(LeasedLock):
             server = request.getfixturevalue("server")
             server.fresh()
             yield server
-            server.mended()
+            server.restore_access()
         else:
             yield from running(self.server_class)
 
@@ -102,7 +102,7 @@ class TestKubernetesLock(LeasedLock):
             yield locker
 
     @pytest.fixture
-    def mortal(self, server: Any, prefix: str) -> Iterator[Locker]:
+    def short_lived(self, server: Any, prefix: str) -> Iterator[Locker]:
         with Locker(server.at(ttl=TTL, timeout=SOON, prefix=prefix)) as locker:
             warm([locker])
             yield locker
@@ -273,15 +273,15 @@ class TestKubernetesLock(LeasedLock):
             with pytest.raises(LockUnavailable, match="there is no namespace 'nowhere'; create it"):
                 service.lock("a").acquire(SOON)
 
-    def test_who_may_not_is_told_which_role_it_needs(self, own):
+    def test_a_forbidden_request_names_the_required_role(self, own):
         """403 in words; with the Role of k8s/locks it works, in its own namespace only."""
         if not own.real:
-            own.mind(forbid=["get", "create", "update", "watch"])
+            own.behavior(forbid=["get", "create", "update", "watch"])
         with connect(own.as_user(NOBODY if own.real else PASSWORD)) as service:
             with pytest.raises(LockUnavailable, match=rf"forbidden.*namespace '{own.namespace}'.*k8s/locks"):
                 service.lock("a").acquire(SOON)
             if not own.real:
-                own.mind(forbid=[])
+                own.behavior(forbid=[])
             else:
                 rules = f"/apis/rbac.authorization.k8s.io/v1/namespaces/{own.namespace}"
                 binding = yaml.safe_load((ROLES / "rolebinding.yaml").read_text())
@@ -330,13 +330,13 @@ class TestKubernetesLock(LeasedLock):
     def test_a_busy_server_is_asked_again(self, api):
         """429 is not an error while there is time."""
         with connect(api.at(timeout=10)) as service:
-            api.mind(busy=3)
+            api.behavior(busy=3)
             service.lock("a").acquire(SOON).release()
         with connect(api.at(timeout=0.5)) as service:
-            api.mind(busy=1000)
+            api.behavior(busy=1000)
             with pytest.raises(LockUnavailable, match="too many requests"):
                 service.lock("a").acquire(SOON)
-            api.mind(busy=0)
+            api.behavior(busy=0)
 
     @pytest.mark.parametrize("trouble", [{"forbid": ["watch"]}, {"compact": True}])
     def test_who_cannot_watch_asks(self, api, trouble):
@@ -344,7 +344,7 @@ class TestKubernetesLock(LeasedLock):
         with connect(api.at()) as service, connect(api.at()) as another, ThreadPoolExecutor(1) as pool:
             hold = service.lock("a").acquire(0)
             service.lock("b").acquire(0).release()
-            api.mind(**trouble)
+            api.behavior(**trouble)
             waiting = pool.submit(another.lock("a").acquire, SOON)
             time.sleep(0.5)
             hold.release()
@@ -358,9 +358,9 @@ class TestKubernetesLock(LeasedLock):
                 waiting = [pool.submit(another.lock("a").acquire, SOON) for _ in range(8)]
                 wait_until(lambda: len(state_of(api.leases()[0], "laila/locks/a").queue) == 9)
                 time.sleep(0.2)
-                api.mind(asked={})
+                api.behavior(asked={})
                 time.sleep(2)
-                asked = api.mind()["asked"]
+                asked = api.behavior()["asked"]
                 assert sum(asked.values()) <= 1
                 hold.release()
                 for each in waiting:
@@ -486,7 +486,7 @@ class TestQueue:
 class TestView:
     """A member counts as dead by this process's clock alone."""
 
-    def test_only_who_was_seen_to_stand_still_is_dead(self, monkeypatch):
+    def test_only_an_entry_whose_beat_was_seen_unchanged_expires(self, monkeypatch):
         """A full lease since its beat was first seen; a new beat, or another object, starts that anew."""
         clock = [1000.0]
         monkeypatch.setattr("laila.locks.lease_cache.now", lambda: clock[0])

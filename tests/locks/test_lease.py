@@ -22,7 +22,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return time_is
 
 
-class TestTerm:
+class TestLease:
     def test_it_ends_before_the_server_ends_the_lease(self, clock):
         """Counted from before the request was sent, and with a part of it left to the server."""
         lease = Lease(sent=999.0, ttl=10.0)
@@ -58,7 +58,7 @@ class TestTerm:
         assert abs(leases.now() - time.clock_gettime(time.CLOCK_BOOTTIME)) < 1
 
 
-class TestKeeper:
+class TestLeaseRenewer:
     def test_it_beats_while_there_is_something_to_keep(self):
         """And ends by itself; it starts anew when it is woken."""
         beats, enough = [0], threading.Event()
@@ -79,17 +79,17 @@ class TestKeeper:
 
     def test_it_can_be_called_sooner(self):
         """`wake(within=...)` brings the next beat forward, and not back."""
-        beaten = threading.Event()
+        renewed = threading.Event()
 
         def beat() -> float:
-            beaten.set()
+            renewed.set()
             return 3600.0
 
         keeper = LeaseRenewer(beat, lambda: False, first_delay=3600.0)
         keeper.wake()
         keeper.wake(within=0.01)
         keeper.wake(within=1800.0)
-        assert beaten.wait(SOON)
+        assert renewed.wait(SOON)
         keeper.close(SOON)
 
     def test_closing_ends_it(self):

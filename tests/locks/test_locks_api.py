@@ -217,7 +217,7 @@ def test_the_kernels_list_is_read() -> None:
         (errno.EIO, "EIO"),
     ],
 )
-def test_what_the_system_says_is_put_in_words(number: int, says: str) -> None:
+def test_os_errors_are_explained(number: int, says: str) -> None:
     """Every error of the system becomes LockUnavailable with its name and what to do."""
     error = unavailable("/mnt/x/a.lock", OSError(number, os.strerror(number)))
     assert isinstance(error, LockUnavailable)

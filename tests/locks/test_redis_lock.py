@@ -99,11 +99,11 @@ class TestRedisLock(LeasedLock):
                 hold.release()
 
     @short_leases
-    def test_a_dead_reader_among_living_ones(self, service, another, mortal):
+    def test_a_dead_reader_among_living_ones(self, service, another, short_lived):
         """It is gone after its lease, though the others are renewed: when they let go, nobody is in the way."""
-        mortal("acquire", "a", 10, True)
+        short_lived("acquire", "a", 10, True)
         living = service.lock("a").acquire(0, shared=True)
-        mortal.kill()
+        short_lived.kill()
         time.sleep(TTL * 1.5)
         living.release()
         another.lock("a").acquire(0).release()

@@ -14,7 +14,7 @@ import threading
 import time
 from pathlib import Path
 
-from tests.locks.servers import PASSWORD, PATIENCE, DurablePostgresServer, PostgresServer
+from tests.locks.servers import PASSWORD, WAIT_TIMEOUT, DurablePostgresServer, PostgresServer
 from tests.support.ports import free_port
 
 
@@ -30,7 +30,7 @@ class Standby(DurablePostgresServer):
         program = Path(self.program() or "postgres").with_name("pg_basebackup")
         subprocess.run(
             [program, "-d", self.primary.url, "-D", "data", "--checkpoint=fast", "--no-sync"],
-            check=True, cwd=self.folder, capture_output=True, timeout=PATIENCE, **self.credentials(),
+            check=True, cwd=self.folder, capture_output=True, timeout=WAIT_TIMEOUT, **self.credentials(),
         )  # fmt: skip
         (self.folder / "data" / "standby.signal").touch()
 

@@ -16,7 +16,7 @@ from laila.errors import LockTimeout, LockUnavailable, StorageError
 from laila.locks import connect, postgres_lock
 from laila.pools import PostgresPool
 from laila.pools import postgres as postgres_module
-from tests.locks.servers import PATIENCE, DurablePostgresServer, PostgresServer, running, started
+from tests.locks.servers import WAIT_TIMEOUT, DurablePostgresServer, PostgresServer, running, started
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -73,11 +73,11 @@ def test_tokens_rise_after_a_crash_without_help_from_the_clock(lazy_server: Post
         query(lazy_server, "UPDATE laila_locks SET token = token * 2")
         reload(lazy_server, "synchronous_commit", "off")
         for _ in range(10):
-            with service.lock("a").acquire(PATIENCE) as hold:
+            with service.lock("a").acquire(WAIT_TIMEOUT) as hold:
                 pass
         lazy_server.stop()
         lazy_server.start()
-        with service.lock("a").acquire(PATIENCE) as later:
+        with service.lock("a").acquire(WAIT_TIMEOUT) as later:
             assert later.token > hold.token
         assert query(lazy_server, "SELECT * FROM pg_sequences") == []  # `nextval` can repeat after a crash
 
@@ -128,13 +128,13 @@ def test_a_server_without_fsync_is_refused_for_writes() -> None:
 def check_locks(url: str) -> None:
     """A lock excludes, names its holder, is not lost, and passes to a waiter."""
     with connect(url) as first, connect(url) as second, ThreadPoolExecutor(1) as thread:
-        with first.lock("a").acquire(PATIENCE) as hold:
+        with first.lock("a").acquire(WAIT_TIMEOUT) as hold:
             with pytest.raises(LockTimeout):
                 second.lock("a").acquire(0.1, shared=True)
             assert second.lock("a").holder().token == hold.token
-            waiting = thread.submit(second.lock("a").acquire, PATIENCE)
+            waiting = thread.submit(second.lock("a").acquire, WAIT_TIMEOUT)
             assert hold.loss == ""
-        with waiting.result(PATIENCE) as later:
+        with waiting.result(WAIT_TIMEOUT) as later:
             assert later.token > hold.token
             assert later.loss == ""
 
@@ -147,7 +147,7 @@ def test_locks_work_in_session_mode(server: PostgresServer) -> None:
 
 def test_session_mode_needs_only_one_backend_for_one_lock(server: PostgresServer) -> None:
     for pooler in running(PgBouncer, server, pool_mode="session", default_pool_size=1):
-        with connect(pooler.url) as service, service.lock("a").acquire(PATIENCE) as hold:
+        with connect(pooler.url) as service, service.lock("a").acquire(WAIT_TIMEOUT) as hold:
             assert hold.loss == ""
 
 
@@ -178,7 +178,11 @@ def test_a_pooler_that_passed_the_test_still_cannot_grant_a_lock_twice(
     """Its mode may be changed later, or other clients may have hidden the mode."""
     monkeypatch.setattr(postgres_lock.PostgresService, "_test_pooler", lambda service, session: None)
     for pooler in running(PgBouncer, server, pool_mode="transaction", default_pool_size=1):
-        with connect(pooler.url) as first, connect(pooler.url) as second, first.lock("a").acquire(PATIENCE):
+        with (
+            connect(pooler.url) as first,
+            connect(pooler.url) as second,
+            first.lock("a").acquire(WAIT_TIMEOUT),
+        ):
             with pytest.raises(LockUnavailable, match="set pool_mode = session"):
                 second.lock("a").acquire(0)
 

@@ -14,7 +14,7 @@ from laila.entries import constant
 from laila.errors import LockUnavailable, StorageError
 from laila.locks import connect
 from laila.pools import RedisPool
-from tests.locks.servers import PATIENCE, RedisServer, running
+from tests.locks.servers import WAIT_TIMEOUT, RedisServer, running
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -188,15 +188,15 @@ def test_no_reader_stays_on_the_demoted_server(
 def test_holders_and_waiters_follow_a_failover(
     server: RedisServer, successor: RedisServer, address: MovingAddress
 ) -> None:
-    url = f"redis://127.0.0.1:{address.port}?ttl=600&timeout={PATIENCE}"
+    url = f"redis://127.0.0.1:{address.port}?ttl=600&timeout={WAIT_TIMEOUT}"
     with connect(url) as first, connect(url) as second, ThreadPoolExecutor(1) as thread:
         hold = first.lock("a").acquire(0)
-        waiting = thread.submit(second.lock("a").acquire, PATIENCE)
+        waiting = thread.submit(second.lock("a").acquire, WAIT_TIMEOUT)
         wait_until(lambda: command(server, "ZCARD", "laila/locks/{a}:q"))
         fail_over(server, successor, address)
         assert not hold.lost
         hold.release()
-        with waiting.result(PATIENCE) as later:
+        with waiting.result(WAIT_TIMEOUT) as later:
             assert later.token > hold.token
             assert command(successor, "EXISTS", "laila/locks/{a}:x")
 
@@ -217,15 +217,16 @@ def test_a_replica_is_refused(server: RedisServer, read_only: str) -> None:
 
 
 def test_more_waiters_than_redis_py_allows_connections_by_default(server: RedisServer) -> None:
-    with connect(server.at(ttl=600, timeout=PATIENCE)) as service, ThreadPoolExecutor(130) as threads:
+    with connect(server.at(ttl=600, timeout=WAIT_TIMEOUT)) as service, ThreadPoolExecutor(130) as threads:
         with service.lock("a").acquire(0):
             waiters = [
-                threads.submit(lambda: service.lock("a").acquire(PATIENCE * 2).release()) for _ in range(130)
+                threads.submit(lambda: service.lock("a").acquire(WAIT_TIMEOUT * 2).release())
+                for _ in range(130)
             ]
             wait_until(
                 lambda: command(server, "ZCARD", "laila/locks/{a}:q") == 130 or any(w.done() for w in waiters)
             )
-        assert [waiter.exception(PATIENCE * 2) for waiter in waiters] == [None] * 130
+        assert [waiter.exception(WAIT_TIMEOUT * 2) for waiter in waiters] == [None] * 130
 
 
 @pytest.mark.thorough

@@ -45,10 +45,10 @@ def leaky_lock(descriptor: int, how: str, mode: str) -> bool:
 
 
 @functools.wraps(hammer)
-def leaky_hammer(runner: StepRunner, **words: Any) -> dict[str, Any]:
+def leaky_hammer(runner: StepRunner, **arguments: Any) -> dict[str, Any]:
     steps.try_lock = leaky_lock
     try:
-        return hammer(runner, **words)
+        return hammer(runner, **arguments)
     finally:
         steps.try_lock = take
 

@@ -37,18 +37,18 @@ CACHES = [
 
 
 @pytest.mark.parametrize(("fstype", "options", "words"), LOCKS)
-def test_what_may_keep_locks_from_others(fstype: str, options: tuple[str, ...], words: str) -> None:
+def test_what_may_keep_locks_from_others(fstype: str, options: tuple[str, ...], expected_text: str) -> None:
     """Of several mounts the one with a known fault is named."""
     found = likely_cause([LOCAL, Mount(fstype, "x", options, "0:1")], locks=True)
-    assert words in found
-    assert bool(found) == bool(words)
+    assert expected_text in found
+    assert bool(found) == bool(expected_text)
 
 
 @pytest.mark.parametrize(("fstype", "options", "words"), CACHES)
-def test_what_may_serve_stale_bytes(fstype: str, options: tuple[str, ...], words: str) -> None:
+def test_what_may_serve_stale_bytes(fstype: str, options: tuple[str, ...], expected_text: str) -> None:
     found = likely_cause([LOCAL, Mount(fstype, "x", options, "0:1")], locks=False)
-    assert words in found
-    assert bool(found) == bool(words)
+    assert expected_text in found
+    assert bool(found) == bool(expected_text)
 
 
 def test_a_lock_service_is_no_help_against_stale_reads() -> None:

@@ -148,10 +148,10 @@ def test_a_broken_volume_is_unsafe(how: str, tmp_path: Path, monkeypatch: pytest
     """Each way of being broken is caught, by the checks that are about it, and named in the reason."""
     monkeypatch.setattr(volume_trials, "TAKEOVER_TIMEOUT", 0.3)
     monkeypatch.setattr(volume_trials, "MAX_WAIT", 0.3)
-    caught, words = MUTANTS[how]
+    caught, expected_text = MUTANTS[how]
     verdict = checked(tmp_path, agents(None, None, argv=(sys.executable, str(BROKEN), how)))
     assert verdict.answer == "UNSAFE", str(verdict)
-    assert words in verdict.reason
+    assert expected_text in verdict.reason
     bad = {check for check, outcome in outcomes(verdict).items() if outcome == "bad"}
     assert bad >= caught, verdict.evidence
     if how not in ("leaky_lock", "no_lock"):  # whose counters and reads go wrong by chance
@@ -179,9 +179,9 @@ sys.exit(service.run())
 FAILING = {
     "dies": ("os._exit(7)", "exited with code 7 (stderr: about to go)"),
     "hangs": ("time.sleep(60)", "did not answer the step 'hammer' within"),
-    "rubbish": ("os.write(1, b'what?\\n'); time.sleep(60)", "answered 'what?\\n', which is not a response"),
+    "garbage": ("os.write(1, b'what?\\n'); time.sleep(60)", "answered 'what?\\n', which is not a response"),
     "an empty answer": ("return {}", "its answer lacks 'refused'"),
-    "nonsense": ("return {'holds': [['n2']], 'refused': 0, 'rubbish': 0}", "cannot be read (ValueError"),
+    "nonsense": ("return {'holds': [['n2']], 'refused': 0, 'corrupt': 0}", "cannot be read (ValueError"),
     "no space": ("raise OSError(28, 'No space left on device')", "No space left on device (ENOSPC)"),
 }
 
@@ -191,7 +191,7 @@ def test_a_node_that_fails_in_the_middle_leaves_it_unknown(
     how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Bounded, with the reason, and the directory is gone."""
-    what, words = FAILING[how]
+    what, expected_text = FAILING[how]
     ask = AgentNode.ask
 
     def patient(link: AgentNode, step: dict[str, Any], timeout: float) -> dict[str, Any]:
@@ -204,7 +204,7 @@ def test_a_node_that_fails_in_the_middle_leaves_it_unknown(
     links = [AgentNode(name="n1"), AgentNode((sys.executable, "-c", DYING.format(what=what)), name="n2")]
     verdict = checked(tmp_path, links, grace=0.5)
     assert verdict.answer == "UNKNOWN"
-    assert words in verdict.reason
+    assert expected_text in verdict.reason
     assert outcomes(verdict)["flock"] == "ok", "what was found before stays"
     assert left(tmp_path) == []
 
@@ -306,7 +306,7 @@ def test_ctrl_c_leaves_nothing(tmp_path: Path) -> None:
     assert not any(Path("/proc", pid).exists() for pid in agents_of)
 
 
-def test_an_agent_whose_conductor_was_killed_leaves_nothing(tmp_path: Path) -> None:
+def test_an_agent_whose_coordinator_was_killed_leaves_nothing(tmp_path: Path) -> None:
     """Its input ends: it lets go and removes what the check has left."""
     link = AgentNode()
     link.ask({"do": "begin", "path": str(tmp_path), "probe": "ab" * 8}, 60)

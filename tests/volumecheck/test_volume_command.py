@@ -16,8 +16,8 @@ from tests.support import forked
 pytestmark = pytest.mark.real
 
 
-def laila(*words: str, timeout: float = 300) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "laila.cli.main", "volume", *words]
+def laila(*arguments: str, timeout: float = 300) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "laila.cli.main", "volume", *arguments]
     return forked.run(command, text=True, timeout=timeout)
 
 
@@ -91,9 +91,9 @@ WRONG = [
 ]
 
 
-@pytest.mark.parametrize(("words", "sentence"), WRONG, ids=[" ".join(words) for words, _ in WRONG])
-def test_what_cannot_be_done_is_one_sentence(words: tuple[str, ...], sentence: str) -> None:
-    done = laila(*words)
+@pytest.mark.parametrize(("words", "sentence"), WRONG, ids=[" ".join(arguments) for arguments, _ in WRONG])
+def test_what_cannot_be_done_is_one_sentence(arguments: tuple[str, ...], sentence: str) -> None:
+    done = laila(*arguments)
     assert done.returncode == 2
     assert sentence in done.stderr
     assert done.stderr.count("\n") == 1

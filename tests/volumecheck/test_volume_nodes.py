@@ -128,8 +128,8 @@ def test_a_late_answer_is_not_taken_for_the_next_one() -> None:
     ],
     ids=["text", "list", "no table", "no message", "strange error", "deep"],
 )
-def test_rubbish_is_an_error(answer: str, error: type[Exception], words: str) -> None:
-    with answering(answer) as node, pytest.raises(error, match=words):
+def test_an_invalid_response_is_an_error(answer: str, error: type[Exception], expected_text: str) -> None:
+    with answering(answer) as node, pytest.raises(error, match=expected_text):
         node.ask({"do": "time"}, 120)
 
 

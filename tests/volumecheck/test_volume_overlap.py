@@ -45,7 +45,7 @@ def test_without_contention_a_few_holds_show_nothing_and_many_are_suspicious() -
     for count, outcome in ((CONTENDED - 2, "unknown"), (CONTENDED, BAD)):
         holds = [hold("ab"[number % 2], number, number + 0.5, number + 1) for number in range(count)]
         each = {"a": count // 2, "b": count // 2}
-        assert next(judge_holds("flock", holds, each, refused=0, rubbish=0, lost_count=0)).outcome == outcome
+        assert next(judge_holds("flock", holds, each, refused=0, corrupt=0, lost_count=0)).outcome == outcome
 
 
 HOLDS = st.lists(

@@ -23,7 +23,7 @@ PROBE = "0123456789abcdef"
 
 
 @pytest.fixture
-def hands(tmp_path: Path) -> Iterator[StepRunner]:
+def runner(tmp_path: Path) -> Iterator[StepRunner]:
     """A node with a check that has begun in a directory of the test."""
     found = StepRunner()
     found.run({"do": "begin", "path": str(tmp_path), "probe": PROBE})
@@ -59,29 +59,29 @@ def test_a_check_has_a_directory_of_its_own(tmp_path: Path) -> None:
     assert list((tmp_path / ".laila").iterdir()) == []
 
 
-def test_who_it_is(hands: StepRunner) -> None:
-    found = hands.run({"do": "hello"})
+def test_who_it_is(runner: StepRunner) -> None:
+    found = runner.run({"do": "hello"})
     assert found["pid"] == os.getpid()
     assert found["boot"] == Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
 
 @pytest.mark.real
 @pytest.mark.parametrize("how", ["flock", "fcntl"])
-def test_a_lock_is_kept_until_it_is_let_go(how: str, hands: StepRunner, tmp_path: Path) -> None:
+def test_a_lock_is_kept_until_it_is_let_go(how: str, runner: StepRunner, tmp_path: Path) -> None:
     """Another process holds it, in flock terms; within one process fcntl locks do not exclude."""
-    answer = hands.run({"do": "hold", "file": "x", "how": how})
+    answer = runner.run({"do": "hold", "file": "x", "how": how})
     assert answer["held"] is True
     assert held(place(tmp_path) / "x", how)
     with pytest.raises(BadValue, match="already locked here"):
-        hands.run({"do": "hold", "file": "x", "how": how})
-    other, words = StepRunner(), {"do": "lock", "file": "x", "how": how, "mode": "exclusive"}
+        runner.run({"do": "hold", "file": "x", "how": how})
+    other, arguments = StepRunner(), {"do": "lock", "file": "x", "how": how, "mode": "exclusive"}
     other.run({"do": "begin", "path": str(tmp_path), "probe": PROBE})
-    refused = other.run({**words, "wait": 0.05})
+    refused = other.run({**arguments, "wait": 0.05})
     assert (refused["held"], refused["error"]) == (False, None)
     assert refused["seconds"] >= 0.05
-    assert hands.run({"do": "unlock", "file": "x"}) == {"had": True}
+    assert runner.run({"do": "unlock", "file": "x"}) == {"had": True}
     assert not Path("/proc", str(answer["pid"])).exists()
-    assert other.run(words)["held"] is True
+    assert other.run(arguments)["held"] is True
     assert other.run({"do": "unlock", "file": "x"}) == {"had": True}
     assert other.run({"do": "unlock", "file": "x"}) == {"had": False}
     other.close()
@@ -89,31 +89,31 @@ def test_a_lock_is_kept_until_it_is_let_go(how: str, hands: StepRunner, tmp_path
 
 @pytest.mark.real
 def test_a_holder_that_does_not_start_in_time_says_nothing_about_the_volume(
-    hands: StepRunner, monkeypatch: pytest.MonkeyPatch
+    runner: StepRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(steps, "HOLDER_START_TIMEOUT", 0.0)
     with pytest.raises(StorageError, match="did not start within"):
-        hands.run({"do": "hold", "file": "x", "how": "flock"})
+        runner.run({"do": "hold", "file": "x", "how": "flock"})
 
 
 @pytest.mark.real
-def test_the_end_lets_go_of_everything(hands: StepRunner, tmp_path: Path) -> None:
-    hands.run({"do": "lock", "file": "x", "how": "flock", "mode": "exclusive"})
-    pid = hands.run({"do": "hold", "file": "y", "how": "flock"})["pid"]
+def test_the_end_lets_go_of_everything(runner: StepRunner, tmp_path: Path) -> None:
+    runner.run({"do": "lock", "file": "x", "how": "flock", "mode": "exclusive"})
+    pid = runner.run({"do": "hold", "file": "y", "how": "flock"})["pid"]
     assert held(place(tmp_path) / "x")
-    hands.run({"do": "end"})
+    runner.run({"do": "end"})
     assert not held(place(tmp_path) / "x")
     assert not held(place(tmp_path) / "y")
     assert not Path("/proc", str(pid)).exists()
 
 
-def test_what_was_stored_is_recalled(hands: StepRunner) -> None:
+def test_what_was_stored_is_recalled(runner: StepRunner) -> None:
     """In place and whole, also when it was longer before."""
-    words = {"how": "flock", "lock": "lock", "file": "x"}
-    assert hands.run({"do": "read", **words})["text"] is None
+    arguments = {"how": "flock", "lock": "lock", "file": "x"}
+    assert runner.run({"do": "read", **arguments})["text"] is None
     for text in ("a long text", "short"):
-        hands.run({"do": "write", "text": text, **words})
-        assert hands.run({"do": "read", **words})["text"] == text
+        runner.run({"do": "write", "text": text, **arguments})
+        assert runner.run({"do": "read", **arguments})["text"] == text
 
 
 def test_versions_are_whole_or_no_versions() -> None:
@@ -130,28 +130,28 @@ def test_versions_are_whole_or_no_versions() -> None:
             assert version_of(torn) is None
 
 
-def test_looking_says_what_was_seen_first(hands: StepRunner) -> None:
-    assert hands.run({"do": "publish", "file": "v", "version": 3})["last"] == 3
-    seen = hands.run({"do": "look", "file": "v", "version": 4, "seconds": 0.02})
+def test_observing_reports_what_was_seen_first(runner: StepRunner) -> None:
+    assert runner.run({"do": "publish", "file": "v", "version": 3})["last"] == 3
+    seen = runner.run({"do": "observe", "file": "v", "version": 4, "seconds": 0.02})
     assert (seen["first"], seen["seen"], seen["torn"], seen["gone"]) == (3, 3, 0, 0)
-    gone = hands.run({"do": "look", "file": "w", "version": 1, "seconds": 1.0})
+    gone = runner.run({"do": "observe", "file": "w", "version": 1, "seconds": 1.0})
     assert (gone["first"], gone["seen"]) == (None, None)
-    assert gone["gone"] == gone["looks"] > 1
+    assert gone["gone"] == gone["reads"] > 1
     assert gone["longest_gone"] > 0
 
 
-def test_a_hammer_counts_alone_too(hands: StepRunner) -> None:
+def test_a_hammer_counts_alone_too(runner: StepRunner) -> None:
     """Each hold writes one more, and lies within the others' gaps."""
-    found = hands.run({"do": "hammer", "how": "flock", "lock": "l", "file": "c", "seconds": 0.1})
+    found = runner.run({"do": "hammer", "how": "flock", "lock": "l", "file": "c", "seconds": 0.1})
     assert [number for _, _, number in found["holds"]] == list(range(1, len(found["holds"]) + 1))
-    assert (found["refused"], found["rubbish"]) == (0, 1), "there was no counter at first"
+    assert (found["refused"], found["corrupt"]) == (0, 1), "there was no counter at first"
     assert all(entered < left for entered, left, _ in found["holds"])
 
 
 @pytest.mark.parametrize("kind", ["create", "link"])
-def test_a_race_against_oneself_is_won(kind: str, hands: StepRunner) -> None:
-    words = {"do": "race", "kind": kind, "file": "r", "gap": 0.001, "seconds": 0.05}
-    first, second = hands.run(words), hands.run(words)
+def test_a_race_against_oneself_is_won(kind: str, runner: StepRunner) -> None:
+    arguments = {"do": "race", "kind": kind, "file": "r", "gap": 0.001, "seconds": 0.05}
+    first, second = runner.run(arguments), runner.run(arguments)
     assert first["won"] == list(range(first["tried"]))
     assert first["tried"] > 0
     assert not [number for number in second["won"] if number < first["tried"]]
@@ -172,8 +172,8 @@ WRONG: list[tuple[dict[str, Any], str]] = [
     ({"do": "lock", "file": "x", "how": "flock", "mode": "shared", "wait": float("nan")}, "`wait`, a number"),
     ({"do": "hammer", "how": "flock", "lock": "l", "file": "f", "seconds": 3600}, "a number from 0 to 5"),
     ({"do": "hammer", "how": "flock", "lock": "l", "file": "f", "seconds": True}, "a number from 0 to 5"),
-    ({"do": "look", "file": "f", "seconds": 1, "start": 1e12}, "`start` must be a time"),
-    ({"do": "look", "file": "f", "seconds": 1, "start": float("nan")}, "`start` must be a time"),
+    ({"do": "observe", "file": "f", "seconds": 1, "start": 1e12}, "`start` must be a time"),
+    ({"do": "observe", "file": "f", "seconds": 1, "start": float("nan")}, "`start` must be a time"),
     ({"do": "keep", "path": "/nowhere", "verdict": {}}, "VolumeVerdict needs answer"),
     *(
         ({"do": "write", "file": name, "text": ""}, "is not a valid file name")
@@ -183,9 +183,9 @@ WRONG: list[tuple[dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("step", "words"), WRONG, ids=[str(step)[:60] for step, _ in WRONG])
-def test_what_is_no_step_is_refused(step: dict[str, Any], words: str, hands: StepRunner) -> None:
-    with pytest.raises(BadValue, match=words.replace("(", r"\(")):
-        hands.run(step)
+def test_what_is_no_step_is_refused(step: dict[str, Any], arguments: str, runner: StepRunner) -> None:
+    with pytest.raises(BadValue, match=arguments.replace("(", r"\(")):
+        runner.run(step)
 
 
 @pytest.mark.parametrize("probe", ["", "../../etc", PROBE.upper(), PROBE + "0", "/etc"])
@@ -217,21 +217,21 @@ def test_a_path_is_absolute_and_a_directory(tmp_path: Path) -> None:
         StepRunner().run({"do": "begin", "path": str(tmp_path / "file"), "probe": PROBE})
 
 
-def test_links_in_the_way_are_not_followed(hands: StepRunner, tmp_path: Path) -> None:
+def test_links_in_the_way_are_not_followed(runner: StepRunner, tmp_path: Path) -> None:
     """A user who may write on the volume cannot lead a check elsewhere."""
     outside = tmp_path / "outside"
     outside.mkdir()
     (outside / "file").write_text("mine")
     (place(tmp_path) / "x").symlink_to(outside / "file")
     with pytest.raises(StorageError, match="ELOOP"):
-        hands.run({"do": "write", "file": "x", "text": "yours"})
+        runner.run({"do": "write", "file": "x", "text": "yours"})
     assert (outside / "file").read_text() == "mine"
     volume = tmp_path / "volume"
     volume.mkdir()
     (volume / ".laila").symlink_to(outside)
     with pytest.raises(StorageError, match="cannot write in"):
         StepRunner().run({"do": "begin", "path": str(volume), "probe": PROBE})
-    hands.close()
+    runner.close()
     assert (outside / "file").read_text() == "mine"
 
 
@@ -273,9 +273,11 @@ def test_every_line_gets_an_answer() -> None:
         b"\xff",
     ]
     out = io.BytesIO()
-    hands = StepRunner()
+    runner = StepRunner()
     started = time.monotonic()
-    service.serve(hands, io.BytesIO(b"\n".join([*lines, b"x" * (service.MAX_LINE + 10), b"{}"]) + b"\n"), out)
+    service.serve(
+        runner, io.BytesIO(b"\n".join([*lines, b"x" * (service.MAX_LINE + 10), b"{}"]) + b"\n"), out
+    )
     answers = [json.loads(line) for line in out.getvalue().splitlines()]
     assert [answer["ok"] for answer in answers] == [True] + [False] * 6
     assert [answer["id"] for answer in answers[:5]] == [1, None, None, None, 3]

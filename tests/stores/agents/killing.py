@@ -61,12 +61,12 @@ def judged(shared: str, said: dict[int, list[str]], killed: bool) -> dict[str, A
         known = {one["agent_id"]: one["status"] for one in reader.agents()}
         results = {one["task_id"]: one["status"] for one in reader.results()}
     seen = {one["agent_id"] for one in seed_class()("reader", shared).get_active_agents()}
-    for number, words in said.items():
+    for number, fields in said.items():
         name = f"agent-{number}"
-        missing += [name] if "registered" in words and known.get(name) not in ("active", "expired") else []
-        missing += [f"{name} for the seed"] if "registered" in words and name not in seen else []
+        missing += [name] if "registered" in fields and known.get(name) not in ("active", "expired") else []
+        missing += [f"{name} for the seed"] if "registered" in fields and name not in seen else []
         missing += (
-            [f"task-{number}"] if "published" in words and results.get(f"task-{number}") != "ok" else []
+            [f"task-{number}"] if "published" in fields and results.get(f"task-{number}") != "ok" else []
         )
     torn += [
         name for name, status in {**known, **results}.items() if status not in ("active", "expired", "ok")
@@ -86,27 +86,27 @@ def at_lines(shared: str, kills: int) -> Iterator[dict[str, Any]]:
     for number in range(kills):
         lives = number % _LIVES == 0
         line = 0 if lives else 1 + number * lines // kills
-        words, killed = ended(*started(shared, number, line))
+        fields, killed = ended(*started(shared, number, line))
         if lives:
-            lines = int(words.pop())
-        said[number] = words
+            lines = int(fields.pop())
+        said[number] = fields
         yield {"line": line, **judged(shared, said, killed)}
 
 
 def at_moments(shared: str, kills: int) -> Iterator[dict[str, Any]]:
     """Kills at random moments of two agents that fight for the lock with a third, which lives."""
-    chance = random.Random(3)  # noqa: S311  # not for secrets
+    rng = random.Random(3)  # noqa: S311  # not for secrets
     said: dict[int, list[str]] = {}
     begin = time.monotonic()
     ended(*started(shared, kills, None))
     whole = time.monotonic() - begin
     for first in range(0, kills, 3):
         children = [(number, started(shared, number, None)) for number in (first, first + 1, first + 2)]
-        time.sleep(chance.uniform(0, whole))
+        time.sleep(rng.uniform(0, whole))
         for _, (pid, _) in children[:2]:
             os.kill(pid, signal.SIGKILL)
         ends = {number: ended(pid, pipe) for number, (pid, pipe) in children}
-        said |= {number: words for number, (words, _) in ends.items()}
+        said |= {number: fields for number, (fields, _) in ends.items()}
         yield judged(shared, said, ends[first][1])
 
 

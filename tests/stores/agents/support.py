@@ -10,7 +10,7 @@ import pytest
 
 ROOT = Path(__file__).parents[3]
 SEED = ROOT / "tests" / "seeds" / "multi_node.py"
-PATIENCE = 60.0
+WAIT_TIMEOUT = 60.0
 
 
 def seed_class() -> Any:
@@ -25,7 +25,8 @@ def seed_class() -> Any:
 def _may_mount() -> bool:
     try:
         return (
-            subprocess.run(["unshare", "-m", "true"], capture_output=True, timeout=PATIENCE).returncode == 0
+            subprocess.run(["unshare", "-m", "true"], capture_output=True, timeout=WAIT_TIMEOUT).returncode
+            == 0
         )
     except OSError:
         return False

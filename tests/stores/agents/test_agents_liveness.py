@@ -178,7 +178,7 @@ def test_file_times_decide_nothing_while_agents_beat(make: Make, shared: Path) -
 
 
 @pytest.mark.real
-def test_a_dead_fleet_is_dead_at_the_first_look(shared: Path, make: Make) -> None:
+def test_a_dead_fleet_is_dead_at_the_first_read(shared: Path, make: Make) -> None:
     """Nobody has beaten since yesterday: a new reader, and a new agent, see that at once."""
     code = """
 import sys
@@ -239,7 +239,7 @@ def test_clock_files_removed(make: Make, shared: Path) -> None:
     assert statuses(make("fresh")) == {"alive": "active", "new": "active", "worker-1": "expired"}
 
 
-def test_trouble_is_told_and_passes(make: Make, shared: Path) -> None:
+def test_a_heartbeat_error_is_reported_and_cleared(make: Make, shared: Path) -> None:
     """A heart that cannot write says so, goes on trying, and says that it is well again."""
     agent = make("worker-1", expiry=0.6).start_heartbeat(0.05)
     beat = shared / "agents" / "worker-1.beat"
@@ -252,7 +252,7 @@ def test_trouble_is_told_and_passes(make: Make, shared: Path) -> None:
     wait_until(lambda: agent.heartbeat_error is None, "no trouble")
 
 
-def test_heart_stops_when_the_agent_is_gone(make: Make, nodes: object) -> None:
+def test_heartbeats_stop_when_the_agent_is_gone(make: Make, nodes: object) -> None:
     """Deregistered by another program of the same node: the heart notices and ends."""
     agent = make("worker-1", expiry=0.6).start_heartbeat(0.05)
     make("worker-1").deregister()

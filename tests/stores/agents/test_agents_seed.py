@@ -222,6 +222,13 @@ def test_names_stay_inside(shared: Path, make: Make) -> None:
 
 @pytest.mark.real
 def test_doctests() -> None:
-    """The examples in the docstrings."""
-    run("import doctest, laila.stores.agents.agent as agent\nfound = doctest.testmod(agent)\n"
-        "assert (found.attempted > 5, found.failed) == (True, 0)")  # fmt: skip
+    """The examples in the docstrings of artifacts, locks, the shared store and agents."""
+    modules = [f"artifacts.{name}" for name in ("artifact", "head", "shortcuts", "signing", "trust")]
+    modules += ["locks.base", "locks.flock", "stores.shared.store", "stores.agents.agent"]
+    run(
+        "import doctest, importlib, sys\n"
+        "for name in sys.argv[1:]:\n"
+        "    found = doctest.testmod(importlib.import_module(f'laila.{name}'))\n"
+        "    assert found.attempted and not found.failed, name",
+        *modules,
+    )

@@ -238,7 +238,7 @@ def test_a_strangers_summary_is_set_aside(make: Make, shared: Path, nodes: Nodes
     assert load_maif(kept).verify()
 
 
-def test_voucher_of_the_cluster(make: Make) -> None:
+def test_certificate_of_the_cluster(make: Make) -> None:
     """Agents that know the cluster's secret trust each other without knowing each other's keys; others do not."""
     secret = new_secret()
     first = make("worker-1", identity=Identity.ephemeral(), secret=secret)

@@ -439,13 +439,15 @@ def test_waiting_ends(make: Make) -> None:
 
 def test_waiting_does_not_hammer(make: Make, shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """In a second and a half some twenty looks, and none after half a second without."""
-    looks: list[float] = []
+    polls: list[float] = []
     agent = make("reader")
-    look = agent.get_result
-    monkeypatch.setattr(agent, "get_result", lambda task: (looks.append(time.monotonic()), look(task))[1])
+    get_result = agent.get_result
+    monkeypatch.setattr(
+        agent, "get_result", lambda task: (polls.append(time.monotonic()), get_result(task))[1]
+    )
     with pytest.raises(DeadlineExceeded):
         agent.wait_result("task-1", 1.5)
-    assert 8 <= len(looks) <= 30
+    assert 8 <= len(polls) <= 30
 
 
 def test_waiting_in_a_coroutine(make: Make) -> None:

@@ -38,22 +38,22 @@ def test_runs_while_somebody_beats(tmp_path: Path) -> None:
 def test_never_ahead_whoever_advances_it(tmp_path: Path) -> None:
     """Many writers with clocks that began at different times, in any order, skipping turns: never too much."""
     for seed in range(20):
-        chance = random.Random(seed)  # noqa: S311  # not for secrets
+        rng = random.Random(seed)  # noqa: S311  # not for secrets
         directory = tmp_path / str(seed)
-        clocks = [ManualClock(chance.uniform(0, 1e6)) for _ in range(5)]
+        clocks = [ManualClock(rng.uniform(0, 1e6)) for _ in range(5)]
         volumes = [clock(directory, one) for one in clocks]
         begin, passed = volumes[0].advance(), 0.0
         started = time.monotonic()
         for _ in range(60):
-            step = chance.uniform(0, 0.7)
+            step = rng.uniform(0, 0.7)
             passed += step
             for one in clocks:
                 one.advance(step)
-            chance.choice(volumes).advance()
+            rng.choice(volumes).advance()
             top = max(values(directory)) - begin
             # the first look of each may add what file times say, which here is what the test really takes
             assert top <= (passed + time.monotonic() - started) * 1000 + 5
-        chance.choice(volumes).advance()
+        rng.choice(volumes).advance()
         assert volumes[0].refresh() - begin >= passed * 1000 * 0.5
 
 
@@ -91,7 +91,7 @@ def test_not_more_often_than_its_grain(tmp_path: Path) -> None:
     assert values(tmp_path / "c") == before
 
 
-def test_stood_still_by_file_times(tmp_path: Path) -> None:
+def test_stopped_time_from_file_times(tmp_path: Path) -> None:
     """The first look adds how old the last value's file is, where one kernel makes all file times."""
     volume = clock(tmp_path / "c", ManualClock())
     volume.advance()

@@ -14,7 +14,7 @@ from typing import Self
 from tests.support.forked import Forked
 
 ROOT = Path(__file__).parents[3]
-PATIENCE = 60.0
+WAIT_TIMEOUT = 60.0
 
 
 class Child:
@@ -28,12 +28,12 @@ class Child:
 
     def hear(self) -> str:
         assert self.process.stdout is not None
-        too_late = threading.Timer(3 * PATIENCE, self.process.kill)
+        too_late = threading.Timer(3 * WAIT_TIMEOUT, self.process.kill)
         too_late.start()
         line = self.process.stdout.readline()
         too_late.cancel()
         if not line:
-            self.process.wait(PATIENCE)
+            self.process.wait(WAIT_TIMEOUT)
             assert self.process.stderr is not None
             raise AssertionError(f"it ended instead: {self.process.stderr.read()[-3000:]}")
         return line.strip()
@@ -45,7 +45,7 @@ class Child:
 
     def end(self) -> str:
         """Let it come to its end; what it still prints. Raises AssertionError when it fails or does not end."""
-        out, err = self.process.communicate(timeout=2 * PATIENCE)
+        out, err = self.process.communicate(timeout=2 * WAIT_TIMEOUT)
         assert self.process.returncode == 0, f"{self.process.returncode}: {err[-3000:]}"
         return out
 
@@ -56,14 +56,14 @@ class Child:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.process.kill()
-        self.process.communicate(timeout=PATIENCE)
+        self.process.communicate(timeout=WAIT_TIMEOUT)
 
 
 def run(code: str, *arguments: object, before: list[str] | None = None) -> str:
     """What it prints. Raises AssertionError with what it says when it fails."""
     done = subprocess.run(
         [*(before or []), sys.executable, "-c", code, *map(str, arguments)],
-        cwd=ROOT, capture_output=True, text=True, timeout=2 * PATIENCE,
+        cwd=ROOT, capture_output=True, text=True, timeout=2 * WAIT_TIMEOUT,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr[-3000:]
     return done.stdout

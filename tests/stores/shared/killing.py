@@ -108,7 +108,7 @@ class Ours:
         with SharedArtifactStore(self.shared) as store:
             store.create("doc", text_of(number))
 
-    def look(self) -> dict[str, Any]:
+    def inspect(self) -> dict[str, Any]:
         try:
             artifact = self.reader.load("doc")
             (item,) = artifact.get_content_list()
@@ -130,7 +130,7 @@ class Naive(Ours):
     def write(self, number: int) -> None:
         naive_store(in_place=True)(self.shared, f"{self.shared}-cache").create("doc", text_of(number))
 
-    def look(self) -> dict[str, Any]:
+    def inspect(self) -> dict[str, Any]:
         try:
             (item,) = load_maif(f"{self.shared}/doc.maif").get_content_list()
         except Exception as error:  # whatever it is, it is reported and judged
@@ -168,14 +168,14 @@ def at_lines(writers: Ours, kills: int, renamed: bool) -> Iterator[dict[str, Any
         pid, pipe = in_child(write)
         done = killed(pid)
         os.close(pipe)
-        yield {"number": number, "killed": done, "line": line, "of": total, **writers.look()}
+        yield {"number": number, "killed": done, "line": line, "of": total, **writers.inspect()}
         if not done:
             return
 
 
 def at_moments(writers: Ours, kills: int) -> Iterator[dict[str, Any]]:
     """Kills at random moments of a writer that writes again and again, and says so each time."""
-    chance = random.Random(7)  # noqa: S311  # moments, no secrets
+    rng = random.Random(7)  # noqa: S311  # moments, no secrets
     for number in range(1, kills + 1):
 
         def write(pipe: int, number: int = number) -> None:
@@ -188,11 +188,11 @@ def at_moments(writers: Ours, kills: int) -> Iterator[dict[str, Any]]:
         first = (
             os.read(pipe, 1) if number % 4 == 0 else b""
         )  # on a busy machine the others may not have begun
-        time.sleep(chance.uniform(0.0, 0.03))
+        time.sleep(rng.uniform(0.0, 0.03))
         os.kill(pid, signal.SIGKILL)
         done = killed(pid)
         said = first + read_all(pipe)
-        yield {"number": number, "killed": done, "acknowledged": len(said), **writers.look()}
+        yield {"number": number, "killed": done, "acknowledged": len(said), **writers.inspect()}
 
 
 def main() -> None:

@@ -59,11 +59,11 @@ import os, shutil, subprocess, sys
 from laila import ReplicatedStore
 from laila.errors import MixedReplicas
 from laila.maif import create_maif
-ground = sys.argv[1]
-disk, backup = f"{ground}/disk", f"{ground}/backup"
+base = sys.argv[1]
+disk, backup = f"{base}/disk", f"{base}/backup"
 os.mkdir(disk), os.mkdir(f"{disk}-real")
 subprocess.run(["mount", "--bind", f"{disk}-real", disk], check=True)
-places = [f"{disk}/a", f"{ground}/b", f"{ground}/c"]
+places = [f"{disk}/a", f"{base}/b", f"{base}/c"]
 with ReplicatedStore(places) as store:
     store.save("doc", create_maif("doc"))
     assert store.repair().ok
@@ -102,8 +102,8 @@ import os, subprocess, sys
 from laila.errors import LailaError
 from laila.locks import connect
 from laila.pools import FilesystemPool, SqlitePool
-ground = sys.argv[1]
-disk = f"{ground}/disk"
+base = sys.argv[1]
+disk = f"{base}/disk"
 os.mkdir(disk), os.mkdir(f"{disk}-real")
 subprocess.run(["mount", "--bind", f"{disk}-real", disk], check=True)
 ways = (
@@ -131,8 +131,8 @@ GONE = """
 import os, subprocess, sys
 from laila.errors import LockUnavailable
 from laila.locks import connect
-ground = sys.argv[1]
-disk = f"{ground}/disk"
+base = sys.argv[1]
+disk = f"{base}/disk"
 os.mkdir(disk), os.mkdir(f"{disk}-real")
 subprocess.run(["mount", "--bind", f"{disk}-real", disk], check=True)
 with connect(disk) as service:
@@ -153,8 +153,8 @@ import os, subprocess, sys, time
 from laila import ReplicatedStore
 from laila.maif import create_maif
 from laila.pools import FilesystemPool, SqlitePool
-ground = sys.argv[1]
-disks = [f"{ground}/disk{number}" for number in range(3)]
+base = sys.argv[1]
+disks = [f"{base}/disk{number}" for number in range(3)]
 for disk in disks:
     os.mkdir(disk)
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "none", disk], check=True)
@@ -210,8 +210,8 @@ with SqlitePool(f"{here}/pool.db") as other:
 
 def test_an_exchanged_disk_keeps_the_log_of_its_sqlite_pool(tmp_path: Path) -> None:
     """Connections to the old disk do not delete it, and no write goes to the old disk."""
-    told = run(LOGGED, tmp_path / "ours", before=mounted(tmp_path / "ours"))
-    assert told.splitlines() == ["['kept']", "['kept', 'new']", "['kept', 'new']"]
+    output = run(LOGGED, tmp_path / "ours", before=mounted(tmp_path / "ours"))
+    assert output.splitlines() == ["['kept']", "['kept', 'new']", "['kept', 'new']"]
 
 
 HOMELESS = """
@@ -236,10 +236,10 @@ with ReplicatedStore(places, identity=me, trust=TrustSet([me])) as store:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
 def test_a_user_without_a_home_may_read_replicas(tmp_path: Path) -> None:
-    with tempfile.TemporaryDirectory() as ground:
-        Path(ground).chmod(0o755)
+    with tempfile.TemporaryDirectory() as base:
+        Path(base).chmod(0o755)
         done = subprocess.run(
-            [sys.executable, "-c", HOMELESS, ground], capture_output=True, text=True, timeout=120, check=False
+            [sys.executable, "-c", HOMELESS, base], capture_output=True, text=True, timeout=120, check=False
         )
     assert done.returncode == 0, done.stderr
 

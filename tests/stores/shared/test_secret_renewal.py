@@ -24,10 +24,10 @@ pytestmark = pytest.mark.filterwarnings("ignore::laila.stores.shared.UnprobedVol
 OLD, NEW = new_secret(), new_secret()
 
 
-def store(tmp_path: Path, secret: str, who: str) -> SharedArtifactStore:
+def store(tmp_path: Path, secret: str, identity_name: str) -> SharedArtifactStore:
     """As another program on another node opens it: with a key and a cache of its own."""
     return SharedArtifactStore(
-        tmp_path / "shared", tmp_path / who, identity=Identity.ephemeral(), secret=secret
+        tmp_path / "shared", tmp_path / identity_name, identity=Identity.ephemeral(), secret=secret
     )
 
 
@@ -50,7 +50,7 @@ def files(tmp_path: Path) -> dict[str, str]:
 
 
 @pytest.mark.real
-def test_what_is_on_a_volume_is_believed_under_the_new_secret_after_it_was_renewed(tmp_path: Path) -> None:
+def test_what_is_on_a_volume_is_trusted_under_the_new_secret_after_it_was_renewed(tmp_path: Path) -> None:
     with store(tmp_path, OLD, "before") as before:
         before.create("report", "the first")
         before.create("other", "something")
@@ -58,9 +58,9 @@ def test_what_is_on_a_volume_is_believed_under_the_new_secret_after_it_was_renew
     with store(tmp_path, NEW, "reader") as reader:
         with pytest.raises(UntrustedSigner):
             reader.load("report")
-        told = secret("renew", str(tmp_path / "shared"), "--json", **files(tmp_path))
-        assert told.returncode == 0, told.stderr
-        assert json.loads(told.stdout) == {
+        output = secret("renew", str(tmp_path / "shared"), "--json", **files(tmp_path))
+        assert output.returncode == 0, output.stderr
+        assert json.loads(output.stdout) == {
             "directory": str(tmp_path / "shared"), "files": 2, "untrusted": 0, "signers": 1
         }  # fmt: skip
         assert reader.load("report").get_content_list()[0]["text"] == "the first", "it was open before"
@@ -74,7 +74,7 @@ def test_what_is_on_a_volume_is_believed_under_the_new_secret_after_it_was_renew
         late.load("report")
 
 
-def test_agents_and_results_are_believed_under_the_new_secret_after_they_were_renewed(tmp_path: Path) -> None:
+def test_agents_and_results_are_trusted_under_the_new_secret_after_they_were_renewed(tmp_path: Path) -> None:
     def agent(name: str, secret: str) -> DistributedAgent:
         return DistributedAgent(
             name, tmp_path / "agents", secret=secret, identity=Identity.ephemeral(), expiry=3600
@@ -95,7 +95,7 @@ def test_agents_and_results_are_believed_under_the_new_secret_after_they_were_re
             assert found["result"] == {"is": "done"}
 
 
-def test_who_is_not_believed_is_not_vouched_for_and_old_vouchers_go(tmp_path: Path) -> None:
+def test_untrusted_signers_are_not_certified_and_old_certificates_are_dropped(tmp_path: Path) -> None:
     with store(tmp_path, new_secret(), "stranger") as stranger:
         stranger.create("theirs", "not ours")
     with store(tmp_path, OLD, "before") as before:
@@ -103,11 +103,11 @@ def test_who_is_not_believed_is_not_vouched_for_and_old_vouchers_go(tmp_path: Pa
     renewed = renew(tmp_path / "shared", [NEW, OLD])
     assert (renewed.files, renewed.untrusted, renewed.signers) == (1, 1, 1)
     assert "1 signers of 1 artifacts are certified" in str(renewed)
-    book = CertificateFile(tmp_path / "shared")
-    assert len(book.read()) == 2
+    certificates = CertificateFile(tmp_path / "shared")
+    assert len(certificates.read()) == 2
     third = new_secret()
     assert renew(tmp_path / "shared", [third, NEW]).signers == 1
-    assert len(book.read()) == 2, "the one of the first secret went"
+    assert len(certificates.read()) == 2, "the one of the first secret went"
     with store(tmp_path, third, "after") as after:
         assert after.load("ours").get_content_list()[0]["text"] == "ours"
         with pytest.raises(UntrustedSigner):
@@ -115,7 +115,7 @@ def test_who_is_not_believed_is_not_vouched_for_and_old_vouchers_go(tmp_path: Pa
 
 
 @pytest.mark.parametrize("data", [b"", b"rubbish", b"x" * 960, b"\0" * 97])
-def test_a_damaged_book_is_nobodys_voucher(tmp_path: Path, data: bytes) -> None:
+def test_a_damaged_certificate_file_certifies_nobody(tmp_path: Path, data: bytes) -> None:
     with store(tmp_path, OLD, "before") as before:
         before.create("ours", "ours")
     (tmp_path / "shared" / ".laila").mkdir(exist_ok=True)
@@ -151,14 +151,14 @@ def test_a_trust_set_of_ones_own_stays_what_it_is(tmp_path: Path) -> None:
     ],
 )
 def test_a_mistake_is_one_sentence(tmp_path: Path, arguments: list[str], named: bool, sentence: str) -> None:
-    told = secret("renew", *arguments, **(files(tmp_path) if named else {}))
-    assert told.returncode == 2
-    assert sentence in told.stderr
-    assert len(told.stderr.splitlines()) == 1
+    output = secret("renew", *arguments, **(files(tmp_path) if named else {}))
+    assert output.returncode == 2
+    assert sentence in output.stderr
+    assert len(output.stderr.splitlines()) == 1
 
 
 @pytest.mark.real
 def test_one_secret_alone_renews_nothing(tmp_path: Path) -> None:
-    told = secret("renew", str(tmp_path), LAILA_SECRET_FILE=files(tmp_path)["LAILA_SECRET_FILE"])
-    assert told.returncode == 2
-    assert "pass the old one with --also-accept" in told.stderr
+    output = secret("renew", str(tmp_path), LAILA_SECRET_FILE=files(tmp_path)["LAILA_SECRET_FILE"])
+    assert output.returncode == 2
+    assert "pass the old one with --also-accept" in output.stderr

@@ -22,7 +22,7 @@ from tests.stores.shared.child import Child
 pytestmark = pytest.mark.real
 
 Open = Callable[..., SharedArtifactStore]
-PATIENCE = 60.0
+WAIT_TIMEOUT = 60.0
 
 EDITING = """
 import sys
@@ -80,7 +80,7 @@ def stopped(child: Child) -> Iterator[None]:
 
 def wait_until_stopped(child: Child) -> None:
     status = Path(f"/proc/{child.process.pid}/stat")
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + WAIT_TIMEOUT
     while status.read_text().rpartition(")")[2].split()[0] != "T":
         assert time.monotonic() < deadline
         time.sleep(0.01)
@@ -137,7 +137,7 @@ def test_it_cannot_before_its_successor_has_published_either(
     assert texts(store) == ["first", "by the successor"]
 
 
-def test_the_last_look_is_after_everything_was_written(
+def test_the_last_check_is_after_everything_was_written(
     store: SharedArtifactStore, shared: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Overtaken while the new version is on its way to the disk, by one that has not published yet."""
@@ -205,7 +205,7 @@ def test_a_version_that_comes_in_while_an_edit_begins_is_not_mixed_up(
 def test_a_stopped_holder_of_a_lease_is_overtaken_and_cannot_publish(
     open_store: Open, redis: str, tmp_path: Path
 ) -> None:
-    store = open_store(locks=redis, timeout=PATIENCE)
+    store = open_store(locks=redis, timeout=WAIT_TIMEOUT)
     store.create("doc", "first")
     with Child(EDITING, store.shared_path, tmp_path / "cache", redis) as child:
         assert child.hear() == "holding"
@@ -216,7 +216,7 @@ def test_a_stopped_holder_of_a_lease_is_overtaken_and_cannot_publish(
     assert texts(store) == ["first", "by the successor"]
 
 
-def test_one_stopped_between_its_last_look_and_the_rename_is_not_overtaken(
+def test_one_stopped_between_its_last_check_and_the_rename_is_not_overtaken(
     open_store: Open, redis: str, tmp_path: Path
 ) -> None:
     """The gate: its lease ends, but until it goes on nobody else publishes, and it does no harm."""
@@ -244,7 +244,7 @@ def test_without_the_gate_it_would_overwrite_its_successor(
 ) -> None:
     """What is left where the volume has no locks of its own: it is lost, but not silently."""
     monkeypatch.setattr(StoreLocks, "gate", lambda self, name: contextlib.nullcontext())
-    store = open_store(locks=redis, timeout=PATIENCE)
+    store = open_store(locks=redis, timeout=WAIT_TIMEOUT)
     store.create("doc", "first")
     code = WITHOUT_GATE + STOPPED_AT_THE_RENAME + EDITING.replace(
         "            input()\n", f"            input()\n            {ARMED}"
@@ -265,7 +265,7 @@ def test_without_the_gate_it_would_overwrite_its_successor(
 def test_a_lock_service_that_is_away(
     open_store: Open, server: RedisServer, redis: str, tmp_path: Path
 ) -> None:
-    store = open_store(locks=redis, timeout=PATIENCE)
+    store = open_store(locks=redis, timeout=WAIT_TIMEOUT)
     store.create("doc", "first")
     server.signal(signal.SIGSTOP)
     try:

@@ -451,7 +451,7 @@ def test_asking_again_in_an_editing_thread_is_an_error_not_a_deadlock(store: Sha
     assert texts(store, "doc") == ["one"]
 
 
-def test_who_holds_it_is_told(store: SharedArtifactStore, open_store: Open) -> None:
+def test_the_holder_is_reported(store: SharedArtifactStore, open_store: Open) -> None:
     quick = open_store(timeout=0.05, node="reader")
     with store.edit("doc", create=True):
         holder = quick.holder("doc")

@@ -230,8 +230,8 @@ def test_nodes_without_a_common_secret_do_not(open_store: Open, tmp_path: Path) 
 def test_pinned_keys_are_trusted(open_store: Open, tmp_path: Path) -> None:
     mine = Identity.ephemeral()
     open_store(None, tmp_path / "mine", identity=mine).create("doc", "one")
-    believes = TrustSet([mine.key.public_key(), default_identity()])
-    assert text(open_store(None, tmp_path / "theirs", trust=believes).load("doc")) == "one"
+    trust = TrustSet([mine.key.public_key(), default_identity()])
+    assert text(open_store(None, tmp_path / "theirs", trust=trust).load("doc")) == "one"
 
 
 def test_the_secret_of_the_node_is_taken_from_its_file(

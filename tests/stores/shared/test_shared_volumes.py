@@ -204,8 +204,8 @@ from laila import ReplicatedStore
 from laila.errors import QuorumLost, StorageError
 from laila.maif import create_maif
 from laila.stores.shared import SharedArtifactStore
-ground = sys.argv[1]
-disks = [f"{ground}/disk{number}" for number in range(4)]
+base = sys.argv[1]
+disks = [f"{base}/disk{number}" for number in range(4)]
 for disk in disks:
     os.makedirs(disk), os.mkdir(f"{disk}-real")
 
@@ -297,9 +297,9 @@ with SharedArtifactStore(shared, cache, identity=me, timeout=1) as store:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
 def test_another_user_who_may_only_read() -> None:
-    with tempfile.TemporaryDirectory() as ground:  # pytest's own directories are closed to others
-        Path(ground).chmod(0o755)
-        said = run(FORBIDDEN, f"{ground}/shared", f"{ground}/cache").splitlines()
+    with tempfile.TemporaryDirectory() as base:  # pytest's own directories are closed to others
+        Path(base).chmod(0o755)
+        said = run(FORBIDDEN, f"{base}/shared", f"{base}/cache").splitlines()
     assert len(said) == 5
     assert all("EACCES" in line for line in said), said
 
