@@ -57,7 +57,7 @@ def keyword_aliases(**aliases: str) -> Callable[[Callable[P, T]], Callable[P, T]
             for alias in aliases:
                 if alias in kwargs:
                     if aliases[alias] in kwargs:
-                        raise BadValue(f"{alias}= is an alias for {aliases[alias]}=; give only one of them")
+                        raise BadValue(f"{alias}= is an alias for {aliases[alias]}=; pass only one of them")
                     kwargs[aliases[alias]] = kwargs.pop(alias)
             return function(*args, **kwargs)
 

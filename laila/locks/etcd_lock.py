@@ -113,9 +113,14 @@ class EtcdHold(LeasedHold):
         if self.shared:  # reads only: no atomic write is needed
             answer = self._transact([], reads)
         else:
-            mine = {"key": to_base64(self.key), "target": "CREATE", "result": "EQUAL", "create_revision": own}
+            own_key = {
+                "key": to_base64(self.key),
+                "target": "CREATE",
+                "result": "EQUAL",
+                "create_revision": own,
+            }
             first = {**self._conflicting, "target": "CREATE", "result": "GREATER", "create_revision": before}
-            answer = self._transact([mine, first], [self._record_holder()], reads)
+            answer = self._transact([own_key, first], [self._record_holder()], reads)
             if answer.get("succeeded"):
                 return self._token(answer)
         blocking, _, found = (_keys(answer, index) for index in range(3))

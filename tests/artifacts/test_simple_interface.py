@@ -72,7 +72,7 @@ def test_what_is_refused_says_what_to_do_and_adds_nothing() -> None:
         (lambda: artifact.add_text(text="x", content="y"), "only one of them"),
         (lambda: artifact.add_text("x", "title", True), "options by keyword"),
         (lambda: artifact.add_text("x", {"a": 1}, {"b": 2}), "a title must be a string"),
-        (lambda: artifact.add_multimodal("x"), "takes a map"),
+        (lambda: artifact.add_multimodal("x"), "takes a mapping"),
         (lambda: artifact.add_image(b"no image", extract_metadata=True), "omit extract_metadata"),
         (lambda: setattr(artifact, "name", "x"), r"name_as\('x'"),
         (lambda: quick_text_maif("x", "a.maif", "who"), "title= or agent_id="),

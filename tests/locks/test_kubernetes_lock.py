@@ -473,7 +473,7 @@ class TestQueue:
         """Before the API server would refuse the object."""
         state = QueueState(queue=tuple(self.member(f"{place:024}") for place in range(4000)))
         lease = {"metadata": {"annotations": {}}, "spec": {}}
-        with pytest.raises(ValueError, match="4000 hold it or wait"):
+        with pytest.raises(ValueError, match="4000 clients already hold it or wait"):
             updated_lease(lease, QueueState(), state, 0.0)
 
     @pytest.mark.parametrize("version", ["", "abc", "12.5", None])

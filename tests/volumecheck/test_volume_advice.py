@@ -36,7 +36,7 @@ CACHES = [
 ]
 
 
-@pytest.mark.parametrize(("fstype", "options", "words"), LOCKS)
+@pytest.mark.parametrize(("fstype", "options", "expected_text"), LOCKS)
 def test_what_may_keep_locks_from_others(fstype: str, options: tuple[str, ...], expected_text: str) -> None:
     """Of several mounts the one with a known fault is named."""
     found = likely_cause([LOCAL, Mount(fstype, "x", options, "0:1")], locks=True)
@@ -44,7 +44,7 @@ def test_what_may_keep_locks_from_others(fstype: str, options: tuple[str, ...], 
     assert bool(found) == bool(expected_text)
 
 
-@pytest.mark.parametrize(("fstype", "options", "words"), CACHES)
+@pytest.mark.parametrize(("fstype", "options", "expected_text"), CACHES)
 def test_what_may_serve_stale_bytes(fstype: str, options: tuple[str, ...], expected_text: str) -> None:
     found = likely_cause([LOCAL, Mount(fstype, "x", options, "0:1")], locks=False)
     assert expected_text in found

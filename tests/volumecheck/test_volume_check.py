@@ -180,7 +180,7 @@ FAILING = {
     "dies": ("os._exit(7)", "exited with code 7 (stderr: about to go)"),
     "hangs": ("time.sleep(60)", "did not answer the step 'hammer' within"),
     "garbage": ("os.write(1, b'what?\\n'); time.sleep(60)", "answered 'what?\\n', which is not a response"),
-    "an empty answer": ("return {}", "its answer lacks 'refused'"),
+    "an empty answer": ("return {}", "its answer has no field 'refused'"),
     "nonsense": ("return {'holds': [['n2']], 'refused': 0, 'corrupt': 0}", "cannot be read (ValueError"),
     "no space": ("raise OSError(28, 'No space left on device')", "No space left on device (ENOSPC)"),
 }

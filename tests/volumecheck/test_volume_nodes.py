@@ -113,7 +113,7 @@ def test_a_late_answer_is_not_taken_for_the_next_one() -> None:
 
 
 @pytest.mark.parametrize(
-    ("answer", "error", "words"),
+    ("answer", "error", "expected_text"),
     [
         ("hello", ProtocolError, "'hello\\\\n', which is not a response"),
         ("[1]", ProtocolError, "which is not a response"),

@@ -182,7 +182,7 @@ WRONG: list[tuple[dict[str, Any], str]] = [
 ]
 
 
-@pytest.mark.parametrize(("step", "words"), WRONG, ids=[str(step)[:60] for step, _ in WRONG])
+@pytest.mark.parametrize(("step", "arguments"), WRONG, ids=[str(step)[:60] for step, _ in WRONG])
 def test_what_is_no_step_is_refused(step: dict[str, Any], arguments: str, runner: StepRunner) -> None:
     with pytest.raises(BadValue, match=arguments.replace("(", r"\(")):
         runner.run(step)

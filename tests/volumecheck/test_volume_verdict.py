@@ -124,7 +124,7 @@ def test_links_are_not_followed(tmp_path: Path) -> None:
     volume.mkdir()
     (volume / ".laila").symlink_to(elsewhere / ".laila")
     assert find_verdict(volume)[0] is None
-    with pytest.raises(StorageError, match=r"cannot keep the verdict at .*volume"):
+    with pytest.raises(StorageError, match=r"cannot store the verdict at .*volume"):
         keep(volume, verdict(volume))
     (volume / ".laila").unlink()
     (volume / ".laila").mkdir()
@@ -155,7 +155,7 @@ def test_what_cannot_be_written_says_why(tmp_path: Path) -> None:
         keep(tmp_path / "none", verdict(tmp_path))
     assert caught.value.reason == "ENOENT"
     (tmp_path / ".laila").write_text("a file")
-    with pytest.raises(StorageError, match="cannot keep the verdict"):
+    with pytest.raises(StorageError, match="cannot store the verdict"):
         keep(tmp_path, verdict(tmp_path))
 
 

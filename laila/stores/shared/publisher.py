@@ -244,7 +244,7 @@ class Publisher:
         self._guard.record(name, HighWaterMark(saved.sequence, saved.root))
 
     def _save_error(self, name: str, base: BaseVersion, error: StorageError) -> StorageError:
-        """The error of a failed save, with advice, and a note when the new version is there in spite of it."""
+        """The error of a failed save, with advice, and a note if the new version is in place regardless."""
         if not isinstance(error.__cause__, OSError):
             return error
         publish_error = storage_error(f"publish {self._directory.artifact(name)}", error.__cause__)

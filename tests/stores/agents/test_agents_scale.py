@@ -18,7 +18,7 @@ AGENTS = amount(100, 500)
 
 
 @pytest.fixture
-def large_directory(tmp_path: Path) -> Iterator[Path]:
+def memory_directory(tmp_path: Path) -> Iterator[Path]:
     """A directory in memory, where there is one: what is counted here are bytes, not how fast a disk is."""
     memory = Path("/dev/shm")  # noqa: S108  # a fresh directory is made in it
     path = Path(tempfile.mkdtemp(dir=memory if memory.is_dir() else tmp_path))
@@ -32,13 +32,13 @@ def written() -> int:
     return int(next(line for line in lines if line.startswith("wchar:")).split()[1])
 
 
-def test_many_agents_and_results(large_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_agents_and_results(memory_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """All are listed, and a late one costs what an early one did."""
     monkeypatch.setattr(summary, "IMMEDIATE_LIMIT", summary.IMMEDIATE_LIMIT * AGENTS // 500)
     marks = {0: written()}
     for number in range(1, AGENTS + 1):
         name, can = f"worker-{number:05}", [f"c{number % 10}"]
-        with DistributedAgent(name, large_directory, capabilities=can, expiry=3600) as agent:
+        with DistributedAgent(name, memory_directory, capabilities=can, expiry=3600) as agent:
             agent.register()
         if number in (AGENTS // 4, AGENTS // 2, AGENTS):
             marks[number] = written()
@@ -46,7 +46,7 @@ def test_many_agents_and_results(large_directory: Path, monkeypatch: pytest.Monk
     each_late = (marks[AGENTS] - marks[AGENTS // 2]) / (AGENTS // 2)
     assert each_late < 2 * each_early
     assert marks[AGENTS] - marks[0] < 25_000 * AGENTS + 150 * AGENTS**2, "one rewrite for each is more"
-    with DistributedAgent("publisher", large_directory) as agent:
+    with DistributedAgent("publisher", memory_directory) as agent:
         before = written()
         for number in range(AGENTS):
             agent.publish_result(f"task-{number:05}", {"n": number})
@@ -55,7 +55,7 @@ def test_many_agents_and_results(large_directory: Path, monkeypatch: pytest.Monk
         results = agent.results()
         assert (len(results), {one["status"] for one in results}) == (AGENTS, {"ok"})
         assert agent.get_result(f"task-{AGENTS - 1:05}")["result"] == {"n": AGENTS - 1}  # type: ignore[index]
-        fresh = AgentDirectory(large_directory, agent.trust)
+        fresh = AgentDirectory(memory_directory, agent.trust)
         assert len(fresh.get_active_agents()) == len(fresh.agents()) == AGENTS
-    listed = len(seed_class()("r", str(large_directory)).get_active_agents())
+    listed = len(seed_class()("r", str(memory_directory)).get_active_agents())
     assert AGENTS * 3 // 4 <= listed <= AGENTS, "the summary may lag by a quarter, and by no more"

@@ -181,11 +181,11 @@ def test_another_members_forgery(make: Make, nodes: Nodes) -> None:
     forger.publish_result("task-1", {"n": 1})
     make("worker-1", **nodes.options(0)).register()
     reader = make("reader", **nodes.options(2))
-    with pytest.raises(UntrustedSigner, match="registered under another key"):
+    with pytest.raises(UntrustedSigner, match="registered under a different key"):
         reader.get_result("task-1")
     (listed,) = reader.results()
     assert (listed["status"], listed["agent_id"]) == ("untrusted", "worker-1")
-    with pytest.raises(Denied, match="registered under another key"):
+    with pytest.raises(Denied, match="registered under a different key"):
         forger.publish_result("task-2", {})
 
 
@@ -278,7 +278,7 @@ def test_a_giant_file_is_not_read(make: Make, shared: Path) -> None:
     with (shared / "results" / "task-1.maif").open("wb") as file:
         file.write(b"MAIF")
         file.truncate(MAX_FILE * 1000)
-    with pytest.raises(ArtifactCorrupt, match="at most"):
+    with pytest.raises(ArtifactCorrupt, match="the limit is"):
         make("reader").get_result("task-1")
 
 
