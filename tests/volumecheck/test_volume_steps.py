@@ -182,9 +182,9 @@ WRONG: list[tuple[dict[str, Any], str]] = [
 ]
 
 
-@pytest.mark.parametrize(("step", "arguments"), WRONG, ids=[str(step)[:60] for step, _ in WRONG])
-def test_what_is_no_step_is_refused(step: dict[str, Any], arguments: str, runner: StepRunner) -> None:
-    with pytest.raises(BadValue, match=arguments.replace("(", r"\(")):
+@pytest.mark.parametrize(("step", "expected_text"), WRONG, ids=[str(step)[:60] for step, _ in WRONG])
+def test_what_is_no_step_is_refused(step: dict[str, Any], expected_text: str, runner: StepRunner) -> None:
+    with pytest.raises(BadValue, match=expected_text.replace("(", r"\(")):
         runner.run(step)
 
 
