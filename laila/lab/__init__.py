@@ -1,7 +1,9 @@
-"""The lab: it starts real nodes, gives them work, breaks them, and gives a verdict with evidence.
+"""The lab: it starts real nodes, gives them work, injects faults, and returns a verdict with evidence.
 
-Topologies are data (`topology`), drivers start them (`drivers`), a client program works beside each node (`clients`),
-checks judge (`checks`), and a run leaves a folder with a report (`runner`, `report`). No other part of laila imports
-this package. Importing it loads no driver: container libraries come with `pip install laila-kit[lab]` and are loaded
-when used.
+A `topology` describes the nodes, and one of the `drivers` starts them. `workloads` say what clients do, `faults` break
+things, `history` records every operation, and the `checkers` judge it. `run` ties these together (start reading at
+`run.lab.Lab`), and `report` writes the result.
+
+Importing this package loads no driver. The container libraries come with `pip install laila-kit[lab]`, and are imported
+on first use.
 """

@@ -1,14 +1,14 @@
-"""Tests of your own system with pytest: nodes, faults and checkers of `laila lab`.
+"""Test your own system with pytest, using the nodes, faults and checkers of `laila lab`.
 
     import pytest
     from laila.testing import fail, ok, unknown
 
-    @pytest.mark.lab("app.toml")                 # your compose file, or a topology of laila's own
+    @pytest.mark.lab("app.toml")  # names your compose file
     @pytest.mark.faults("partition,pause", time=20)
     def test_it_answers_as_one(lab):
         lab.run("register", client=MyClient).check()
 
-`MyClient(node)` has `invoke(op)`, which returns `ok(value)`, `fail(reason)` or `unknown(reason)`.
+`MyClient(node)` needs a method `invoke(op)` that returns `ok(value)`, `fail(reason)` or `unknown(reason)`.
 See docs/lab/testing.md.
 """
 

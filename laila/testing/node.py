@@ -1,4 +1,4 @@
-"""The objects that a lab gives to a test: its nodes, and the results of trials."""
+"""The objects that a lab hands to a test: its nodes, and the results of its runs."""
 
 from __future__ import annotations
 
@@ -38,23 +38,48 @@ class LabOfNode(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A node by its name. All methods raise LabError with the reason when they fail."""
+    """One node of a lab. All methods raise LabError when they fail.
+
+    Example:
+        def test_it_restarts(nodes):
+            east = nodes["east"]
+            east.kill()
+            east.start()
+            assert east.exec("myctl", "status").code == 0
+
+    Attributes:
+        name: The node's name in the topology.
+        lab: The node's lab. Clients, roles and hooks reach the other nodes through `node.lab.nodes`.
+    """
 
     name: str
     _driver: Driver
     lab: LabOfNode
-    """The lab of the node: `node.lab.nodes["primary"]` is another node."""
 
     def exec(self, *argv: str, timeout: float = 30.0) -> Output:
-        """Run a program beside the node. Returns its `code`, `stdout` and `stderr`."""
+        """Run a program on the node.
+
+        Args:
+            *argv: The program and its arguments.
+            timeout: How long to wait for it, in seconds.
+
+        Returns:
+            Its exit `code`, and its `stdout` and `stderr` as bytes.
+        """
         self.lab.manual.note_command(self.name, f"exec {shlex.join(argv)}")
         return self._driver.exec(self.name, argv, timeout=timeout)
 
     def address(self, port: int) -> str:
-        """The `host:port` at which this machine reaches a port of the node. It may change after `start`, so ask for it
-        before each connection: it comes from a cache. Raises LabError for a node that neither runs nor is paused.
+        """Return the `host:port` at which this machine reaches a port of the node.
 
-        If `invoke` of a client ends with that error before it can have sent anything, the outcome is `fail`.
+        The address may change when the node restarts, so call this before each connection; the result is cached.
+
+        Args:
+            port: The port on which the node listens.
+
+        Raises:
+            LabError: The node is neither running nor paused. If a client's `invoke` raises this error before it can
+                have sent anything, the operation counts as failed instead of unknown.
         """
         self.lab.ports.add((self.name, port))
         with address_lookup():
@@ -66,16 +91,17 @@ class Node:
         return self._driver.state(self.name).value
 
     def logs(self) -> str:
-        """Everything that the node wrote, in all its starts."""
+        """Return everything that the node has written, across all its restarts."""
         return self._driver.logs(self.name).decode("utf-8", "replace")
 
     def kill(self) -> None:
-        """Kill the node with SIGKILL, and with it every program beside it."""
+        """Kill the node with SIGKILL, along with every program that runs on it."""
         self.lab.manual.kill(self.name)
 
     def start(self) -> None:
-        """Start it again on the same state, and wait until it is ready. Faults that last are applied to it again.
-        During `pause`, `pids`, `nofile` or `oom` it cannot become ready; the end of that fault waits for it instead.
+        """Start the node again with the same state, reapply the active faults, and wait until it is ready.
+
+        Under `pause`, `pids`, `nofile` or `oom` it cannot become ready, so the end of that fault waits for it instead.
         """
         self.lab.manual.start(self.name)
 
@@ -84,7 +110,7 @@ class Node:
         self.lab.manual.pause(self.name)
 
     def resume(self) -> None:
-        """Continue the node after `pause`."""
+        """Resume the node after `pause`."""
         self.lab.manual.resume(self.name)
 
     def __str__(self) -> str:

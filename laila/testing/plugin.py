@@ -1,8 +1,8 @@
-"""The pytest plugin: fixtures `lab`, `nodes`, `faults`, `history`, markers `lab` and `faults`, options `--lab-…`.
+"""The pytest plugin: the `lab`, `nodes`, `faults` and `history` fixtures, two markers, and the `--lab-*` options.
 
-Pytest loads it wherever laila-kit is installed; it imports nothing more until a test asks for a lab. A lab is reused by
-the next test that wants the same one. It is healed in between, and replaced after a test that failed on it. Under
-pytest-xdist each worker has its own labs, and sends its messages for the summary to the controller.
+pytest loads it wherever laila-kit is installed, so it imports nothing else until a test requests a lab. Consecutive
+tests that need the same lab share it: it is restored between them, and replaced after a failure. Under pytest-xdist
+each worker has its own labs, and sends its summary lines to the controller.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from laila.testing.node import Node
 
 _FAILED = pytest.StashKey[str]()
-"""How the test failed."""
+"""The error with which the test failed; empty if it has not."""
 _ATTEMPTS = pytest.StashKey[list["_Attempt"]]()
 """The failed attempts of a test. A plugin such as pytest-rerunfailures runs the same item again."""
 _LABS = pytest.StashKey["Labs"]()
@@ -34,54 +34,59 @@ _WORKER_OUTPUT = "laila_labs"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    group = parser.getgroup("laila", "labs of laila-kit")
+    group = parser.getgroup("laila", "fault-injection labs (laila)")
     group.addoption(
         "--lab-driver",
         metavar="DRIVER",
-        help="the driver, instead of the one that tests name: docker, process, …",
+        help="run the nodes with this driver instead of the one in the tests' markers, e.g. --lab-driver=process",
     )
     group.addoption(
         "--lab-out",
         default="lab-runs",
         metavar="DIR",
-        help="evidence of failed tests goes here: report, history, faults, logs (default: lab-runs)",
+        help="directory for the reports, histories and logs of failed tests (default: lab-runs)",
     )
     group.addoption(
         "--lab-keep",
         choices=("never", "failed"),
         default="never",
-        help="`failed`: the nodes of a test that failed go on running, for `laila lab status`, `exec` and `logs`",
+        help="with --lab-keep=failed, keep the nodes of a failed test running, to inspect them with "
+        "`laila lab status`, `exec` and `logs` (default: never)",
     )
     group.addoption(
-        "--lab-seed", type=int, metavar="N", help="repeat the operations and faults of an earlier run"
+        "--lab-seed",
+        type=int,
+        metavar="N",
+        help="reproduce the operations and faults of an earlier run, e.g. --lab-seed=164842157 (default: random)",
     )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers",
-        "lab(topology, driver='auto', nodes=None): the topology that the fixture `lab` starts: a shipped one, or a "
-        ".toml file beside the test",
+        "lab(topology='replicated', driver='auto', nodes=None): the topology for the `lab` fixture: a .toml file "
+        "relative to the test file, or a built-in topology. Example: @pytest.mark.lab('app.toml')",
     )
     config.addinivalue_line(
         "markers",
-        "faults(*schedule, time=0.0, duration=0.0, settle=5.0, clients=1, roles={}, hooks={}): the faults in "
-        "`lab.run`, the least seconds of the run, of each fault and of work after the last one, and functions of a "
-        "node for the roles and hooks of the schedule",
+        "faults(*schedule, time=0.0, duration=0.0, settle=5.0, clients=1, roles={}, hooks={}): defaults for "
+        "`lab.run`: the faults to inject, the minimum duration of the trial, the duration of each fault, the settling "
+        "time (all in seconds), the clients per workload and node, and functions for the schedule's roles and hooks. "
+        "Example: @pytest.mark.faults('kill,partition', time=30)",
     )
     config.stash[_LABS] = Labs()
 
 
 @dataclass(slots=True)
 class Labs:
-    """The running lab of this process, with the key of its settings, and the messages for the summary."""
+    """The running lab of this process, a key for its settings, and the lines for the terminal summary."""
 
     key: tuple[Any, ...] = ()
     lab: Lab | None = None
     messages: list[str] = field(default_factory=list)
 
     def get_or_start(self, key: tuple[Any, ...], start: Callable[[], Lab]) -> Lab:
-        """Return the running lab if it has this key; else start a new one."""
+        """Return the running lab if it has this key; otherwise replace it with a new one."""
         if self.lab is None or self.key != key:
             self.close()
             self.lab, self.key = start(), key
@@ -95,7 +100,7 @@ class Labs:
 
 @dataclass(frozen=True, slots=True)
 class _Attempt:
-    """A failed attempt of a test: its error, its evidence, its lines in the summary, and the id of its kept lab."""
+    """A failed attempt at a test: its error, its reports, its summary lines, and the id of its lab if that was kept."""
 
     failure: str
     directories: list[Path]
@@ -128,7 +133,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
 
 @pytest.hookimpl(trylast=True)
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Close the lab after the fixtures have ended, also when the session was interrupted."""
+    """Close the lab after the fixtures are torn down, even if the session was interrupted."""
     labs = session.config.stash[_LABS]
     try:
         labs.close()
@@ -139,7 +144,7 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
-    """Collect the messages of a pytest-xdist worker that has ended; one that crashed has none."""
+    """Collect the summary lines of a pytest-xdist worker that has finished. One that crashed has none."""
     messages = (getattr(node, "workeroutput", None) or {}).get(_WORKER_OUTPUT, ())
     node.config.stash[_LABS].messages.extend(messages)
 
@@ -153,7 +158,7 @@ def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> Non
 
 @pytest.fixture
 def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
-    """A lab of the topology that the marker `lab` names, whose nodes are ready."""
+    """A `laila.testing.Lab` whose nodes are ready. The test's `lab` marker names the topology."""
     from laila.errors import LailaError
     from laila.lab.run.plan import NEED_CLOCKS, NEED_DISK
     from laila.testing.lab import EVIDENCE, Lab
@@ -174,37 +179,13 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
         evidence = getattr(error, "__notes__", [])
         reports = [Path(one.removeprefix(EVIDENCE)) for one in evidence if one.startswith(EVIDENCE)]
         _record_failure(request.node, str(error), [report.parent for report in reports])
-        _fail_setup("\n".join([f"no lab for this test: {error}", *evidence]))
+        _fail_setup("\n".join([f"cannot start the lab: {error}", *evidence]))
     name = re.sub(r"[^\w.-]+", "-", f"{request.node.name}-{found.core.run_id}")
     found.begin_test(name, f"pytest '{request.node.nodeid}' --lab-seed {found.seed}", plan)
     found.roles, found.hooks = functions["roles"], functions["hooks"]
     yield found
-    if labs.lab is not found:
-        return  # the session has ended in the middle of the test
-    if failure := request.node.stash[_FAILED]:
-        left = [
-            directory
-            for directory in (*(result.folder for result in found.runs), found.report_failure(failure))
-            if directory
-        ]
-        keep = config.getoption("--lab-keep") == "failed"
-        _record_failure(request.node, f"{failure} (--lab-seed {found.seed})", left, found if keep else None)
-        labs.close()
-        return
-    if config.getoption("verbose") >= 0:
-        labs.messages += [
-            f"{request.node.nodeid}: {result.verdict}, {result.summary or result.error}"
-            for result in found.runs
-        ]
-    _clean([result.folder for result in found.runs], out)
-    try:
-        found.core.restore()
-    except BaseException as error:
-        if isinstance(error, LailaError) and (directory := found.report_error(error)):
-            _record_failure(request.node, str(error), [directory])
-        labs.close()
-        raise
-    _remove_attempts(request.node, out)
+    if labs.lab is found:  # otherwise the session ended in the middle of the test
+        _finish_test(request.node, found, out)
 
 
 @pytest.fixture
@@ -215,13 +196,13 @@ def nodes(lab: Lab) -> dict[str, Node]:
 
 @pytest.fixture
 def faults(lab: Lab) -> Callable[[str], AbstractContextManager[list[str]]]:
-    """`with faults("partition@a/b"): …` breaks something, proves it, and heals it."""
+    """Injects a fault for the duration of a block: `with faults("partition@a/b"): ...`. See `Lab.fault`."""
     return lab.fault
 
 
 @pytest.fixture
 def history(lab: Lab) -> Callable[[], list[Op]]:
-    """The operations of the last `lab.run`, as `laila.lab.checkers.operations.Op`."""
+    """A function that returns the operations of the latest `lab.run`, as `laila.lab.checkers.operations.Op`."""
     from laila.lab.checkers.operations import INVOKED, Op
 
     def read() -> list[Op]:
@@ -233,14 +214,39 @@ def history(lab: Lab) -> Callable[[], list[Op]]:
     return read
 
 
+def _finish_test(item: pytest.Item, lab: Lab, out: Path) -> None:
+    """After a failure, report it and give up the lab. Otherwise remove the reports and restore the lab for reuse."""
+    from laila.errors import LailaError
+
+    labs, directories = item.config.stash[_LABS], [result.folder for result in lab.runs]
+    if failure := item.stash[_FAILED]:
+        if directory := lab.report_failure(failure):
+            directories.append(directory)
+        keep = item.config.getoption("--lab-keep") == "failed"
+        _record_failure(item, f"{failure} (--lab-seed {lab.seed})", directories, lab if keep else None)
+        labs.close()
+        return
+    if item.config.getoption("verbose") >= 0:
+        labs.messages += [f"{item.nodeid}: {one.verdict}, {one.summary or one.error}" for one in lab.runs]
+    _clean(directories, out)
+    try:
+        lab.core.restore()
+    except BaseException as error:
+        if isinstance(error, LailaError) and (directory := lab.report_error(error)):
+            _record_failure(item, str(error), [directory])
+        labs.close()
+        raise
+    _remove_attempts(item, out)
+
+
 def _lab_marker(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
-    """Read the marker `lab`: the topology, and arguments of `Lab.start`."""
+    """Read the `lab` marker. Returns the topology and further arguments for `Lab.start`."""
     marker = request.node.get_closest_marker("lab")
     args, options = (marker.args, dict(marker.kwargs)) if marker else ((), {})
     if len(args) > 1 or not all(isinstance(one, str | Path) for one in args):
-        _fail_setup(f"the marker lab takes one topology, a name or a .toml file, not {args!r}")
+        _fail_setup(f"the lab marker takes one topology (a name or a .toml file), not {args!r}")
     if unknown := sorted(set(options) - {"driver", "nodes"}):
-        _fail_setup(f"the marker lab has no {', '.join(unknown)}; it has driver and nodes")
+        _fail_setup(f"the lab marker has no argument {', '.join(unknown)}; it accepts driver and nodes")
     topology = str(args[0]) if args else "replicated"
     if topology.endswith(".toml"):
         topology = str(request.path.parent / topology)
@@ -250,7 +256,7 @@ def _lab_marker(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
 
 
 def _faults_marker(request: pytest.FixtureRequest) -> tuple[Plan, dict[str, Any]]:
-    """Read the marker `faults`: the options, and `roles` and `hooks`. Raises BadConfig for a number out of range."""
+    """Read the `faults` marker. Returns the defaults of `Lab.run`, and the roles and hooks. Raises BadConfig."""
     from laila.lab.run.plan import Plan
 
     marker = request.node.get_closest_marker("faults")
@@ -259,22 +265,23 @@ def _faults_marker(request: pytest.FixtureRequest) -> tuple[Plan, dict[str, Any]
     given = marker.kwargs
     if unknown := sorted(set(given) - {"time", "duration", "settle", "clients", "roles", "hooks"}):
         _fail_setup(
-            f"the marker faults has no {', '.join(unknown)}; it has time, duration, settle, clients, roles and hooks"
+            f"the faults marker has no argument {', '.join(unknown)}; "
+            "it accepts time, duration, settle, clients, roles and hooks"
         )
     if not marker.args or not all(isinstance(one, str) for one in marker.args):
-        _fail_setup(
-            f"the marker faults takes faults as texts, such as 'kill,partition+latency', not {marker.args!r}"
-        )
+        _fail_setup(f"the faults marker takes strings, such as 'kill,partition+latency', not {marker.args!r}")
     try:
         seconds, duration = float(given.get("time", 0.0)), float(given.get("duration", 0.0))
         clients = int(given.get("clients", 1))
         settle = None if given.get("settle") is None else float(given["settle"])
     except (TypeError, ValueError):
-        _fail_setup(f"time, duration, settle and clients of the marker faults are numbers, not {given!r}")
+        _fail_setup(f"time, duration, settle and clients of the faults marker must be numbers, not {given!r}")
     functions = {name: given.get(name, {}) for name in ("roles", "hooks")}
     for name, table in functions.items():
         if not isinstance(table, dict) or not all(map(callable, table.values())):
-            _fail_setup(f"{name} of the marker faults is a dict of functions of a node, not {table!r}")
+            _fail_setup(
+                f"{name} of the faults marker must be a dict of functions that take a node, not {table!r}"
+            )
     plan = Plan(
         faults=",".join(marker.args), seconds=seconds, clients=clients, duration=duration, settle=settle
     )
@@ -282,25 +289,27 @@ def _faults_marker(request: pytest.FixtureRequest) -> tuple[Plan, dict[str, Any]
 
 
 def _fail_setup(text: str) -> NoReturn:
-    raise pytest.fail.Exception(text, pytrace=False) from None  # else pytest prints the handled error too
+    raise pytest.fail.Exception(
+        text, pytrace=False
+    ) from None  # otherwise pytest prints the handled error too
 
 
 def _record_failure(
     item: pytest.Item, failure: str, directories: list[Path], keep: Lab | None = None
 ) -> None:
-    """Record a failed attempt, and name its evidence in the summary. The nodes of `keep` go on running."""
+    """Record a failed attempt, and list its reports in the summary. The nodes of `keep` are left running."""
     labs = item.config.stash[_LABS]
     lines = [f"{item.nodeid}: {directory / 'report.html'}" for directory in directories]
     if keep is not None:
         labs.lab = None
-        lines.append(f"{item.nodeid}: its nodes go on running; {keep.keep()}")
+        lines.append(f"{item.nodeid}: its nodes are still running; {keep.keep()}")
     labs.messages += lines
     attempt = _Attempt(failure, directories, lines, "" if keep is None else keep.core.run_id)
     item.stash.setdefault(_ATTEMPTS, []).append(attempt)
 
 
 def _remove_attempts(item: pytest.Item, out: Path) -> None:
-    """Remove the evidence and the kept labs of a test that has passed at last. The summary keeps each error."""
+    """Remove the reports and kept labs of a test that finally passed. The summary still shows each error."""
     from laila.lab import run_registry
     from laila.lab.run import persistent_labs
 
@@ -317,8 +326,8 @@ def _remove_attempts(item: pytest.Item, out: Path) -> None:
 
 
 def _clean(directories: list[Path], out: Path) -> None:
-    """Remove folders of evidence, and `out` if it is empty then."""
+    """Remove the directories of reports, and `out` if that leaves it empty."""
     for directory in directories:
         shutil.rmtree(directory, ignore_errors=True)
-    with contextlib.suppress(OSError):  # it does not exist, or has evidence of other tests
+    with contextlib.suppress(OSError):  # it does not exist, or holds the reports of other tests
         out.rmdir()

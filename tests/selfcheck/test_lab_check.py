@@ -280,7 +280,7 @@ def test_a_lab_that_stays_is_served_by_other_commands(monkeypatch: pytest.Monkey
     down = lab("down")
     assert (down.returncode, down.stdout) == (0, f"down: {status['run_id']}\n")
     assert processes_of(status["run_id"]) == []
-    assert "no lab stands" in lab("status").stderr
+    assert "no persistent lab is running" in lab("status").stderr
 
 
 def test_keep_leaves_the_nodes_until_they_are_taken_down(tmp_path: Path) -> None:

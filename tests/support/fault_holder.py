@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 
 from laila.cli.status import get
+from laila.common.concurrency import wait_until
 from laila.errors import LailaError
 from laila.lab import faults, run_registry
 from laila.lab.drivers.base import Driver, NodeState, require_state, unsupported_reason
@@ -22,7 +23,6 @@ from laila.lab.drivers.capabilities import Pods
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import Fault, FaultContext
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.polling import wait_until
 from laila.lab.run import persistent_labs
 from laila.node.settings import ListenAddress
 
@@ -33,7 +33,7 @@ def context_of(driver: Driver, seed: int) -> FaultContext:
     """Nodes are ready when they say so themselves; those that are not laila's when they run."""
 
     def ready(node: str) -> None:
-        wait_until(lambda: _works(driver, node), 90.0, f"{node} to work again")
+        wait_until(lambda: _works(driver, node), 90.0, what=f"{node} to work again")
 
     rng = random.Random(seed)  # noqa: S311  repeatable on purpose
     return FaultContext(driver, driver.topology.names, rng, wait_ready=ready, proof_timeout=60.0)

@@ -39,7 +39,7 @@ def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 
 @pytest.fixture
 def lab(started: Lab) -> Iterator[Lab]:
-    started.begin("test", "", started.order)
+    started.begin_test("test")
     yield started
     started.mend()
 

@@ -107,7 +107,7 @@ def test_what_cannot_be_done(lab):
     with pytest.raises(Exception, match="unknown fault 'tickle'; there are "):
         with lab.fault("tickle"):
             raise AssertionError("not here")
-    with pytest.raises(Exception, match="for lab.run"):
+    with pytest.raises(Exception, match="use lab.run"):
         with lab.fault("kill,pause"):
             raise AssertionError("not here")
 """
@@ -162,14 +162,14 @@ def test_what_passes_and_what_does_not(session: tuple[Path, str]) -> None:
     ("name", "text"),
     [
         ("unknown_topology", "unknown topology 'nowhere'; there are replicated, shared-volume"),
-        ("unknown_option", "the marker lab has no node; it has driver and nodes"),
-        ("two_topologies", "the marker lab takes one topology"),
+        ("unknown_option", "the lab marker has no argument node; it accepts driver and nodes"),
+        ("two_topologies", "the lab marker takes one topology"),
         ("unknown_fault", "unknown fault 'tickle'; there are "),
-        ("no_fault", "the marker faults takes faults as texts"),
-        ("no_number", "time, duration, settle and clients of the marker faults are numbers"),
+        ("no_fault", "the faults marker takes strings"),
+        ("no_number", "time, duration, settle and clients of the faults marker must be numbers"),
         (
             "unknown_setting",
-            "the marker faults has no seconds; it has time, duration, settle, clients, roles and hooks",
+            "the faults marker has no argument seconds; it accepts time, duration, settle, clients, roles and hooks",
         ),
     ],
 )

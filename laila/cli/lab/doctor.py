@@ -55,8 +55,8 @@ class Diagnosis:
 def doctor(options: argparse.Namespace) -> int:
     """Examine first the machine, then the drivers, each with its faults."""
     default = replace(replicated(), state_mib=64, clocks=True)
-    shape = topologies.load(options.topology) if options.topology else default
-    findings = [*_machine(), *_tools(), *_drivers(shape)]
+    topology = topologies.load(options.topology) if options.topology else default
+    findings = [*_machine(), *_tools(), *_drivers(topology)]
     usable = any(one.fine for one in findings if one.about == "driver")
     tell(
         options,
@@ -95,25 +95,25 @@ def _tools() -> Iterator[Diagnosis]:
         yield Diagnosis("package", module, installed, "installed" if installed else "absent", remedy)
 
 
-def _drivers(shape: Topology) -> Iterator[Diagnosis]:
+def _drivers(topology: Topology) -> Iterator[Diagnosis]:
     for name, text in drivers.DRIVERS.items():
         run = run_registry.Run(
-            run_registry.new_run_id(), name, shape.to_dict(), "check", ProcessId.of(os.getpid())
+            run_registry.new_run_id(), name, topology.to_dict(), "check", ProcessId.of(os.getpid())
         )
         try:
-            if name == "ssh" and not any(node.host for node in shape.nodes):
+            if name == "ssh" and not any(node.host for node in topology.nodes):
                 connection.library()  # raises LabError when the driver's package is missing
                 remedy = "pass a topology that names hosts: laila lab doctor mine.toml"
                 yield Diagnosis("driver", name, None, text, remedy)
                 continue
             if name == "compose" and not (
-                shape.compose or shape.attach or Path(shape.compose_template).is_file()
+                topology.compose or topology.attach or Path(topology.compose_template).is_file()
             ):
                 remedy = "pass a topology that names your compose file: laila lab doctor app.toml"
                 yield Diagnosis("driver", name, None, text, remedy)
                 continue
-            drivers.choose(name, shape)
-            driver = drivers.make(run, shape)
+            drivers.choose(name, topology)
+            driver = drivers.make(run, topology)
         except LailaError as error:
             yield Diagnosis("driver", name, False, str(error))
             continue

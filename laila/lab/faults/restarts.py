@@ -17,7 +17,7 @@ from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import ALIVE, Driver, unsupported_reason
 from laila.lab.drivers.capabilities import Pods, Restarts, Unsupported
 from laila.lab.faults.base import Fault
-from laila.lab.polling import in_threads
+from laila.lab.threads import in_threads
 
 EVERY = 0.5
 """Seconds between two checks for restarts that this process did not make."""

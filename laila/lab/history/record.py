@@ -28,7 +28,7 @@ from laila.common.closable import Closable
 from laila.lab.checkers.operations import FAIL, INVOKED, OK, UNKNOWN, Op
 from laila.lab.client_connection import Outcome
 from laila.lab.history.client_errors import ErrorCounts
-from laila.lab.polling import PollingLock
+from laila.lab.threads import PollingLock
 
 T = TypeVar("T")
 

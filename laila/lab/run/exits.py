@@ -14,7 +14,7 @@ from laila.common.concurrency import wait_until
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Restarts, Unsupported
-from laila.lab.polling import in_threads
+from laila.lab.threads import in_threads
 
 POLL_INTERVAL = 0.5
 """Seconds between two polls of a node. Polling a container takes two requests to the engine."""

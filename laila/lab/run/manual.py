@@ -47,6 +47,7 @@ class ManualActions:
         self.context = FaultContext(driver, driver.topology.names, rng, ready, idle=self.idle)
 
     def note(self, what: str, text: str, node: str = "", at: float | None = None) -> None:
+        """Add an event to the lab's history."""
         self.history.event(what, text[:300], node=node, at=at)
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""Labs that stay: find one from another command, look at it, end it; and `gc` for abandoned runs."""
+"""Find, inspect and remove persistent labs, and clean up abandoned runs for `laila lab gc`."""
 
 from __future__ import annotations
 
@@ -22,33 +22,33 @@ _UNRECORDED = Topology("unrecorded", (NodeSpec("node"),))
 
 
 def find(run_id: str | None) -> run_registry.Run:
-    """The lab with this id, or the only standing one. Raises BadConfig that lists the standing labs."""
+    """Return the lab with this id, or else the only persistent lab. Raises BadConfig if there is not exactly one."""
     if run_id is not None:
         return run_registry.load(run_id)
-    standing = [run for run in run_registry.runs() if run.state == "persistent"]
-    if len(standing) == 1:
-        return standing[0]
-    if not standing:
-        raise BadConfig("no lab stands on this machine; start one with `laila lab up`")
+    persistent = [run for run in run_registry.runs() if run.state == "persistent"]
+    if len(persistent) == 1:
+        return persistent[0]
+    if not persistent:
+        raise BadConfig("no persistent lab is running on this machine; start one with `laila lab up`")
     raise BadConfig(
-        f"several labs stand here; name one with --run: {', '.join(run.run_id for run in standing)}"
+        f"several persistent labs are running; choose one with --run: {', '.join(run.run_id for run in persistent)}"
     )
 
 
 def attached(run: run_registry.Run) -> closing[Driver]:
-    """The driver of a run that another command started, for a `with` block."""
+    """Return a context manager for the driver of a run that another command started."""
     return closing(drivers.make(run, topology_file.from_dict(dict(run.topology))))
 
 
 def down(run: run_registry.Run) -> None:
-    """End a lab. Raises LabError with a list of what could not be removed."""
+    """Remove a lab. Raises LabError, listing what could not be removed."""
     with attached(run) as driver, uninterruptible():
         if left := healing.end(driver):
             raise LabError(f"could not remove {', '.join(left)}; try again")
 
 
 def view(driver: Driver, system: System) -> list[dict[str, Any]]:
-    """The state of every node, as `laila lab status` shows it, with what the system says about it."""
+    """Return the state of every node for `laila lab status`, including what the system reports about it."""
 
     def describe(name: str) -> dict[str, Any]:
         state = driver.state(name)
@@ -71,15 +71,15 @@ class Collected:
     driver: str
     left: tuple[str, ...]
     healed: tuple[str, ...] = ()
-    """Faults that were healed in a lab that stays."""
+    """Faults that were healed in a persistent lab."""
 
 
 def collect(*, everything: bool = False) -> list[Collected]:
-    """Remove abandoned runs: their controller is dead and they are not meant to stay. `everything`: all idle runs.
+    """Remove the runs whose controller has died, except persistent labs. With `everything`, remove those too.
 
-    In labs that stay, faults are healed whose controller is dead. Runs without a record are found by the labels of the
-    engine's and the cluster's objects. Runs that another machine started there are left alone. A controller in a
-    container of the engine, such as a CI job, is dead when that container has ended.
+    In a persistent lab, heals the faults whose controller has died. Runs without a record are found by the labels on
+    their containers and namespaces; those that another machine started are left alone. A controller inside a container
+    of the same engine, such as a CI job, counts as dead once that container has exited.
     """
     run_registry.sweep()
     done: list[Collected] = []
@@ -104,20 +104,20 @@ def collect(*, everything: bool = False) -> list[Collected]:
 
 
 def _collected(run: run_registry.Run, gone: bool = True) -> list[Collected]:
-    """Remove a run that is gone. In another one, heal the faults whose controller is dead; empty when there are none.
+    """Remove an abandoned run (`gone`), or else heal its orphaned faults. Empty if there was nothing to do.
 
     An error becomes part of the result, so that the other runs are still collected.
     """
-    broken: list[fault_journal.JournalEntry] = []
+    orphaned: list[fault_journal.JournalEntry] = []
     healed: tuple[str, ...] = ()
     try:
-        if not gone and not (broken := fault_journal.orphans(run)):
+        if not gone and not (orphaned := fault_journal.orphans(run)):
             return []
         with attached(run) as driver:
-            left = healing.end(driver) if gone else healing.heal_all(driver, [one.id for one in broken])
+            left = healing.end(driver) if gone else healing.heal_all(driver, [one.id for one in orphaned])
         if not gone:
-            still = {entry.id for entry in fault_journal.open_entries(run)}
-            healed = tuple(entry.spec for entry in broken if entry.id not in still)
+            still_open = {entry.id for entry in fault_journal.open_entries(run)}
+            healed = tuple(entry.spec for entry in orphaned if entry.id not in still_open)
     except LabError as error:
         left = [str(error)]
     except Exception as error:  # a damaged record, or one of another version
@@ -126,8 +126,9 @@ def _collected(run: run_registry.Run, gone: bool = True) -> list[Collected]:
 
 
 def labelled() -> Iterator[run_registry.Run]:
-    """Find runs by the labels of their containers and namespaces, on this machine's engine and in the kubeconfig's
-    cluster, also those without a record here. An engine or cluster that does not answer is skipped.
+    """Find runs by the labels on their containers and namespaces, including runs that have no record here.
+
+    Searches this machine's engine and the kubeconfig's cluster, and skips either if it does not respond.
     """
     for driver, source in (("docker", _containers), ("kubernetes", _namespaces)):
         try:

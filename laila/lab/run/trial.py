@@ -29,10 +29,10 @@ from laila.lab.faults.schedule import FaultSpec, Schedule
 from laila.lab.faults.turns import run_turn
 from laila.lab.history.client_errors import in_code
 from laila.lab.history.record import History
-from laila.lab.polling import PollingLock, in_threads
 from laila.lab.run.client import Client, ClientFailure, ClientProcess
 from laila.lab.run.defects import Defects
 from laila.lab.run.exits import ExitWatch
+from laila.lab.threads import PollingLock, in_threads
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import ClientId, Workload
 

@@ -29,7 +29,7 @@ from laila.lab.checkers.operations import FAIL, OK, Op
 from laila.lab.client_connection import Outcome
 from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import Pausing
-from laila.lab.polling import in_threads
+from laila.lab.threads import in_threads
 from laila.selfcheck.commands import command
 from laila.selfcheck.link_monitor import EVERY, Observation
 from laila.selfcheck.nodes import laila_node

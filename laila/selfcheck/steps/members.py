@@ -20,7 +20,7 @@ from laila.errors import LabError
 from laila.lab.checkers import atomic
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Verdict
-from laila.lab.polling import in_threads
+from laila.lab.threads import in_threads
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.steps import replicas
 

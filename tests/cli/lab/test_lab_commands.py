@@ -480,7 +480,7 @@ def test_no_lab_no_fault() -> None:
     for words in (["inject", "pause"], ["heal"]):
         done = lab("fault", *words)
         assert done.returncode == 2
-        assert "no lab stands on this machine; start one with `laila lab up`" in done.stderr
+        assert "no persistent lab is running on this machine; start one with `laila lab up`" in done.stderr
 
 
 # -- check --workloads --clients, recheck, report

@@ -49,7 +49,7 @@ def lab_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 @pytest.fixture
 def lab(started: Lab) -> Iterator[Lab]:
-    started.begin("test", "", started.order)
+    started.begin_test("test")
     yield started
     started.mend()
 

@@ -1,4 +1,4 @@
-"""Waiting: for a condition or a lock by polling, and for threads that work during a block."""
+"""Helpers for the lab's threads: tasks that run during a block, and a lock for heavy contention."""
 
 from __future__ import annotations
 
@@ -7,19 +7,10 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
-from laila.errors import DeadlineExceeded
-from laila.lab.remote.supervisor import until
-
-
-def wait_until(done: Callable[[], bool], timeout: float, waiting_for: str, *, every: float = 0.05) -> None:
-    """Call `done` until it is true. Raises DeadlineExceeded, which says what it waited for."""
-    if not until(done, timeout, every):
-        raise DeadlineExceeded(f"waited {timeout:g} s for {waiting_for}")
-
 
 @contextmanager
 def in_threads(tasks: Mapping[str, Callable[[], None]], over: threading.Event) -> Iterator[None]:
-    """Run each task in a thread of its name. After the block, set `over` and wait until all have returned."""
+    """Run each task in a thread named after its key. After the block, set `over` and wait for all to return."""
     threads = [threading.Thread(target=task, name=name) for name, task in tasks.items()]
     try:
         for thread in threads:
@@ -33,10 +24,11 @@ def in_threads(tasks: Mapping[str, Callable[[], None]], over: threading.Event) -
 
 
 class PollingLock:
-    """A lock for short work that many busy threads do. A context manager.
+    """A lock for short critical sections that many busy threads enter. A context manager.
 
-    A thread that waits in `threading.Lock` gets it without the GIL, so all others wait too: from then on each use costs
-    a switch of threads (a lock convoy). With 30 clients that tripled the computing for an operation.
+    A thread that waits for a `threading.Lock` acquires it without holding the GIL, so all the others have to wait too,
+    and from then on every use costs a thread switch (a lock convoy). With 30 clients that tripled the CPU time per
+    operation.
     """
 
     def __init__(self) -> None:
