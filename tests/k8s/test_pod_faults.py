@@ -97,7 +97,7 @@ class TestFaultsOfPods(FaultConformance):
         try:
             with made(driver, "drain@node1") as (fault,):
                 with pytest.raises(
-                    LabError, match=f"{placed.machine} is cordoned already, and not by this run"
+                    LabError, match=f"{placed.machine} is already cordoned, and not by this run"
                 ):
                     fault_journal.inject(fault)
             assert driver.cluster.core.read_node(placed.machine).spec.unschedulable

@@ -1,7 +1,7 @@
-"""The addresses at which this machine reaches running nodes, cached because clients ask before every operation.
+"""Caches the addresses at which this machine reaches running nodes, because clients ask before every operation.
 
-An address is valid while the node's main process lives. Where that process is not visible from here, it is valid for
-`MAX_AGE`. A driver also drops the addresses of a node that it stops, kills or starts.
+An address is valid for as long as the node's main process lives. If that process is not visible from here, it is valid
+for `MAX_AGE` seconds. A driver also drops the addresses of a node that it stops, kills or starts.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class _Cached:
     at: float
     pid: int
     started: str
-    """The start time of the process `pid`; empty when it had ended."""
+    """The start time of the process `pid`; empty if it had already exited."""
 
     @property
     def valid(self) -> bool:
@@ -32,7 +32,7 @@ class _Cached:
 
 
 class AddressCache:
-    """Addresses by node and port. Several threads may use it."""
+    """Addresses by node and port. Thread-safe."""
 
     def __init__(self) -> None:
         self._nodes: dict[str, dict[int, _Cached]] = {}
@@ -40,15 +40,15 @@ class AddressCache:
     def get(
         self, node: str, port: int, look_up: Callable[[str, int], str], pid_of: Callable[[str], int]
     ) -> str:
-        """The cached address, or the one from `look_up`, whose errors are not cached. `pid_of` returns the pid of the
-        node's main process on this machine, or 0.
+        """Return the cached address, or else call `look_up`, whose errors are not cached.
+
+        `pid_of` returns the pid of the node's main process on this machine, or 0.
         """
-        ports = self._nodes.setdefault(node, {})  # after a `drop` meanwhile, nothing reads this table again
+        ports = self._nodes.setdefault(node, {})  # a concurrent `drop` discards this table
         if (cached := ports.get(port)) is None or not cached.valid:
             at, pid = time.monotonic(), pid_of(node)
-            started = (
-                _started(pid) if pid else ""
-            )  # first, so that a restart meanwhile makes the address invalid
+            # Read before the lookup, so that a restart in between invalidates the address.
+            started = _started(pid) if pid else ""
             cached = ports[port] = _Cached(look_up(node, port), at, pid, started)
         return cached.address
 

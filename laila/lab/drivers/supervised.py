@@ -113,7 +113,7 @@ class SupervisorClient:
 
 
 def programs() -> dict[str, str]:
-    """The lab's programs that are put beside nodes, by the names that they have there."""
+    """Return the source of the scripts that are copied to the nodes' machines, by their file names there."""
     sent = {"supervisor.py": ("remote", "supervisor.py"), "agent.py": ("remote", "fault_agent.py")}
     return {name: files("laila.lab").joinpath(*path).read_text("utf-8") for name, path in sent.items()}
 

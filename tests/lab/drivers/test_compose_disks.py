@@ -100,9 +100,9 @@ def test_every_volume_loses_power_or_is_named(tmp_path: Path) -> None:
             affected, *spared = turn.proof.split("; not struck: ")
         assert all(f"volume.{name}" in affected for name in ("data", "both", "laila-lab-db-1"))
         assert spared == [
-            "/here of db is a path of this machine; mount a named volume instead",
+            "/here of db is a path on this machine; mount a named volume instead",
             "/logs of db is also mounted by backup, whose power stays on",
-            "/ of web is the container's own file system, and it writes to no volume",
+            "/ of web is the container's own file system, and the node has no writable volume",
         ]
         assert context.unaffected_volumes == [f"Not struck by the power loss: {text}" for text in spared]
         assert driver.exec("db", ["cat", "/data/synced", "/wal/synced", "/both/synced"]).stdout == b"kept" * 3

@@ -168,7 +168,7 @@ def test_more_nodes_than_the_file_has() -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("services: [", "compose does not take .*compose.yaml: yaml: line 1"),
+        ("services: [", "compose rejects .*compose.yaml: yaml: line 1"),
         ("services: {web: {imag: x}}", "additional properties 'imag' not allowed"),
         ("services: {web: {image: x, depends_on: [db]}}", "depends on undefined service"),
         ("services: {}", "compose.yaml"),

@@ -145,7 +145,7 @@ def test_each_replica_is_a_service(many: dict[str, Any]) -> None:
     second = services["web-2"]
     assert (second["image"], second["networks"]) == ("shop-web", {"n": {"aliases": ["shop-web-2", "web"]}})
     assert not {"build", "scale", "replicas"} & {*second, *second.get("deploy", ())}
-    with pytest.raises(BadConfig, match="the replica 2 of web needs the name of the service web-2"):
+    with pytest.raises(BadConfig, match="replica 2 of web would have the same name as the service web-2"):
         normalized(table(web=many, **{"web-2": {}}))
 
 
@@ -164,7 +164,7 @@ def test_services_without_a_network_of_their_own_are_nodes_only_when_there_are_n
 
 def test_two_nodes_cannot_share_a_network() -> None:
     shared = table(vpn={}, web={"network_mode": "service:vpn"})
-    with pytest.raises(BadConfig, match="web uses the network of vpn, .* name only one of the two"):
+    with pytest.raises(BadConfig, match="web uses the network of vpn, .* list only one of the two"):
         adapt(shared, "p", LABELS, {"vpn": {}, "web": {}})
     services = adapt(shared, "p", LABELS, {"web": {}}, publish=81)["services"]
     assert (services["vpn"]["ports"][0]["target"], "ports" in services["web"]) == (81, False)
@@ -312,7 +312,9 @@ class TestPrograms:
         program.chmod(0o755)
 
     def test_without_docker(self, bin: Path) -> None:
-        with pytest.raises(LabError, match="there is no program `docker`: install .*docker-compose-plugin"):
+        with pytest.raises(
+            LabError, match="the program `docker` was not found: install .*docker-compose-plugin"
+        ):
             drivers.choose("compose", replicated())
 
     @pytest.mark.real
@@ -331,5 +333,5 @@ class TestPrograms:
     def test_a_file_cannot_be_read_without_it(self, bin: Path, tmp_path: Path) -> None:
         (tmp_path / "compose.yaml").write_text("services: {a: {image: x}}")
         (tmp_path / "mine.toml").write_text('compose = "compose.yaml"')
-        with pytest.raises(LabError, match="there is no program `docker`: install"):
+        with pytest.raises(LabError, match="the program `docker` was not found: install"):
             load(str(tmp_path / "mine.toml"))

@@ -322,5 +322,5 @@ def test_a_disk_on_which_no_node_can_live_is_refused(run: Path, size: int) -> No
 
 def test_no_other_file_system_loses_power(made: LoopDisks, tmp_path: Path) -> None:
     """A disk that is not mounted where it should be must not take the machine's own with it."""
-    with pytest.raises(LabError, match="does not lie on the disk of a"):
+    with pytest.raises(LabError, match="is not on the disk of a"):
         made.cut("a", tmp_path)

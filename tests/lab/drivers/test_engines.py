@@ -251,7 +251,7 @@ def test_internal_networks_behind_dockers_firewall_are_refused(
     with closing(engine.connect()) as client:
         compose_project.adapt_to_engine({"services": {}, "networks": {"open": None}}, client)
         if blocked:
-            with pytest.raises(LabError, match="internal networks carry nothing"):
+            with pytest.raises(LabError, match="internal networks pass no packets"):
                 compose_project.adapt_to_engine(
                     {"services": {}, "networks": {"own": {"internal": True}}}, client
                 )

@@ -246,7 +246,7 @@ def test_what_an_api_server_said_is_one_line() -> None:
 
 def test_without_a_kubeconfig(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "none"))
-    with pytest.raises(LabError, match="no cluster is known here .*set KUBECONFIG to the file of a cluster"):
+    with pytest.raises(LabError, match="no cluster is configured .*set KUBECONFIG to the file of a cluster"):
         drivers.choose("kubernetes", replicated())
 
 

@@ -100,7 +100,7 @@ def test_a_machine_without_mount_says_so(
     below: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert set(volume_mounts.create_volumes(below, VOLUMES).values()) == {"there is no program `mount`"}
+    assert set(volume_mounts.create_volumes(below, VOLUMES).values()) == {"the program `mount` was not found"}
 
 
 @pytest.mark.parametrize(

@@ -400,7 +400,7 @@ class TestUnreachableHosts:
             ({"python": "/no/python"}, "/no/python on root@.* cannot be used: .*No such file"),
             ({"python": "/usr/bin/python3"}, "python3 has no laila that works: .*pip install laila-kit=="),
             ({"key": "/no/key"}, "cannot read the key /no/key"),
-            ({"known_hosts": "/no/hosts"}, "cannot read the known hosts.*/no/hosts"),
+            ({"known_hosts": "/no/hosts"}, "cannot read the known_hosts file.*/no/hosts"),
             ({"home": "/proc"}, "/proc/laila-lab"),
         ],
     )

@@ -83,7 +83,7 @@ class TestLimitsOfProcesses(LimitFaults):
     def test_without_root_it_says_what_to_do(self, monkeypatch: pytest.MonkeyPatch, driver: Driver) -> None:
         monkeypatch.setattr(cgroups.os, "geteuid", lambda: 1000)
         assert "run the lab as root" in faults.KINDS["oom"].hindrance(driver)
-        with pytest.raises(LabError, match="node1: limits of processes need root"):
+        with pytest.raises(LabError, match="process limits need root"):
             driver.require(Limits).limit("node1", pids=100)
         assert faults.KINDS["nofile"].hindrance(driver) == ""
 

@@ -1,11 +1,11 @@
-"""The files that a compose project mounts, for an engine that does not see this program's files.
+"""Provides a compose project's bind mounts to an engine that cannot see this process's files.
 
-The engine looks for the source of a bind mount on its own machine, and makes an empty directory if there is none. So
-when the lab runs in a container, or the engine on another machine, each source is replaced:
+The engine looks for the source of a bind mount on its own machine, and creates an empty directory if it is missing. So
+when the lab runs in a container, or the engine is remote, each source is handled in one of three ways:
 
-- One that the job's container has mounted itself gets its path on the engine's machine, and stays shared.
-- One that only this program has is copied into a volume of the run. Changes by the nodes do not come back.
-- Any other stays, such as /proc or a directory that only the engine's machine has.
+- If the job's container has it mounted, it is replaced by its path on the engine's machine, and stays shared.
+- If only this process can see it, it is copied into a volume of the run. The nodes' changes are not copied back.
+- Anything else is left unchanged, such as /proc or a directory that exists only on the engine's machine.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from laila.errors import LabError
 from laila.lab.drivers.compose.file import Table
 
 MAX_COPIED = 1 << 30
-"""Bytes that are copied for one run."""
+"""The maximum number of bytes that are copied for one run."""
 _KERNEL = ("/proc", "/sys", "/dev")
 _TARGET = "/files"
 
 
 def sources(table: Table) -> Iterator[tuple[Table, str]]:
-    """Each table that names a file for the engine to mount, and the key of the path in it."""
+    """Yield each table that names a file for the engine to mount, with the key that holds the path."""
     for service in table["services"].values():
         yield from ((mount, "source") for mount in service["volumes"] if mount["type"] == "bind")
     for kind in ("secrets", "configs"):
@@ -42,10 +42,13 @@ def sources(table: Table) -> Iterator[tuple[Table, str]]:
 
 
 class BindSources:
-    """Makes the sources of one project visible to the engine.
+    """Makes the bind mount sources of one project visible to the engine.
 
-    `job_mounts` are those of `JobContainer.mounts`, or None if this program does not run in a container of the engine.
-    `volume` is the name of the volume for copies, which gets the `labels`.
+    Args:
+        client: The engine's client.
+        job_mounts: The result of `JobContainer.mounts`, or None if this process is not in a container of the engine.
+        volume: The name of the volume for copies.
+        labels: The labels of that volume, and of temporary containers.
     """
 
     def __init__(
@@ -75,12 +78,11 @@ class BindSources:
             root = self._copy(image, {path for _, _, path in local}) if local else ""
         for holder, key, path in local:
             holder[key] = f"{root}{path}"
-            (holder.get("bind") or {}).pop(
-                "propagation", None
-            )  # the engine chooses it below its own directory
+            # Under its own directory, the engine chooses the propagation.
+            (holder.get("bind") or {}).pop("propagation", None)
 
     def _is_jobs_own(self, path: Path, project_directory: str) -> bool:
-        """Whether a missing directory, which the engine makes, must not outlast the job on the engine's machine."""
+        """Whether a missing directory belongs to the job, so that the engine must not create it on its own machine."""
         return self._job_mounts is not None and path.is_relative_to(Path(project_directory).resolve())
 
     def _on_engines_machine(self, path: Path) -> str:
@@ -134,8 +136,8 @@ class BindSources:
 
 
 def _can_be_copied(path: Path) -> bool:
-    of_the_kernel = path == path.parent or any(path.is_relative_to(place) for place in _KERNEL)
-    return not of_the_kernel and (path.is_file() or path.is_dir())
+    is_kernel_path = path == path.parent or any(path.is_relative_to(root) for root in _KERNEL)
+    return not is_kernel_path and (path.is_file() or path.is_dir())
 
 
 def _pack(file: Any, paths: Collection[Path]) -> None:

@@ -1,7 +1,7 @@
-"""Disks for the volumes of a compose project: which volumes get one, and which of them a power loss strikes.
+"""Decides which volumes of a compose project get a disk, and which of those a power loss affects.
 
-Every volume that a node may write gets a disk, unless the file says where its data is (`external`, `driver`,
-`driver_opts`). The disk of a node's state has the node's name; disk-full and slow-fsync act on it.
+Every volume that a node may write to gets a disk, unless the file says where its data is (`external`, `driver`,
+`driver_opts`). The disk with a node's state is named after the node; disk-full and slow-fsync act on it.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from laila.lab.drivers.capabilities import Storage
 from laila.lab.drivers.compose.file import Table
 from laila.lab.drivers.docker.run_engine import CLOCKS_DIR
 
-_BIND = "is a path of this machine; mount a named volume instead"
+_BIND = "is a path on this machine; mount a named volume instead"
 _FOREIGN = "is a volume that is external, has a driver or driver options, or comes from a new image's VOLUME"
-_NONE = "is the container's own file system, and it writes to no volume"
+_NONE = "is the container's own file system, and the node has no writable volume"
 
 
 @dataclass(slots=True)
@@ -52,9 +52,9 @@ def name_volumes(table: Table, service: str, of_image: Iterable[str], labels: Ma
 
 
 def plan(table: Table, nodes: Mapping[str, tuple[str, str]]) -> DiskPlan:
-    """Plan the disks. `nodes` has for each service its node, and the path of its state if the topology has it.
+    """Plan the disks. `nodes` maps each service to its node and to its state directory, if the topology gives one.
 
-    Raises BadConfig when a node mounts nothing at that path.
+    Raises BadConfig if a node mounts nothing at that directory.
     """
     written = {service: _written(table, service) for service in table["services"]}
     found = DiskPlan()
@@ -63,7 +63,9 @@ def plan(table: Table, nodes: Mapping[str, tuple[str, str]]) -> DiskPlan:
             raise BadConfig(
                 f"{service} mounts no volume at {state}; mount a named one there, or change `state`"
             )
-        others = {volume for other, its in written.items() if other != service for volume in its.values()}
+        others = {
+            volume for other, volumes in written.items() if other != service for volume in volumes.values()
+        }
         found.disks |= {volume: f"volume.{volume}" for volume in written[service].values()}
         own = [
             path for path, volume in written[service].items() if volume not in others and state in ("", path)
@@ -102,8 +104,12 @@ def _written(table: Table, service: str) -> dict[str, str]:
 def storage(
     mounts: Mapping[str, Sequence[Mapping[str, Any]]], nodes: Mapping[str, str], disks: Mapping[str, str]
 ) -> list[Storage]:
-    """See Driver.storage. `mounts` are those of each running service, as the engine lists them. `nodes` are the
-    services that lose power, with their nodes. `disks` has the disks, by the engine's names of their volumes.
+    """Implement `Disks.storage`.
+
+    Args:
+        mounts: The mounts of each running service, as the engine lists them.
+        nodes: The services that lose power, each with its node.
+        disks: The disk of each volume, by the engine's name for the volume.
     """
     found = []
     for service, node in nodes.items():
@@ -115,8 +121,12 @@ def storage(
         for one in sorted(written, key=lambda one: str(one["Destination"])):
             name = one.get("Name", "")
             if name in disks:
-                using = {other for other, its in mounts.items() if any(it.get("Name") == name for it in its)}
-                why = shared_with(using - set(nodes))
+                users = {
+                    other
+                    for other, volumes in mounts.items()
+                    if any(mount.get("Name") == name for mount in volumes)
+                }
+                why = shared_with(users - set(nodes))
                 found.append(Storage(node, one["Destination"], "" if why else disks[name], why))
             elif one["Type"] != "tmpfs":  # a tmpfs is erased with its container
                 found.append(

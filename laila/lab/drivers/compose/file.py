@@ -1,10 +1,10 @@
-"""Compose files: read by compose itself, and adapted to one run.
+"""Reads compose files through compose itself, and adapts them to one run.
 
-`docker compose config` resolves several files, variables, profiles, `include` and `extends` into one table. `fit`
-removes fixed names and host ports from it, which could collide with other runs or programs, and adds the run's labels.
-The lab carries out the restart policy of a node instead of the engine, because a node killed on purpose must stay down.
-docs/lab/drivers.md lists all changes, and `compose_ports` says when host ports must stay. The table is written as JSON,
-which compose accepts too.
+`docker compose config` resolves multiple files, variables, profiles, `include` and `extends` into one table. `adapt`
+removes fixed names and host ports, which could collide with other runs or programs, and adds the run's labels. The lab
+applies a node's restart policy instead of the engine, because a node that was killed on purpose must stay down.
+docs/lab/drivers.md lists all changes, and the module `ports` decides when host ports must stay. The table is written as
+JSON, which compose also accepts.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ NEEDS_LABEL = "com.docker.compose.depends_on"
 STARTED, HEALTHY, COMPLETED = "service_started", "service_healthy", "service_completed_successfully"
 READ_TIMEOUT = 60.0
 CREATE_TIMEOUT = 900.0
-"""Seconds that compose may take to make a project: it may have to pull and build images."""
+"""Seconds that compose may take to create a project: it may have to pull and build images."""
 INSTALL_HINT = (
     "install Docker's own package docker-compose-plugin, or your distribution's (docker-compose-v2; on Debian "
-    "docker-compose, of release 2 or later)"
+    "docker-compose, version 2 or later)"
 )
 
 _MAX_LINE_LENGTH = 240
@@ -51,9 +51,9 @@ Table = dict[str, Any]
 
 
 def unavailable_reason() -> str:
-    """Why compose cannot be used here, with what to install; empty when it can."""
+    """Say why compose cannot be used here, and what to install; empty if it can."""
     if shutil.which("docker") is None:
-        return f"there is no program `docker`: {INSTALL_HINT}, with the command `docker`"
+        return f"the program `docker` was not found: {INSTALL_HINT}, and the `docker` command"
     result = supervisor.run_program(["docker", "compose", "version", "--short"], READ_TIMEOUT)
     version = result.stdout.strip().removeprefix("v")
     if result.returncode or not version:
@@ -64,10 +64,9 @@ def unavailable_reason() -> str:
 def run(
     arguments: Sequence[str], timeout: float, environment: Mapping[str, str] | None, cwd: str = ""
 ) -> tuple[bytes, str]:
-    """Run `docker compose WORDS` to its end. Returns its stdout, and compose's own message when it has failed. Raises
-    LabError when there is no compose here.
+    """Run `docker compose` with these arguments. An interrupt or a timeout kills it with all its children.
 
-    An interrupt or a timeout kills it with all its children.
+    Returns its stdout, and its error message if it failed. Raises LabError if compose is not installed.
     """
     argv = ["docker", "compose", "--progress", "quiet", *arguments]
     command = f"`docker compose {' '.join(arguments)}`"
@@ -87,7 +86,7 @@ def run(
 
 
 def last_lines(text: str, count: int = 4) -> str:
-    """The last lines of a program's complaints as one line, without compose's warnings."""
+    """Join the last lines of a program's output into one line, without compose's warnings."""
     lines = [line.strip() for line in text.splitlines() if line.strip() and not line.startswith("time=")]
     return "; ".join(
         line if len(line) <= _MAX_LINE_LENGTH else f"{line[: _MAX_LINE_LENGTH - 1]}…"
@@ -96,13 +95,13 @@ def last_lines(text: str, count: int = 4) -> str:
 
 
 def with_override(file: Path) -> list[Path]:
-    """A file, and the override file that a plain `docker compose up` would add to it."""
+    """Return a file, followed by the override file that a plain `docker compose up` would add to it."""
     overrides = (file.parent / name.replace(".", ".override.") for name in _DEFAULT_NAMES)
     return [file, *[one for one in overrides if file.name in _DEFAULT_NAMES and one.is_file()][:1]]
 
 
 def directory(files: Sequence[str]) -> str:
-    """The project directory: the base of relative paths, and the place of `.env`."""
+    """Return the project directory, which relative paths refer to and which holds `.env`."""
     first = Path(files[0])
     return str(first if first.is_dir() else first.parent)
 
@@ -110,8 +109,9 @@ def directory(files: Sequence[str]) -> str:
 def read(
     files: Sequence[str], profiles: Sequence[str] = (), environment: Mapping[str, str] | None = None
 ) -> Table:
-    """Read compose files as one resolved table; see `normalized`. In a single directory compose finds the files itself.
-    Raises BadConfig with compose's own message, LabError without compose.
+    """Read compose files into one `normalized` table. Given a single directory, compose finds the files itself.
+
+    Raises BadConfig with compose's error message, and LabError if compose is not installed.
     """
     cwd = files[0] if len(files) == 1 and Path(files[0]).is_dir() else ""
     arguments = [argument for profile in profiles for argument in ("--profile", profile)]
@@ -121,7 +121,7 @@ def read(
         arguments += ["-f", file]
     text, error = run([*arguments, "config", "--format", "json"], READ_TIMEOUT, environment, cwd)
     if error:
-        raise BadConfig(f"compose does not take {' with '.join(files)}: {error}")
+        raise BadConfig(f"compose rejects {' with '.join(files)}: {error}")
     table = normalized(json.loads(text))
     if not table["services"]:
         raise BadConfig(f"{files[0]} has no active services; if they have profiles, name some in `profiles`")
@@ -129,8 +129,9 @@ def read(
 
 
 def normalized(table: Table) -> Table:
-    """Compose's table with one container for each service, and only with dependencies on active services. Every service
-    has an environment and volumes, and no profiles. Raises BadConfig.
+    """Return a copy of compose's table with one container per service, and with dependencies on active services only.
+
+    Every service has `environment` and `volumes`, and no `profiles`. Raises BadConfig.
     """
     original, project = copy.deepcopy(table.get("services") or {}), table.get("name", "compose")
     containers = {one["container_name"]: name for name, one in original.items() if one.get("container_name")}
@@ -152,7 +153,9 @@ def normalized(table: Table) -> Table:
             _add_alias(one, one.pop("container_name", None) or f"{project}-{name}-{number}")
             if number > 1:
                 if replica in original:
-                    raise BadConfig(f"the replica {number} of {name} needs the name of the service {replica}")
+                    raise BadConfig(
+                        f"replica {number} of {name} would have the same name as the service {replica}"
+                    )
                 _add_alias(one, name)
                 one.pop("build", None)
     return {**table, "services": services, "volumes": table.get("volumes") or {}}
@@ -170,8 +173,9 @@ def _add_alias(service: Table, alias: str) -> None:
 
 
 def _refer_to_services(service: Table, containers: Mapping[str, str]) -> None:
-    """Replace `container:NAME` by the service with that `container_name`. In a run the name is that of no container, or
-    of one that the user has started.
+    """Replace `container:NAME` by the service with that `container_name`.
+
+    In a run, the name would refer either to nothing or to a container that the user has started.
     """
 
     def replaced(text: str, prefix: str) -> str:
@@ -194,8 +198,9 @@ def network_owner(service: Mapping[str, Any]) -> str:
 
 
 def default_nodes(services: Mapping[str, Any]) -> list[str]:
-    """The services that are nodes when a topology lists none: all except the one-shot services that another one waits
-    for. Those without a network of their own count only when there are no others, as they rule out network faults.
+    """Return the services that are nodes if a topology lists none: all but the one-shot services that others wait for.
+
+    Services without their own network rule out network faults, so they count only if there are no others.
     """
     dependencies = [
         need for service in services.values() for need in (service.get("depends_on") or {}).items()
@@ -232,10 +237,15 @@ def adapt(
     *,
     keep_ports: bool = False,
 ) -> Table:
-    """Adapt a table to a run, as a compose project of its own with these labels. `nodes` are the services that are
-    nodes, with more labels for each. Each node publishes the port `publish` at a free port of this machine's loopback
-    address; with 0 only the file's own ports are published. `keep_ports`: fixed ports of the host are not moved.
-    Raises BadConfig for a service that cannot be a node.
+    """Return a copy of a table that is adapted to a run. Raises BadConfig for a service that cannot be a node.
+
+    Args:
+        table: A normalized table.
+        project: The name of the run's own project.
+        labels: Labels for all containers, networks and volumes.
+        nodes: The services that are nodes, each with additional labels.
+        publish: A port that each node publishes on a free loopback port, besides the file's own ports; 0 for none.
+        keep_ports: Leave fixed host ports unchanged.
     """
     adapted = copy.deepcopy(table)
     adapted["name"], services = project, adapted["services"]
@@ -265,7 +275,7 @@ def adapt(
 def _adapt_node(name: str, service: Table, nodes: Collection[str]) -> None:
     if (owner := network_owner(service)) in nodes:
         raise BadConfig(
-            f"{name} uses the network of {owner}, and would lose it when {owner} is killed: name only one of the two "
+            f"{name} uses the network of {owner}, and would lose it when {owner} is killed: list only one of the two "
             "in [[nodes]]"
         )
     service[RESTART] = restart_policy(service)
@@ -280,14 +290,12 @@ def _has_inline_files(table: Table, service: Table) -> bool:
 
 
 def is_fixed(port: Table) -> bool:
-    """Whether an entry of `ports` names its port of the host."""
+    """Whether an entry of `ports` specifies its host port."""
     return str(port.get("published") or 0) != "0"
 
 
 def _publish(service: Table, extra: int, keep_fixed: bool) -> None:
-    """Publish the ports of a service, and the port `more` unless it is 0, at free ports of the loopback address. With
-    `keep_fixed`, those at fixed ports stay where they are.
-    """
+    """Publish a service's ports, and `extra` unless it is 0, on free loopback ports. `keep_fixed` spares fixed ones."""
     ports = service.pop("ports", None) or ()
     kept = [port for port in ports if keep_fixed and is_fixed(port)]
     targets = {(port["target"], port.get("protocol", "tcp")) for port in ports}
@@ -301,9 +309,7 @@ def _publish(service: Table, extra: int, keep_fixed: bool) -> None:
 
 
 def restart_policy(service: Mapping[str, Any]) -> str:
-    """The restart policy that the engine would get: `no`, `always`, `unless-stopped`, `on-failure` or
-    `on-failure:COUNT`.
-    """
+    """Return a service's restart policy: `no`, `always`, `unless-stopped`, `on-failure` or `on-failure:COUNT`."""
     configured = (service.get("deploy") or {}).get("restart_policy")
     if configured is None:
         return str(service.get("restart") or "no")
@@ -314,7 +320,7 @@ def restart_policy(service: Mapping[str, Any]) -> str:
 
 
 def restarts(policy: str, code: int | None, count: int) -> bool:
-    """Whether a policy restarts a container that exited with this code, after `times` earlier restarts."""
+    """Whether a policy restarts a container that exited with this code, after `count` earlier restarts."""
     name, _, max_attempts = policy.partition(":")
     if name == "on-failure":
         return code != 0 and (not max_attempts or count < int(max_attempts))
@@ -337,9 +343,7 @@ def without(table: Table, unwanted: Iterable[str]) -> Table:
 
 
 def mount(table: Table, service: Table, volume: str, target: str, **options: Any) -> None:
-    """Mount a volume in a service, and add it to the table if it is missing. Does nothing when the service mounts
-    something at `target` already.
-    """
+    """Mount a volume in a service, declaring it if necessary. Does nothing if `target` is already a mount point."""
     if any(one["target"] == target for one in service["volumes"]):
         return
     table["volumes"].setdefault(volume, {})

@@ -1,8 +1,8 @@
-"""Fixed host ports of a compose file that its own services may dial.
+"""Finds the fixed host ports of a compose file that its own services may dial.
 
-A run normally publishes at free ports, so that it can run beside the user's own stack. A service that dials the host at
-a fixed port would then reach that stack. So where the file refers to the host, the run keeps the fixed ports, and is
-refused if another program has one of them. The search errs on that side: a wrong guess only costs a refusal.
+A run normally publishes on free ports, so that it can run next to the user's own stack. A service that dials the host
+on a fixed port would then reach that stack. So if the file refers to the host, the run keeps the fixed ports, and fails
+if one of them is in use. The search errs towards keeping them: a false positive only costs a refusal to start.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _MAX_FILE_BYTES = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class FixedPort:
-    """An entry of `ports` that names its port of the host."""
+    """An entry of `ports` that specifies its host port."""
 
     service: str
     protocol: str
@@ -73,9 +73,9 @@ def fixed_ports(table: Table) -> list[FixedPort]:
 
 
 def host_reference(table: Table, directory: str, engine_host: str = "") -> str:
-    """Say how a service may reach a fixed port of the host; empty when there is no sign of that, or no such port.
+    """Say how a service may reach a fixed host port; empty if nothing suggests that, or if there is no such port.
 
-    `directory` is the project's, and `engine_host` the engine's machine if that is another one.
+    `directory` is the project directory, and `engine_host` is the engine's machine if it is remote.
     """
     if not (ports := {number for port in fixed_ports(table) for number in port.numbers}):
         return ""
@@ -93,9 +93,9 @@ def host_reference(table: Table, directory: str, engine_host: str = "") -> str:
 
 
 def conflict(client: Any, ports: Sequence[FixedPort], project: str) -> str:
-    """Say which of a project's ports somebody else has; empty when all are free.
+    """Say which of a project's ports is in use, and by whom; empty if all are free.
 
-    Another run of the lab has its ports also while its nodes are down.
+    Another run of the lab holds its ports even while its nodes are down.
     """
     containers = client.containers.list(all=True, ignore_removed=True)
     others = [one for one in containers if one.labels.get(PROJECT_LABEL) != project]
@@ -122,14 +122,14 @@ def _own_names(table: Table) -> set[str]:
 
 
 def _settings(table: Table, service: Table) -> str:
-    """All that a service is told by the compose file, as one text: environment, commands, hosts, inline configs."""
+    """Everything that the compose file tells a service, as one string: environment, commands, hosts, inline configs."""
     configs = [table["configs"][one["source"]].get("content") for one in service.get("configs") or ()]
-    told = {key: value for key, value in service.items() if key not in _NOT_SETTINGS}
-    return json.dumps([told, configs]).replace("\\n", " ")
+    settings = {key: value for key, value in service.items() if key not in _NOT_SETTINGS}
+    return json.dumps([settings, configs]).replace("\\n", " ")
 
 
 def _host_in(text: str, own: set[str], engine_host: str) -> str:
-    """A name or an address of the host in a text; empty when there is none."""
+    """Find a name or an address of the host in a string; empty if there is none."""
     names = [name for name in (*_HOST_NAMES, engine_host) if name and name in text]
     patterns = [rf"{re.escape(name)}(?!\w)" for name in names]
     if (machine := gethostname().partition(".")[0]) not in {*own, "localhost"} and machine in text:
@@ -142,7 +142,7 @@ def _host_in(text: str, own: set[str], engine_host: str) -> str:
 
 
 def _port_in(text: str, ports: set[int], own: set[str]) -> str:
-    """An address in a text that has one of these ports and may be the host's, such as `dev.example.com:9092`."""
+    """Find an address that has one of these ports and may be the host's, such as `dev.example.com:9092`."""
     for found in _NAME_AND_PORT.finditer(text):
         name = found[1]
         inside = name in own or name.startswith(("127.", "0.0.0.0")) or name.endswith(".localhost")  # noqa: S104
@@ -156,7 +156,7 @@ def _port_in(text: str, ports: set[int], own: set[str]) -> str:
 
 
 def _is_local(text: str) -> bool:
-    """Whether this machine has the address, on another interface than loopback: only then can it be bound."""
+    """Whether this machine has the address on an interface other than loopback, which is tested by binding to it."""
     try:
         address = ipaddress.IPv4Address(text)
         with socket.socket() as probe:
@@ -167,8 +167,9 @@ def _is_local(text: str) -> bool:
 
 
 def _files(table: Table, service: Table, directory: Path, searched: set[Path]) -> Iterator[Path]:
-    """The files that a service mounts or is built from, except those in `searched`, to which they are added.
-    Mounted directories outside the project are left out: those are `/proc`, `/var/log` and the like.
+    """Yield the files that a service mounts or is built from. Sources in `searched` are skipped; others are added.
+
+    Mounted directories outside the project, such as `/proc` and `/var/log`, are skipped too.
     """
     sources = [one["source"] for one in service["volumes"] if one.get("type") == "bind"]
     for kind in ("configs", "secrets"):
@@ -197,7 +198,7 @@ def _read(file: Path) -> str:
     return ""
 
 
-# -- who has a port
+# -- ports in use
 
 
 def _publishes(container: Any, port: FixedPort) -> bool:
@@ -219,7 +220,7 @@ def _overlap(addresses: Sequence[str]) -> bool:
 
 
 def _in_use(port: FixedPort, number: int) -> bool:
-    """Whether a program of this machine has the port."""
+    """Whether a program on this machine is using the port."""
     family = socket.AF_INET6 if ":" in port.host_ip else socket.AF_INET
     tcp = port.protocol == "tcp"
     with socket.socket(family, socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM) as probe:

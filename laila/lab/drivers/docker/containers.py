@@ -1,9 +1,9 @@
-"""Operations in one container: programs, files, limits, and the parts that a network volume needs.
+"""Operations on one container: running programs, copying files, setting limits, and preparing a network volume.
 
-A program has one hijacked connection of the engine. The engine frames the two outputs as `stream, 0, 0, 0, length
-(4 bytes, big-endian)`. Input is written to the connection itself, and half-closing the connection ends it. Output is
-read through the buffered reader that parsed the engine's answer, so that bytes which arrived together with the answer
-are not lost.
+Each program has one hijacked connection to the engine. The engine multiplexes stdout and stderr, with the frame header
+`stream, 0, 0, 0, length (4 bytes, big-endian)`. Input is written to the connection itself, and ends with a half-close.
+Output is read through the buffered reader that parsed the engine's response, so that bytes that arrived together with
+the response are not lost.
 """
 
 from __future__ import annotations
@@ -32,13 +32,11 @@ from laila.lab.topology import Topology
 
 _HEADER = struct.Struct(">BxxxL")
 _POLL_INTERVAL = 0.05
-"""Seconds between two questions whether a program has ended."""
+"""Seconds between two checks for whether a program has exited."""
 
 
 class ContainerProgram(Program):
-    """A program in a container. Without `user` it runs as the container's user; `environment` is added to the
-    container's.
-    """
+    """A program in a container. `user` defaults to the container's user, and `environment` extends the container's."""
 
     def __init__(
         self,
@@ -64,7 +62,7 @@ class ContainerProgram(Program):
 
     def end_input(self) -> bool:
         if self._stdin:
-            with contextlib.suppress(OSError):  # it ended first
+            with contextlib.suppress(OSError):  # it has already exited
                 self._socket.shutdown(socket.SHUT_WR)
         return True
 
@@ -83,7 +81,7 @@ class ContainerProgram(Program):
             return b""  # closed by another thread: treated as the end
 
     def wait(self, timeout: float) -> bool:
-        """See Program.wait. The engine is asked, because it can know the exit code later than the outputs end."""
+        """Poll the engine, which may learn the exit code some time after the output has ended."""
         return wait_until(
             lambda: self._inspect().get("ExitCode", 0) is not None, timeout, interval=_POLL_INTERVAL
         )
@@ -94,7 +92,7 @@ class ContainerProgram(Program):
         return int(code)
 
     def _inspect(self) -> dict[str, Any]:
-        """The engine's facts about the program; empty when its container is gone."""
+        """The engine's description of the program; empty if its container is gone."""
         try:
             info = dict(self._api.exec_inspect(self._id))
         except Exception:  # errors of the SDK or of its HTTP transport
@@ -116,8 +114,9 @@ class ContainerProgram(Program):
 
 
 def host_of(engine: Any, container: Any) -> str:
-    """The IP address of a running container on its first network. Raises LabError when it has none. Its name is no
-    substitute, because this machine may resolve that name to another server.
+    """Return the IP address of a running container on its first network. Raises LabError if it has none.
+
+    Its name would not do, because this machine may resolve that name to another server.
     """
     mode = str(container.attrs["HostConfig"].get("NetworkMode"))
     if mode == "host":
@@ -129,13 +128,16 @@ def host_of(engine: Any, container: Any) -> str:
     ]
     found = [network.get(key) for key in ("IPAddress", "GlobalIPv6Address") for network in networks]
     if not (address := next(filter(None, found), "")):
-        raise LabError(f"the container {container.name} has no address: it does not run, or is on no network")
+        raise LabError(
+            f"the container {container.name} has no address: it is not running, or not on any network"
+        )
     return str(address)
 
 
 def published(container: Any, port: int, machine: str) -> str:
-    """The `host:port` at which this machine reaches a published TCP port; empty when there is none. `machine` is the
-    engine's machine, if that is another one: then its loopback addresses are of no use.
+    """Return the `host:port` at which this machine reaches a published TCP port; empty if there is none.
+
+    `machine` is the engine's host if it is remote, in which case ports on its loopback address are unreachable.
     """
     for binding in (container.attrs["NetworkSettings"].get("Ports") or {}).get(f"{port}/tcp") or ():
         host = ipaddress.ip_address(binding.get("HostIp") or "0.0.0.0")  # noqa: S104  podman leaves it empty
@@ -146,8 +148,9 @@ def published(container: Any, port: int, machine: str) -> str:
 
 
 def published_ports(container: Any, *, loopback: bool) -> tuple[PublishedPort, ...]:
-    """The TCP and UDP ports of the host that lead other containers to this one. `loopback`: they also reach those at
-    the host's loopback address, as with Docker Desktop and rootless engines.
+    """Return the TCP and UDP host ports through which other containers can reach this one.
+
+    Set `loopback` if they can reach the host's loopback address too, as with Docker Desktop or a rootless engine.
     """
     found = []
     for exposed, bindings in (container.attrs["NetworkSettings"].get("Ports") or {}).items():
@@ -161,8 +164,9 @@ def published_ports(container: Any, *, loopback: bool) -> tuple[PublishedPort, .
 
 
 def interfaces(container: Any) -> tuple[Interface, ...]:
-    """The addresses of a running container in each of its subnets. On an internal network the engine names no gateway,
-    though the host has the first address there too.
+    """Return the address of a running container in each of its subnets.
+
+    The engine reports no gateway for an internal network, but the host has the first address there too.
     """
     found = []
     for network in container.attrs["NetworkSettings"]["Networks"].values():
@@ -178,8 +182,9 @@ def interfaces(container: Any) -> tuple[Interface, ...]:
 
 
 def local_pid(container: Any) -> int:
-    """The pid of a container's main process on this machine; 0 when there is none. The engine's pid may be that of
-    another machine or pid namespace, and belong to another process here.
+    """Return the pid of a container's main process on this machine, or 0 if it has none.
+
+    The pid that the engine reports may be from another machine or pid namespace, and belong to another process here.
     """
     pid = int(container.attrs["State"]["Pid"])
     try:
@@ -192,12 +197,13 @@ def local_pid(container: Any) -> int:
 # -- files
 
 _WRITE = 'mkdir -p "$1" && head -c "$3" >"$1/$2"'
-"""The shell command that writes its input to a file. It reads the exact size of the file, so that it ends by itself."""
+"""The shell command that writes its input to a file. It reads an exact number of bytes, so it needs no EOF."""
 
 
 def copy_files(engine: Any, container: Any, directory: str, files: Mapping[str, bytes]) -> None:
-    """Put files into a directory of a running container, readable by all users. Raises LabError, or an error of the
-    engine's SDK.
+    """Copy world-readable files into a running container, even if its root file system is read-only.
+
+    Raises LabError, or an error of the engine's SDK.
     """
     for name, data in files.items():
         if _needs_shell(container, directory):
@@ -207,9 +213,7 @@ def copy_files(engine: Any, container: Any, directory: str, files: Mapping[str, 
 
 
 def fetch(container: Any, path: str) -> tuple[tarfile.TarInfo, bytes | None]:
-    """Owner, mode and plain name of a path in a container, and its bytes if it is a file. Raises errors of the engine's
-    SDK.
-    """
+    """Return the metadata of a path in a container, and its contents if it is a file. Raises the SDK's errors."""
     parts, _ = container.get_archive(path)
     with tarfile.open(fileobj=io.BytesIO(b"".join(parts))) as packed:
         info = packed.getmembers()[0]  # the path itself; the files of a directory follow it
@@ -233,8 +237,9 @@ def run_on_volumes(
     user: str,
     labels: Mapping[str, str],
 ) -> Output:
-    """Run a program in a temporary container with the image and the volumes of another one, and without `user` as its
-    user. It has no network. Raises errors of the engine's SDK, also after `timeout` seconds.
+    """Run a program in a temporary container that has the image and volumes of another one, and no network.
+
+    `user` defaults to the other container's user. Raises the SDK's errors, including after `timeout` seconds.
     """
     helper = engine.containers.create(
         container.attrs["Image"],
@@ -267,7 +272,7 @@ def _needs_shell(container: Any, directory: str) -> bool:
 
 
 def _write_with_shell(engine: Any, container: Any, directory: str, name: str, data: bytes) -> None:
-    """Write a file by a shell in the container."""
+    """Write a file through a shell in the container."""
     argv = ["sh", "-c", _WRITE, "sh", directory, name, str(len(data))]
     channel = LineChannel(ContainerProgram(engine.api, container.id, argv))
     output = b""
@@ -301,7 +306,7 @@ def usage_of(api: Any, container: str) -> Usage:
 
 
 def set_limits(api: Any, container: str, memory: int | None, swap: int | None, pids: int | None) -> None:
-    """See Driver.limit. An engine cannot remove a memory limit, so 0 sets it to the machine's whole memory."""
+    """Implement `Limits.limit`. An engine cannot remove a memory limit, so 0 sets it to the machine's total memory."""
     limits: dict[str, int] = {}
     if memory is not None:
         limits["Memory"] = memory or int(api.info()["MemTotal"])
@@ -328,8 +333,8 @@ ROOT = "0"
 _USER = "10001"
 STOP_PROGRAMS = ("sh", "-c", f"pkill -STOP -u {_USER}; for turn in $(seq 100); do "
         f"ps -L -o stat= -u {_USER} | grep -qv '^[TtZ]' || exit 0; sleep 0.05; done; exit 1")  # fmt: skip
-"""Stops every program of the node's user and waits until all have stopped. A program that waits for FUSE cannot be
-frozen when its FUSE daemon is frozen already. So programs stop first, while the daemons still answer them.
+"""Stops every process of the node's user, and waits until all have stopped. A process that is blocked on FUSE cannot
+be frozen once its FUSE daemon is, so the processes are stopped first, while the daemons still respond.
 """
 CONTINUE_PROGRAMS = ("pkill", "-CONT", "-u", _USER)
 
@@ -339,20 +344,20 @@ def volume_environment(topology: Topology, name: str) -> dict[str, str]:
     volume = topology.network_volume_of(name)
     if volume is None:
         return {}
-    sharing = [node for node in topology.names if volume.mounted_by(node)]
+    nodes = [node for node in topology.names if volume.mounted_by(node)]
     read_only = [v.at for v in topology.volumes_of(name) if v.read_only_of == volume.name]
     return {
         "VOLUME_KIND": volume.kind,
         "VOLUME_AT": volume.at,
         "VOLUME_NODE": name,
-        "VOLUME_NODES": ",".join(sharing),
+        "VOLUME_NODES": ",".join(nodes),
         "VOLUME_KEY": f"{KEY_DIR}/{KEY}",
         **({"VOLUME_READ_ONLY_AT": read_only[0]} if read_only else {}),
     }
 
 
 def new_key() -> bytes:
-    """A fresh Ed25519 private key, as ssh reads it."""
+    """Generate an Ed25519 private key in OpenSSH format."""
     key = Ed25519PrivateKey.generate()
     return key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption())
 

@@ -1,8 +1,8 @@
-"""The endpoint of the container engine that the command `docker` uses.
+"""Finds the container engine that the `docker` command uses.
 
-`docker` takes DOCKER_HOST, else the context in DOCKER_CONTEXT, else the current context of its `config.json`. The lab
-reads these itself: the Docker SDK ignores contexts before 7.2, and 7.2 takes the local engine when a context is
-missing. Then `docker compose` would make containers on one engine, and the lab would look for them on another.
+`docker` uses DOCKER_HOST, then the context in DOCKER_CONTEXT, then the current context in its `config.json`. The lab
+reads these itself, because the Docker SDK ignores contexts before 7.2, and 7.2 falls back to the local engine when a
+context is missing. `docker compose` would then create containers on one engine while the lab looked on another.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 from laila.errors import LabError
 
 DEFAULT_HOST = "unix:///var/run/docker.sock"
-_REMEDY = "choose a context of `docker context ls` with `docker context use NAME`, or set DOCKER_HOST"
+_REMEDY = "choose a context from `docker context ls` with `docker context use NAME`, or set DOCKER_HOST"
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,19 +34,19 @@ class EngineEndpoint:
 
     @classmethod
     def current(cls) -> EngineEndpoint:
-        """The endpoint that `docker` would use now. Raises LabError when its context is missing or damaged."""
+        """Return the endpoint that `docker` would use now. Raises LabError if its context is missing or corrupt."""
         default = os.path.expanduser("~/.docker")  # noqa: PTH111  # without a home there is no such file, and no error
-        folder = Path(os.environ.get("DOCKER_CONFIG") or default)
+        directory = Path(os.environ.get("DOCKER_CONFIG") or default)
         host = os.environ.get("DOCKER_HOST")
         name = (
             ""
             if host
-            else os.environ.get("DOCKER_CONTEXT") or _read(folder / "config.json", "currentContext")
+            else os.environ.get("DOCKER_CONTEXT") or _read(directory / "config.json", "currentContext")
         )
         if name and name != "default":
-            return cls._of_context(folder / "contexts", str(name))
+            return cls._of_context(directory / "contexts", str(name))
         verify = bool(os.environ.get("DOCKER_TLS_VERIFY"))
-        certificates = os.environ.get("DOCKER_CERT_PATH") or str(folder)
+        certificates = os.environ.get("DOCKER_CERT_PATH") or str(directory)
         return cls(
             host or DEFAULT_HOST, "", certificates if verify or os.environ.get("DOCKER_TLS") else "", verify
         )

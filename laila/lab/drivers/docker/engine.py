@@ -1,4 +1,4 @@
-"""The Docker engine: the connection to it, the runs that it knows by their labels, and archives for containers."""
+"""The container engine: connecting to it, finding runs by their labels, and building archives for containers."""
 
 from __future__ import annotations
 
@@ -29,8 +29,9 @@ NO_OWN_NETWORK = ("host", "none", "container:", "service:")
 
 
 def connect(timeout: int = 60, endpoint: EngineEndpoint | None = None) -> Any:
-    """Connect to an engine, by default that of the command `docker`. Returns the SDK's client, with the additional
-    attribute `endpoint`. Raises LabError that says what to do.
+    """Connect to an engine, by default the one that the `docker` command uses. Raises LabError with a remedy.
+
+    Returns the SDK's client, with an additional attribute `endpoint`.
     """
     try:
         docker = importlib.import_module("docker")
@@ -42,8 +43,8 @@ def connect(timeout: int = 60, endpoint: EngineEndpoint | None = None) -> Any:
         return _client(docker, endpoint, timeout)
     except Exception as error:  # the SDK lets errors of requests and urllib3 through
         reason = f"{endpoint}: {getattr(error, 'strerror', None) or error_summary(error)}"
-        advice = "start one, such as Docker Desktop" if IS_MACOS else "start one, or use --driver process"
-        raise LabError(f"no container engine answers ({reason}); {advice}") from error
+        remedy = "start one, such as Docker Desktop" if IS_MACOS else "start one, or use --driver process"
+        raise LabError(f"no container engine answers ({reason}); {remedy}") from error
 
 
 def _client(docker: Any, endpoint: EngineEndpoint, timeout: int) -> Any:
@@ -77,8 +78,9 @@ def _try_socket(path: str) -> None:
 
 
 def unavailable_reason(*images: str) -> str:
-    """Why containers of these images cannot be used here, or None when they can. laila's own nodes, for which images
-    are named, also need an internal network.
+    """Say why containers cannot be run from these images here; empty if they can.
+
+    If any images are given, the nodes also need a working internal network.
     """
     try:
         client = connect(timeout=10)
@@ -90,7 +92,7 @@ def unavailable_reason(*images: str) -> str:
 
 
 def remote_reason(client: Any) -> str:
-    """Why root on this machine cannot see the engine's containers as processes and mount in them; empty when it can."""
+    """Say why root on this machine cannot see the engine's containers and mount in them; empty if it can."""
     if not client.endpoint.socket:
         return f"the engine is on another machine ({client.endpoint})"
     if job_container.own_id(client):
@@ -100,12 +102,12 @@ def remote_reason(client: Any) -> str:
     if desktop or info.get("KernelVersion") != platform.release():
         return "the engine runs in a virtual machine of its own"
     if _rootless(info) or "name=userns" in str(info.get("SecurityOptions")):
-        return "the engine has users of its own (rootless, or userns-remap)"
+        return "the engine runs in a user namespace (rootless, or userns-remap)"
     return ""
 
 
 def no_cgroups_reason(client: Any) -> str:
-    """Why the engine can neither pause nor limit containers; empty when it can."""
+    """Say why the engine can neither pause nor limit containers; empty if it can."""
     info = client.info()
     if _rootless(info) and info.get("CgroupVersion") == "1":
         return (
@@ -115,7 +117,7 @@ def no_cgroups_reason(client: Any) -> str:
 
 
 def _rootless(info: Mapping[str, Any]) -> bool:
-    """Docker says so among its security options, podman in a field of its own."""
+    """Docker reports this among its security options, and podman in a separate field."""
     return bool(info.get("Rootless")) or "name=rootless" in str(info.get("SecurityOptions"))
 
 
@@ -134,7 +136,7 @@ def missing_image(image: str) -> str:
 
 
 def error_summary(error: BaseException) -> str:
-    """The last line of an error. Of the SDK's errors it takes the engine's own words, without status and URL."""
+    """Return the last line of an error. For the SDK's errors, this is the engine's message without status and URL."""
     explanation = getattr(error, "explanation", None)
     while error.args and isinstance(error.args[-1], Exception):  # requests and urllib3 wrap the cause
         error = error.args[-1]
@@ -143,8 +145,10 @@ def error_summary(error: BaseException) -> str:
 
 
 def labelled(client: Any, label: str) -> Iterator[tuple[str, Any]]:
-    """Each container, network and volume that has a label (NAME or NAME=VALUE), with its kind. They come in the order
-    in which they can be removed: the newest first, because podman keeps a container while another shares its network.
+    """Yield each container, network and volume that has a label (NAME or NAME=VALUE), with its kind.
+
+    They come in an order in which they can be removed: the newest first, because podman refuses to remove a container
+    while another one shares its network.
     """
     containers = partial(client.containers.list, all=True, ignore_removed=True)
     lists = {"container": containers, "network": client.networks.list, "volume": client.volumes.list}
@@ -157,7 +161,7 @@ def labelled(client: Any, label: str) -> Iterator[tuple[str, Any]]:
 
 
 def labelled_runs(client: Any) -> list[tuple[str, str, str]]:
-    """(run id, mode, controller) of all labelled containers, networks and volumes, each once, for `laila lab gc`."""
+    """Return the distinct (run id, mode, controller) of all labelled resources, for `laila lab gc`."""
     found = [
         (labels[RUN_LABEL], labels.get(MODE_LABEL, ""), labels.get(CONTROLLER_LABEL, ""))
         for labels in _run_labels(client)
@@ -166,8 +170,10 @@ def labelled_runs(client: Any) -> list[tuple[str, str, str]]:
 
 
 def runs_of_other_jobs(client: Any) -> dict[str, bool]:
-    """The runs whose controller is not in this process's container (or, like this process, in none), and for each
-    whether it has certainly ended. Its pid means nothing here, even if the two have the same host name.
+    """Return the runs whose controller is in a different container than this process, and whether it is surely gone.
+
+    Running outside any container counts as one more container. The pid of such a controller means nothing here, even if
+    the host name is the same.
     """
     own = job_container.own_id(client)
     jobs = {labels[RUN_LABEL]: labels.get(JOB_LABEL, "") for labels in _run_labels(client)}
@@ -186,7 +192,7 @@ def labels_of(kind: str, resource: Any) -> dict[str, str]:
 
 
 def tar_of(name: str, data: bytes, mode: int, uid: int) -> bytes:
-    """An archive with one file, or with the directory itself when the name is `.`, for the user `uid`."""
+    """Return an archive with one file that belongs to `uid`, or with the directory itself if `name` is `.`."""
     info = tarfile.TarInfo(name)
     info.uid = info.gid = uid
     info.mode = mode

@@ -1,9 +1,9 @@
-"""Fault agents for containers: on this host, in the container's namespaces, or in a side container.
+"""Starts fault agents for containers, either on this host in the container's namespaces, or in a side container.
 
-An engine on this machine gives the process id of a container, and root can enter the namespaces of that process. Where
-this is impossible (the user is not root, Docker Desktop, an engine on another machine), a container with NET_ADMIN
-shares the node's network. It sees none of the node's files, so it cannot mount anything for the node.
-LAILA_LAB_AGENTS=host or =side allows only one of the two ways.
+A local engine reports the pid of a container, and root can enter the namespaces of that process. Where this is
+impossible (without root, with Docker Desktop, or with a remote engine), a side container with NET_ADMIN shares the
+node's network. It sees none of the node's files, so it cannot mount anything for the node.
+Setting LAILA_LAB_AGENTS to `host` or `side` allows only that method.
 """
 
 from __future__ import annotations
@@ -33,8 +33,9 @@ _SYSTEM_PATHS = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 def start_on_host(pid: int, run_id: str, *, lease: float = 0.0) -> LineChannel:
-    """Start an agent on this host, in the namespaces of that process. Raises LabError. It has its own session, so that
-    Ctrl-C in a terminal does not end it before its controller has healed the fault.
+    """Start an agent on this host, in the namespaces of a process. Raises LabError.
+
+    The agent has its own session, so that Ctrl-C does not kill it before its controller has healed the fault.
     """
     path = f"{os.environ.get('PATH', '')}:{_SYSTEM_PATHS}"
     environment = {"PATH": path, supervisor.RUN: run_id, supervisor.HELPER: "agent"}
@@ -44,18 +45,18 @@ def start_on_host(pid: int, run_id: str, *, lease: float = 0.0) -> LineChannel:
 
 @functools.cache
 def missing_host_features() -> Mapping[str, str]:
-    """For each packet feature, why this machine's kernel and programs cannot do it; empty when they can."""
+    """For each packet feature, say why this machine's kernel and programs do not support it; empty if they do."""
     try:
         result = supervisor.run_program([sys.executable, "-I", str(AGENT), "--try"], 60)
         result.check_returncode()
         found: dict[str, str] = json.loads(result.stdout)
         return found
     except (subprocess.SubprocessError, ValueError) as error:
-        return {"drop": f"the fault agent cannot be tried here: {error_summary(error)}"}
+        return {"drop": f"the fault agent failed its self-test here: {error_summary(error)}"}
 
 
 def no_privileges_reason() -> str:
-    """Why this process cannot enter a container of this machine; empty when it can."""
+    """Say why this process cannot enter a container on this machine; empty if it can."""
     if platform.system() != "Linux":
         return f"containers are not processes of this machine ({platform.system()})"
     if os.geteuid() != 0:
@@ -66,7 +67,7 @@ def no_privileges_reason() -> str:
 
 
 class AgentLauncher:
-    """The fault agents of one run's containers. `labels` and `name` make labels and names for what the run creates."""
+    """Starts the fault agents of one run. `labels` and `name` return the labels and the name of a side container."""
 
     def __init__(
         self, engine: Any, labels: Callable[..., dict[str, str]], name: Callable[[str], str], run_id: str
@@ -82,31 +83,31 @@ class AgentLauncher:
     # -- what can be done
 
     def missing_feature(self, feature: str) -> str:
-        """Why agents lack a packet feature here (a key of `fault_agent.FEATURES`), and what to do about it;
-        empty when they have it.
-        """
+        """Say why agents lack a packet feature (a key of `fault_agent.FEATURES`); empty if they have it."""
         reason = self.no_host_agents_reason()
         if not reason:
             why = missing_host_features().get(feature, "")
             if not why or self._mode == "host":
-                return why and f"{why} (root's own iptables on this host is used)"
+                return why and f"{why} (agents use this host's iptables)"
             reason = why
         if self._mode == "host":
-            return f"{reason}, and {MODE_VARIABLE}=host allows no other way"
+            return f"{reason}, and {MODE_VARIABLE}=host allows no alternative"
         if not self._engine.images.list(name=IMAGE):
-            return f"{reason}; a side container would do it, but {missing_image(IMAGE)}"
+            return f"{reason}; a side container would work, but {missing_image(IMAGE)}"
         return ""
 
     def no_host_agents_reason(self) -> str:
-        """Why the agents cannot be processes of this host; empty when they can."""
+        """Say why agents cannot run as processes on this host; empty if they can."""
         if self._mode == "side":
-            return f"{MODE_VARIABLE}=side keeps agents out of this host"
+            return f"{MODE_VARIABLE}=side forbids agents on this host"
         return no_privileges_reason() or self._remote_reason
 
     @functools.cached_property
     def _remote_reason(self) -> str:
         name = str(self._engine.info().get("Name", ""))
-        other = "" if name == socket.gethostname() else f"this is no process of the engine's machine ({name})"
+        other = (
+            "" if name == socket.gethostname() else f"the lab is not running on the engine's machine ({name})"
+        )
         return remote_reason(self._engine) or other
 
     # -- starting and ending agents
@@ -115,7 +116,7 @@ class AgentLauncher:
         """Start an agent for a running container. Raises LabError."""
         container.reload()
         pid = local_pid(container)
-        reason = self.no_host_agents_reason() or ("" if pid else f"{node} is no process of this machine")
+        reason = self.no_host_agents_reason() or ("" if pid else f"{node} is not a process on this machine")
         if not reason and (self._mode == "host" or not missing_host_features().get("drop")):
             return start_on_host(pid, self._run_id)
         if self._mode == "host":
@@ -124,7 +125,7 @@ class AgentLauncher:
         return LineChannel(ContainerProgram(self._engine.api, side.id, ["python3", "-I", f"/{AGENT.name}"]))
 
     def _side_container(self, node: str, container: Any) -> Any:
-        """The running side container of a node. It is replaced when the node was restarted and has a new network."""
+        """Return the running side container of a node. It is replaced after a restart gives the node a new network."""
         side_name, started = self._name(f"agent-{node}"), str(container.attrs["State"]["StartedAt"])
         found = self._engine.containers.list(all=True, filters={"name": f"^/?{side_name}$"})
         for old in found:

@@ -1,7 +1,7 @@
-"""The container in which the lab itself runs, when it uses the engine through a mounted socket, as a CI job does.
+"""The container in which the lab itself runs, when it uses the engine through a mounted socket, as in a CI job.
 
-The nodes are then its siblings. It reaches them only on networks that it has joined, and the engine does not see its
-files (`bind_mounts`).
+The nodes are then sibling containers. The lab reaches them only on networks that its container has joined, and the
+engine cannot see the lab's files (see `compose.bind_mounts`).
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ _ENGINE_FILES = ("/etc/hostname", "/etc/hosts", "/etc/resolv.conf")
 
 @functools.cache
 def _candidates() -> tuple[str, ...]:
-    """Texts that may be the id of this process's container. No interface tells a process that id.
+    """Return strings that may be the id of this process's container. There is no API for that.
 
-    The path of its control group has it, unless a namespace hides that path, as is usual with cgroup v2. The engine
-    mounts three files from a directory with that name. And the default host name is the beginning of the id.
+    The id appears in the cgroup path, unless a namespace hides it (usual with cgroup v2). It also names the directory
+    from which the engine mounts three files, and the default host name is a prefix of it.
     """
     found = []
     with suppress(OSError):  # macOS has no /proc
@@ -54,13 +54,13 @@ def own_id(client: Any) -> str:
 
 
 def has_ended(client: Any, container_id: str) -> bool:
-    """Whether a container has stopped or was removed. A paused one has not ended."""
+    """Whether a container has stopped or been removed. A paused container has not ended."""
     listed = client.api.containers(all=True, filters={"id": container_id})
     return all(found["State"] in ("exited", "dead") for found in listed)
 
 
 class JobContainer:
-    """This process's own container. `joining` is called with the id of a network before it is joined. Thread-safe."""
+    """This process's own container. `on_join` is called with the id of a network before it is joined. Thread-safe."""
 
     def __init__(self, client: Any, container_id: str, on_join: Callable[[str], None]) -> None:
         self.id = container_id
@@ -69,7 +69,7 @@ class JobContainer:
         self._lock = threading.Lock()
 
     def mounts(self) -> dict[str, str]:
-        """For each of its mount points, the path on the engine's machine; empty if there is none, as for a tmpfs."""
+        """Map each mount point to its path on the engine's machine, which is empty if there is none, as for a tmpfs."""
         found = self._client.api.inspect_container(self.id).get("Mounts") or ()
         return {
             mount["Destination"]: mount.get("Source", "")
@@ -79,7 +79,8 @@ class JobContainer:
         }
 
     def address_of(self, container: Any) -> str:
-        """The IP address at which this process reaches a running container. If they share no network, it joins one.
+        """Return the IP address at which this process reaches a running container, joining its network if necessary.
+
         Raises LabError, or an error of the engine's SDK.
         """
         with self._lock:
@@ -113,8 +114,9 @@ class JobContainer:
 
 
 def disconnect(client: Any, container_id: str, network_id: str) -> None:
-    """Take a job's container off a network, if it is on it. A stopped one could not start again without that network.
-    Raises errors of the engine's SDK.
+    """Disconnect a job's container from a network, if it is connected. Raises the SDK's errors.
+
+    Otherwise a stopped container could not start again once the network is removed.
     """
     for found in client.api.containers(all=True, filters={"id": container_id}):
         kind, _, owner = found["HostConfig"]["NetworkMode"].partition(":")
@@ -137,7 +139,7 @@ def _first_address(container: Any, *keys: str, among: Any = ()) -> str:
     endpoints = [endpoint for name, endpoint in _networks(container).items() if not among or name in among]
     for address in filter(None, (endpoint.get(key) for key in keys for endpoint in endpoints)):
         return str(address)
-    raise LabError(f"the container {container.name} has no address: it does not run, or is on no network")
+    raise LabError(f"the container {container.name} has no address: it is not running, or not on any network")
 
 
 def _highest_free(network: dict[str, Any], endpoint: dict[str, Any]) -> str:

@@ -1,6 +1,6 @@
-"""The differences of podman's Docker API that matter to the lab. They were seen with podman 4.3.1 and 5.8.2.
+"""Workarounds for the differences between podman's Docker API and Docker's, as seen in podman 4.3.1 and 5.8.2.
 
-Every function takes a client of `engine.connect`, and also accepts one of Docker.
+Every function takes a client from `engine.connect`, which may also be connected to Docker.
 """
 
 from __future__ import annotations
@@ -29,15 +29,16 @@ def version(client: Any) -> tuple[int, ...]:
 
 
 def no_updates_reason(client: Any) -> str:
-    """Why the engine cannot change the limits of a container; empty when it can."""
+    """Say why the engine cannot change the limits of a container; empty if it can."""
     if () < (found := version(client)) < (5, 1):
-        return f"podman {'.'.join(map(str, found))} cannot change limits by the Docker API; use podman 5.1 or later"
+        return f"podman {'.'.join(map(str, found))} cannot change limits through the Docker API; use 5.1 or later"
     return ""
 
 
 def health_command(client: Any, test: list[str]) -> list[str]:
-    """The `test` of a health check in a form that the engine runs as Docker does. Before 5.8, podman splits the
-    arguments of `CMD` at spaces, and leaves those of `CMD-SHELL` whole.
+    """Rewrite the `test` of a health check so that the engine runs it as Docker would.
+
+    Before 5.8, podman splits the arguments of `CMD` at spaces, but leaves those of `CMD-SHELL` intact.
     """
     if test[:1] == ["CMD"] and " ".join(test).split() != test and () < version(client) < (5, 8):
         return ["CMD-SHELL", shlex.join(test[1:])]
@@ -45,8 +46,10 @@ def health_command(client: Any, test: list[str]) -> list[str]:
 
 
 def volume_options(client: Any, options: dict[str, str] | None) -> dict[str, str] | None:
-    """The `driver_opts` of a volume in a form that the engine takes. podman 4 takes the `size` of a tmpfs for a quota,
-    and refuses the volume where its disk has no quotas. `nr_blocks` counts pages, usually of 4 KiB.
+    """Rewrite the `driver_opts` of a volume so that the engine accepts them.
+
+    podman 4 mistakes the `size` of a tmpfs for a quota, and refuses the volume if its disk has no quotas. `nr_blocks`
+    counts pages instead, usually of 4 KiB.
     """
     if not options or options.get("type") != "tmpfs" or not () < version(client) < (5,):
         return options
@@ -59,21 +62,22 @@ def volume_options(client: Any, options: dict[str, str] | None) -> dict[str, str
 
 
 def check_health(client: Any, container: str) -> bool:
-    """Let podman run the health check of a container now, and return whether it did. podman leaves the schedule of
-    checks to systemd: without systemd a container is `starting` for ever.
+    """Ask podman to run the health check of a container now. Returns False if the engine is not podman.
+
+    podman relies on systemd to schedule checks, so without systemd a container stays `starting` forever.
     """
     if not version(client):
         return False
-    # The SDK has no call for podman's own API. A container that has ended meanwhile is answered with an error status.
+    # The SDK has no call for podman's own API. If the container has just exited, the response is an error.
     client.api._get(f"{client.api.base_url}/v4.0.0/libpod/containers/{container}/healthcheck").close()
     return True
 
 
 def blocked_networks(client: Any) -> str:
-    """Why internal networks of podman carry no packets on this machine; empty when they do, or when that is unknown.
+    """Say why podman's internal networks pass no packets on this machine; empty if they do, or if that is unknown.
 
-    Docker sets the policy of the chain FORWARD to DROP, and podman adds no rule for an internal network. Rootless
-    podman has its bridges in a network namespace of its own.
+    Docker sets the FORWARD policy to DROP, and podman adds no rule for an internal network. Rootless podman
+    keeps its bridges in a separate network namespace.
     """
     if not client.endpoint.socket or not version(client) or client.info().get("Rootless"):
         return ""
@@ -81,7 +85,7 @@ def blocked_networks(client: Any) -> str:
     if "-P FORWARD DROP" not in rules or any("podman" in rule and "-j ACCEPT" in rule for rule in rules):
         return ""
     return (
-        "podman's internal networks carry nothing here, because the firewall drops forwarded packets (Docker sets "
+        "podman's internal networks pass no packets here, because the firewall drops forwarded packets (Docker sets "
         f"that policy); use rootless podman or Docker, or run `iptables -I {ACCEPT_RULE}`"
     )
 

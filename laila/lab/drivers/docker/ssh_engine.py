@@ -1,9 +1,9 @@
-"""Reach an engine at `ssh://…` as the command `docker` does: by `ssh HOST docker system dial-stdio`.
+"""Reaches an engine at `ssh://…` the way the `docker` command does: with `ssh HOST docker system dial-stdio`.
 
-The SDK's own transport (7.2) has one connection, on which sshd allows ten sessions. It keeps up to nine of them for its
-pools, and each program beside a node needs another. It also reads only a part of ~/.ssh/config, so it could fail where
-`docker compose` succeeds. Here each connection is one `ssh` process with one end of a socket pair. The SDK uses the
-other end like the socket of a local engine, with timeouts and half-closing.
+The SDK's own transport (7.2) uses one connection, on which sshd allows ten sessions. It keeps up to nine of them in its
+pools, and each program on a node needs another. It also reads only part of ~/.ssh/config, so it could fail where
+`docker compose` succeeds. Here each connection is an `ssh` process that holds one end of a socket pair. The SDK uses
+the other end like the socket of a local engine, with timeouts and half-close.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from laila.lab.remote.supervisor import last_line
 LOGIN_TIMEOUT = 30
 """Seconds for the login and the engine's first answer."""
 MAX_LOGINS = 4
-"""Logins in progress at one time. By default sshd begins to drop connections at ten (`MaxStartups`)."""
+"""The maximum number of concurrent logins. By default sshd begins to drop connections at ten (`MaxStartups`)."""
 MAX_IDLE = 16
 """Connections that are kept for later requests."""
 _OPTIONS = (
@@ -42,12 +42,11 @@ _PING = b"GET /_ping HTTP/1.1\r\nHost: docker\r\n\r\n"
 def ssh_command(url: str) -> list[str]:
     """The command that connects to the engine at `ssh://[USER@]HOST[:PORT][/SOCKET]`. Raises ValueError."""
     parts = urlsplit(url)
-    host = (
-        parts.netloc.rpartition("@")[2].removesuffix(f":{parts.port}").strip("[]")
-    )  # `hostname` is lower case
+    # `parts.hostname` would convert it to lower case.
+    host = parts.netloc.rpartition("@")[2].removesuffix(f":{parts.port}").strip("[]")
     if not host:
         raise ValueError("the address has no host")
-    argv = ["ssh", "-T", *(word for option in _OPTIONS for word in ("-o", option))]
+    argv = ["ssh", "-T", *(argument for option in _OPTIONS for argument in ("-o", option))]
     if parts.username:
         argv += ["-l", unquote(parts.username)]
     if parts.port:
@@ -57,7 +56,7 @@ def ssh_command(url: str) -> list[str]:
 
 
 class SshDialer:
-    """Starts the `ssh` processes of one client, and ends them. Thread-safe."""
+    """Starts and stops the `ssh` processes of one client. Thread-safe."""
 
     def __init__(self, url: str) -> None:
         self._argv = ssh_command(url)
@@ -66,7 +65,7 @@ class SshDialer:
         self._processes: list[subprocess.Popen[bytes]] = []
 
     def dial(self) -> socket.socket:
-        """A new connection on which the engine has answered once. Raises OSError with the message of `ssh`."""
+        """Open a connection and ping the engine over it. Raises OSError with the message from `ssh`."""
         ours, theirs = socket.socketpair()
         try:
             with self._logins, tempfile.TemporaryFile("w+", errors="replace") as errors:
@@ -78,7 +77,7 @@ class SshDialer:
                     process.kill()
                     process.wait()
                     errors.seek(0)
-                    reason = last_line(errors.read(), f"the answer is not the engine's: {error}")
+                    reason = last_line(errors.read(), f"the response is not from a container engine: {error}")
                     raise ConnectionError(f"ssh: {reason.removeprefix('ssh: ')}") from error
         except BaseException:
             ours.close()

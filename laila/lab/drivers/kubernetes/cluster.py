@@ -1,6 +1,4 @@
-"""The connection to a cluster: the official client, the choice of the cluster, the user's rights there, readable
-errors, and programs in its pods.
-"""
+"""The connection to a cluster: selecting it, checking the user's permissions, and running programs in its pods."""
 
 from __future__ import annotations
 
@@ -21,7 +19,7 @@ from laila.errors import LabError, LailaError
 
 T = TypeVar("T")
 _REQUEST_TIMEOUT = 30
-"""The time limit of one request, in seconds. Clients before release 37 accept only whole numbers."""
+"""The timeout of one request, in seconds. Clients before version 37 accept only integers."""
 _REMEDY = (
     "set KUBECONFIG to the file of a cluster, and --context (or LAILA_LAB_CONTEXT) to one of its contexts"
 )
@@ -37,7 +35,7 @@ REQUIRED_PERMISSIONS = (
     ("create", "", "pods/exec"),
     ("get", "", "pods/log"),
 )
-"""The rights without which no node can be started: verb, group, resource."""
+"""The permissions without which no node can be started: verb, group, resource."""
 _STDIN, _STATUS, _CLOSE = 0, 3, 255
 _CLOSE_OPCODE = 8
 """The opcode of a websocket's last message."""
@@ -47,7 +45,7 @@ _CONNECT_TIMEOUT = 20.0
 
 
 def library() -> Any:
-    """The official client. Raises LabError that says how to get it."""
+    """Import and return the official client. Raises LabError with installation instructions if it is missing."""
     try:
         return importlib.import_module("kubernetes")
     except ImportError as error:
@@ -69,7 +67,7 @@ def error_summary(error: BaseException) -> str:
 
 
 class Cluster:
-    """One cluster, given by one context of one kubeconfig. The constructor does not use the network."""
+    """A cluster, identified by a context in a kubeconfig. The constructor does not use the network."""
 
     def __init__(self, context: str = "", kubeconfig: str = "") -> None:
         kubernetes = library()
@@ -100,14 +98,12 @@ class Cluster:
         self.reviews = self.client.AuthorizationV1Api(self.api)
 
     def _load_in_cluster(self, config: Any, why: Exception) -> None:
-        """Without a kubeconfig and a context, use the service account of the pod in which this runs. Raises
-        LabError.
-        """
+        """Fall back to this pod's service account if no kubeconfig or context was given. Raises LabError."""
         if not self.context and not self.kubeconfig:
             with contextlib.suppress(config.ConfigException):
                 config.load_incluster_config(client_configuration=self.configuration)
                 return
-        raise LabError(f"no cluster is known here ({error_summary(why)}): {_REMEDY}") from why
+        raise LabError(f"no cluster is configured ({error_summary(why)}): {_REMEDY}") from why
 
     def close(self) -> None:
         self.api.close()
@@ -118,14 +114,14 @@ class Cluster:
         # Unlike Path's method, this function raises no error for a user without a home.
         return os.pathsep.join(str(Path(one).absolute()) for one in map(os.path.expanduser, files))
 
-    def request(self, action: str, request: Callable[..., T], *words: Any, **kwargs: Any) -> T:
-        """Send a request to the API server. Its errors become a LabError that says what the cluster did not do."""
+    def request(self, action: str, request: Callable[..., T], *args: Any, **kwargs: Any) -> T:
+        """Call the API server. Its errors become a LabError that reads "the cluster did not `action`"."""
         try:
-            return request(*words, **{"_request_timeout": _REQUEST_TIMEOUT, **kwargs})
+            return request(*args, **{"_request_timeout": _REQUEST_TIMEOUT, **kwargs})
         except LailaError:
             raise  # laila's own errors, some of which are OSErrors too
         except self.errors.ApiException as error:
-            hint = {401: "; log in again", 403: "; ask for the rights that docs/lab/drivers.md lists"}
+            hint = {401: "; log in again", 403: "; ask for the permissions that docs/lab/drivers.md lists"}
             raise LabError(
                 f"the cluster did not {action}: {error_summary(error)}{hint.get(error.status, '')}"
             ) from error
@@ -135,12 +131,12 @@ class Cluster:
     def create(self, body: Mapping[str, Any]) -> None:
         """Create an object of any kind."""
         make: Any = importlib.import_module("kubernetes.utils.create_from_yaml").create_from_yaml_single_item
-        self.request(f"make a {body['kind']}", make, self.api, body, field_manager=FIELD_MANAGER)
+        self.request(f"create a {body['kind']}", make, self.api, body, field_manager=FIELD_MANAGER)
 
-    def find(self, action: str, request: Callable[..., T], *words: Any, **kwargs: Any) -> T | None:
-        """As `ask`, but None when the object does not exist."""
+    def find(self, action: str, request: Callable[..., T], *args: Any, **kwargs: Any) -> T | None:
+        """Like `request`, but returns None if the object does not exist."""
         try:
-            return self.request(action, request, *words, **kwargs)
+            return self.request(action, request, *args, **kwargs)
         except LabError as error:
             if self.status(error) == 404:
                 return None
@@ -161,30 +157,30 @@ class Cluster:
         return str(response.git_version)
 
     def allowed(self, verb: str, group: str, resource: str) -> bool:
-        """Whether this user has a right."""
+        """Whether this user has a permission."""
         name, _, sub = resource.partition("/")
-        what = {"verb": verb, "group": group, "resource": name, "subresource": sub, "namespace": ""}
-        review = {"spec": {"resourceAttributes": what}}
+        attributes = {"verb": verb, "group": group, "resource": name, "subresource": sub, "namespace": ""}
+        review = {"spec": {"resourceAttributes": attributes}}
         response = self.request(
-            "report the user's rights", self.reviews.create_self_subject_access_review, review
+            "report the user's permissions", self.reviews.create_self_subject_access_review, review
         )
         return bool(response.status.allowed)
 
     def denied(self, permissions: Iterable[tuple[str, str, str]], separator: str = " nor ") -> str:
-        """The rights (verb, group, resource) that this user lacks, as a sentence that says what to do; empty when there
-        are none.
-        """
+        """Say which of the permissions (verb, group, resource) this user lacks, and what to do; empty if none."""
         try:
             missing = [
-                f"{verb} {what}" for verb, group, what in permissions if not self.allowed(verb, group, what)
+                f"{verb} {resource}"
+                for verb, group, resource in permissions
+                if not self.allowed(verb, group, resource)
             ]
         except LabError as error:
             return str(error)
-        remedy = "ask for these rights (docs/lab/drivers.md)"
+        remedy = "ask for these permissions (docs/lab/drivers.md)"
         return f"on {self.where} you may not {separator.join(missing)}: {remedy}" if missing else ""
 
     def unavailable_reason(self) -> str:
-        """Why no lab can be made on this cluster; empty when one can."""
+        """Say why no lab can be created on this cluster; empty if one can."""
         try:
             self.version()
         except LabError as error:
@@ -192,15 +188,13 @@ class Cluster:
         return self.denied(REQUIRED_PERMISSIONS, ", ")
 
     def namespaces(self, label: str) -> list[dict[str, Any]]:
-        """The metadata of the namespaces that have a label. The request has a time limit of five seconds."""
+        """Return the metadata of the namespaces that have a label. The request times out after five seconds."""
         request = self.core.list_namespace
         listed = self.request("list namespaces", request, label_selector=label, _request_timeout=5).items
         return [self.api.sanitize_for_serialization(one.metadata) for one in listed]
 
     def default_class(self) -> str:
-        """The storage class of claims that name none; empty when there is none, or when this user may not list the
-        classes.
-        """
+        """Return the default storage class; empty if there is none, or if this user may not list storage classes."""
         mark = "storageclass.kubernetes.io/is-default-class"
         try:
             listed = self.request("list storage classes", self.storage.list_storage_class).items
@@ -230,11 +224,11 @@ def exit_code(status: bytes) -> int:
     for cause in (message.get("details") or {}).get("causes") or ():
         if cause.get("reason") == "ExitCode":
             return int(cause["message"])
-    raise LabError(f"the cluster did not run the program: {message.get('message') or 'it does not say why'}")
+    raise LabError(f"the cluster did not run the program: {message.get('message') or 'it gave no reason'}")
 
 
 class PodProgram(Program):
-    """One program of a container in a pod. `end` kills it."""
+    """A program in a container of a pod. `end` kills it."""
 
     def __init__(
         self,
@@ -248,8 +242,8 @@ class PodProgram(Program):
         """`pod` is the namespace, the pod's name and the container's."""
         super().__init__(end)
         namespace, name, container = pod
-        words = {"container": container, "stdin": str(stdin).lower(), "stdout": "true", "stderr": "true"}
-        query = urlencode([*words.items(), *(("command", word) for word in argv)])
+        parameters = {"container": container, "stdin": str(stdin).lower(), "stdout": "true", "stderr": "true"}
+        query = urlencode([*parameters.items(), *(("command", argument) for argument in argv)])
         base = cluster.configuration.host.replace("http", "ws", 1)
         url = f"{base}/api/v1/namespaces/{namespace}/pods/{name}/exec?{query}"
         self._socket = _connect(cluster, url, f"run {argv[0]!r} in {name}")
@@ -269,7 +263,7 @@ class PodProgram(Program):
             return True
         if self._socket.subprotocol != _V5:
             return False
-        with contextlib.suppress(Exception):  # it ended first
+        with contextlib.suppress(Exception):  # it has already exited
             self._socket.send_binary(bytes([_CLOSE, _STDIN]))
         return True
 
@@ -289,7 +283,7 @@ class PodProgram(Program):
         return STDOUT, b""
 
     def wait(self, timeout: float) -> bool:
-        """See Program.wait. Its end is known only when its output is read."""
+        """The exit is noticed only while the program's output is being read."""
         return self._ended.wait(timeout)
 
     def code(self) -> int:

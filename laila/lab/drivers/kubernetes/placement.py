@@ -1,4 +1,4 @@
-"""Replacement of pods and draining of machines, which a cluster does in normal operation."""
+"""Replaces pods and cordons machines, as a cluster does in normal operation."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from laila.lab.drivers.kubernetes.cluster import Cluster
 from laila.lab.run_registry import Run
 
 POD_EXIT_TIMEOUT = 60.0
-"""Seconds that a pod may take to end: twice its grace period."""
+"""Seconds that a pod may take to terminate: twice its grace period."""
 _NO_LOG = (b"unable to retrieve container logs for ", b"failed to try resolving symlinks in path ")
 """For a container that was just removed, the kubelet 1.36 sends one of these errors as the log, with status 200."""
 _EVICTION_RETRY_DELAY = 0.5
@@ -95,7 +95,7 @@ class PodPlacement(Pods):
         self._replace(name, request_eviction)
 
     def _replace(self, name: str, trigger: Callable[[], Any]) -> None:
-        """Replace the node's pod by `act`. Returns when the old pod is gone and its log is saved."""
+        """Call `trigger` to replace the node's pod, wait until the old pod is gone, and save its log."""
         before = self.pod(name)
         if before is None:
             raise LabError(f"{name} has no pod that could be replaced")
@@ -110,7 +110,7 @@ class PodPlacement(Pods):
                         log_data = max(log_data, latest, key=len)
                 if time.monotonic() > deadline:
                     raise DeadlineExceeded(
-                        f"waited {POD_EXIT_TIMEOUT:g} s for the pod of {name} to go: {before}"
+                        f"waited {POD_EXIT_TIMEOUT:g} s for the pod of {name} to terminate: {before}"
                     )
                 time.sleep(0.2)
         finally:
@@ -134,13 +134,16 @@ class PodPlacement(Pods):
     def _pod_log(self, name: str) -> bytes:
         """The whole log of a node's pod; empty when there is no pod or no container."""
 
-        def whole(*words: str, **kwargs: Any) -> bytes:
+        def read_log(*args: str, **kwargs: Any) -> bytes:
             """Read the log to its end here, so that a broken connection is reported like every other error."""
-            answer = self.cluster.core.read_namespaced_pod_log(*words, _preload_content=False, **kwargs)
+            answer = self.cluster.core.read_namespaced_pod_log(*args, _preload_content=False, **kwargs)
             return bytes(answer.data)
 
         where = (objects.pod_name(name), self.namespace)
-        log = self.cluster.find(f"give the log of {name}", whole, *where, container=objects.CONTAINER) or b""
+        log = (
+            self.cluster.find(f"return the log of {name}", read_log, *where, container=objects.CONTAINER)
+            or b""
+        )
         return b"" if log.startswith(_NO_LOG) else log
 
     # -- machines
@@ -151,16 +154,14 @@ class PodPlacement(Pods):
         version = str(found.metadata.resource_version)
         if found.spec.unschedulable and not self._ours(found):
             raise LabError(
-                f"{machine} is cordoned already, and not by this run: take another node, or uncordon it"
+                f"{machine} is already cordoned, and not by this run: choose another node, or uncordon it"
             )
         self._set_unschedulable(
             machine, True, resourceVersion=version
         )  # fails if the machine has changed since
 
     def cordoned(self) -> tuple[str, ...]:
-        """The machines that this run has cordoned. Empty for a user who may not list machines and so has cordoned
-        none.
-        """
+        """A user who may not list machines cannot have cordoned any, so that is not an error."""
         try:
             listed = self.cluster.request("list its machines", self.cluster.core.list_node).items
         except LabError as error:

@@ -1,1 +1,1 @@
-"""Features of Linux that several drivers use: control groups, disks, mounts and shifted clocks."""
+"""Linux features that several drivers use: control groups, disks, mounts and shifted clocks."""

@@ -1,6 +1,6 @@
-"""Limits of plain processes: one control group for each limited node, in cgroup v1 or v2. Needs root.
+"""Resource limits for plain processes: one control group per limited node, in cgroup v1 or v2. Needs root.
 
-A group is made with the first limit and removed with the last one; then the node's processes go back to the lab's own
+A group is created with its first limit and removed with its last, when the node's processes move back to the lab's own
 group. In v1 each controller (memory, pids, blkio) has its own hierarchy, so a group has up to three directories.
 """
 
@@ -25,7 +25,7 @@ _PARENT, _THREADS, _RESIDENT_PAGES = 1, 17, 21
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """Usage and limits of a running node and the programs beside it. A limit of 0 means no limit."""
+    """The resource usage and limits of a running node and the programs on it. A limit of 0 means unlimited."""
 
     memory: int
     """Bytes."""
@@ -39,14 +39,14 @@ class Usage:
 
 @dataclass(frozen=True, slots=True)
 class _Controller:
-    """A controller of this machine: the kernel's name for it, the directory of its groups, and its files there."""
+    """A cgroup controller: its kernel name, its root directory, and the names of its files."""
 
     name: str
     root: Path
     limit: str
     current: str = ""
     unlimited: str = ""
-    """The text that means no limit; empty where each device has a limit of its own."""
+    """The value that means unlimited; empty if each device has its own limit."""
 
     def group_of(self, proc_file: Path = _OWN_CGROUP) -> Path:
         """The control group of a process, by default of this one."""
@@ -80,17 +80,19 @@ def _controllers() -> dict[str, _Controller]:
 
 
 def unavailable_reason(*controllers: str) -> str:
-    """Why processes cannot be limited here, and what to do about it; empty when they can."""
+    """Say why these controllers, by default memory and pids, cannot be used here, and what to do; empty if they can."""
     if not _OWN_CGROUP.exists():
-        return "limits of processes need Linux: control groups"
+        return "process limits need Linux control groups"
     if os.geteuid() != 0:
-        return "limits of processes need root, to make control groups: run the lab as root, or use --driver docker"
+        return (
+            "process limits need root, to create control groups: run the lab as root, or use --driver docker"
+        )
     for controller in controllers or (MEMORY, PIDS):
         files = _controllers().get(controller)
         if files is None:
-            return f"this machine has no control groups of {controller} in {_ROOT}; use --driver docker"
+            return f"this machine has no {controller} cgroup controller in {_ROOT}; use --driver docker"
         if not os.access(files.root, os.W_OK):
-            return f"{files.root} cannot be written to (a container?): run the lab on the machine itself"
+            return f"{files.root} is not writable (is this a container?): run the lab on the machine itself"
     return ""
 
 
@@ -101,8 +103,9 @@ class Group:
     name: str
 
     def limit(self, controller: str, maximum: int | str, pids: Sequence[int]) -> None:
-        """Limit these processes and their children to `most`: bytes, processes and threads, or a text of `writes`.
-        Raises LabError.
+        """Limit these processes and their children. Raises LabError.
+
+        `maximum` is a number of bytes, a number of processes and threads, or a string from `write_limit`.
         """
         if (files := _controllers().get(controller)) is None:
             raise LabError(unavailable_reason(controller))
@@ -115,12 +118,10 @@ class Group:
                 _move(pid, directory)
             (directory / files.limit).write_text(str(maximum), encoding="ascii")
         except OSError as error:
-            raise LabError(f"the system does not limit {controller} of {self.name}: {error}") from error
+            raise LabError(f"could not set the {controller} limit of {self.name}: {error}") from error
 
     def unlimit(self, controller: str) -> None:
-        """Remove a limit. The processes go back to the lab's group; in v2 they stay while another controller limits
-        them.
-        """
+        """Remove a limit, and move the processes back to the lab's group. In v2 they stay while any limit remains."""
         files = _controllers().get(controller)
         if files is None or not (directory := files.root / self.name).exists():
             return
@@ -134,10 +135,10 @@ class Group:
             if not _unified() or not _limited(directory):
                 _empty_and_remove(directory, files.group_of())
         except OSError as error:
-            raise LabError(f"the system still limits {controller} of {self.name}: {error}") from error
+            raise LabError(f"could not remove the {controller} limit of {self.name}: {error}") from error
 
     def remove(self) -> list[str]:
-        """Remove the group with all its limits. Returns the error when that fails, else an empty list."""
+        """Remove the group and all its limits. Returns a list with the error message, which is empty on success."""
         for controller in (MEMORY, PIDS, IO):
             try:
                 self.unlimit(controller)
@@ -152,7 +153,7 @@ class Group:
         return [root / self.name for root in roots if (root / self.name).exists()]
 
     def wrap_command(self, argv: Sequence[str]) -> list[str]:
-        """The command that runs a program under the limits."""
+        """Return a command that runs a program inside this group."""
         files = [str(directory / "cgroup.procs") for directory in self.directories]
         if not files:
             return list(argv)
@@ -176,7 +177,7 @@ class Group:
             return 0
 
     def oom_kills(self) -> int:
-        """How many of its processes the kernel killed because memory ran out."""
+        """Return the number of processes that the kernel has killed because the group ran out of memory."""
         for directory in self.directories:
             for file in ("memory.events", "memory.oom_control"):
                 if (directory / file).exists():
@@ -194,28 +195,24 @@ def _limited(directory: Path) -> bool:
 
 
 def write_limit(device: str, rate: int) -> str:
-    """The text of an IO limit: `rate` bytes a second written to a device, given by its numbers such as 7:0. 0 means no
-    limit.
-    """
+    """Format an I/O limit of `rate` bytes per second, or none for 0. `device` is `MAJOR:MINOR`, such as 7:0."""
     return f"{device} wbps={rate or 'max'}" if _unified() else f"{device} {rate}"
 
 
 def throttle(pid: int, device: str, rate: int) -> None:
-    """Limit the bytes a second that the control group of a process, such as a container's, writes to a device. Raises
-    LabError.
-    """
+    """Limit the control group of a process to writing `rate` bytes per second to a device. Raises LabError."""
     if (files := _controllers().get(IO)) is None:
         raise LabError(unavailable_reason(IO))
     if (directory := files.group_of(Path(f"/proc/{pid}/cgroup"))) == files.root:
-        raise LabError(f"process {pid} is in no control group of its own")
+        raise LabError(f"process {pid} is not in a control group of its own")
     try:
         (directory / files.limit).write_text(write_limit(device, rate), encoding="ascii")
     except OSError as error:
-        raise LabError(f"the system does not limit the writes of process {pid}: {error}") from error
+        raise LabError(f"could not limit the writes of process {pid}: {error}") from error
 
 
 def process_tree(pid: int) -> list[int]:
-    """A process and all its descendants."""
+    """Return a process and all its descendants."""
     parents = {int(one.name): _stat_number(int(one.name), _PARENT) for one in PROC.glob("[0-9]*")}
     found = [pid]
     for one in found:  # the list grows during this loop
@@ -224,18 +221,18 @@ def process_tree(pid: int) -> list[int]:
 
 
 def with_prefix(prefix: str) -> list[Group]:
-    """The groups whose names begin with this prefix."""
+    """Return the groups whose names start with `prefix`."""
     roots = {one.root for one in _controllers().values()}
     return [Group(name) for name in sorted({path.name for root in roots for path in root.glob(f"{prefix}*")})]
 
 
 def _move(pid: int, directory: Path) -> None:
-    with contextlib.suppress(ProcessLookupError):  # it ended
+    with contextlib.suppress(ProcessLookupError):  # it has exited
         (directory / "cgroup.procs").write_text(str(pid), encoding="ascii")
 
 
 def _empty_and_remove(directory: Path, target: Path) -> None:
-    """Move all processes out of a group and remove it. This repeats, because the processes may start others."""
+    """Move all processes out of a group and remove it. This takes a loop, because they may fork in the meantime."""
 
     def empty() -> bool:
         left = (directory / "cgroup.procs").read_text(encoding="ascii").split()
@@ -251,4 +248,4 @@ def _stat_number(pid: int, position: int) -> int:
     try:
         return int(stat_fields(pid)[position])
     except OSError:
-        return 0  # it ended
+        return 0  # it has exited

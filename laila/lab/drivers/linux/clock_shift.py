@@ -1,10 +1,9 @@
-"""Shifted wall clocks for nodes: a small library that their programs preload, and the file that it reads.
+"""Shifts the wall clock of a node, through a small library that its programs preload and a file that the library reads.
 
-`laila/lab/faults/clockshift.c` is compiled on this machine when a run needs it. It is linked with no other library, so
-it loads beside any C library on the same processor. It shifts the clock of programs that are dynamically linked, read
-the time through the C library and were started with its environment: the node, its children, and programs beside it. It
-does not shift the times of files, nor waits until a moment of the wall clock (`sem_timedwait`), because these use the
-kernel's clock.
+`laila/lab/faults/clockshift.c` is compiled on this machine when a run needs it. It links against no other library, so
+it loads alongside any C library on the same architecture. It affects programs that are dynamically linked, read the
+time through the C library, and inherit its environment: the node, its children, and programs started on the node. It
+does not affect file timestamps or waits for an absolute time (`sem_timedwait`), because those use the kernel's clock.
 """
 
 from __future__ import annotations
@@ -26,31 +25,35 @@ LIBRARY = "clockshift.so"
 VARIABLE = "LAILA_LAB_CLOCK"
 """The environment variable that names the file."""
 FACT = "clocks"
-"""The key in the run's record that says why clocks cannot be shifted though the topology asks for it; empty when they
-can.
-"""
+"""The key in the run's record that says why clocks cannot be shifted; its value is empty if they can."""
 MACHINES = {"x86_64": "amd64", "aarch64": "arm64"}
-"""The supported processors, and their names in container engines."""
+"""The supported architectures, and their names in container engines."""
 _COMPILERS = ("cc", "gcc", "clang")
 _FLAGS = ("-shared", "-fPIC", "-O2", "-ffreestanding", "-fno-stack-protector", "-nostdlib")
 _SECOND = 1_000_000_000
 
 
 def pack(seconds: float = 0.0, ppm: float = 0.0, since: float = 0.0) -> bytes:
-    """The file that the library reads, for a wall clock that is `seconds` ahead, and faster by `ppm` parts per million
-    from `since` on (seconds since the epoch, by the clock without the shift).
+    """Return the contents of the file that the library reads.
+
+    Args:
+        seconds: How far the clock is ahead.
+        ppm: How much faster it runs, in parts per million.
+        since: When the drift began, in seconds since the epoch on the unshifted clock.
     """
     return struct.pack("=qqq", round(seconds * _SECOND), round(ppm), round(since * _SECOND))
 
 
 def unavailable_reason() -> str:
-    """Why the library cannot be made on this machine, and what to do about it; empty when it can."""
+    """Say why the library cannot be built on this machine, and what to do; empty if it can."""
     system, machine = platform.system(), platform.machine()
     if system != "Linux" or machine not in MACHINES:
         machines = " or ".join(MACHINES)
-        return f"clocks are shifted by a library that is built on Linux on {machines}; this is {system} on {machine}"
+        return (
+            f"the clock shift library can be built only on Linux on {machines}; this is {system} on {machine}"
+        )
     if _compiler() is None:
-        return "there is no C compiler here to build the library that shifts clocks; install gcc"
+        return "there is no C compiler here to build the clock shift library; install gcc"
     return ""
 
 
@@ -68,7 +71,7 @@ def enabled(run: Run) -> bool:
 
 
 def environment(library: str, file: str) -> dict[str, str]:
-    """The environment variables for the node and the programs beside it. Both paths are as those programs see them."""
+    """Return the environment variables that preload the library. Both paths are as seen from the node."""
     return {"LD_PRELOAD": library, VARIABLE: file}
 
 
@@ -86,7 +89,7 @@ def library() -> bytes:
         result = run_program(command, 60)
         if result.returncode:
             last = last_line(result.stderr, "it printed nothing")
-            raise LabError(f"{command[0]} could not build the library that shifts clocks: {last}")
+            raise LabError(f"{command[0]} could not build the clock shift library: {last}")
         return target.read_bytes()
 
 

@@ -1,14 +1,13 @@
-"""Disks of nodes: each node's state is on its own file system of known size, which can be full and can lose power.
-Volumes that several nodes share have a disk too.
+"""Disks for nodes and shared volumes: file systems of a known size that can fill up and can lose power.
 
-A disk is a sparse file of the run, formatted as ext4 and attached as a loop device. Data that a program wrote without
-fsync stays in the memory of that file system. The options below prevent writes at a rename and after a journal's five
-seconds, so only the kernel's own flusher writes data that is older than half a minute, as on any machine. `cut` has the
-effect of a power failure: the file system stops at once and for good, and unwritten data is lost. The next mount
-replays its journal. So no copy is made, and all data of a disk is from one moment.
+A disk is a sparse file in the run's directory, formatted as ext4 and attached as a loop device. Data that a program
+writes without fsync stays in the page cache of that file system. The mount options prevent the usual flushes on rename
+and after the journal's five seconds, so only the kernel's own writeback saves data, after about half a minute, as on
+any machine. `cut` acts like a power failure: the file system stops immediately and permanently, and unwritten data is
+lost. The next mount replays the journal. Nothing is copied, so all data on a disk is from the same instant.
 
-Disks are found by the paths of their files, which the kernel lists for each loop device. So another process finds them
-too, even when the record of the run is lost.
+Disks are found by the paths of their files, which the kernel lists for each loop device. Any process can therefore find
+them, even if the run's record is lost.
 """
 
 from __future__ import annotations
@@ -31,18 +30,16 @@ from laila.lab.run_registry import Run
 from laila.lab.topology import Topology
 
 EXT4, TMPFS, DIRECTORY = "ext4", "tmpfs", "directory"
-"""The storage of a node's state: a disk, memory of limited size that a power failure erases, or a directory without a
-limit.
-"""
+"""Where a node's state is: on a disk, in a size-limited tmpfs that a power failure erases, or in a plain directory."""
 FACT = "disks"
-"""The key in the run's record of `kind`, and of `why` the kind is not ext4. A compose project also has `volumes`, the
-disk of each volume of the engine, and `states`, the path of each node's own disk.
+"""The key in the run's record that holds the `kind`, and `why` it is not ext4. For a compose project it also holds
+`volumes`, the disk of each engine volume, and `states`, the mount point of each node's own disk.
 """
 OPTIONS = "noauto_da_alloc,commit=300"
 MIN_SIZE_MIB = 16
 """Below this the journal of ext4 leaves no room for a node."""
 VOLUME_MIB = 1024
-"""The least size of a shared volume's disk. The file is sparse, so only written data takes space."""
+"""The minimum size of a shared volume's disk. The file is sparse, so only written data takes space."""
 _SHUTDOWN = 0x8004587D  # EXT4_IOC_SHUTDOWN, Linux 4.11
 _NO_LOG_FLUSH = 2  # EXT4_GOING_FLAGS_NOLOGFLUSH: neither data nor journal is written any more
 _BLOCKS = Path("/sys/block")
@@ -50,19 +47,19 @@ _TIMEOUT = 30.0
 
 
 def unavailable_reason() -> str:
-    """Why no disks can be made on this machine, and what to do about it; empty when they can."""
+    """Say why disks cannot be created on this machine, and what to do; empty if they can."""
     if why := volume_mounts.unavailable_reason():
-        return f"disks of nodes are loop devices, which must be made and mounted: {why}"
+        return f"the nodes' disks are loop devices, which must be created and mounted: {why}"
     if not Path("/dev/loop-control").exists():
         return "this machine has no loop devices: modprobe loop, or give the container /dev/loop-control"
     for program, package in (("mkfs.ext4", "e2fsprogs"), ("losetup", "mount")):
         if volume_mounts.program(program) is None:
-            return f"there is no program `{program}`; install {package}"
+            return f"the program `{program}` was not found; install {package}"
     return ""
 
 
 def no_disks_reason(run: Run, topology: Topology) -> str:
-    """Why this driver's nodes have no disks that can lose power, for `Driver.lever`; empty when they have."""
+    """Say why this run's nodes have no disks that can lose power, and what to do; empty if they have."""
     if not topology.state_mib:
         return "the nodes have no disks of their own: give the topology state_mib, such as state_mib = 256"
     recorded = run.facts.get(FACT)
@@ -70,22 +67,18 @@ def no_disks_reason(run: Run, topology: Topology) -> str:
 
 
 def pending(run: Run, topology: Topology) -> bool:
-    """Whether the topology asks for disks and the run is not prepared yet, so that the kind of its disks is not
-    known.
-    """
+    """Whether the topology asks for disks but the run has not been prepared, so that their kind is not known yet."""
     return bool(topology.state_mib) and FACT not in run.facts
 
 
 def limited(run: Run) -> bool:
-    """Whether each node's state is on a disk or in memory of limited size, which can be full."""
+    """Whether each node's state is on a disk or a tmpfs of limited size, which can fill up."""
     return run.facts.get(FACT, {}).get("kind") in (EXT4, TMPFS)
 
 
 @dataclass(frozen=True, slots=True)
 class LoopDisks:
-    """The disks of one run, in files below `below`. The object keeps no state; it asks the kernel which disks there
-    are.
-    """
+    """The disks of one run, as files in `directory`. The object is stateless: it asks the kernel which disks exist."""
 
     directory: Path
     size_mib: int
@@ -93,8 +86,10 @@ class LoopDisks:
     # -- making and removing
 
     def create(self, names: Sequence[str], uid: int, gid: int, mode: int) -> str:
-        """Make a formatted disk for each name, with a top directory that belongs to that user. Returns an empty string,
-        or the reason of a failure; then no disk is left. Raises BadConfig for a size that is too small for a node.
+        """Create and format a disk for each name, and set the owner and mode of its root directory.
+
+        Returns an empty string, or an error message, in which case no disk is left. Raises BadConfig if the size is
+        too small for a node.
         """
         if self.size_mib < MIN_SIZE_MIB:
             raise BadConfig(f"state_mib must be {MIN_SIZE_MIB} or more, not {self.size_mib}")
@@ -109,9 +104,10 @@ class LoopDisks:
         return ""
 
     def provision(self, paths: Mapping[str, Path]) -> dict[str, str]:
-        """Mount a disk for each node and volume at its place, for this user alone. Where that is impossible, nodes get
-        memory of that size, and where that is impossible too, plain directories. Returns the kind and the reason for
-        the run's record.
+        """Create a disk for each node and volume, and mount it at its path, accessible only to this user.
+
+        If that is impossible, nodes get a tmpfs of the same size, or else a plain directory. Returns the kind and
+        the reason, for the run's record.
         """
         why = unavailable_reason() or self.create(tuple(paths), os.getuid(), os.getgid(), 0o700)
         if not why:
@@ -127,8 +123,9 @@ class LoopDisks:
         return {"kind": DIRECTORY, "why": why}
 
     def remove(self) -> list[str]:
-        """Unmount, detach and delete all disks. Returns what could not be removed. A device that another process holds
-        in its own mount namespace is detached with that namespace, and does not count.
+        """Unmount, detach and delete all disks. Returns what could not be removed.
+
+        A device that another process holds in its own mount namespace is not reported: it goes with that namespace.
         """
 
         def detached() -> bool:
@@ -157,7 +154,7 @@ class LoopDisks:
         return self._attached().get(self._file(name).resolve(), "")
 
     def number(self, name: str) -> str:
-        """The numbers of the disk's device, such as 7:3. Raises LabError when the disk is not attached."""
+        """Return the disk's major and minor device numbers, such as 7:3. Raises LabError if it is not attached."""
         if not (device := self.device(name)):
             raise LabError(f"the disk of {name} is not attached")
         found = Path(device).stat().st_rdev
@@ -169,13 +166,11 @@ class LoopDisks:
             return device
         why = volume_mounts.run("losetup", "--find", "--show", str(self._file(name)))
         if not (device := self.device(name)):
-            raise LabError(f"no loop device for the disk of {name}: {why or 'it was gone at once'}")
+            raise LabError(f"no loop device for the disk of {name}: {why or 'it disappeared immediately'}")
         return device
 
     def mount(self, name: str, path: Path) -> None:
-        """Mount the disk at `place`, if it is not mounted there. After `cut` this replays its journal. Raises
-        LabError.
-        """
+        """Mount the disk at `path` if necessary. After `cut`, this replays its journal. Raises LabError."""
         if path.resolve() in mounted(path):
             return
         device = self.attach(name)
@@ -183,8 +178,9 @@ class LoopDisks:
             raise LabError(f"cannot mount the disk of {name}: {why}")
 
     def unmount(self, name: str) -> None:
-        """Unmount the disk wherever the lab mounted it, and wait until it is mounted nowhere, also in no container.
-        Raises LabError that names the processes which hold it.
+        """Unmount the disk wherever the lab has mounted it, and wait until no container has it mounted either.
+
+        Raises LabError, naming the processes that hold it.
         """
         if not (device := self.device(name)):
             return
@@ -194,13 +190,13 @@ class LoopDisks:
             return not _in_use(device)
 
         try:
-            wait_until(free, _TIMEOUT, what=f"the disk of {name} ({device}) to be mounted nowhere")
+            wait_until(free, _TIMEOUT, what=f"the disk of {name} ({device}) to be unmounted")
         except DeadlineExceeded as error:
             raise LabError(f"{error}; it is held by {_holders(self.number(name))}") from None
 
     @contextmanager
     def opened(self, name: str) -> Iterator[Path]:
-        """Mount the disk of a node that does not run, for the time of a `with` block. Raises LabError."""
+        """Mount the disk of a stopped node for the duration of a `with` block. Raises LabError."""
         path = self.directory / f"{name}.opened"
         path.mkdir(exist_ok=True)
         self.mount(name, path)
@@ -211,18 +207,19 @@ class LoopDisks:
                 raise LabError(f"cannot unmount the disk of {name}: {why}")
 
     def holds(self, name: str, path: Path) -> bool:
-        """Whether a path is on this disk. False also when this process may not see the path."""
+        """Whether a path is on this disk. False if this process cannot access the path."""
         try:
             return bool(device := self.device(name)) and path.stat().st_dev == Path(device).stat().st_rdev
         except OSError:
             return False
 
     def cut(self, name: str, path: Path) -> None:
-        """Simulate a power failure of the disk that is mounted at `place`: unwritten data is lost, and nothing more is
-        written. Programs that still use it get EIO. Raises LabError, also when another file system is mounted there.
+        """Cut the power of the disk that is mounted at `path`: unwritten data is lost, and nothing more is written.
+
+        Programs that still use the disk get EIO. Raises LabError if that fails, or if `path` is on another file system.
         """
         if not self.holds(name, path):
-            raise LabError(f"{path} does not lie on the disk of {name}, so its power is left on")
+            raise LabError(f"{path} is not on the disk of {name}, so its power was not cut")
         with closing(os.open(path, os.O_RDONLY | os.O_DIRECTORY)) as directory:
             try:
                 fcntl.ioctl(directory, _SHUTDOWN, struct.pack("I", _NO_LOG_FLUSH))
@@ -237,8 +234,8 @@ class LoopDisks:
     def _format(self, name: str) -> None:
         with self._file(name).open("xb") as file:
             file.truncate(max(self.size_mib, VOLUME_MIB if "." in name else 0) << 20)
-        # No blocks kept for root. Tables are written now, so that nothing but the node's own writes comes later; the
-        # journal is not, because a new file is zeros already.
+        # No blocks are reserved for root. The inode tables are written now, so that all later writes are the node's.
+        # The journal needs no initialization, because a new file is already zeroed.
         extended = "lazy_itable_init=0,lazy_journal_init=1"
         arguments = ["-q", "-F", "-b", "4096", "-m", "0", "-E", extended, str(self._file(name))]
         if why := volume_mounts.run("mkfs.ext4", *arguments):
@@ -259,8 +256,9 @@ class LoopDisks:
         return [f"loop device {device}" for device in ours]
 
     def _unmount(self, device: str) -> None:
-        """Unmount the device, also the copies of its mounts that `unshare -m` or a service manager made in a mount
-        namespace of its own. Mounts of the device at other paths, as containers have them, stay.
+        """Unmount the device, including copies of its mounts that `unshare -m` or a service manager has made.
+
+        Mounts of the device at other paths, such as those of containers, stay.
         """
         for path in reversed(mounted(self.directory.parent, device)):
             volume_mounts.unmount(path)
@@ -271,7 +269,7 @@ class LoopDisks:
                 volume_mounts.run("nsenter", f"--mount={process}/ns/mnt", "umount", str(path))
 
     def _attached(self) -> Mapping[Path, str]:
-        """This run's attached files, also those that are deleted, and their devices."""
+        """This run's attached files, including deleted ones, and their devices."""
         directory, found = self.directory.resolve(), {}
         for backing in sorted(_BLOCKS.glob("loop*/loop/backing_file")):
             with suppress(OSError):  # detached just now
@@ -291,19 +289,17 @@ def _autoclears(device: str) -> bool:
 
 
 def _one_of_each_namespace() -> Iterator[Path]:
-    """A process of each mount namespace but this one, as its directory in /proc."""
+    """Yield the /proc directory of one process in each mount namespace other than ours."""
     known = {Path("/proc/self/ns/mnt").readlink()}
     for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # it ended
+        with suppress(OSError):  # it has exited
             if (namespace := (process / "ns" / "mnt").readlink()) not in known:
                 known.add(namespace)
                 yield process
 
 
 def _holders(number: str) -> str:
-    """The processes that keep a device in use: those that see it mounted in another namespace, and those with open
-    files on it.
-    """
+    """Describe the processes that keep a device busy, through a mount in another namespace or through open files."""
     found = []
     ours = Path("/proc/self/ns/mnt").readlink()
     for process in Path("/proc").glob("[0-9]*"):
@@ -317,7 +313,7 @@ def _holders(number: str) -> str:
             elif not other_namespace and any(_number(one) == number for one in (process / "fd").iterdir()):
                 found.append(f"process {process.name} ({name}) with files open there")
         except OSError:
-            continue  # it ended
+            continue  # it has exited
     return ", ".join(found[:3]) or "no process that is visible from here"
 
 

@@ -1,7 +1,9 @@
-"""Mounts that need root: limited and read-only volumes of plain processes, and mounts that cover a directory.
+"""Mounts that need root: size-limited and read-only volumes for plain processes, and mounts that cover a directory.
 
-Without root, or without the right to mount, a volume is a plain directory, and the reason is kept. Everything is
-mounted below one directory, so the kernel's list of mounts shows what a run has mounted, also to another process.
+Without permission to mount, a volume is a plain directory, and the reason is recorded. Everything is mounted under one
+directory, so any process can tell from the kernel's mount table what a run has mounted.
+
+Functions that return a string return an error message, which is empty on success.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ _TIMEOUT = 20.0
 
 
 def unavailable_reason() -> str:
-    """Why nothing can be mounted by this process, and what to do about it; empty when it can."""
+    """Say why this process cannot mount anything, and what to do; empty if it can."""
     if not _STATUS.exists():
         return "mounting over directories needs Linux"
     if os.geteuid() != 0:
@@ -30,11 +32,11 @@ def unavailable_reason() -> str:
         return (
             "root may not mount here (a container without CAP_SYS_ADMIN?): run the lab on the machine itself"
         )
-    return "" if program("mount") else "there is no program `mount`; install mount"
+    return "" if program("mount") else "the program `mount` was not found; install mount"
 
 
 def create_volumes(parent: Path, volumes: Sequence[VolumeSpec]) -> dict[str, str]:
-    """Make a directory for each volume. Returns, by name, why a volume differs from its description."""
+    """Create a directory for each volume. Returns, by volume name, why its limit or mode could not be applied."""
     caveats = {}
     for volume in sorted(volumes, key=lambda volume: bool(volume.read_only_of)):
         path = parent / volume.name
@@ -51,11 +53,10 @@ def create_volumes(parent: Path, volumes: Sequence[VolumeSpec]) -> dict[str, str
 
 
 def read_only(original: Path, path: Path) -> str:
-    """Mount the files of `original` at `place`, read-only. Both may be the same path, which is then covered. Returns
-    why that failed, else an empty string.
+    """Mount `original` read-only at `path`. If both are the same directory, the mount covers it.
 
-    The mount becomes read-only before it is put at `place`, so that no program can open a file there for writing in
-    between and keep it busy.
+    The mount is made read-only before it is moved into place, so that no program can open a file for writing in between
+    and keep it busy.
     """
     staging = path.parent / f".{path.name}.read-only"
     staging.mkdir(mode=0o700, exist_ok=True)
@@ -68,52 +69,48 @@ def read_only(original: Path, path: Path) -> str:
 
 
 def cover(path: Path, *, empty: bool) -> str:
-    """Cover `place` read-only, with an empty file system or with its own files. Returns why that failed, else an empty
-    string.
-    """
+    """Cover `path` with a read-only mount, of an empty file system or of its own files."""
     if empty:
         return mount("-t", "tmpfs", "-o", "size=4k,mode=0555,ro", "laila-lab-gone", str(path))
     return read_only(path, path)
 
 
 def mount(*arguments: str) -> str:
-    """Run `mount`. Returns why it failed, else an empty string."""
+    """Run `mount`."""
     return run("mount", *arguments)
 
 
 def unmount(path: Path, *arguments: str) -> str:
-    """Unmount the top mount at this place. Returns why that failed, else an empty string."""
+    """Unmount the topmost mount at `path`."""
     return run("umount", *arguments, str(path))
 
 
 def program(name: str) -> str | None:
-    """The path of a system program. It also looks in the directories for root, which not every PATH has."""
+    """Find a system program, searching the sbin directories even if they are not on PATH."""
     return shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")
 
 
 def run(name: str, *arguments: str) -> str:
-    """Run a system program. Returns why it failed, in one line, else an empty string."""
+    """Run a system program. The error message is the last line of its stderr."""
     if (executable := program(name)) is None:
-        return f"there is no program `{name}`"
+        return f"the program `{name}` was not found"
     try:
         result = run_program([executable, *arguments], _TIMEOUT)
     except subprocess.TimeoutExpired:
-        return f"{name} did not end within {_TIMEOUT:g} s"
+        return f"{name} did not finish within {_TIMEOUT:g} s"
     lines = [line.strip() for line in result.stderr.splitlines() if line.strip() and "dmesg(1)" not in line]
     return "" if result.returncode == 0 else (lines or [f"{name} failed"])[-1]
 
 
 def depth(path: Path) -> int:
-    """How many mounts lie at this place, one over the other."""
+    """Return the number of mounts that are stacked at `path`."""
     path = path.resolve()
     return sum(one == path for one in mounted(path))
 
 
 def uncover(path: Path, down_to: int) -> None:
-    """Unmount at this place until `down_to` mounts are left, also when programs have files open there. Raises
-    LabError.
-    """
+    """Unmount at `path` until `down_to` mounts are left, even if files are open there. Raises LabError."""
     while depth(path) > down_to:
-        mount("-o", "remount,bind,rw", str(path))  # for programs that use this mount and stay in it
+        mount("-o", "remount,bind,rw", str(path))  # for programs that keep using this mount
         if why := unmount(path, "-l"):
             raise LabError(f"{path} cannot be uncovered: {why}")

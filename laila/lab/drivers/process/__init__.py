@@ -1,1 +1,1 @@
-"""Nodes as plain processes, and the proxy that carries their links."""
+"""Nodes as plain processes, and the proxy that forwards their links."""

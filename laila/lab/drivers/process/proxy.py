@@ -1,13 +1,13 @@
-"""The proxy that carries every directed link of a run whose nodes are processes.
+"""The link proxy, which forwards every directed link of a run whose nodes are processes.
 
-Nodes do not dial each other: the proxy listens on its own port for every directed pair and forwards the data (`relay`).
-So two nodes can be disconnected although they share one machine's network. Each run has one proxy
-(`python -m laila.lab.drivers.process.proxy PORTS NAME…`). It keeps the run's ports and lives as long as the run, even
-when its controller exits. It listens on the unix socket `control` in its working directory, and ends when that file is
-removed.
+Nodes do not dial each other directly: the proxy listens on a separate port for every ordered pair of nodes, and
+forwards the data (see `relay`). Two nodes can therefore be disconnected even though they share a machine's network.
+Each run has one proxy (`python -m laila.lab.drivers.process.proxy PORTS NAME…`). It reserves the run's ports, and
+lives as long as the run, even if its controller exits. It listens on the Unix socket `control` in its working
+directory, and exits when that file is removed.
 
 Control clients send JSON lines, `{"id", "op", …}` → `{"id", "ok", "result" | "error"}`. A rule ends with the connection
-that made it, unless it has its own time limit (`seconds`).
+that set it, unless it has its own duration (`seconds`).
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ Pair = tuple[str, str]
 ANY_CLIENT = ""
 """The source name of unknown clients. Such a client can be any node, so every rule about another node applies to it."""
 POLL_INTERVAL = 0.05
-"""Seconds between two checks whether a node listens, while it does not."""
+"""Seconds between two checks of a node that is not listening."""
 _LIVENESS_INTERVAL = 1.0
-"""Seconds between two checks whether the run still exists."""
+"""Seconds between two checks that the run still exists."""
 _MAX_LINE = 1 << 20
 _BACKLOG = 512
 _ACCEPT_BATCH = 64
 _ACCEPT_RETRY_DELAY = 0.1
 _PORTS = range(20_000, 30_000)
-"""Ports for nodes. Kubernetes publishes at those from 30000."""
+"""Ports for nodes. Kubernetes uses 30000 and above for its node ports."""
 
 
 def _candidates() -> Iterator[int]:
-    """Ports for nodes in random order, as far as Linux does not give them to programs that want any; then 0."""
+    """Yield ports for nodes in random order, skipping the ephemeral range, and then 0 forever."""
     ephemeral_range = Path("/proc/sys/net/ipv4/ip_local_port_range")
     end = (
         min(_PORTS.stop, int(ephemeral_range.read_text().split()[0]))
@@ -64,23 +64,22 @@ _untried = _candidates()
 
 
 def reserve() -> socket.socket:
-    """Reserve a free port of this machine. No other program gets it while the socket is open, but a program that knows
-    the number can still listen there.
+    """Reserve a free port. While the socket is open, only a program that knows the number can listen on it.
 
-    Container engines publish at ports that Linux gives to programs that want any, and take those that are only reserved
-    (Docker 28.5). Then a node could not listen any more. So these ports come last.
+    Container engines publish on ephemeral ports, and take even those that are reserved like this (Docker 28.5), after
+    which the node could no longer listen. Ephemeral ports are therefore the last resort.
     """
     while True:
-        port, held = next(_untried), socket.socket()
+        port, sock = next(_untried), socket.socket()
         try:
-            held.bind((HOST, port))  # fails when any program has it, listening or not
+            sock.bind((HOST, port))  # fails when any program has it, listening or not
         except OSError:
-            held.close()
+            sock.close()
             if port:
                 continue
             raise
-        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # from now on a node may bind it too
-        return held
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # from now on a node may bind it too
+        return sock
 
 
 def port_of(sock: socket.socket) -> int:
@@ -88,7 +87,7 @@ def port_of(sock: socket.socket) -> int:
 
 
 class NodePorts:
-    """A node, and whether it listens. The check needs no connection: the port of a listening node cannot be bound."""
+    """A node's ports, and whether it is listening. That is tested without connecting, by trying to bind the port."""
 
     def __init__(self, name: str, ports: int) -> None:
         self.name = name
@@ -108,7 +107,7 @@ class NodePorts:
             asyncio.get_running_loop().call_later(POLL_INTERVAL, self.poll)
 
     def on_disconnect(self) -> None:
-        """Check the node after a connection to it has ended, because the node may have ended."""
+        """Check the node after a connection to it has closed, because it may have exited."""
         if self.listens and not self._listening():
             self.poll()
 
@@ -127,21 +126,21 @@ class NodePorts:
 
 
 class Forwarding(enum.Enum):
-    """The treatment of new connections at a listener, which is what the network would do with them."""
+    """What a listener does with new connections, imitating what the network would do."""
 
     OPEN = "open"
     CLOSED = "shut"
     """They are refused: the node does not listen, or a rule refuses them."""
     BLACKHOLE = "hole"
-    """Bytes between the two nodes are dropped, so requests for a connection get no answer. A client that keeps waiting
-    is connected when the rule ends, by the system's own repetitions. It is a listener with a full queue: the queue has
-    room for one connection, which the proxy makes itself. Linux does not answer further requests then.
+    """Packets between the two nodes are dropped, so connection attempts get no response. A client that keeps waiting
+    is connected by the kernel's retransmissions once the rule ends. This is a listener whose backlog is full: it has
+    room for one connection, which the proxy opens itself, and Linux then ignores further attempts.
     """
 
 
 @dataclass(slots=True, eq=False)
 class Forwarder:
-    """Forwards connections from `source` to `place`. An empty `source` means unknown clients."""
+    """Forwards connections from `source` to `node`. An empty `source` stands for unknown clients."""
 
     source: str
     node: NodePorts
@@ -150,7 +149,7 @@ class Forwarder:
     on_accept: Callable[[Forwarder, Connection], None]
     """Called for every accepted connection."""
     probes: Mapping[int, tuple[object, int]]
-    """The ports from which the lab itself dials to measure. Each has its control client, and the port to which its
+    """The source ports of the lab's own test connections. Each has its control client, and the port to which its
     connection is forwarded.
     """
     refuse: bool = False
@@ -166,22 +165,22 @@ class Forwarder:
         return port_of(self._reserved)
 
     def apply_rules(self) -> None:
-        """Change to the state that follows from the rules and the node."""
+        """Switch to the state that the rules and the node's own state call for."""
         if self.forward.drop or self.reverse.drop:
-            wanted = Forwarding.BLACKHOLE
+            state = Forwarding.BLACKHOLE
         else:
-            wanted = Forwarding.OPEN if self.node.listens and not self.refuse else Forwarding.CLOSED
-        if wanted is self._state:
+            state = Forwarding.OPEN if self.node.listens and not self.refuse else Forwarding.CLOSED
+        if state is self._state:
             return
-        self._state = wanted
+        self._state = state
         loop = asyncio.get_running_loop()
-        if wanted is Forwarding.CLOSED:
+        if state is Forwarding.CLOSED:
             self._close_filler()
             if self._listener is not None:
                 loop.remove_reader(self._listener)
                 self._listener.close()
                 self._listener = None
-        elif wanted is Forwarding.OPEN:
+        elif state is Forwarding.OPEN:
             listener = self._listening(_BACKLOG)
             self._accept()
             self._close_filler()
@@ -248,7 +247,7 @@ class Forwarder:
 
 @dataclass(slots=True, eq=False)
 class ProxyRule:
-    """A change to the bytes that travel from one node to another, for some such pairs."""
+    """An effect on the bytes that travel from one node to another, for a set of such pairs."""
 
     name: str
     pairs: frozenset[tuple[str, str]]
@@ -274,8 +273,9 @@ class ProxyRule:
                 self._watched.append((pair, end, end.arrived()))
 
     def traffic(self) -> list[Pair]:
-        """The pair of each of the nodes' own connections that has met the rule. A reset counts once, for the node that
-        dialed, and a refusal does nothing to open connections.
+        """Return the pair of each of the nodes' own connections that the rule has affected.
+
+        A reset counts once, for the node that dialed. A refusal does not affect open connections.
         """
         if self.reset:
             return [pair for pair, end, _ in self._watched if end is end.connection.ends[0]]
@@ -314,7 +314,7 @@ class ProxyProgram:
             node.poll()
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Answer a control client. Its rules and measurements end with its connection."""
+        """Serve a control client. Its rules and probes end with its connection."""
         try:
             with contextlib.suppress(OSError, ValueError):  # it is gone, or its line is too long
                 while line := await reader.readline():
@@ -371,7 +371,7 @@ class ProxyProgram:
         return self.rules[rule].traffic() if rule in self.rules else None
 
     def op_measure(self, client: object, port: int, to: int) -> None:
-        """Forward connections from `port` to the port `to` instead of to a node; 0 ends that."""
+        """Forward connections from `port` to the port `to` instead of to a node. With `to=0`, stop doing so."""
         self.probes.pop(port, None)
         if to:
             self.probes[port] = (client, to)
@@ -384,7 +384,7 @@ class ProxyProgram:
         self._apply_rules()
 
     def _apply_rules(self) -> None:
-        """Apply the current rules to every way and listener."""
+        """Apply the current rules to every direction and listener."""
         for (a, b), direction in self.directions.items():
             found = [rule for rule in self.rules.values() if rule.concerns(a, b)]
             direction.drop = any(rule.drop for rule in found)
@@ -408,8 +408,8 @@ class ProxyProgram:
                 rule.watch(forwarder, connection)
 
 
-async def carry(names: Sequence[str], ports: int) -> None:
-    """Carry the links of these nodes as long as the run exists. The working directory is the proxy's directory."""
+async def serve_links(names: Sequence[str], ports: int) -> None:
+    """Forward the links of these nodes for as long as the control socket exists in the working directory."""
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     await asyncio.start_unix_server(ProxyProgram(names, ports).serve, CONTROL, limit=_MAX_LINE)
@@ -418,4 +418,4 @@ async def carry(names: Sequence[str], ports: int) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(carry(sys.argv[2:], int(sys.argv[1])))
+    asyncio.run(serve_links(sys.argv[2:], int(sys.argv[1])))

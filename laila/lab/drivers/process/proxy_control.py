@@ -1,9 +1,8 @@
-"""Control of the links between nodes that are processes, and measurements of these links.
+"""The client of the link proxy's control socket, which sets rules and measures links.
 
-This is the client of the control socket of the proxy (`laila.lab.drivers.process.proxy`), which carries the links.
-Rules that are made here end when this object is closed or its process dies, unless they have an end time. Measured
-connections use the same ports and the same relay as the nodes. Both of their ends are here, so a result does not depend
-on reports of the proxy.
+A rule that is set here ends when this object is closed or its process dies, unless it has an expiry time. Test
+connections use the same ports and the same relay as the nodes. Both of their ends are in this process, so a measurement
+does not rely on what the proxy reports.
 """
 
 from __future__ import annotations
@@ -41,7 +40,10 @@ _CONNECT_TIMEOUT = 1.0
 
 @dataclass(slots=True)
 class SocketPipe:
-    """Both ends of one connection through the port at which `source` dials another node."""
+    """Both ends of a connection through the port on which `source` dials another node.
+
+    `carry` looks for a random token, because bytes from an earlier attempt may arrive first.
+    """
 
     source: str
     near: socket.socket
@@ -66,7 +68,7 @@ class SocketPipe:
 
 
 class ProxyControlClient(Links):
-    """The links of one run. `doors` are port numbers, by the dialed node and the node that dials. Thread-safe."""
+    """The links of one run. `link_ports[target][source]` is the port on which `source` dials `target`. Thread-safe."""
 
     def __init__(self, path: Path, link_ports: Mapping[str, Mapping[str, int]]) -> None:
         self._path = path
@@ -120,11 +122,11 @@ class ProxyControlClient(Links):
         return True
 
     def hello(self) -> dict[str, Any]:
-        """The proxy's `pid`, each node's own `ports` (for peers, and for its status page), and the `doors`."""
+        """Return the proxy's `pid`, each node's own `ports`, and the `link_ports`."""
         return dict(self._request("hello"))
 
     def close(self) -> None:
-        """End the rules that were made here, except those with an end time."""
+        """Close the connections, which ends the rules that were set here, except those with an expiry time."""
         with self._dialing:
             for pipe in self._pipes.values():
                 pipe.close()
@@ -156,7 +158,7 @@ class ProxyControlClient(Links):
                 near.settimeout(_time_left(deadline))
                 near.connect((HOST, self._link_ports[target][source]))
                 if end not in _wait([end, near], [], deadline):
-                    raise ConnectionResetError("ended as soon as it was there")
+                    raise ConnectionResetError("closed immediately after connecting")
                 far, _ = end.accept()
             finally:
                 self._request("measure", port=port, to=0)
@@ -167,7 +169,7 @@ class ProxyControlClient(Links):
         return SocketPipe(source, near, far)
 
     def _open_pipe(self, source: str, target: str, deadline: float, *, fresh: bool = False) -> SocketPipe:
-        """The connection between two nodes on which `flow` measures, made when there is none; `fresh` replaces it."""
+        """Return the connection between two nodes that `flow` uses, opening it if there is none or if `fresh`."""
         both = frozenset((source, target))
         with self._dialing:
             if fresh or both not in self._pipes:
@@ -180,9 +182,7 @@ class ProxyControlClient(Links):
     # -- the control socket
 
     def _request(self, op: str, **fields: Any) -> Any:
-        """Send a request to the proxy, and return the result. Raises LabError with the last line of the proxy's log
-        when it does not answer.
-        """
+        """Send a request to the proxy. If it does not respond, raises LabError with the last line of its log."""
         line = json.dumps({"op": op, **fields}, separators=(",", ":")).encode() + b"\n"
         with self._lock:
             try:
@@ -220,8 +220,9 @@ class ProxyControlClient(Links):
 
 
 def _connected(path: Path) -> socket.socket:
-    """Connect to the control socket by a descriptor of its directory, because the address of a unix socket has room
-    for about a hundred bytes. Raises OSError.
+    """Connect to the control socket. Raises OSError.
+
+    The path goes through a descriptor of the directory, because a Unix socket address is limited to about 100 bytes.
     """
     with closing(os.open(path.parent, os.O_RDONLY)) as directory, contextlib.ExitStack() as on_error:
         control = on_error.enter_context(socket.socket(socket.AF_UNIX))
@@ -241,7 +242,7 @@ def _wait(
                 selector.register(sock, mask)
         ready = {key.fileobj for key, _ in selector.select(_time_left(deadline))}
     if not ready:
-        raise TimeoutError("nothing came")
+        raise TimeoutError("no socket became ready")
     return ready  # type: ignore[return-value]  # what was registered
 
 
@@ -254,7 +255,7 @@ def start_proxy(
 ) -> tuple[subprocess.Popen[bytes], dict[str, Any]]:
     """Start the proxy for these nodes in a new directory. Returns the process and its `ProxyControlClient.hello`.
 
-    The proxy goes on when this process ends. Raises LabError with the last line of its log, DeadlineExceeded.
+    The proxy outlives this process. Raises LabError with the last line of its log, or DeadlineExceeded.
     """
     path.mkdir(mode=0o700)
     with (path / LOG).open("ab") as log:

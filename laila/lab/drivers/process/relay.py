@@ -1,9 +1,9 @@
-"""Forwarding of bytes from one connection to another, under the rules for their way.
+"""Forwards bytes from one connection to another, applying the rules for each direction.
 
-asyncio reads and writes. Data that cannot be sent at once (a delay, a slow reader) is kept, up to HELD bytes for each
-direction of a connection. Then nothing more is read, so that the sender blocks as on a slow line. Dropped data is not
-read at all: it waits in the kernel's buffers, which are limited too, and arrives when the rule ends, in order, with the
-end of the connection last.
+asyncio does the reading and writing. Data that cannot be sent immediately, because of a delay or a slow reader, is
+buffered, up to MAX_BUFFERED bytes per direction. Reading then stops, so that the sender blocks as it would on a slow
+link. Dropped data is not read at all: it waits in the kernel's buffers, which are also limited. When the rule ends, it
+arrives in order, followed by the end of the stream.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 MAX_BUFFERED = 4 << 20
-"""The most bytes that are kept here for one direction of one connection."""
+"""The maximum number of bytes that are buffered for one direction of one connection."""
 ACK_WINDOW = 0.25
 """Seconds for which bytes still travel in one direction after the other is dropped. After that a real sender, whose
-bytes are not acknowledged, repeats the first of them and sends no new ones.
+bytes are not acknowledged, retransmits the first of them and sends no new ones.
 """
 _BURST = 0.02
-"""Seconds for which a line of limited bandwidth may send at once what it could have sent before."""
+"""Seconds' worth of data that a link with limited bandwidth may send in one burst."""
 _BLOCK = 64 << 10
 _PACKET = 1460
 _RESET = struct.pack("ii", 1, 0)
@@ -35,28 +35,28 @@ _RESET = struct.pack("ii", 1, 0)
 
 @dataclass(slots=True, eq=False)
 class Direction:
-    """One direction between two nodes: the rules for its bytes."""
+    """The rules for the bytes that travel in one direction between two nodes."""
 
     drop: bool = False
     delay: float = 0.0
     jitter: float = 0.0
     kbit: int = 0
     busy_until: float = 0.0
-    """The time at which a line of limited bandwidth has sent everything that it was given."""
+    """The time at which a link with limited bandwidth will have sent everything that is scheduled."""
 
     def part(self, data: bytes) -> bytes:
-        """The part of the data that may be sent at once."""
+        """Return the part of the data that may be sent in one burst."""
         return data[: max(_PACKET, int(self.kbit * 125 * _BURST))] if self.kbit else data
 
     def schedule(self, part: bytes, now: float) -> float:
-        """Give a part the next turn on a line of limited bandwidth. Returns the time at which it may be sent."""
+        """Reserve the next slot on a link with limited bandwidth. Returns the time at which the part may be sent."""
         schedule = max(self.busy_until, now - _BURST)
         self.busy_until = schedule + len(part) / (self.kbit * 125)
         return schedule
 
 
 class End(asyncio.Protocol):
-    """One end of a carried connection. The data that arrives at it travels on its way to the `other` end."""
+    """One end of a forwarded connection. Data that arrives here is sent on to the `other` end."""
 
     other: End
 
@@ -71,7 +71,7 @@ class End(asyncio.Protocol):
         self._unacked_since: float | None = None
 
     def arrived(self) -> int:
-        """The number of bytes that have arrived here, with those that still wait in the kernel."""
+        """Return the number of bytes that have arrived here, including those still in the kernel's buffer."""
         if self.transport is None or self.transport.is_closing():
             return self._received
         unread = fcntl.ioctl(self.transport.get_extra_info("socket").fileno(), termios.FIONREAD, bytes(4))
@@ -84,7 +84,7 @@ class End(asyncio.Protocol):
         self.transport = transport
         if self.connection.closed:
             self.close(reset=True)
-        # First asyncio begins to read, also if that is paused.
+        # Deferred, because asyncio starts reading after this call even if reading is paused.
         self.connection.loop.call_soon(self.connection.pump)
 
     def data_received(self, data: bytes) -> None:
@@ -95,8 +95,9 @@ class End(asyncio.Protocol):
         return True  # the other direction goes on
 
     def connection_lost(self, error: Exception | None) -> None:
-        """It was reset. The other end learns that when its rules let it, after the data that came before: asyncio has
-        not read all of it when sending has met the reset.
+        """Pass a reset on to the other end, after all earlier data and when the rules allow it.
+
+        If a write discovered the reset, asyncio has not read all of the earlier data yet.
         """
         if self.transport is None or self.connection.closed:
             return
@@ -200,9 +201,7 @@ class End(asyncio.Protocol):
 
 
 class Connection:
-    """An accepted connection, and the connection from here to its target. The second one is made while nothing is
-    dropped.
-    """
+    """An accepted connection, and the onward connection to its target, which is opened once nothing is dropped."""
 
     def __init__(
         self,
@@ -215,7 +214,7 @@ class Connection:
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.is_probe = is_probe
-        """Whether the lab made this connection to measure. ROUND does not apply then."""
+        """Whether this is one of the lab's test connections, to which ACK_WINDOW does not apply."""
         self.closed = False
         self._ended, self._target = ended, target
         near, far = self.ends = (End(self, *directions), End(self, *directions[::-1]))
@@ -237,7 +236,7 @@ class Connection:
             self.close(reset=True)
 
     def close(self, *, reset: bool = False) -> None:
-        """End both sides, and call `ended` once."""
+        """Close both sides, and call `ended` once."""
         if self.closed:
             return
         self.closed = True

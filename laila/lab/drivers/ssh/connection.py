@@ -1,8 +1,8 @@
-"""An SSH connection to a host whose key is known. It fails soon when the host no longer answers. Errors say what to do.
+"""SSH connections to hosts with known keys. A connection fails quickly when its host stops responding.
 
-Host keys are checked against one known_hosts file of OpenSSH, and never added to it. Unknown keys, changed keys and
-keys in a line `@revoked` are refused. Host certificates are not supported, so a host that only `@cert-authority` would
-allow is refused. Logins use a key: the one that is named, else those of the SSH agent and of ~/.ssh (`identities`).
+Host keys are checked against one OpenSSH known_hosts file, and are never added to it. Unknown keys, changed keys and
+`@revoked` keys are refused. Host certificates are not supported, so a host that only `@cert-authority` would allow is
+refused too. Logins use the configured key, or else those of the SSH agent and in ~/.ssh (see `identities`).
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from laila.lab.drivers.ssh.known_hosts import KnownKeys, parse
 from laila.lab.topology import HostSpec
 
 CONNECT_TIMEOUT = 10.0
-"""The time limit, in seconds, for each of: the TCP connection, the greeting, the login, a channel."""
+"""The timeout in seconds for each step: the TCP connection, the banner, the login, and opening a channel."""
 KEEPALIVE = 2.0
 ACK_TIMEOUT = 10.0
-"""Seconds without an acknowledgement after which a connection is given up."""
+"""Seconds without an acknowledgement after which a connection is dropped."""
 DEFAULT_KNOWN_HOSTS = "~/.ssh/known_hosts"
 
 
 @functools.cache
 def library() -> Any:
-    """paramiko. Raises LabError that says how to get it."""
+    """Import and return paramiko. Raises LabError with installation instructions if it is missing."""
     try:
         found = importlib.import_module("paramiko")
     except ImportError as error:
@@ -60,7 +60,7 @@ def known_hosts(spec: HostSpec) -> Path:
 
 
 class Connector:
-    """Makes the connections to one host. One thread at a time may use it."""
+    """Opens connections to one host. Not thread-safe."""
 
     def __init__(self, spec: HostSpec) -> None:
         self._spec = spec
@@ -78,13 +78,13 @@ class Connector:
                 transport = self._log_in(known, sorted(keys, key=lambda key: key.asbytes() != self._accepted))
         except (LabError, BadConfig):
             raise
-        except Exception as error:  # paramiko's own, and those of sockets
+        except Exception as error:  # errors of paramiko and of sockets
             raise _unreachable(self._spec, error) from error
         transport.set_keepalive(KEEPALIVE)
         return transport
 
     def _log_in(self, known: KnownKeys, keys: list[Any]) -> Any:
-        """Offer each key once. sshd ends a connection after a few keys, and the others then go on a new one."""
+        """Offer each key once. sshd disconnects after a few failed keys, so the rest are tried on a new connection."""
         spec, transport = self._spec, _handshake(self._spec, known)
         problem = f"there is no key for {where(spec)}: name one, or load one into your SSH agent"
         offered = f"the key {spec.key}" if spec.key else "the keys of your SSH agent and ~/.ssh"
@@ -112,7 +112,7 @@ class Connector:
 
 
 def _handshake(spec: HostSpec, known: KnownKeys) -> Any:
-    """An encrypted connection to a host that has shown a trusted key, before the login."""
+    """Open an encrypted connection, and verify the host key. Does not log in."""
     sock = socket.create_connection((spec.address, spec.port), CONNECT_TIMEOUT)
     transport = library().Transport(sock)
     try:
@@ -132,7 +132,7 @@ def _handshake(spec: HostSpec, known: KnownKeys) -> Any:
 
 
 def _enable_keepalive(sock: socket.socket) -> None:
-    """Make the system close a connection whose other end is silent, instead of trying for a quarter of an hour."""
+    """Make the kernel drop a connection whose peer is silent, instead of retrying for a quarter of an hour."""
     options = (
         ("TCP_USER_TIMEOUT", ACK_TIMEOUT * 1000),
         ("TCP_KEEPIDLE", 5),
@@ -154,13 +154,11 @@ def _known_keys(spec: HostSpec) -> KnownKeys:
         if not spec.known_hosts and isinstance(error, FileNotFoundError):
             return KnownKeys()
         why = error.strerror or error
-        raise LabError(
-            f"cannot read the known hosts that {where(spec)} must be one of: {path}: {why}"
-        ) from error
+        raise LabError(f"cannot read the known_hosts file for {where(spec)}: {path}: {why}") from error
 
 
 def _verify(spec: HostSpec, known: KnownKeys, key: Any) -> None:
-    """Raises LabError, which says what to do, unless the host's key is trusted."""
+    """Raise LabError with a remedy unless the host's key is trusted."""
     name, file, fingerprint = name_of(spec), known_hosts(spec), _fingerprint(key.get_name(), key.asbytes())
     if key.asbytes() in known.revoked:
         raise LabError(f"the host key of {name} is revoked in {file}: {fingerprint}; give the host a new key")

@@ -1,8 +1,8 @@
 """The hosts of the ssh driver: their connections, programs, supervisors and volumes.
 
-Connections are made when they are needed. The supervisor is sent over a connection and runs as long as the connection.
-sshd limits the sessions of one connection (usually to ten); beyond that another connection is made. sshd does not end a
-program when its channel closes, so `SshProgram.end` does it by the supervisor.
+Connections are opened on demand. The supervisor is sent over a connection, and runs for as long as that connection
+lasts. sshd limits the sessions per connection (usually to ten), so further sessions open another connection. sshd does
+not kill a program when its channel closes, so `SshProgram.end` asks the supervisor to do it.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from laila.lab.topology import HostSpec, Topology, VolumeSpec
 T = TypeVar("T")
 OLDEST_PYTHON = (3, 11)
 SHARED_VOLUME_TIMEOUT = 10.0
-"""Seconds in which one host must see what another one wrote on a shared volume."""
+"""Seconds within which one host must see what another one has written on a shared volume."""
 LOGIN_TIMEOUT = 30.0
 """Seconds that the start-up files of the login shell may take."""
 _HOME = re.compile(r"~[\w.-]*")
@@ -45,7 +45,7 @@ _POLL_INTERVAL = 5.0
 
 
 class SshProgram(Program):
-    """One program on a host. `raw` is paramiko's channel; `end` ends the program there, with all that it started."""
+    """A program on a host. `raw` is paramiko's channel, and `end` kills the program with all its descendants."""
 
     write_timeout: ClassVar[float] = 30.0
 
@@ -66,7 +66,7 @@ class SshProgram(Program):
             data = data[sent:]
 
     def end_input(self) -> bool:
-        with contextlib.suppress(OSError):  # it ended first
+        with contextlib.suppress(OSError):  # it has already exited
             self.raw.shutdown_write()
         return True
 
@@ -116,12 +116,12 @@ class SshHost:
         text = programs()["supervisor.py"].encode()
         marks = {RUN: self._run, HELPER: "1"}
         program = self.python(marks, "-c", _BOOT, str(len(text)), "serve", self.spec.home)
-        with contextlib.suppress(OSError):  # it ended first; its stderr says why
+        with contextlib.suppress(OSError):  # it has already exited; its stderr says why
             program.send(text)
         return program
 
     def hello(self) -> dict[str, Any]:
-        """The supervisor's description of this host. Raises LabError, also for an old Python."""
+        """Return the supervisor's description of this host. Raises LabError if its Python is too old."""
         found = self.supervisor.hello()
         if tuple(found["version"]) < OLDEST_PYTHON:
             has, needed = (".".join(map(str, one)) for one in (found["version"], OLDEST_PYTHON))
@@ -134,7 +134,7 @@ class SshHost:
         return str(self.hello()["root"])
 
     def privileges(self) -> dict[str, Any]:
-        """The rights and features of fault agents on this host; requested once."""
+        """Return the privileges and features that fault agents have on this host. Cached."""
         if self._privileges is None:
             self._privileges = self.request("powers", agent=programs()["agent.py"], timeout=90)
         return self._privileges
@@ -142,8 +142,9 @@ class SshHost:
     # -- other programs
 
     def agent(self, root: str, *, mounts: bool) -> Program:
-        """Start a fault agent with root rights on the host, with a lease of AGENT_LEASE seconds. No fault affects the
-        controller's connections to sshd, and the names of all faults are written down for `tidy`.
+        """Start a fault agent as root, with a lease of AGENT_LEASE seconds.
+
+        No fault affects the controller's connections to sshd. The agent records its faults for later cleanup.
         """
         privileges, ours = self.privileges(), self.hello()["connection"]
         marks = {RUN: self._run, HELPER: "agent", TOKEN: secrets.token_hex(8)}
@@ -158,7 +159,7 @@ class SshHost:
         return self._start(shlex.join([*sudo, *with_marks(marks, ["/bin/sh", "-c", script])]), marks[TOKEN])
 
     def python(self, marks: Mapping[str, str], *arguments: str) -> Program:
-        """Start Python below a shell, whose exit code for a signal is 128 and the signal's number."""
+        """Start Python under a shell, which turns a signal into the exit code 128+n."""
         command = [
             shlex.join(with_marks(marks, [])),
             _quoted_path(self.spec.python),
@@ -168,7 +169,7 @@ class SshHost:
         return self._start(f"{' '.join(command)}; exit $?", marks.get(TOKEN, ""))
 
     def _start(self, script: str, token: str) -> Program:
-        """Run a script. Its outputs come without what the user's login files have printed. Raises LabError."""
+        """Run a script, discarding what the user's login files print. Raises LabError."""
         marker = f"laila-{secrets.token_hex(8)}"
         program = self._execute(f"echo {marker}; echo {marker} >&2; {script}", token)
         try:
@@ -180,13 +181,13 @@ class SshHost:
         return program
 
     def _execute(self, script: str, token: str) -> Program:
-        """Run a script by /bin/sh, independent of the user's login shell."""
+        """Run a script with /bin/sh, whatever the user's login shell is."""
         raw = self._session()
         try:
             raw.exec_command(f"exec /bin/sh -c {shlex.quote(script)}")
-        except Exception as error:  # paramiko's own, and those of sockets
+        except Exception as error:  # errors of paramiko and of sockets
             raw.close()
-            raise LabError(f"{self.where} does not run programs: {error}") from error
+            raise LabError(f"{self.where} refused to run a command: {error}") from error
         return SshProgram(raw, self.where, lambda: self._end(token))
 
     def _end(self, token: str) -> None:
@@ -201,12 +202,12 @@ class SshHost:
             return self._transport(fresh=False).open_session(timeout=connection.CONNECT_TIMEOUT)
         except LabError:
             raise
-        except Exception:  # paramiko's own, and those of sockets
+        except Exception:  # errors of paramiko and of sockets
             transport = self._transport(fresh=True)
         try:
             return transport.open_session(timeout=connection.CONNECT_TIMEOUT)
         except Exception as error:  # as above
-            raise LabError(f"{self.where} opens no session: {error}") from error
+            raise LabError(f"{self.where} refused to open a session: {error}") from error
 
     def _transport(self, *, fresh: bool) -> Any:
         with self._connect_lock:
@@ -225,7 +226,7 @@ class SshHost:
             return self._transports[-1]
 
     def close(self) -> None:
-        """Close all connections. Programs that still run there lose their input; nodes go on."""
+        """Close all connections. Programs that are still running lose their input, but nodes keep running."""
         self.supervisor.close()
         with self._connect_lock:
             for transport in self._transports:
@@ -234,7 +235,7 @@ class SshHost:
 
 
 def _quoted_path(path: str) -> str:
-    """A path as a word for the host's shell, which replaces a leading `~` or `~USER`."""
+    """Quote a path for the host's shell, leaving a leading `~` or `~USER` for it to expand."""
     home, slash, rest = path.partition("/")
     return home + slash + shlex.quote(rest) if slash and _HOME.fullmatch(home) else shlex.quote(path)
 
@@ -268,7 +269,7 @@ class SshHosts:
     """
 
     def __init__(self, topology: Topology, run_id: str) -> None:
-        """Makes no connection yet. Raises BadConfig when a node has no host."""
+        """Does not connect yet. Raises BadConfig when a node has no host."""
         named = {node.name: node.host for node in topology.all_nodes if node.host is not None}
         if missing := [name for name in topology.names if name not in named]:
             raise BadConfig(
@@ -300,7 +301,7 @@ class SshHosts:
     def try_each(
         self, request: Callable[[SshHost], T], hosts: Iterable[SshHost] | None = None
     ) -> dict[SshHost, T | LabError]:
-        """Call `ask` for several hosts in parallel, by default for all. Returns the answer or the error of each."""
+        """Call `request` for several hosts in parallel, by default for all. Returns each host's result or error."""
 
         def one(host: SshHost) -> T | LabError:
             try:
@@ -313,7 +314,7 @@ class SshHosts:
             return dict(zip(selected, pool.map(one, selected), strict=True))
 
     def on_all(self, request: Callable[[SshHost], T]) -> dict[SshHost, T]:
-        """Call `ask` for all hosts in parallel. Raises LabError with the errors of all hosts that failed."""
+        """Call `request` for all hosts in parallel. Raises LabError with the errors of all hosts that failed."""
         found = self.try_each(request)
         if failed := [str(answer) for answer in found.values() if isinstance(answer, LabError)]:
             raise LabError("; ".join(failed))
@@ -326,11 +327,10 @@ class SshHosts:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SshVolumes:
-    """The volumes of one run: a directory for it on file systems that are mounted on the hosts already.
+    """The volumes of one run, as directories on file systems that the hosts have already mounted.
 
-    Before the run, a check shows that all hosts have mounted the same file system: each host must see what the others
-    write. A volume of limited size is impossible, and is a plain directory on each host. A read-only volume is a mount
-    that root makes.
+    Before the run, each host must see what the others write, which shows that they share the file system. A size limit
+    cannot be applied, so such a volume is a plain directory on each host. A read-only volume needs root.
     """
 
     topology: Topology
@@ -344,7 +344,7 @@ class SshVolumes:
         return f"{root}/volumes/{volume.name}"
 
     def to_create(self, host: SshHost) -> list[dict[str, Any]]:
-        """The descriptions by which the supervisor makes the volumes of a host's nodes."""
+        """Describe the volumes that the supervisor of a host must create."""
         originals_first = sorted(self.topology.volumes, key=lambda volume: bool(volume.read_only_of))
         return [
             self._describe(one, host.root) for one in originals_first if host in self._hosts_mounting(one)
@@ -356,9 +356,7 @@ class SshVolumes:
         return [self.path(volume, "") for volume in found]
 
     def verify_shared(self) -> None:
-        """Check that all hosts which mount a volume have the same file system there. Raises LabError that names those
-        which do not.
-        """
+        """Check that all hosts that mount a volume share its file system. Raises LabError, naming those that do not."""
         for volume in self.topology.volumes:
             hosts = self._hosts_mounting(volume)
             if len(hosts) > 1 and volume.ordinary:

@@ -1,8 +1,8 @@
-"""The keys with which the ssh driver logs in. They are found as OpenSSH finds them.
+"""Finds the keys with which the ssh driver logs in, the way OpenSSH does.
 
-A named file is a private key in any format that `cryptography` reads. If it has a passphrase, or is a public key, it
-selects one key of the SSH agent. Without a name the order is: the agent's keys that are also in ~/.ssh, its other keys,
-then the other files in ~/.ssh.
+A configured file is a private key in any format that `cryptography` reads. If it has a passphrase, or is a public key,
+it selects the matching key of the SSH agent. Without a configured key, the order is: the agent's keys that are also in
+~/.ssh, the agent's other keys, and then the other files in ~/.ssh.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _CLASSES = {
 
 
 def named(path: Path, agent_keys: Callable[[], Sequence[Any]]) -> Any:
-    """The key that a file names. Raises LabError, or OSError when the file cannot be read."""
+    """Load the key that a file identifies. Raises LabError, or OSError if the file cannot be read."""
     if not path.name.endswith(".pub"):
         return _private(path) or _from_agent(path, agent_keys(), "has a passphrase")
     path.stat()  # a missing file must not be reported as a key that the agent lacks
@@ -42,7 +42,7 @@ def named(path: Path, agent_keys: Callable[[], Sequence[Any]]) -> Any:
 
 
 def defaults(directory: Path, agent_keys: Sequence[Any]) -> list[Any]:
-    """The keys to try when none is named, in order. A file that cannot be used is skipped."""
+    """Return the keys to try, in order, when none is configured. Unusable files are skipped."""
     paths = [directory / name for name in DEFAULT_FILES]
     preferred = {_public(path) for path in paths}
     keys = sorted(agent_keys, key=lambda key: key.blob not in preferred)
@@ -65,7 +65,7 @@ def _from_agent(path: Path, agent_keys: Sequence[Any], reason: str) -> Any:
 
 
 def _private(path: Path) -> Any | None:
-    """The private key of a file, with the certificate beside it; None if it has a passphrase."""
+    """Load a private key, with its certificate if there is one. Returns None if it has a passphrase."""
     data = path.read_bytes()
     is_openssh = _OPENSSH_HEADER in data
     load = serialization.load_ssh_private_key if is_openssh else serialization.load_pem_private_key
@@ -92,7 +92,7 @@ def _private(path: Path) -> Any | None:
 
 
 def _public(path: Path) -> bytes:
-    """The public key for a key file, in SSH's wire format; empty if it cannot be had without a passphrase."""
+    """The public key for a key file, in SSH's wire format; empty if reading it would need the passphrase."""
     public = path if path.name.endswith(".pub") else path.with_name(f"{path.name}.pub")
     with contextlib.suppress(OSError, ValueError, IndexError):
         return base64.b64decode(public.read_bytes().split()[1])

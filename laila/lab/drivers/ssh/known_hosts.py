@@ -1,8 +1,8 @@
-"""The keys that an OpenSSH known_hosts file has for one host.
+"""Reads the keys of one host from an OpenSSH known_hosts file.
 
-The file is read as sshd(8) describes it under "SSH_KNOWN_HOSTS FILE FORMAT": any white space between fields, hashed
-names, patterns with `*`, `?` and `!`, and any number of keys for a host. paramiko's own reader takes neither patterns
-nor two keys of one type.
+The format is the one that sshd(8) describes under "SSH_KNOWN_HOSTS FILE FORMAT": any whitespace between fields, hashed
+names, patterns with `*`, `?` and `!`, and any number of keys per host. paramiko's own parser supports neither patterns
+nor two keys of the same type.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class KnownKeys:
 
 
 def parse(text: str, host: str) -> KnownKeys:
-    """The keys for a host, such as `vm.example` or `[vm.example]:2222`. Damaged lines are skipped, as OpenSSH does."""
+    """Return the keys of a host, such as `vm.example` or `[vm.example]:2222`. Malformed lines are skipped."""
     known = KnownKeys()
     by_marker = {"": known.trusted, "@revoked": known.revoked, "@cert-authority": known.authorities}
     for line in text.splitlines():
