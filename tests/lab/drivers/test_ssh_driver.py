@@ -442,7 +442,7 @@ class TestUnreachableHosts:
             (found,) = persistent_labs.collect()
             assert found.run_id == run_id
             (left,) = found.left
-            assert f"remains on root@{hosts.each[1].address}: cannot reach" in left
+            assert f"leftovers on root@{hosts.each[1].address}: cannot reach" in left
         (again,) = persistent_labs.collect()
         assert (again.run_id, again.left) == (run_id, ())
         assert run_registry.runs() == []
