@@ -45,11 +45,11 @@ SMALL = VolumeSpec("small", "/mnt/small", size_mib=4)
 @contextmanager
 def context_of(driver: Driver) -> Iterator[FaultContext]:
     chance = random.Random(1)  # noqa: S311  repeatable on purpose
-    context = FaultContext(driver, driver.topology.names, chance, within=60.0)
+    context = FaultContext(driver, driver.topology.names, chance, proof_timeout=60.0)
     try:
         yield context
     finally:
-        context.dismiss()
+        context.close_agents()
 
 
 @contextmanager

@@ -93,7 +93,7 @@ class TestNetworkFaultsOfContainers(FaultConformance):
         with self.make() as second:
             second.prepare()
             second.start("node1")
-            agent = AgentClient(second.agent("node1"), "node1")
+            agent = AgentClient(second.require(Agents).open("node1"), "node1")
             agent.must("filter", fault="stays", rules=["-s 192.0.2.1 -j DROP"])
             agent.must("detach", seconds=600)
             agent.close()
@@ -112,7 +112,7 @@ class TestNetworkFaultsOfContainers(FaultConformance):
             assert faults.KINDS["partition"].hindrance(other) == why
             assert "only root on the engine's machine" in unsupported_reason(other, Mounts)
             with pytest.raises(LabError, match="build it with tools/image faults"):
-                other.agent("node1")
+                other.require(Agents).open("node1")
         monkeypatch.setenv(MODE_VARIABLE, "nowhere")
         with persistent_labs.attached(run_registry.load(driver.run.run_id)) as other:
             with pytest.raises(BadConfig, match="must be auto, host or side, not 'nowhere'"):
@@ -176,4 +176,4 @@ class TestBySideContainers(FaultConformance):
         assert context.agent("node2").must("hello")["alive"]
         (new,) = [one.id for one in self.sides(driver, engine) if one.name.endswith("node2")]
         assert new != old
-        context.dismiss()
+        context.close_agents()

@@ -243,7 +243,7 @@ def test_clients_end_with_the_run(driver: Driver) -> None:
     channel = other.require(Clients).open(REDIS)
     ended = threading.Thread(target=lambda: list(channel.lines()))
     ended.start()
-    other.local.end_all()
+    other._local_clients.kill_all()
     ended.join(60)
     assert not ended.is_alive()
     channel.close()

@@ -252,7 +252,7 @@ class Storage:
 
 
 class Disks(Capability):
-    """Each node keeps its state on its own disk of a known size, which can be filled and can lose power."""
+    """Nodes keep data on disks of the lab, which can lose power. In a compose project, one such volume is enough."""
 
     missing = "nodes of the {driver} driver have no disks of their own; use --driver docker or process"
     devices: LoopDisks
@@ -265,6 +265,14 @@ class Disks(Capability):
     @abc.abstractmethod
     def host_path(self, name: str, path: str = "") -> Path:
         """Translate a path on a running or paused node, by default its state directory, to a path on this machine."""
+
+
+class StateDisks(Capability):
+    """Every node keeps its state on its own disk of a known size, which can be filled."""
+
+    missing = Disks.missing
+    devices: LoopDisks
+    """The block devices. Each node's disk is named after the node."""
 
 
 class DiskThrottling(Capability):

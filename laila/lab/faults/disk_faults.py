@@ -20,7 +20,7 @@ from typing import Any, ClassVar
 from laila.errors import BadConfig, LabError
 from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import NO_RESOURCE_LIMITS, Driver, NodeState, unsupported_reason
-from laila.lab.drivers.capabilities import Agents, Disks, DiskThrottling, Mounts
+from laila.lab.drivers.capabilities import Agents, DiskThrottling, Mounts, StateDisks
 from laila.lab.drivers.linux import disks, volume_mounts
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option, undo_by_agents
 from laila.lab.faults.probes import ask, free_kib, fsync_seconds, reason, shell, written
@@ -108,7 +108,7 @@ class DiskFull(_WriteFault, kind="disk-full"):
         """See Fault.hindrance. With `really=1` the fault is possible everywhere."""
         if (spec and spec.options.get("really") == "1") or _of_disks(driver) or _some_volume(driver):
             return ""
-        return _TOO_LARGE if disks.limited(driver.run) else unsupported_reason(driver, Disks)
+        return _TOO_LARGE if disks.limited(driver.run) else unsupported_reason(driver, StateDisks)
 
     def inject(self) -> None:
         self._need_own()
@@ -158,8 +158,10 @@ class DiskFull(_WriteFault, kind="disk-full"):
             ]
             if near:
                 ask(driver, near[0], f"remove the ballast {path}", 'rm -f "$1"', path)
-            elif not volume and state(name) is NodeState.EXITED and not unsupported_reason(driver, Disks):
-                with driver.require(Disks).devices.opened(name) as place:
+            elif (
+                not volume and state(name) is NodeState.EXITED and not unsupported_reason(driver, StateDisks)
+            ):
+                with driver.require(StateDisks).devices.opened(name) as place:
                     (place / path.rpartition("/")[2]).unlink(missing_ok=True)
             else:
                 raise LabError(
@@ -174,7 +176,7 @@ class DiskFull(_WriteFault, kind="disk-full"):
             why = self.driver.files.volume_caveat(self.volume) or "give it size_mib"
             problem = f"the volume {self.volume!r} has no limited size ({why})"
         else:
-            why = unsupported_reason(self.driver, Disks)
+            why = unsupported_reason(self.driver, StateDisks)
             problem = f"the state of {self._fillers[0]} is on no disk of its own ({why})"
         raise BadConfig(
             f"{self.spec}: {problem}; the lab fills only disks that it made, unless you set really=1"
@@ -199,7 +201,7 @@ def _of_disks(driver: Driver) -> int:
     size, limit = driver.topology.state_mib, driver.topology.resources.memory_mib
     if not disks.limited(driver.run):
         return 0
-    in_memory = bool(unsupported_reason(driver, Disks)) and NO_RESOURCE_LIMITS not in driver.limitations
+    in_memory = bool(unsupported_reason(driver, StateDisks)) and NO_RESOURCE_LIMITS not in driver.limitations
     return 0 if in_memory and size > limit // 2 else size
 
 

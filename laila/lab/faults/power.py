@@ -19,7 +19,6 @@ from laila.common.system.durable_files import sync_directory
 from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Driver, NodeState, require_state
 from laila.lab.drivers.capabilities import Disks, Pausing, Storage
-from laila.lab.drivers.linux.disks import FACT
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NotHealed, at_once
 from laila.lab.faults.probes import fsync_seconds
 from laila.lab.faults.process_faults import ProcessFault
@@ -51,11 +50,6 @@ class PowerLoss(ProcessFault, kind="power-loss"):
         self._spared: list[str] = []
         self._fsynced, self._unsynced = os.urandom(_SIZE), os.urandom(_SIZE)
         """The data of the test files. `kept` gets the first, `new` the second, and `over` one after the other."""
-
-    @classmethod
-    def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
-        """See Fault.hindrance. In a compose project, one volume on a disk is enough."""
-        return "" if driver.run.facts.get(FACT, {}).get("volumes") else super().hindrance(driver, spec)
 
     def inject(self) -> None:
         """Freeze the nodes, stop their disks, then kill the nodes."""

@@ -142,14 +142,16 @@ class TestShop:
             *("started", "stopping", "started", "started"),
             "once",
         ]
-        sidecar = shop._of_service("sidecar").exec_run(["readlink", "/proc/self/ns/net"]).output.decode()
+        sidecar = (
+            shop._project.container("sidecar").exec_run(["readlink", "/proc/self/ns/net"]).output.decode()
+        )
         assert sidecar == said(shop, "web", "readlink /proc/self/ns/net")
 
     def test_the_start_period_counts_for_more_than_the_timeout(self, shop: ComposeDriver) -> None:
         shop.kill("db")
         shop.start("db")
         shop.wait_ready("db", 0)
-        assert shop._container("db").attrs["State"]["Health"]["Status"] == "healthy"
+        assert shop._nodes.get("db").attrs["State"]["Health"]["Status"] == "healthy"
 
 
 @pytest.mark.parametrize(
@@ -209,7 +211,9 @@ def test_nodes_in_the_network_of_others(tmp_path: Path) -> None:
         driver.kill("outer")
         driver.start("outer")
         assert probes.incarnation(driver, "outer") not in ("", before)
-        with pytest.raises(LabError, match="late cannot start: job ended with 3 .* last output: no schema"):
+        with pytest.raises(
+            LabError, match="late cannot start: job exited with code 3 .* last output: no schema"
+        ):
             driver.start("late")
 
 

@@ -346,7 +346,7 @@ def test_no_connection_is_made_while_either_direction_is_dropped(links: Carried)
 def test_a_connection_that_is_made_as_the_link_is_cut_is_not_read(links: Carried) -> None:
     before = resident(links.process.pid)
     links.control.clear("cut")  # from now on it is connected
-    cutting = threading.Thread(target=links.control._ask, args=("rule",), kwargs={
+    cutting = threading.Thread(target=links.control._request, args=("rule",), kwargs={
         "rule": "cut", "pairs": BOTH[:1], "drop": True,
     })  # fmt: skip
     os.kill(links.process.pid, signal.SIGSTOP)

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from laila.common.line_channel import LineChannel, Output
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver, ExitStatus, Files, NodeAddress, NodeState
-from laila.lab.drivers.capabilities import Clients, Clocks, Disks, DiskThrottling
+from laila.lab.drivers.capabilities import Clients, Clocks, Disks, DiskThrottling, StateDisks
 from laila.lab.drivers.clients import LocalPrograms
 from laila.lab.drivers.compose import attached
 from laila.lab.drivers.compose import file as compose_file
@@ -76,7 +76,8 @@ class ComposeDriver(Driver):
         )
         self._capabilities[Clients] = ContainerClients(self._nodes, self._local_clients)
         if self.borrowed:
-            self._capabilities[Disks] = self._capabilities[DiskThrottling] = attached.NO_DISKS
+            for capability in (Disks, StateDisks, DiskThrottling):
+                self._capabilities[capability] = attached.NO_DISKS
             self._capabilities[Clocks] = attached.NO_CLOCKS
 
     # -- the run

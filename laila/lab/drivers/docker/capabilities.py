@@ -9,7 +9,7 @@ from pathlib import Path
 
 from laila.common.line_channel import LineChannel
 from laila.errors import LabError
-from laila.lab.drivers.base import ALIVE, Capabilities, NodeState, require_state
+from laila.lab.drivers.base import ALIVE, Capabilities, NodeState, require_state, unsupported_reason
 from laila.lab.drivers.capabilities import (
     Agents,
     Clocks,
@@ -22,6 +22,7 @@ from laila.lab.drivers.capabilities import (
     Pausing,
     PublishedPort,
     Restarts,
+    StateDisks,
     Storage,
     Unsupported,
 )
@@ -40,15 +41,16 @@ def container_capabilities(
     restart_by_policy: Callable[[str], bool] = lambda name: False,
 ) -> Capabilities:
     """Return all capabilities of these containers. The two functions implement the methods of the same names."""
-    agents, node_disks = ContainerAgents(nodes), ContainerDisks(nodes, storage)
+    agents, state_disks = ContainerAgents(nodes), ContainerStateDisks(nodes)
     return {
         Pausing: ContainerPausing(nodes),
         Restarts: ContainerRestarts(nodes, restart_by_policy),
         Agents: agents,
         Packets: ContainerPackets(nodes, agents),
         Mounts: ContainerMounts(agents),
-        Disks: node_disks,
-        DiskThrottling: ContainerDiskThrottling(nodes, node_disks),
+        Disks: ContainerDisks(nodes, storage),
+        StateDisks: state_disks,
+        DiskThrottling: ContainerDiskThrottling(nodes, state_disks),
         Clocks: ContainerClocks(nodes),
         Limits: ContainerLimits(nodes),
     }
@@ -172,10 +174,9 @@ class ContainerDisks(Disks):
         self._storage = storage
 
     def why_unusable(self) -> str:
-        run, topology = self._nodes.driver.run, self._nodes.driver.topology
-        if disks.pending(run, topology) and self._nodes.engine.remote_reason:
-            return self._nodes.engine.remote_reason
-        return disks.no_disks_reason(run, topology)
+        driver = self._nodes.driver
+        has_volumes = driver.run.facts.get(disks.FACT, {}).get("volumes")
+        return "" if has_volumes else unsupported_reason(driver, StateDisks)
 
     def storage(self, names: Collection[str]) -> list[Storage]:
         return self._storage(names)
@@ -185,10 +186,22 @@ class ContainerDisks(Disks):
         return Path(f"/proc/{pid}/root{path or self._nodes.driver.files.state_path(name)}")
 
 
-class ContainerDiskThrottling(DiskThrottling):
-    def __init__(self, nodes: NodeContainers, node_disks: Disks) -> None:
+class ContainerStateDisks(StateDisks):
+    def __init__(self, nodes: NodeContainers) -> None:
+        self.devices = nodes.engine.disks
         self._nodes = nodes
-        self._disks = node_disks
+
+    def why_unusable(self) -> str:
+        run, topology = self._nodes.driver.run, self._nodes.driver.topology
+        if disks.pending(run, topology) and self._nodes.engine.remote_reason:
+            return self._nodes.engine.remote_reason
+        return disks.no_disks_reason(run, topology)
+
+
+class ContainerDiskThrottling(DiskThrottling):
+    def __init__(self, nodes: NodeContainers, state_disks: StateDisks) -> None:
+        self._nodes = nodes
+        self._disks = state_disks
 
     def why_unusable(self) -> str:
         return self._disks.why_unusable() or cgroups.unavailable_reason(cgroups.IO)

@@ -26,7 +26,7 @@ from laila.lab.drivers.base import (
     starting_node,
     unsupported_reason,
 )
-from laila.lab.drivers.capabilities import Disks
+from laila.lab.drivers.capabilities import Disks, StateDisks
 from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.engine import archive
 from laila.lab.drivers.docker.run_engine import RunEngine
@@ -97,7 +97,7 @@ class NodeContainers:
         self._on_start(name)
 
     def _require_own_disk(self, name: str) -> None:
-        if unsupported_reason(self.driver, Disks) or self.state(name) is not NodeState.RUNNING:
+        if unsupported_reason(self.driver, StateDisks) or self.state(name) is not NodeState.RUNNING:
             return  # there are no disks, or the node has already exited
         disks = self.driver.require(Disks)
         if not disks.devices.holds(name, disks.host_path(name)):

@@ -40,6 +40,7 @@ from laila.lab.drivers.capabilities import (
     Packets,
     Pausing,
     Pods,
+    StateDisks,
 )
 from laila.lab.drivers.kubernetes import objects
 from laila.lab.drivers.kubernetes.capabilities import PodAgents, PodPackets
@@ -69,6 +70,7 @@ _NO_DISKS = (
 _UNSUPPORTED: Capabilities = {
     Mounts: "a debug container cannot see the mounts of the node's container; use --driver docker",
     Disks: _NO_DISKS,
+    StateDisks: _NO_DISKS,
     DiskThrottling: _NO_DISKS,
     Clocks: "a pod uses its machine's clock, which the lab does not change; use --driver docker or process",
     Limits: "the limits of a running pod are set by its StatefulSet; use --driver docker or process",

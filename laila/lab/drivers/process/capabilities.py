@@ -6,7 +6,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from laila.lab.drivers.base import ALIVE, Driver, NodeState, require_state, topology_storage
-from laila.lab.drivers.capabilities import Disks, DiskThrottling, Limits, Mounts, Storage
+from laila.lab.drivers.capabilities import Disks, DiskThrottling, Limits, Mounts, StateDisks, Storage
 from laila.lab.drivers.linux import cgroups, disks, volume_mounts
 from laila.lab.drivers.linux.cgroups import Usage
 
@@ -23,7 +23,7 @@ class ProcessMounts(Mounts):
         return volume_mounts.unavailable_reason()
 
 
-class ProcessDisks(Disks):
+class ProcessDisks(Disks, StateDisks):
     def __init__(self, driver: Driver) -> None:
         self.devices = disks.LoopDisks(driver.run.path / "disks", driver.topology.state_mib)
         self._driver = driver

@@ -28,7 +28,7 @@ from laila.lab.drivers.base import (
     NodeState,
     record,
 )
-from laila.lab.drivers.capabilities import Disks, DiskThrottling, Limits, Links, Mounts, Packets
+from laila.lab.drivers.capabilities import Disks, DiskThrottling, Limits, Links, Mounts, Packets, StateDisks
 from laila.lab.drivers.hosted import HostedDriver
 from laila.lab.drivers.linux import cgroups, clock_shift, volume_mounts
 from laila.lab.drivers.process.capabilities import (
@@ -79,6 +79,7 @@ class ProcessDriver(HostedDriver):
             Packets: _NO_PACKETS,
             Mounts: ProcessMounts(),
             Disks: self._disks,
+            StateDisks: self._disks,
             DiskThrottling: ProcessDiskThrottling(self, self._disks),
             Limits: ProcessLimits(self),
         }

@@ -17,7 +17,7 @@ from laila.common.host_port import format_address
 from laila.common.line_channel import Program, started
 from laila.errors import LabError
 from laila.lab.drivers.base import NO_RESOURCE_LIMITS, NodeAddress, record
-from laila.lab.drivers.capabilities import Agents, Disks, DiskThrottling, Limits, Mounts, Packets
+from laila.lab.drivers.capabilities import Agents, Disks, DiskThrottling, Limits, Mounts, Packets, StateDisks
 from laila.lab.drivers.hosted import HostedDriver
 from laila.lab.drivers.linux import clock_shift
 from laila.lab.drivers.ssh import connection
@@ -53,6 +53,7 @@ class SshDriver(HostedDriver):
             Packets: SshPackets(topology, self._hosts),
             Mounts: SshMounts(topology, self._hosts),
             Disks: _NO_DISKS,
+            StateDisks: _NO_DISKS,
             DiskThrottling: _NO_DISKS,
             Limits: _NO_LIMITS,
         }
