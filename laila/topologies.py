@@ -12,12 +12,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from laila.common.secret import read_text
 from laila.errors import BadConfig
 from laila.lab import topology_file
 from laila.lab.run.system import System
 from laila.lab.topology import Topology
-from laila.node.config import MAX_FILE_BYTES, parse_toml
 from laila.selfcheck import topologies as own
 from laila.selfcheck.system import LailaSystem
 
@@ -40,7 +38,7 @@ def load(name_or_file: str, nodes: int | None = None) -> Topology:
     if path.suffix == ".toml" and path.is_file():
         if nodes is not None:
             raise BadConfig(f"--nodes goes with a shipped topology; {path} lists its own nodes")
-        return from_toml(read_text(path, "give a topology in TOML", MAX_FILE_BYTES), source=str(path))
+        return from_toml(topology_file.read(path), source=str(path))
     raise BadConfig(
         f"unknown topology {name_or_file!r}; there are {', '.join(own.SHIPPED)}, or give a .toml file"
     )
@@ -52,8 +50,7 @@ def from_toml(text: str, *, source: str = "topology") -> Topology:
     The key `system` is `generic`, `laila` or `FILE.py:CLASS`. Without it, the nodes are laila's unless the file has a
     `[client]`, a node with a `command`, or services of which none runs laila. Raises BadConfig.
     """
-    directory = Path(source).parent
-    table = topology_file.resolve_paths(parse_toml(text, source), directory)
+    table = topology_file.parse(text, source)
     name = table.pop("system", "")
     if not isinstance(name, str):
         raise BadConfig(f"{source}: `system` must be a string, not {name!r}")
@@ -62,10 +59,8 @@ def from_toml(text: str, *, source: str = "topology") -> Topology:
     services = topology_file.services_of(table) if needs_services else {}
     if name == LailaSystem.name or (not name and (not services or own.runs_laila(table, services))):
         return own.from_table(table, services, source)
-    if services and not table.get("nodes"):
-        table["nodes"] = topology_file.nodes_of(services)
-    system = System() if name in ("", System.name) else _load_system(name, directory)
-    return replace(topology_file.from_dict(table, source=source), system=system).completed()
+    system = System() if name in ("", System.name) else _load_system(name, Path(source).parent)
+    return replace(topology_file.from_services(table, services, source), system=system).completed()
 
 
 def recorded_system(name: str) -> System:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import re
+import tomllib
 from collections.abc import Mapping
 from types import UnionType
 from typing import Any, TypeVar, get_args, get_origin, get_type_hints
 
-from laila.errors import BadValue
+from laila.errors import BadConfig, BadValue
 
 T = TypeVar("T")
 _types = functools.cache(get_type_hints)
@@ -57,3 +59,19 @@ def _value(wanted: Any, value: Any, where: str, others: bool, defaults: bool) ->
     if not fits or (isinstance(value, bool) and wanted is not bool):
         raise BadValue(f"{where} is {getattr(wanted, '__name__', wanted)}, not {value!r:.200}")
     return value
+
+
+def parse_toml(text: str, source: str) -> dict[str, Any]:
+    """Parse TOML. Raises BadConfig with `source` and the line of the mistake."""
+    try:
+        return tomllib.loads(text)
+    except RecursionError as error:
+        raise BadConfig(f"{source}: nested too deeply for a laila config; use flat tables") from error
+    except tomllib.TOMLDecodeError as error:
+        reason = str(error).lower().removesuffix(" (at end of document)")
+        message = f"{source}: not valid TOML at its end: {reason}; correct the last lines"
+        if found := re.search(r"^(.*) \(at line (\d+), column (\d+)\)$", reason):
+            message = (
+                f"{source}:{found[2]}: not valid TOML at column {found[3]}: {found[1]}; correct that line"
+            )
+        raise BadConfig(message) from error

@@ -7,12 +7,42 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from laila.common.tables import build
+from laila.common.secret import read_text
+from laila.common.tables import build, parse_toml
 from laila.errors import BadConfig, BadValue
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.topology import MAX_NODES, Topology
 
 Table = Mapping[str, Any]
+MAX_FILE_BYTES = 1 << 20
+
+
+def load(file: str) -> Topology:
+    """Read a TOML file that describes its system completely. Raises BadConfig.
+
+    `laila.topologies.load` also handles built-in topologies and files that name a `system`.
+    """
+    table = parse(read(Path(file)), file)
+    if "system" in table:
+        raise BadConfig(f"{file} names a system: load it with laila.topologies.load")
+    return from_services(table, {} if table.get("nodes") else services_of(table), file)
+
+
+def read(path: Path) -> str:
+    """Return the text of a topology file. Raises BadConfig."""
+    return read_text(path, "give a topology in TOML", MAX_FILE_BYTES)
+
+
+def parse(text: str, source: str) -> dict[str, Any]:
+    """Parse TOML to a resolved table: relative paths are relative to the file `source`. Raises BadConfig."""
+    return _resolve_paths(parse_toml(text, source), Path(source).parent)
+
+
+def from_services(table: Table, services: Table, source: str) -> Topology:
+    """Build a topology whose nodes are these services, unless the table lists its nodes."""
+    if services and not table.get("nodes"):
+        table = {**table, "nodes": nodes_of(services)}
+    return from_dict(table, source=source)
 
 
 def from_dict(table: Table, *, source: str = "topology") -> Topology:
@@ -29,7 +59,7 @@ def from_dict(table: Table, *, source: str = "topology") -> Topology:
         raise BadConfig(str(error)) from error
 
 
-def resolve_paths(table: Table, directory: Path) -> dict[str, Any]:
+def _resolve_paths(table: Table, directory: Path) -> dict[str, Any]:
     """Return the table with absolute paths. Relative ones are relative to `directory`."""
     fields = dict(table)
     if not isinstance(fields.get("attach", ""), str):

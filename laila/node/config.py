@@ -11,7 +11,6 @@ from __future__ import annotations
 import dataclasses
 import re
 import socket
-import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,6 +18,7 @@ from typing import Any, NamedTuple
 
 from laila.common.limits import Limits
 from laila.common.secret import CONTAINER_SECRET, read_text
+from laila.common.tables import parse_toml
 from laila.errors import BadConfig
 from laila.node import settings
 from laila.node.pools import POOL_KINDS, PoolConfig
@@ -73,22 +73,6 @@ def key_lines(text: str) -> dict[tuple[str, ...], int]:
         elif assign := _ASSIGN.match(line):
             lines.setdefault(table + _parts(assign[1]), number)
     return lines
-
-
-def parse_toml(text: str, source: str) -> dict[str, Any]:
-    """The table in a TOML text. Raises BadConfig with `source` and the line of the mistake."""
-    try:
-        return tomllib.loads(text)
-    except RecursionError as error:
-        raise BadConfig(f"{source}: nested too deeply for a laila config; use flat tables") from error
-    except tomllib.TOMLDecodeError as error:
-        reason = str(error).lower().removesuffix(" (at end of document)")
-        message = f"{source}: not valid TOML at its end: {reason}; correct the last lines"
-        if found := re.search(r"^(.*) \(at line (\d+), column (\d+)\)$", reason):
-            message = (
-                f"{source}:{found[2]}: not valid TOML at column {found[3]}: {found[1]}; correct that line"
-            )
-        raise BadConfig(message) from error
 
 
 def _read_file(path: Path) -> dict[str, RawSetting]:

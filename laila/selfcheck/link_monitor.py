@@ -1,4 +1,4 @@
-"""Record which node sees which peer, and when. It polls every node's own list of peers, from beside the node.
+"""Record which node sees which peer, and when. It polls every node's own list of peers, through a client on the node.
 
 A directed link (a, b) is up when node a itself lists b as connected. The times are the controller's. A change happened
 between two polls and gets the time of the later one, so measured delays are never too short.
@@ -14,10 +14,10 @@ from typing import Any
 from laila.lab.client_connection import RemoteClient
 from laila.lab.history.record import History
 
-EVERY = 0.1
+POLL_INTERVAL = 0.1
 """Seconds between two polls, and so the precision of the measured times."""
 
-SAME_LINK = 0.25
+SAME_LINK_TOLERANCE = 0.25
 """Seconds by which the start of one link may differ between two answers of a node."""
 
 
@@ -37,7 +37,7 @@ class LinkMonitor:
     def __init__(self, history: History) -> None:
         self._history = history
         self._clients: dict[str, RemoteClient] = {}
-        self._sights: dict[tuple[str, str], Observation] = {}
+        self._observations: dict[tuple[str, str], Observation] = {}
         self._lock = threading.Lock()
         self._stop = threading.Event()
         self._threads: list[threading.Thread] = []
@@ -46,7 +46,7 @@ class LinkMonitor:
         """Poll this client's node from now on. Replaces an earlier client of the same node."""
         with self._lock:
             self._clients[client.node] = client
-        thread = threading.Thread(target=self._look, args=(client,), name=f"watch {client.node}", daemon=True)
+        thread = threading.Thread(target=self._poll, args=(client,), name=f"watch {client.node}", daemon=True)
         self._threads.append(thread)
         thread.start()
 
@@ -54,42 +54,42 @@ class LinkMonitor:
         """Stop polling this node, and drop its observations."""
         with self._lock:
             self._clients.pop(node, None)
-            for pair in [pair for pair in self._sights if pair[0] == node]:
-                del self._sights[pair]
+            for pair in [pair for pair in self._observations if pair[0] == node]:
+                del self._observations[pair]
 
     def up(self, node: str, peer: str) -> bool:
-        sight = self.matrix().get((node, peer))
-        return sight is not None and sight.up
+        observation = self.matrix().get((node, peer))
+        return observation is not None and observation.up
 
     def matrix(self) -> dict[tuple[str, str], Observation]:
         with self._lock:
-            return dict(self._sights)
+            return dict(self._observations)
 
     def close(self) -> None:
         self._stop.set()
         for thread in self._threads:
             thread.join(10)
 
-    def _look(self, client: RemoteClient) -> None:
+    def _poll(self, client: RemoteClient) -> None:
         while not self._stop.is_set() and self._clients.get(client.node) is client and not client.gone:
             outcome = client.call("peers", timeout=5)
             if outcome.ok:
-                self._take(client, outcome.result["peers"])
-            self._stop.wait(EVERY)
+                self._update(client, outcome.result["peers"])
+            self._stop.wait(POLL_INTERVAL)
 
-    def _take(self, client: RemoteClient, found: list[dict[str, Any]]) -> None:
+    def _update(self, client: RemoteClient, found: list[dict[str, Any]]) -> None:
         now, node = time.monotonic(), client.node
         links = {str(item.get("peer_name")): item for item in found if item.get("state") == "up"}
         with self._lock:
             if self._clients.get(node) is not client:
                 return  # its node was killed while it answered
             changes = []
-            for peer in {*links, *(p for n, p in self._sights if n == node)}:
-                before, up = self._sights.get((node, peer)), peer in links
+            for peer in {*links, *(p for n, p in self._observations if n == node)}:
+                before, up = self._observations.get((node, peer)), peer in links
                 since = float(links[peer].get("since") or 0.0) if up else 0.0
-                renewed = before is not None and up and abs(before.since - since) > SAME_LINK
+                renewed = before is not None and up and abs(before.since - since) > SAME_LINK_TOLERANCE
                 if before is None or before.up != up or renewed:
-                    self._sights[node, peer] = Observation(up, now, since)
+                    self._observations[node, peer] = Observation(up, now, since)
                     changes.append((peer, before, up))
         for peer, before, up in changes:
             if not up:

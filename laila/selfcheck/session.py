@@ -161,7 +161,7 @@ class LailaSession(Session):
         timeout, runs = self.thresholds.ready_within, self.context.is_running
         try:
             client = RemoteClient(self.driver.open(name, command("node", wait=f"{timeout:g}")), name)
-            client.greet(f"the client beside {name}", timeout + START_TIMEOUT, wanted=lambda: runs(name))
+            client.greet(f"the client on {name}", timeout + START_TIMEOUT, wanted=lambda: runs(name))
         except LabError as error:
             what = f"{error}; {name} says" if runs(name) else f"{name} ended right after its start"
             lines = self.driver.logs(name).decode("utf-8", "replace").strip().splitlines()

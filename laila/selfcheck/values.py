@@ -117,15 +117,15 @@ TYPED: tuple[str, ...] = tuple(_MAKERS)
 """Names of all typed values."""
 
 
-def make(words: Mapping[str, Any]) -> Any:
+def make(description: Mapping[str, Any]) -> Any:
     """Make the value of a description: `{"kind": "typed", "name": …}`, `{"kind": "small", "seed": …}`, or `{"kind":
     "array" | "bytes", "seed": …, "nbytes": …}`. Raises BadValue for anything else.
     """
-    kind, seed = words.get("kind"), words.get("seed", 0)
+    kind, seed = description.get("kind"), description.get("seed", 0)
     if kind == "typed":
-        maker = _MAKERS.get(words.get("name", ""))
+        maker = _MAKERS.get(description.get("name", ""))
         if maker is None:
-            raise BadValue(f"no typed value {words.get('name')!r}; there are {', '.join(TYPED)}")
+            raise BadValue(f"unknown typed value {description.get('name')!r}; choose from {', '.join(TYPED)}")
         return maker()
     if kind == "small":
         rng = random.Random(seed)  # noqa: S311  repeatable on purpose
@@ -136,8 +136,8 @@ def make(words: Mapping[str, Any]) -> Any:
             "weight": rng.random(),
         }
     if kind not in ("array", "bytes"):
-        raise BadValue(f"no kind of value {kind!r}; there are typed, small, array, bytes")
-    nbytes = words.get("nbytes", 1024)
+        raise BadValue(f"unknown kind of value {kind!r}; choose from typed, small, array, bytes")
+    nbytes = description.get("nbytes", 1024)
     if not isinstance(nbytes, int) or not 0 <= nbytes <= MAX_BYTES:
         raise BadValue(f"nbytes must be 0 to {MAX_BYTES}, not {nbytes!r}")
     if kind == "array":
@@ -155,7 +155,7 @@ def _digest(data: Any) -> str:
 
 
 def _content(value: Any) -> tuple[object, ...]:
-    """The type of a value and its content, as nested tuples of plain text."""
+    """The type of a value and its content, as nested tuples of strings."""
     kind = type(value)
     tag = f"{kind.__module__}.{kind.__qualname__}"
     if kind.__module__ == "numpy":
@@ -174,7 +174,7 @@ def _content(value: Any) -> tuple[object, ...]:
 
 
 def _words_of(value: Any) -> str:
-    """A text that differs for different scalars, also in the sign of zero and in the fold of a clock change."""
+    """A string that distinguishes all scalars, even by the sign of zero and by the fold of a clock change."""
     if isinstance(value, float):
         return struct.pack(">d", value).hex()
     if isinstance(value, complex):

@@ -21,7 +21,7 @@ from laila.lab.run.system import open_context
 from laila.lab.workloads import WORKLOADS, make
 from laila.lab.workloads.base import ClientId
 from laila.selfcheck import clients
-from laila.selfcheck.clients.base import named, run, valued
+from laila.selfcheck.clients.base import decode_name, encode_name, run
 from laila.selfcheck.topologies import shared_volume
 
 TEXTS = ("element-node1/set/0#1.7", "under_score", "ünïcode ☃", "x", "", "UPPER lower")
@@ -37,8 +37,8 @@ def made(name: str, options: Mapping[str, str]) -> Any:
 
 @pytest.mark.parametrize("text", TEXTS)
 def test_any_text_is_a_name_and_back(text: str) -> None:
-    assert valued(named(text)) == text
-    assert set(named(text)) <= set("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._-")
+    assert decode_name(encode_name(text)) == text
+    assert set(encode_name(text)) <= set("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._-")
 
 
 def test_every_operation_of_the_workloads_for_laila_has_a_subject() -> None:
@@ -142,7 +142,7 @@ def test_a_replicated_store_gets_a_damaged_file_back(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("_of_a_node")
 def test_a_node_that_is_not_there_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("laila.selfcheck.clients.replicas.JOIN", 0.5)
+    monkeypatch.setattr("laila.selfcheck.clients.replicas.JOIN_TIMEOUT", 0.5)
     options = {"nodes": "node9=127.0.0.1:1", "replicas": "laila://node9/store", "directory": "."}
     with pytest.raises(DeadlineExceeded, match="no link to node9"):
         made("replicas", options)
@@ -163,12 +163,12 @@ def test_the_program_answers_lines_and_rubbish(tmp_path: Path, monkeypatch: pyte
     assert answers[1]["result"]["ops"] == ["read", "write", "cas"]
     assert "a request is an object" in answers[None]["error"]["message"]
     assert not answers[2]["ok"]
-    assert "`key` must be a text" in answers[3]["error"]["message"]
+    assert "`key` must be a string" in answers[3]["error"]["message"]
 
 
 def test_a_subject_that_cannot_be_opened_ends_with_two(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(clients.kind("shared"), {}) == 2
-    assert "say --set directory=" in capsys.readouterr().err
+    assert "pass --set directory=" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("kind", "seconds"), [("docker", 30), ("glusterfs", 60)])

@@ -48,7 +48,7 @@ def refusal(worker: Files, op: str, **words: Any) -> str:
 
 @pytest.mark.parametrize("path", ["../outside", "/etc/passwd", "a/../../b"])
 def test_it_stays_inside_the_volume(worker: Files, path: object) -> None:
-    for op in ("look", "flip", "cut", "remove", "names"):
+    for op in ("stat", "flip", "cut", "remove", "names"):
         assert "not inside the volume" in refusal(worker, op, path=path, at=0, size=0)
     (worker.root / "file").write_bytes(b"x")
     assert "not inside the volume" in refusal(worker, "copy", path="file", to="../other")
@@ -68,13 +68,13 @@ def test_a_flipped_bit_is_one_bit_and_comes_back(worker: Files) -> None:
 def test_looking_cutting_copying_and_removing(worker: Files) -> None:
     (worker.root / "file").write_bytes(b"whole")
     told = {"size": 5, "digest": hashlib.sha256(b"whole").hexdigest()}
-    assert ask(worker, "look", path="file") == told
+    assert ask(worker, "stat", path="file") == told
     assert ask(worker, "copy", path="file", to="kept/copy") == told
     assert ask(worker, "cut", path="file", size=2)["size"] == 2
     assert ask(worker, "copy", path="kept/copy", to="file") == told
     assert ask(worker, "names", path="kept") == {"names": ["copy"]}
     ask(worker, "remove", path="file")
-    assert ask(worker, "look", path="file") == {"size": None, "digest": ""}
+    assert ask(worker, "stat", path="file") == {"size": None, "digest": ""}
     assert ask(worker, "names", path="nowhere") == {"names": []}
 
 

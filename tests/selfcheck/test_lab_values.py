@@ -63,8 +63,8 @@ def test_one_flipped_bit_in_an_array_is_seen() -> None:
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ({}, "no kind of value None"),
-        ({"kind": "typed", "name": "nope"}, "no typed value 'nope'"),
+        ({}, "unknown kind of value None"),
+        ({"kind": "typed", "name": "nope"}, "unknown typed value 'nope'"),
         ({"kind": "array", "nbytes": -8}, "nbytes"),
         ({"kind": "bytes", "nbytes": 1 << 40}, "nbytes"),
         ({"kind": "bytes", "nbytes": "8"}, "nbytes"),

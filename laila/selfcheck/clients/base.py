@@ -1,4 +1,4 @@
-"""The base of client programs: a part of laila that takes operations as JSON lines, beside a node.
+"""The base of client programs: a part of laila that takes operations as JSON lines, on a node.
 
 One line is one operation. Answers come in any order, and `id` matches them. Several logical clients may share one
 program, so operations may overlap; each is bounded by its timeout. An error that an operation raises becomes an answer;
@@ -27,7 +27,7 @@ DEFAULT_TIMEOUT = 10.0
 MAX_TIMEOUT = 600.0
 _PLAIN = frozenset(string.ascii_letters + string.digits + ".-")
 
-Words = Mapping[str, Any]
+Request = Mapping[str, Any]
 
 
 class RequestRefused(LailaError):
@@ -58,7 +58,7 @@ class ClientBase(Closable):
     def open(self, options: Mapping[str, str]) -> None:
         """Open the part of laila that the program works on. Raises BadConfig for options that are missing."""
 
-    def hello(self, words: Words, timeout: float) -> dict[str, Any]:
+    def hello(self, request: Request, timeout: float) -> dict[str, Any]:
         """Return the process and the operations; the program is then ready."""
         return {"pid": os.getpid(), "ops": list(self.ops)}
 
@@ -97,7 +97,7 @@ class ClientBase(Closable):
                 try:
                     request = json.loads(line)
                 except ValueError:
-                    request = {"op": "a line that is no JSON"}
+                    request = {"op": "a line that is not JSON"}
                 pool.submit(handle, request)
 
     def close(self) -> None:
@@ -132,28 +132,28 @@ def describe(error: BaseException) -> dict[str, Any]:
 
 
 def option(options: Mapping[str, str], name: str) -> str:
-    """A required option. Raises BadConfig when it is missing."""
+    """Return a required option. Raises BadConfig when it is missing."""
     if name not in options:
-        raise BadConfig(f"say --set {name}=…; given were {', '.join(options) or 'none'}")
+        raise BadConfig(f"missing option: pass --set {name}=…; got {', '.join(options) or 'none'}")
     return options[name]
 
 
-def text(words: Words, key: str) -> str:
-    """A required text of the request. Raises BadValue."""
-    value = words.get(key)
+def string_field(request: Request, key: str) -> str:
+    """Return a required string field of the request. Raises BadValue."""
+    value = request.get(key)
     if not isinstance(value, str):
-        raise BadValue(f"`{key}` must be a text, not {value!r}")
+        raise BadValue(f"`{key}` must be a string, not {value!r}")
     return value
 
 
-def found(store: Any, how: str, name: str) -> bool:
+def has_artifact(store: Any, how: str, name: str) -> bool:
     """Whether a shared or replicated store has an artifact, by its method `how`. Raises BadValue for another one."""
     if how == "exists":
         return bool(store.exists(name))
     if how == "names":
         return name in store.names()
     if how not in ("load", "load_cached"):
-        raise BadValue(f"`how` is exists, names, load or load_cached, not {how!r}")
+        raise BadValue(f"`how` must be exists, names, load or load_cached, not {how!r}")
     try:
         getattr(store, how)(name)
     except ArtifactNotFound:
@@ -161,12 +161,12 @@ def found(store: Any, how: str, name: str) -> bool:
     return True
 
 
-def named(value: str) -> str:
-    """Encode any text as a valid name: each byte of another character becomes `_` and two hexadecimal digits."""
+def encode_name(value: str) -> str:
+    """Encode any string as a valid name: each byte of a special character becomes `_` and two hexadecimal digits."""
     return "".join(chr(byte) if chr(byte) in _PLAIN else f"_{byte:02x}" for byte in f"x{value}".encode())
 
 
-def valued(name: str) -> str:
-    """Decode a name that `named` made."""
+def decode_name(name: str) -> str:
+    """Decode a name that `encode_name` made."""
     found = re.sub(rb"_([0-9a-f]{2})", lambda hit: bytes([int(hit[1], 16)]), name.encode())
     return found.decode("utf-8", "replace").removeprefix("x")

@@ -1,4 +1,4 @@
-"""Files of a directory beside a node, and the artifacts in them: the kind `files`.
+"""Files of a directory on a node, and the artifacts in them: the kind `files`.
 
 The program reads, copies, damages and forges files, and carries out the steps of a volume check. It
 needs no link to its node: it works as the node's user, with the node's identity and secret. The text of each version
@@ -21,7 +21,7 @@ from laila.artifacts import Signer, UnsignedWarning, create_maif, default_identi
 from laila.artifacts.trust import known_secret
 from laila.common.system.durable_files import replace_durably
 from laila.errors import BadConfig, BadValue
-from laila.selfcheck.clients.base import ClientBase, Words, found, option, text
+from laila.selfcheck.clients.base import ClientBase, Request, has_artifact, option, string_field
 from laila.stores.shared import SharedArtifactStore
 from laila.volumecheck.steps import StepRunner
 
@@ -33,7 +33,7 @@ class Files(ClientBase):
     """Option: `directory`. No operation can leave it."""
 
     ops = (
-        *("look", "names", "copy", "flip", "cut", "remove"),
+        *("stat", "names", "copy", "flip", "cut", "remove"),
         *("create", "load", "find", "forget", "forge", "sections", "probe"),
     )
     parallel = 1
@@ -41,131 +41,139 @@ class Files(ClientBase):
     def open(self, options: Mapping[str, str]) -> None:
         self.root = Path(option(options, "directory"))
         if not self.root.is_dir():
-            raise BadConfig(f"{self.root} is no directory")
+            raise BadConfig(f"{self.root} is not a directory")
         self._stores: dict[str, SharedArtifactStore] = {}
         self._steps = self.resources.enter_context(closing(StepRunner()))
 
-    def hello(self, words: Words, timeout: float) -> dict[str, Any]:
-        return {**super().hello(words, timeout), "uid": os.getuid(), "device": self.root.stat().st_dev}
+    def hello(self, request: Request, timeout: float) -> dict[str, Any]:
+        return {**super().hello(request, timeout), "uid": os.getuid(), "device": self.root.stat().st_dev}
 
-    def path(self, words: Words, key: str = "path") -> Path:
+    def path(self, request: Request, key: str = "path") -> Path:
         """The path of a file in the directory. Raises BadValue for a path outside."""
-        relative = words.get(key)
+        relative = request.get(key)
         if not isinstance(relative, str) or relative.startswith("/") or ".." in relative.split("/"):
             raise BadValue(f"{relative!r} is not inside the volume")
         return self.root / relative
 
     # -- files
 
-    def look(self, words: Words, timeout: float) -> dict[str, Any]:
+    def stat(self, request: Request, timeout: float) -> dict[str, Any]:
         """The size and SHA-256 of a file as this node reads it; size null when it does not exist."""
-        return _seen(self.path(words))
+        return _stat(self.path(request))
 
-    def names(self, words: Words, timeout: float) -> dict[str, Any]:
+    def names(self, request: Request, timeout: float) -> dict[str, Any]:
         """The names in a directory, sorted; empty when it does not exist."""
-        path = self.path(words)
+        path = self.path(request)
         return {"names": sorted(item.name for item in path.iterdir()) if path.is_dir() else []}
 
-    def copy(self, words: Words, timeout: float) -> dict[str, Any]:
+    def copy(self, request: Request, timeout: float) -> dict[str, Any]:
         """Copy one file over another with a rename, as `cp` and `mv` would, without a lock."""
-        source, target = self.path(words), self.path(words, "to")
+        source, target = self.path(request), self.path(request, "to")
         target.parent.mkdir(parents=True, exist_ok=True)
         replace_durably(target, source.read_bytes(), mode=None)
-        return _seen(target)
+        return _stat(target)
 
-    def flip(self, words: Words, timeout: float) -> dict[str, Any]:
+    def flip(self, request: Request, timeout: float) -> dict[str, Any]:
         """Change one bit, in place. `at` is an offset, negative from the end."""
-        path, at = self.path(words), int(_number(words, "at"))
+        path, at = self.path(request), int(_number(request, "at"))
         with path.open("r+b") as file:
             size = os.fstat(file.fileno()).st_size
             place = at if at >= 0 else size + at
             if not 0 <= place < size:
                 raise BadValue(f"offset {at} is not in a file of {size} bytes")
             byte = os.pread(file.fileno(), 1, place)[0]
-            os.pwrite(file.fileno(), bytes([byte ^ (1 << int(_number(words, "bit", 0)))]), place)
+            os.pwrite(file.fileno(), bytes([byte ^ (1 << int(_number(request, "bit", 0)))]), place)
             os.fsync(file.fileno())
-        return _seen(path)
+        return _stat(path)
 
-    def cut(self, words: Words, timeout: float) -> dict[str, Any]:
+    def cut(self, request: Request, timeout: float) -> dict[str, Any]:
         """Truncate to `size` bytes, in place."""
-        path = self.path(words)
-        os.truncate(path, int(_number(words, "size")))
-        return _seen(path)
+        path = self.path(request)
+        os.truncate(path, int(_number(request, "size")))
+        return _stat(path)
 
-    def remove(self, words: Words, timeout: float) -> dict[str, Any]:
-        self.path(words).unlink(missing_ok=True)
+    def remove(self, request: Request, timeout: float) -> dict[str, Any]:
+        self.path(request).unlink(missing_ok=True)
         return {}
 
     # -- artifacts
 
-    def create(self, words: Words, timeout: float) -> dict[str, Any]:
-        """Publish a version with a new text, at most about 4 KiB long, by `store.create`; returns its print."""
-        rng = random.Random(_number(words, "seed"))  # noqa: S311  repeatable on purpose
+    def create(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Publish a version with a new text of up to 4 KiB through `store.create`. Returns its fingerprint."""
+        rng = random.Random(_number(request, "seed"))  # noqa: S311  repeatable on purpose
         piece = f"{uuid.uuid4().hex} {rng.getrandbits(64):016x} "
         content = piece * rng.randint(1, 2 * FILLER // len(piece))
-        path = self._store(words).create(text(words, "name"), content)
-        return {"print": _print_of(content), "path": os.path.relpath(path, self.root)}
+        path = self._store(request).create(string_field(request, "name"), content)
+        return {"print": _fingerprint(content), "path": os.path.relpath(path, self.root)}
 
-    def load(self, words: Words, timeout: float) -> dict[str, Any]:
-        """Load an artifact by `store.load` or `store.load_cached` (`how`); returns its print, number and signer."""
-        store, how = self._store(words), text(words, "how")
+    def load(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Load an artifact by `store.load` or `store.load_cached` (`how`); returns its fingerprint, number and signer."""
+        store, how = self._store(request), string_field(request, "how")
         if how not in ("load", "load_cached"):
-            raise BadValue(f"`how` is load or load_cached, not {how!r}")
-        artifact = getattr(store, how)(text(words, "name"))
+            raise BadValue(f"`how` must be load or load_cached, not {how!r}")
+        artifact = getattr(store, how)(string_field(request, "name"))
         content = artifact.get_content_list()[0]["text"]
-        return {"print": _print_of(content), "sequence": artifact.sequence, "signer": artifact.signer}
+        return {"print": _fingerprint(content), "sequence": artifact.sequence, "signer": artifact.signer}
 
-    def find(self, words: Words, timeout: float) -> dict[str, Any]:
-        """Whether the store has the artifact; see `base.found`."""
-        return {"found": found(self._store(words), text(words, "how"), text(words, "name"))}
+    def find(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Whether the store has the artifact; see `base.has_artifact`."""
+        return {
+            "found": has_artifact(
+                self._store(request), string_field(request, "how"), string_field(request, "name")
+            )
+        }
 
-    def forget(self, words: Words, timeout: float) -> dict[str, Any]:
+    def forget(self, request: Request, timeout: float) -> dict[str, Any]:
         """Remove an artifact by `store.remove`."""
-        self._store(words).remove(text(words, "name"))
+        self._store(request).remove(string_field(request, "name"))
         return {}
 
-    def _store(self, words: Words) -> SharedArtifactStore:
+    def _store(self, request: Request) -> SharedArtifactStore:
         """The store in a directory of the volume, opened once."""
-        place = str(self.path(words, "store"))
+        place = str(self.path(request, "store"))
         if place not in self._stores:
             self._stores[place] = self.resources.enter_context(SharedArtifactStore(place))
         return self._stores[place]
 
-    def forge(self, words: Words, timeout: float) -> dict[str, Any]:
+    def forge(self, request: Request, timeout: float) -> dict[str, Any]:
         """Write a forged version, which readers must refuse, to the file `to`. `kind` is
 
-        `stranger`: the next version, well-formed, signed with an unknown key; `resigned`: the present version, signed
+        `stranger`: the next version, well-formed, signed with an unknown key; `resigned`: the current version, signed
         again with an unknown key; `unsigned`: the next version without a signature; `other`: a version of another name.
         """
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-        present, target, kind = load_maif(self.path(words)), self.path(words, "to"), text(words, "kind")
+        current, target, kind = (
+            load_maif(self.path(request)),
+            self.path(request, "to"),
+            string_field(request, "kind"),
+        )
         if kind not in ("stranger", "resigned", "unsigned", "other"):
-            raise BadValue(f"no forgery {kind!r}; there are stranger, resigned, unsigned, other")
-        made = present
+            raise BadValue(f"unknown forgery {kind!r}; choose from stranger, resigned, unsigned, other")
+        forgery = current
         if kind != "resigned":
-            name = f"{present.name or ''}{'-other' if kind == 'other' else ''}"
-            made = create_maif("lab-check")
-            made.add_text("a forgery")
-            made.name_as(name, sequence=present.sequence + 1, parent=present.root, fence=present.fence + 1)
+            name = f"{current.name or ''}{'-other' if kind == 'other' else ''}"
+            forgery = create_maif("lab-check")
+            forgery.add_text("a forgery")
+            forgery.name_as(name, sequence=current.sequence + 1, parent=current.root, fence=current.fence + 1)
         target.parent.mkdir(parents=True, exist_ok=True)
         if kind == "unsigned":
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore", UnsignedWarning)  # an unsigned file is wanted here
-                made.save(target, sign=False)
+                forgery.save(target, sign=False)
         else:
             own = Signer.of(default_identity(), known_secret())
-            made.save(target, key=own if kind == "other" else Ed25519PrivateKey.generate())
+            forgery.save(target, key=own if kind == "other" else Ed25519PrivateKey.generate())
         return {"signer": load_maif(target).signer}
 
-    def sections(self, words: Words, timeout: float) -> dict[str, Any]:
+    def sections(self, request: Request, timeout: float) -> dict[str, Any]:
         """The positions of the parts of an artifact's file, in order: `[name, from, to]`, in bytes."""
-        data = self.path(words).read_bytes()
+        data = self.path(request).read_bytes()
         header = layout.unpack_file_header(data)
         block = layout.FILE_HEADER
         size = layout.unpack_block(block, data[block : block + layout.BLOCK_HEADER]).size
         content, end = block + layout.BLOCK_HEADER, block + size
-        marks = [
+        sections = [
             ("the magic number", 0, len(layout.MAGIC)),
             ("the header", 8, layout.SIGNED_PART),
             ("the file's signature", layout.SIGNED_PART, layout.FILE_HEADER - 4),
@@ -177,14 +185,14 @@ class Files(ClientBase):
             ("the index", header.index_at, len(data) - layout.FOOTER),
             ("the footer", len(data) - layout.FOOTER, len(data)),
         ]
-        return {"sections": marks, "size": len(data)}
+        return {"sections": sections, "size": len(data)}
 
-    def probe(self, words: Words, timeout: float) -> dict[str, Any]:
+    def probe(self, request: Request, timeout: float) -> dict[str, Any]:
         """One step of a check of the volume, as `laila volume probe` does it."""
-        return dict(self._steps.run(words["step"]))
+        return dict(self._steps.run(request["step"]))
 
 
-def _seen(path: Path) -> dict[str, Any]:
+def _stat(path: Path) -> dict[str, Any]:
     try:
         with path.open("rb") as file:
             digest = hashlib.file_digest(file, "sha256").hexdigest()
@@ -193,13 +201,13 @@ def _seen(path: Path) -> dict[str, Any]:
         return {"size": None, "digest": ""}
 
 
-def _number(words: Words, key: str, otherwise: float | None = None) -> float:
+def _number(request: Request, key: str, default: float | None = None) -> float:
     """A number of the request, or its default. Raises BadValue."""
-    value = words.get(key, otherwise)
+    value = request.get(key, default)
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise BadValue(f"`{key}` must be a number, not {value!r}")
     return value
 
 
-def _print_of(content: str) -> str:
+def _fingerprint(content: str) -> str:
     return hashlib.sha256(content.encode()).hexdigest()[:24]

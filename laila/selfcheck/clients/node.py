@@ -19,7 +19,7 @@ from laila.common.host_port import split_address
 from laila.entries import constant
 from laila.errors import BadValue, DeadlineExceeded, EntryNotFound, LinkError
 from laila.selfcheck import values
-from laila.selfcheck.clients.base import ClientBase, Words, option, text
+from laila.selfcheck.clients.base import ClientBase, Request, option, string_field
 
 CLIENT_NAME = "lab-client"
 """The peer name of these programs, for access rules. They are not nodes, so lists of peers leave them out."""
@@ -71,74 +71,76 @@ class NodeClient(ClientBase):
         own = self.policy.peers[self.own]
         return own if at is None else own.at(at)
 
-    def hello(self, words: Words, timeout: float) -> dict[str, Any]:
-        return {**super().hello(words, timeout), "python": sys.version.split()[0], "node_id": self.own}
+    def hello(self, request: Request, timeout: float) -> dict[str, Any]:
+        return {**super().hello(request, timeout), "python": sys.version.split()[0], "node_id": self.own}
 
-    def memorize(self, words: Words, timeout: float) -> dict[str, Any]:
+    def memorize(self, request: Request, timeout: float) -> dict[str, Any]:
         """Store entries `{"nickname", "value"}` in one call; returns their ids and fingerprints."""
-        made = [(item["nickname"], values.make(item["value"])) for item in words["entries"]]
+        made = [(item["nickname"], values.make(item["value"])) for item in request["entries"]]
         prints = [values.fingerprint(value) for _, value in made]
         entries = [constant(value, nickname=nickname) for nickname, value in made]
-        node = self.node(words.get("at"))
+        node = self.node(request.get("at"))
         started = time.monotonic()
-        node.memorize(entries=entries, pool_nickname=words.get("pool")).wait(timeout)
+        node.memorize(entries=entries, pool_nickname=request.get("pool")).wait(timeout)
         seconds = time.monotonic() - started
         return {"ids": [entry.global_id for entry in entries], "prints": prints, "seconds": seconds}
 
-    def send(self, words: Words, timeout: float) -> dict[str, Any]:
+    def send(self, request: Request, timeout: float) -> dict[str, Any]:
         """Begin a `memorize` of one entry, `nickname`, at another node. Return when the own node has sent it on, and
         whether the call has `ended` by then. `wait` gives its outcome.
         """
-        entry = constant(None, nickname=text(words, "nickname"))
-        self._sent = self.node(text(words, "at")).memorize(entries=[entry], pool_nickname=words.get("pool"))
+        entry = constant(None, nickname=string_field(request, "nickname"))
+        self._sent = self.node(string_field(request, "at")).memorize(
+            entries=[entry], pool_nickname=request.get("pool")
+        )
         for _ in range(2):  # a node handles requests in order, and sends what it relays before it reads again
             self.node(None).ping(timeout / 2)
         return {"ended": self._sent.done}
 
-    def wait(self, words: Words, timeout: float) -> dict[str, Any]:
+    def wait(self, request: Request, timeout: float) -> dict[str, Any]:
         self._sent.wait(timeout)
         return {}
 
-    def remember(self, words: Words, timeout: float) -> dict[str, Any]:
+    def remember(self, request: Request, timeout: float) -> dict[str, Any]:
         """Load the entries in `ids`; returns the fingerprints of their values in the same order."""
         started = time.monotonic()
-        got = self._done("remember", words, timeout)
+        got = self._run_on_ids("remember", request, timeout)
         seconds = time.monotonic() - started
         return {"prints": [values.fingerprint(value) for value in got], "seconds": seconds}
 
-    def forget(self, words: Words, timeout: float) -> dict[str, Any]:
-        self._done("forget", words, timeout)
+    def forget(self, request: Request, timeout: float) -> dict[str, Any]:
+        self._run_on_ids("forget", request, timeout)
         return {}
 
-    def exists(self, words: Words, timeout: float) -> dict[str, Any]:
-        return {"exists": [bool(there) for there in self._done("exists", words, timeout)]}
+    def exists(self, request: Request, timeout: float) -> dict[str, Any]:
+        return {"exists": [bool(exists) for exists in self._run_on_ids("exists", request, timeout)]}
 
-    def _done(self, op: str, words: Words, timeout: float) -> Any:
-        """Do an operation on the entries in `ids`, and return its data."""
-        ids = words.get("ids")
+    def _run_on_ids(self, op: str, request: Request, timeout: float) -> Any:
+        """Run an operation on the entries in `ids`, and return its data."""
+        ids = request.get("ids")
         if not isinstance(ids, list) or not all(isinstance(item, str) for item in ids):
-            raise BadValue("`ids` must be a list of texts")
-        future = getattr(self.node(words.get("at")), op)(entry_ids=ids, pool_nickname=words.get("pool"))
+            raise BadValue("`ids` must be a list of strings")
+        future = getattr(self.node(request.get("at")), op)(entry_ids=ids, pool_nickname=request.get("pool"))
         future.finish(timeout)
         return future.data
 
-    def peers(self, words: Words, timeout: float) -> dict[str, Any]:
+    def peers(self, request: Request, timeout: float) -> dict[str, Any]:
         """The node's own list of its links, without client programs like this one."""
-        found = self.node(words.get("at")).peers
+        found = self.node(request.get("at")).peers
         return {"peers": [dict(item) for item in found if item.get("peer_name") != CLIENT_NAME]}
 
-    def ping(self, words: Words, timeout: float) -> dict[str, Any]:
-        return {"rtt": self.node(words.get("at")).ping()}
+    def ping(self, request: Request, timeout: float) -> dict[str, Any]:
+        return {"rtt": self.node(request.get("at")).ping()}
 
-    def status(self, words: Words, timeout: float) -> dict[str, Any]:
+    def status(self, request: Request, timeout: float) -> dict[str, Any]:
         """The status that the program's own node gives on its status port."""
         found = json.loads(self._get("/status.json", timeout))
         found["peers"] = [item for item in found.get("peers", []) if item.get("peer_name") != CLIENT_NAME]
         return {"status": found}
 
-    def metrics(self, words: Words, timeout: float) -> dict[str, Any]:
+    def metrics(self, request: Request, timeout: float) -> dict[str, Any]:
         """The own node's metrics whose name starts with `prefix`: `name{labels}` to number."""
-        prefix = str(words.get("prefix", "laila_"))
+        prefix = str(request.get("prefix", "laila_"))
         samples = {}
         for line in self._get("/metrics", timeout).decode("utf-8").splitlines():
             name, _, number = line.rpartition(" ")
@@ -154,8 +156,9 @@ class NodeClient(ClientBase):
 
 
 class Memory(NodeClient):
-    """The durable pools of all nodes, each key in one of them. More options: `nodes` (their names, by commas), `own`
-    (the node beside this program), `pool`. The secret is the node's own, in the file that LAILA_SECRET_FILE names.
+    """The durable pools of all nodes, with each key in one of them.
+
+    More options: `nodes` (their names, comma-separated), `own` (the node that this program runs on) and `pool`.
     """
 
     ops = ("read", "write", "peers")
@@ -165,14 +168,14 @@ class Memory(NodeClient):
         self._own, self._pool = option(options, "own"), options.get("pool", "durable")
         super().open({"wait": "40", **options})
 
-    def write(self, words: Words, timeout: float) -> dict[str, Any]:
-        key = text(words, "key")
-        entry = constant(json.dumps(words.get("value")), nickname=key)
+    def write(self, request: Request, timeout: float) -> dict[str, Any]:
+        key = string_field(request, "key")
+        entry = constant(json.dumps(request.get("value")), nickname=key)
         self._home(key).memorize(entries=[entry], pool_nickname=self._pool).wait(timeout)
         return {}
 
-    def read(self, words: Words, timeout: float) -> dict[str, Any]:
-        key = text(words, "key")
+    def read(self, request: Request, timeout: float) -> dict[str, Any]:
+        key = string_field(request, "key")
         entry = constant("", nickname=key).global_id
         future = self._home(key).remember(entry_ids=[entry], pool_nickname=self._pool)
         try:
@@ -181,9 +184,9 @@ class Memory(NodeClient):
         except EntryNotFound:
             return {"value": None}
 
-    def peers(self, words: Words, timeout: float) -> dict[str, Any]:
+    def peers(self, request: Request, timeout: float) -> dict[str, Any]:
         """The nodes that the program's own node lists as up."""
-        found = super().peers(words, timeout)["peers"]
+        found = super().peers(request, timeout)["peers"]
         names = {str(item.get("peer_name")) for item in found if item.get("state") == "up"}
         return {"peers": sorted(names & set(self._names))}
 

@@ -24,13 +24,21 @@ from laila.artifacts.trust import known_secret
 from laila.common.host_port import split_address
 from laila.common.system.durable_files import sync_directory
 from laila.errors import ArtifactNotFound, BadValue, DeadlineExceeded, QuorumLost
-from laila.selfcheck.clients.base import ClientBase, Words, found, named, option, text, valued
+from laila.selfcheck.clients.base import (
+    ClientBase,
+    Request,
+    decode_name,
+    encode_name,
+    has_artifact,
+    option,
+    string_field,
+)
 from laila.selfcheck.clients.node import CLIENT_NAME, own_address
 
-JOIN = 40.0
+JOIN_TIMEOUT = 40.0
 """Seconds until the links must be up."""
-_CHECKPOINT = 2.0
-"""Seconds that a look at the files waits for a checkpoint."""
+_CHECKPOINT_TIMEOUT = 2.0
+"""Seconds that `digest` waits for a checkpoint."""
 
 
 class _Stopped(Exception):
@@ -38,10 +46,15 @@ class _Stopped(Exception):
 
 
 class Replicas(ClientBase):
-    """Options: `nodes` (NAME=HOST:PORT, comma-separated; the address of the program's own node may be empty)
-    , `links` (how many of them must be linked first; by default more
-    than half), `replicas` (places, by commas), `timeout` (seconds), `directory` (of the node's own replica),
-    `background` (`no`: the program delivers no hints, so that only nodes repair).
+    """A client of the replicated store.
+
+    Options:
+        nodes: NAME=HOST:PORT, comma-separated. The address of the program's own node may be empty.
+        links: How many of them must be connected first; by default a majority.
+        replicas: The locations of the replicas, comma-separated.
+        timeout: Seconds for one operation.
+        directory: The directory of the node's own replica.
+        background: With `no`, the program delivers no hints, so that only nodes repair.
     """
 
     ops = (
@@ -55,17 +68,19 @@ class Replicas(ClientBase):
 
         pairs = (pair.split("=", 1) for pair in option(options, "nodes").split(",") if pair)
         self._nodes = {name: address or own_address() for name, address in pairs}
-        places = option(options, "replicas").split(",")
+        locations = option(options, "replicas").split(",")
         self._directory = Path(option(options, "directory"))
         policy = self.resources.enter_context(Policy(name=CLIENT_NAME))
         self._communication = policy.communication
         self._join(self._nodes, int(options.get("links", len(self._nodes) // 2 + 1)))
         timeout, background = float(options.get("timeout", "5")), options.get("background") != "no"
-        open_store = partial(ReplicatedStore, places, timeout=timeout, policy=policy, background=background)
+        open_store = partial(
+            ReplicatedStore, locations, timeout=timeout, policy=policy, background=background
+        )
         try:
             store = open_store()
         except QuorumLost as error:
-            if error.needed < len(places):
+            if error.needed < len(locations):
                 raise
             self._join(
                 self._nodes, len(self._nodes)
@@ -73,33 +88,37 @@ class Replicas(ClientBase):
             store = open_store()
         self._store = self.resources.enter_context(store)
 
-    def write(self, words: Words, timeout: float) -> dict[str, Any]:
-        self._save(text(words, "key"), json.dumps(words.get("value")))
+    def write(self, request: Request, timeout: float) -> dict[str, Any]:
+        self._save(string_field(request, "key"), json.dumps(request.get("value")))
         return {}
 
-    def read(self, words: Words, timeout: float) -> dict[str, Any]:
+    def read(self, request: Request, timeout: float) -> dict[str, Any]:
         try:
-            return {"value": json.loads(self._store.load(text(words, "key")).get_content_list()[0]["text"])}
+            return {
+                "value": json.loads(
+                    self._store.load(string_field(request, "key")).get_content_list()[0]["text"]
+                )
+            }
         except ArtifactNotFound:
             return {"value": None}
 
-    def add(self, words: Words, timeout: float) -> dict[str, Any]:
-        key, value = text(words, "key"), text(words, "value")
-        self._save(f"{key}--{named(value)}", value)
+    def add(self, request: Request, timeout: float) -> dict[str, Any]:
+        key, value = string_field(request, "key"), string_field(request, "value")
+        self._save(f"{key}--{encode_name(value)}", value)
         return {}
 
-    def remove(self, words: Words, timeout: float) -> dict[str, Any]:
-        self._store.forget(f"{text(words, 'key')}--{named(text(words, 'value'))}")
+    def remove(self, request: Request, timeout: float) -> dict[str, Any]:
+        self._store.forget(f"{string_field(request, 'key')}--{encode_name(string_field(request, 'value'))}")
         return {}
 
-    def list(self, words: Words, timeout: float) -> dict[str, Any]:
-        prefix = f"{text(words, 'key')}--"
+    def list(self, request: Request, timeout: float) -> dict[str, Any]:
+        prefix = f"{string_field(request, 'key')}--"
         names = [name.removeprefix(prefix) for name in self._store.names() if name.startswith(prefix)]
-        return {"values": [valued(name) for name in names]}
+        return {"values": [decode_name(name) for name in names]}
 
-    def digest(self, words: Words, timeout: float) -> dict[str, Any]:
+    def digest(self, request: Request, timeout: float) -> dict[str, Any]:
         """SHA-256 of every file in the node's own replica. Reads the directory itself, without a request to a node."""
-        digests, until = {}, time.monotonic() + min(timeout / 2, _CHECKPOINT)
+        digests, until = {}, time.monotonic() + min(timeout / 2, _CHECKPOINT_TIMEOUT)
         logged = list(self._directory.glob(".laila/log/*"))  # versions whose files are not written yet
         while any(segment.exists() for segment in logged) and time.monotonic() < until:
             time.sleep(0.01)
@@ -112,78 +131,82 @@ class Replicas(ClientBase):
 
     # -- for the steps of a check
 
-    def find(self, words: Words, timeout: float) -> dict[str, Any]:
-        """Whether the store has the name; see `base.found`. With `value`, a load must also return that value."""
-        if words.get("how") == "load" and "value" in words:
-            return {"found": self.read(words, timeout)["value"] == words["value"]}
-        return {"found": found(self._store, text(words, "how"), text(words, "key"))}
+    def find(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Whether the store has the name; see `base.has_artifact`. With `value`, a load must also return that value."""
+        if request.get("how") == "load" and "value" in request:
+            return {"found": self.read(request, timeout)["value"] == request["value"]}
+        return {
+            "found": has_artifact(self._store, string_field(request, "how"), string_field(request, "key"))
+        }
 
-    def forget(self, words: Words, timeout: float) -> dict[str, Any]:
-        self._store.forget(text(words, "key"))
+    def forget(self, request: Request, timeout: float) -> dict[str, Any]:
+        self._store.forget(string_field(request, "key"))
         return {}
 
-    def reach(self, words: Words, timeout: float) -> dict[str, Any]:
+    def reach(self, request: Request, timeout: float) -> dict[str, Any]:
         """Keep links to these `nodes` only. So the caller chooses the quorum of the next operations."""
-        nodes = words["nodes"]
+        nodes = request["nodes"]
         for peer in list(self._communication.peers.values()):
             if peer.name not in nodes:
                 self._communication.remove_peer(peer.global_id)
         self._join(nodes, len(nodes))
         return {}
 
-    def write_and_die(self, words: Words, timeout: float) -> dict[str, Any]:
-        """Write all `keys`, and die of SIGKILL once the replica `at` (a place) has them, before any other replica does.
+    def write_and_die(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Write all `keys`, and die of SIGKILL once the replica at the location `at` has them, before any other.
 
         It replaces a private method of the store, because the public API has no way to stop halfway.
         """
-        register, place, keys = self._store._register, text(words, "at"), words["keys"]
+        register, location, keys = self._store._register, string_field(request, "at"), request["keys"]
         all_put = threading.Barrier(len(keys))
 
         def put_and_die(copy: Any, limit: object = None) -> None:
             view = register.members.view
-            for id in [member.id for member in view if member.where == place]:
+            for id in [member.id for member in view if member.where == location]:
                 register.calls.put(view, [copy], id, register.replicas.by_id[id])
                 all_put.wait(timeout)
                 os.kill(os.getpid(), signal.SIGKILL)
-            raise BadValue(f"{place} is no member of the store; give the place of one")
+            raise BadValue(f"{location} is not a member of the store; give the location of one")
 
         register.write = put_and_die  # type: ignore[method-assign]
-        value = json.dumps(words.get("value"))
+        value = json.dumps(request.get("value"))
         for key in keys[1:]:
             threading.Thread(target=self._save, args=(key, value), daemon=True).start()
         self._save(keys[0], value)
         return {}
 
-    def repair(self, words: Words, timeout: float) -> dict[str, Any]:
+    def repair(self, request: Request, timeout: float) -> dict[str, Any]:
         """Let every replica verify all its files, and repair all names. Returns both reports as text."""
         return {"scrub": str(self._store.scrub()), "repair": str(self._store.repair())}
 
-    def change(self, words: Words, timeout: float) -> dict[str, Any]:
-        """Change the members. `how` is `add` or `remove`, of the replica `at` (a place), or `resume`.
+    def change(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Change the members. `how` is `add` or `remove`, of the replica `at` (a location), or `resume`.
 
         The change stays incomplete at the step whose text begins with `stop`. Returns `steps`: the text of each, and
         whether the node's own replica had the name `key` then.
         """
         steps: list[tuple[str, bool]] = []
 
-        def step(said: str) -> None:
-            steps.append((said, "key" in words and (self._directory / f"{words['key']}.maif").exists()))
-            if "stop" in words and said.startswith(words["stop"]):
+        def step(message: str) -> None:
+            steps.append(
+                (message, "key" in request and (self._directory / f"{request['key']}.maif").exists())
+            )
+            if "stop" in request and message.startswith(request["stop"]):
                 raise _Stopped
 
-        store, how = self._store, text(words, "how")
+        store, how = self._store, string_field(request, "how")
         with contextlib.suppress(_Stopped):
             if how == "resume":
                 store.resume_change(progress=step)
             elif how == "add":
-                store.add_replica(text(words, "at"), progress=step)
+                store.add_replica(string_field(request, "at"), progress=step)
             elif how == "remove":
-                store.remove_replica(text(words, "at"), progress=step)
+                store.remove_replica(string_field(request, "at"), progress=step)
             else:
-                raise BadValue(f"`how` is add, remove or resume, not {how!r}")
+                raise BadValue(f"`how` must be add, remove or resume, not {how!r}")
         return {"steps": steps}
 
-    def exchange(self, words: Words, timeout: float) -> dict[str, Any]:
+    def exchange(self, request: Request, timeout: float) -> dict[str, Any]:
         """Replace the directory of the node's own replica by an empty one, as the exchange of a disk does."""
         old = self._directory.rename(self._directory.with_name(f"lab-check-old-disk-{os.getpid()}"))
         self._directory.mkdir(exist_ok=True)  # a put that was in progress may have made it
@@ -191,8 +214,8 @@ class Replicas(ClientBase):
         shutil.rmtree(old, ignore_errors=True)
         return {}
 
-    def rebuilt(self, words: Words, timeout: float) -> dict[str, Any]:
-        """Wait until the stamp of the node's own replica says that it counts. Returns the `names` that it has then."""
+    def rebuilt(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Wait until the node's own replica counts as rebuilt. Returns the `names` that it has then."""
         identity_file, until = self._directory / ".laila" / "replica.json", time.monotonic() + timeout
         while not identity_file.exists() or json.loads(identity_file.read_bytes())["rebuilding"]:
             if time.monotonic() > until:
@@ -212,7 +235,7 @@ class Replicas(ClientBase):
         secret, communication = known_secret(), self._communication
         if secret is None:
             raise BadValue("LAILA_SECRET_FILE names no secret, so every node refuses this program")
-        until = time.monotonic() + JOIN
+        until = time.monotonic() + JOIN_TIMEOUT
         for node in set(nodes) - {link.peer_name for link in communication.links()}:
             communication.maintain(*split_address(self._nodes[node]), secret)
         while len(up := {link.peer_name for link in communication.links() if link.state == "up"}) < needed:

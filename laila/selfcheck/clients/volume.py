@@ -13,16 +13,24 @@ from laila.artifacts import create_maif
 from laila.common.system.durable_files import closing
 from laila.errors import ArtifactError, ArtifactNotFound, LockTimeout
 from laila.locks import Hold, connect
-from laila.selfcheck.clients.base import ClientBase, RequestRefused, Words, named, option, text, valued
+from laila.selfcheck.clients.base import (
+    ClientBase,
+    Request,
+    RequestRefused,
+    decode_name,
+    encode_name,
+    option,
+    string_field,
+)
 from laila.stores.agents import DistributedAgent
 from laila.stores.shared import SharedArtifactStore
 
 EXPIRY = 3600.0
 """Seconds. Agents of a trial send no heartbeats, and must not expire while it runs."""
 _LENGTH = 512
-"""The least bytes of a value that a lock protects: a writer that is killed leaves no mixture of two lengths."""
-PATIENCE = 4.0
-"""Seconds that an operation waits for a lock. Less than its timeout, so that the answer says that the wait failed."""
+"""The minimum size in bytes of a protected value, so that a killed writer leaves no mixture of two lengths."""
+LOCK_TIMEOUT = 4.0
+"""Seconds that an operation waits for a lock. It is below its timeout, so that the answer reports the failed wait."""
 
 
 class Shared(ClientBase):
@@ -32,29 +40,29 @@ class Shared(ClientBase):
 
     def open(self, options: Mapping[str, str]) -> None:
         directory = option(options, "directory")
-        self._store = self.resources.enter_context(SharedArtifactStore(directory, timeout=PATIENCE))
+        self._store = self.resources.enter_context(SharedArtifactStore(directory, timeout=LOCK_TIMEOUT))
         self._turn = 0
 
-    def write(self, words: Words, timeout: float) -> dict[str, Any]:
+    def write(self, request: Request, timeout: float) -> dict[str, Any]:
         artifact = create_maif("lab-check")
-        artifact.add_text(json.dumps(words.get("value")))
-        self._store.put(text(words, "key"), artifact)
+        artifact.add_text(json.dumps(request.get("value")))
+        self._store.put(string_field(request, "key"), artifact)
         return {}
 
-    def read(self, words: Words, timeout: float) -> dict[str, Any]:
+    def read(self, request: Request, timeout: float) -> dict[str, Any]:
         self._turn += 1
         load = self._store.load_cached if self._turn % 2 else self._store.load
         try:
-            return {"value": json.loads(load(text(words, "key")).get_content_list()[-1]["text"])}
+            return {"value": json.loads(load(string_field(request, "key")).get_content_list()[-1]["text"])}
         except ArtifactNotFound:
             return {"value": None}
         except ArtifactError as error:
             # no client damages artifacts, so this is a wrong value and not a refusal
             return {"value": f"{type(error).__name__}: {error}"}
 
-    def cas(self, words: Words, timeout: float) -> dict[str, Any]:
+    def cas(self, request: Request, timeout: float) -> dict[str, Any]:
         """Add the text `new` to the artifact if its last text is `old`, under the artifact's lock."""
-        key, old, new = text(words, "key"), words.get("old"), json.dumps(words.get("new"))
+        key, old, new = string_field(request, "key"), request.get("old"), json.dumps(request.get("new"))
         with self._store.edit(key, create=True) as artifact:
             texts = artifact.get_content_list()
             same = (json.loads(texts[-1]["text"]) if texts else None) == old
@@ -81,11 +89,11 @@ class Locks(ClientBase):
         self.resources.callback(self._release_all)
         self._lock = threading.Lock()
 
-    def acquire(self, words: Words, timeout: float) -> dict[str, Any]:
-        key, wait = text(words, "key"), float(words.get("wait") or 0.0)
+    def acquire(self, request: Request, timeout: float) -> dict[str, Any]:
+        key, wait = string_field(request, "key"), float(request.get("wait") or 0.0)
         try:
             hold = self._service.lock(key).acquire(
-                min(wait, timeout), shared=words.get("shared") is True, purpose="a trial of the lab"
+                min(wait, timeout), shared=request.get("shared") is True, purpose="a trial of the lab"
             )
         except LockTimeout as error:
             raise RequestRefused(str(error)) from error
@@ -93,21 +101,21 @@ class Locks(ClientBase):
             self._holds[key] = hold
         return {"token": hold.token}
 
-    def release(self, words: Words, timeout: float) -> dict[str, Any]:
+    def release(self, request: Request, timeout: float) -> dict[str, Any]:
         """Release the lock. Raises RequestRefused when it was lost before."""
         with self._lock:
-            hold = self._holds.pop(text(words, "key"), None)
+            hold = self._holds.pop(string_field(request, "key"), None)
         if hold is None:
-            raise RequestRefused(f"{words.get('key')!r} is not held by this client")
+            raise RequestRefused(f"{request.get('key')!r} is not held by this client")
         loss = hold.loss
         hold.release()
         if loss:
             raise RequestRefused(f"it was lost: {loss}")
         return {}
 
-    def read(self, words: Words, timeout: float) -> dict[str, Any]:
+    def read(self, request: Request, timeout: float) -> dict[str, Any]:
         try:
-            found = (self._values / named(text(words, "key"))).read_bytes().strip()
+            found = (self._values / encode_name(string_field(request, "key"))).read_bytes().strip()
         except FileNotFoundError:
             return {"value": None}
         try:
@@ -115,10 +123,10 @@ class Locks(ClientBase):
         except ValueError:
             return {"value": found.decode("utf-8", "replace")}  # the checker says what is wrong with it
 
-    def write(self, words: Words, timeout: float) -> dict[str, Any]:
+    def write(self, request: Request, timeout: float) -> dict[str, Any]:
         """Write as an ordinary program does: open, write, close. No temporary file, no rename, no fsync."""
-        data = json.dumps(words.get("value")).encode().ljust(_LENGTH)
-        path = self._values / named(text(words, "key"))
+        data = json.dumps(request.get("value")).encode().ljust(_LENGTH)
+        path = self._values / encode_name(string_field(request, "key"))
         with closing(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666)) as file:
             os.write(file, data)
         return {}
@@ -139,10 +147,10 @@ class Agents(ClientBase):
         self._agents: dict[str, DistributedAgent] = {}
         self._lock = threading.Lock()
 
-    def add(self, words: Words, timeout: float) -> dict[str, Any]:
+    def add(self, request: Request, timeout: float) -> dict[str, Any]:
         with DistributedAgent(
-            named(text(words, "value")),
-            str(self._root / text(words, "key")),
+            encode_name(string_field(request, "value")),
+            str(self._root / string_field(request, "key")),
             expiry=EXPIRY,
             timeout=timeout / 2,
         ) as agent:
@@ -150,27 +158,27 @@ class Agents(ClientBase):
             agent.publish_result(agent.agent_id, {"of": agent.agent_id})
         return {}
 
-    def list(self, words: Words, timeout: float) -> dict[str, Any]:
-        reader = self._reader(text(words, "key"))
+    def list(self, request: Request, timeout: float) -> dict[str, Any]:
+        reader = self._reader(string_field(request, "key"))
         done = {one["task_id"] for one in reader.results() if one["status"] == "ok"}
         names = [one["agent_id"] for one in reader.get_active_agents()]
-        return {"values": [valued(name) for name in names if name in done]}
+        return {"values": [decode_name(name) for name in names if name in done]}
 
-    def register(self, words: Words, timeout: float) -> dict[str, Any]:
+    def register(self, request: Request, timeout: float) -> dict[str, Any]:
         """Register the agent `value` with an `expiry` in seconds. It sends heartbeats only on request."""
-        name, directory = text(words, "value"), self._root / text(words, "key")
-        agent = DistributedAgent(name, directory, expiry=words["expiry"], timeout=timeout / 2)
+        name, directory = string_field(request, "value"), self._root / string_field(request, "key")
+        agent = DistributedAgent(name, directory, expiry=request["expiry"], timeout=timeout / 2)
         self._agents[name] = self.resources.enter_context(agent)
         agent.register()
         return {}
 
-    def heartbeat(self, words: Words, timeout: float) -> dict[str, Any]:
-        self._agents[text(words, "value")].heartbeat()
+    def heartbeat(self, request: Request, timeout: float) -> dict[str, Any]:
+        self._agents[string_field(request, "value")].heartbeat()
         return {}
 
-    def active(self, words: Words, timeout: float) -> dict[str, Any]:
+    def active(self, request: Request, timeout: float) -> dict[str, Any]:
         """The active agents, for the reader that this program keeps (`old`), and for one that it opens now (`new`)."""
-        key = text(words, "key")
+        key = string_field(request, "key")
         with DistributedAgent("lab-reader", self._root / key) as new:
             readers = {"old": self._reader(key), "new": new}
             return {age: [one["agent_id"] for one in by.get_active_agents()] for age, by in readers.items()}

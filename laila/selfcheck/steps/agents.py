@@ -66,7 +66,7 @@ def clocks_do_not_count(session: LailaSession) -> str:
 
 
 def _register(session: LailaSession, kind: str, expiry: float) -> dict[str, str]:
-    """Register an agent beside each node. Return their ids by node."""
+    """Register an agent on each node. Return their ids by node."""
 
     def register(node: str) -> str:
         agent = f"{kind}-{node}"
@@ -79,17 +79,17 @@ def _register(session: LailaSession, kind: str, expiry: float) -> dict[str, str]
 def _judge(session: LailaSession, live: Collection[str], silent: Collection[str], when: str) -> None:
     """Fail when a list lacks a live agent, or when lists still have silent ones after a while."""
 
-    def look() -> list[str]:
+    def overdue() -> list[str]:
         lists = session.each(
             lambda node: session.must(session.programs.at(node, "agents"), "active", key=_KEY)
         )
         seen = {f"the {age} reader on {node}": ids for node in lists for age, ids in lists[node].items()}
-        lacking = [f"{by} does not list {one}" for by, ids in seen.items() for one in live if one not in ids]
-        session.fail_on(lacking, f"agents counted as dead within their expiry, {when}")
+        missing = [f"{by} does not list {one}" for by, ids in seen.items() for one in live if one not in ids]
+        session.fail_on(missing, f"agents counted as dead within their expiry, {when}")
         return [f"{by} lists {one}" for by, ids in seen.items() for one in silent if one in ids]
 
     within = session.thresholds.heal_within
     session.fail_on(
-        wait_until(look, within, interval=SHORT, done=operator.not_),
+        wait_until(overdue, within, interval=SHORT, done=operator.not_),
         f"agents were active {within:g} s beyond their expiry, {when}",
     )

@@ -6,7 +6,7 @@ the survivors is not disturbed. All acknowledged data is there, byte for byte. `
 that was sent and "no" after the loss, and no write that ended with "no" is there.
 
 The refusal of the stranger has four proofs: the nodes count it, no node lists the stranger, the stranger lists no peer,
-and a client beside the stranger gets AuthenticationFailed from every node. The nodes are undisturbed when no link went
+and a client on the stranger gets AuthenticationFailed from every node. The nodes are undisturbed when no link went
 down or was made again, and every operation between them succeeded while the stranger was there.
 """
 
@@ -31,19 +31,19 @@ from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import Pausing
 from laila.lab.threads import in_threads
 from laila.selfcheck.commands import command
-from laila.selfcheck.link_monitor import EVERY, Observation
+from laila.selfcheck.link_monitor import POLL_INTERVAL, Observation
 from laila.selfcheck.nodes import laila_node
 from laila.selfcheck.session import LailaSession
 
 LINK_ERRORS = frozenset({"PeerLost", "Unreachable", "UnknownPeer"})
 """The errors with which a call to a node that is down may end."""
-AFTERMATH = 1.0
+GRACE_AFTER_HEALING = 1.0
 """Seconds after healing in which a call may still fail: a proxy may hold the old link an instant longer."""
-_LOOKING = 2 * EVERY + 0.5
-"""Seconds that measuring adds to the configured time: two looks, and a busy machine."""
+_MEASURING_MARGIN = 2 * POLL_INTERVAL + 0.5
+"""Seconds that measuring adds to the configured time: two polls, and a busy machine."""
 _BATCH = 500
-_SHOWN = 5
-"""The most lost entries that are listed; the history has all of them."""
+_MAX_LISTED = 5
+"""The maximum number of lost entries that are listed; the history has all of them."""
 
 
 @dataclass(slots=True)
@@ -57,7 +57,7 @@ class Load:
     session: LailaSession
     pool: str = ""
     """Empty: the first pool of each node."""
-    rest: float = 0.0
+    pause: float = 0.0
     """Seconds between a worker's rounds."""
     done: list[Op] = field(default_factory=list)
     unsent: list[str] = field(default_factory=list)
@@ -91,7 +91,7 @@ class Load:
         """One write, then one read of something that was acknowledged before, again and again."""
         rng = random.Random(f"{client} {number}")  # noqa: S311  repeatable on purpose
         mine: list[Op] = []
-        while not self._over.wait(self.rest):
+        while not self._over.wait(self.pause):
             value = {"kind": "small", "seed": rng.randrange(1 << 48)}
             entry = {"nickname": f"load-{client}-{number}-{value['seed']}", "value": value}
             written = self._do(client, rng.choice(owners), "memorize", entries=[entry])
@@ -102,13 +102,13 @@ class Load:
             if not (written.ok and read.ok):
                 time.sleep(0.05)  # its node is down: try again, but do not use all of the CPU
 
-    def _do(self, client: str, target: str, op: str, known: Op | None = None, **words: Any) -> Op:
+    def _do(self, client: str, target: str, op: str, known: Op | None = None, **fields: Any) -> Op:
         pool = self.pool or laila_node(self.session.topology, target).pools[0].name
-        ended = self.session.op(client, op, at=target, pool=pool, phase=self.phase, **words)
+        ended = self.session.op(client, op, at=target, pool=pool, phase=self.phase, **fields)
         got = ended.result["prints"][0] if ended.ok else None
         key = known.key if known else ended.result["ids"][0] if ended.ok else ""
         if op == "memorize" and ended.executed == "no":
-            self.unsent.append(nickname_id(words["entries"][0]["nickname"]))
+            self.unsent.append(nickname_id(fields["entries"][0]["nickname"]))
         outcome = OK if ended.ok else FAIL
         value = known.value if known else got
         start, end = (moment - self.session.history.began for moment in (ended.started, ended.ended))
@@ -129,7 +129,7 @@ class Moments:
 
 
 def kill_and_heal(session: LailaSession) -> str:
-    """Workers beside the surviving nodes work on the victim's durable pool through their own node. An entry is written
+    """Workers on the surviving nodes work on the victim's durable pool through their own node. An entry is written
     once, so a read of its id returns either the written value or a wrong one.
     """
     victim = session.rng.choice(session.names)
@@ -206,7 +206,7 @@ def _loss_seen(
     session: LailaSession, victim: str, survivors: Sequence[str], killing: float
 ) -> dict[str, float]:
     """Seconds until each survivor itself listed the victim as gone."""
-    allowed = session.topology.dead_after + _LOOKING
+    allowed = session.topology.dead_after + _MEASURING_MARGIN
 
     def unaware() -> list[str]:
         return [f"{name} still lists {victim}" for name in survivors if session.links.up(name, victim)]
@@ -258,7 +258,7 @@ def _judge_executed(session: LailaSession, load: Load, victim: str, calls: Mappi
         exists = session.must(victim, "exists", ids=ids, pool="durable")["exists"]
         there = [one for one, yes in zip(ids, exists, strict=True) if yes]
         wrong += [f"the write of {one} ended with executed='no', and {victim} has it" for one in there]
-    session.fail_on(wrong[:_SHOWN], f"PeerLost.executed was wrong for {len(wrong)} calls")
+    session.fail_on(wrong[:_MAX_LISTED], f"PeerLost.executed was wrong for {len(wrong)} calls")
     if "maybe" not in calls and not unsupported_reason(session.driver, Pausing):
         raise LabError(
             f"no call could be sent to {victim} just before its death; the machine may be too busy"
@@ -266,7 +266,7 @@ def _judge_executed(session: LailaSession, load: Load, victim: str, calls: Mappi
 
 
 def find_fault(op: Op, victim: str, moments: Moments) -> str:
-    """Return the fault in one outcome; empty when there is none."""
+    """Describe what is wrong with an outcome; empty if nothing is."""
     error = op.error.partition(":")[0]
     if op.ok and op.result != op.value:
         return "a wrong value"
@@ -281,7 +281,7 @@ def find_fault(op: Op, victim: str, moments: Moments) -> str:
         return "an answer for a dead node" if dead_all_along else ""
     if op.end < moments.killing:
         return "a failure before the kill"
-    if op.start > moments.healed + AFTERMATH:
+    if op.start > moments.healed + GRACE_AFTER_HEALING:
         return "a failure after healing"
     if op.start < moments.dead:
         return "" if error == "PeerLost" else "a call in flight that did not end with PeerLost"
@@ -289,7 +289,7 @@ def find_fault(op: Op, victim: str, moments: Moments) -> str:
 
 
 def nothing_is_lost(session: LailaSession) -> str:
-    """Read every acknowledged entry on the node that was killed, with a client beside it."""
+    """Read every acknowledged entry on the node that was killed, with a client on it."""
     victim = session.victim
     if victim not in session.clients:
         raise LabError("no node was killed and started again, so there are no writes to look for")
@@ -307,10 +307,10 @@ def nothing_is_lost(session: LailaSession) -> str:
         session.set_status(f"{begin + len(part)} of {len(ids)} entries compared")
     session.findings |= {"acknowledged": len(ids), "lost": len(lost)}
     if lost:
-        more = [f"and {len(lost) - _SHOWN} more"] if len(lost) > _SHOWN else []
+        more = [f"and {len(lost) - _MAX_LISTED} more"] if len(lost) > _MAX_LISTED else []
         session.history.event("bad", f"{len(lost)} acknowledged writes are not on {victim}", node=victim)
         why = f"{len(lost)} of {len(ids)} acknowledged durable writes are lost or changed"
-        session.fail(why, [*lost[:_SHOWN], *more])
+        session.fail(why, [*lost[:_MAX_LISTED], *more])
     if len(ids) < session.thresholds.least_writes:
         raise LabError(f"only {len(ids)} durable writes were acknowledged: too few to judge")
     return f"all {len(ids)} acknowledged durable writes are on {victim}, byte for byte"
@@ -318,8 +318,8 @@ def nothing_is_lost(session: LailaSession) -> str:
 
 # -- a node with another secret
 
-_COUNTED_WITHIN = 60.0
-_CALM = 2.0
+_REFUSAL_TIMEOUT = 60.0
+_STABLE_AFTER = 2.0
 """Seconds without a change after which links count as settled."""
 
 
@@ -327,14 +327,14 @@ def stranger_is_refused(session: LailaSession) -> str:
     name = session.stranger
     links_before = _settled(session)
     refused_before = {node: refusals(session, node) for node in session.names}
-    load = Load(session, rest=0.02)
+    load = Load(session, pause=0.02)
     session.driver.start(name)
     session.history.event("up", f"{name} started, with another secret", node=name)
     with load.work([(node, [other for other in session.names if other != node]) for node in session.names]):
         try:
             session.join(name)
             times = _wait_until_counted(session, name, refused_before)
-            _knock(session, name)
+            _dial_with_wrong_secret(session, name)
             time.sleep(session.thresholds.stranger_stays)
             _nobody_listed(session, name)
         finally:
@@ -352,12 +352,16 @@ def _settled(session: LailaSession) -> dict[tuple[str, str], Observation]:
     """
 
     def links() -> dict[tuple[str, str], Observation]:
-        return {link: sight for link, sight in session.links.matrix().items() if link[1] in session.names}
+        return {
+            link: observation
+            for link, observation in session.links.matrix().items()
+            if link[1] in session.names
+        }
 
-    def calm() -> bool:
-        return all(time.monotonic() - sight.seen > _CALM for sight in links().values())
+    def stable() -> bool:
+        return all(time.monotonic() - observation.seen > _STABLE_AFTER for observation in links().values())
 
-    wait_until(calm, session.thresholds.ready_within, interval=0.02, what="links that stay as they are")
+    wait_until(stable, session.thresholds.ready_within, interval=0.02, what="the links to become stable")
     return links()
 
 
@@ -382,26 +386,28 @@ def _wait_until_counted(session: LailaSession, name: str, before: dict[str, floa
         session.set_status(f"refused by {sum(map(bool, counted.values()))} of {len(counted)} nodes")
         return [f"{node} counted no refusal" for node, count in counted.items() if not count]
 
-    late = wait_until(silent, _COUNTED_WITHIN, interval=0.2, done=operator.not_)
-    session.fail_on(late, f"within {_COUNTED_WITHIN:g} s, not every node refused the stranger")
+    late = wait_until(silent, _REFUSAL_TIMEOUT, interval=0.2, done=operator.not_)
+    session.fail_on(late, f"within {_REFUSAL_TIMEOUT:g} s, not every node refused the stranger")
     return sum(counted.values())
 
 
-def _knock(session: LailaSession, name: str) -> None:
-    """Connect a client beside the stranger, with its secret, to each node; each must refuse it with the right error."""
+def _dial_with_wrong_secret(session: LailaSession, name: str) -> None:
+    """Connect a client on the stranger, with its secret, to each node; each must refuse it with the right error."""
     wrong = []
     for node in session.names:
         argv = command("node", connect=session.driver.peer_address(node, seen_from=name))
         try:
-            left = session.driver.exec(name, argv, timeout=20)
+            output = session.driver.exec(name, argv, timeout=20)
         except DeadlineExceeded as error:
             wrong.append(f"{node}: {error}")
             continue
-        words = left.stderr.decode("utf-8", "replace").strip().splitlines()
-        if left.code == 0:
+        lines = output.stderr.decode("utf-8", "replace").strip().splitlines()
+        if output.code == 0:
             wrong.append(f"{node} accepted a client with the wrong secret")
-        elif not words or "AuthenticationFailed" not in words[-1]:
-            wrong.append(f"{node}: no AuthenticationFailed, but {words[-1:] or 'nothing'} (exit {left.code})")
+        elif not lines or "AuthenticationFailed" not in lines[-1]:
+            wrong.append(
+                f"{node}: no AuthenticationFailed, but {lines[-1:] or 'nothing'} (exit {output.code})"
+            )
     session.fail_on(wrong, "a client with the wrong secret was not refused as it should be")
 
 
@@ -426,4 +432,4 @@ def _undisturbed(session: LailaSession, before: Mapping[tuple[str, str], object]
     wrong += [f"an operation failed: {done}" for done in work if not done.ok or done.result != done.value][:5]
     session.fail_on(wrong, "the stranger disturbed the others")
     if len(work) < len(before):
-        session.fail(f"only {len(work)} operations were done beside the stranger")
+        session.fail(f"only {len(work)} operations were done on the stranger")

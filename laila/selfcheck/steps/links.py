@@ -32,15 +32,15 @@ def both_ends_list(session: LailaSession) -> str:
     wrong, views = [], 0
     for name in session.names:
         expected = sorted(set(session.names) - {name})
-        witnesses = {"itself": session.must(name, "peers")["peers"]}
-        witnesses["its status page"] = session.must(name, "status")["status"]["peers"]
+        views_of_node = {"itself": session.must(name, "peers")["peers"]}
+        views_of_node["its status page"] = session.must(name, "status")["status"]["peers"]
         for other in expected:
-            witnesses[f"asked through {other}"] = session.must(other, "peers", at=name)["peers"]
-        for witness, found in witnesses.items():
+            views_of_node[f"asked through {other}"] = session.must(other, "peers", at=name)["peers"]
+        for source, found in views_of_node.items():
             views += 1
             listed = sorted(str(item.get("peer_name")) for item in found if item.get("state") == "up")
             if listed != expected:
-                wrong.append(f"{name}, by {witness}, lists {listed or 'nobody'} instead of {expected}")
+                wrong.append(f"{name}, by {source}, lists {listed or 'nobody'} instead of {expected}")
     session.fail_on(wrong, f"{len(wrong)} of {views} views are wrong")
     return f"{views} views agree: the node's own, its status page's, and through every other node"
 
@@ -52,9 +52,9 @@ def no_node_crashed_inside(session: LailaSession) -> str:
     """Search all log lines of all nodes for crashes."""
     found, lines = [], 0
     for name in (*session.names, session.stranger):
-        said = session.driver.logs(name).decode("utf-8", "replace").splitlines()
-        lines += len(said)
-        crashes = [line for line in said if CRASH.search(line)]
+        log = session.driver.logs(name).decode("utf-8", "replace").splitlines()
+        lines += len(log)
+        crashes = [line for line in log if CRASH.search(line)]
         if crashes:
             found.append(f"{name}, {len(crashes)} times; the first: {_brief(crashes[0])}")
             session.history.event("bad", f"{name} logged a crash", node=name)
@@ -102,7 +102,7 @@ def _one_direction(
 ) -> None:
     """`owner` stores; `worker` reads, replaces and forgets through its own node; `owner` sees each change."""
     thresholds, who = session.thresholds, f"{worker} on {owner}, {what} in {pool}"
-    words: dict[str, Any] = {
+    fields: dict[str, Any] = {
         "pool": pool,
         "timeout": thresholds.array_timeout if what == "array" else thresholds.op_timeout,
     }
@@ -111,7 +111,7 @@ def _one_direction(
     def store(client: str, made: Described) -> dict[str, Any]:
         names = [f"{worker}-{owner}-{pool}-{what}-{number}" for number in range(len(made))]
         entries = [{"nickname": name, "value": value} for name, value in zip(names, made, strict=True)]
-        return session.must(client, "memorize", at=owner, entries=entries, **words)
+        return session.must(client, "memorize", at=owner, entries=entries, **fields)
 
     def compare(message: str, expected: Sequence[str], got: Sequence[str]) -> None:
         wrong = [label for label, *prints in zip(labels, expected, got, strict=False) if len({*prints}) > 1]
@@ -120,20 +120,20 @@ def _one_direction(
 
     stored = store(owner, described)
     ids = stored["ids"]
-    got = session.must(worker, "remember", at=owner, ids=ids, **words)
+    got = session.must(worker, "remember", at=owner, ids=ids, **fields)
     compare(f"remembered other values than {owner} stored", stored["prints"], got["prints"])
 
     replaced = store(worker, [_other(value) for value in described])
-    seen = session.must(owner, "remember", ids=replaced["ids"], **words)
+    seen = session.must(owner, "remember", ids=replaced["ids"], **fields)
     if replaced["ids"] != ids:
         session.fail(f"{who}: the same nicknames have other ids on the other node")
     compare(f"{owner} does not see {worker}'s replacements", replaced["prints"], seen["prints"])
 
-    session.must(worker, "forget", at=owner, ids=ids, **words)
-    left = session.must(owner, "exists", ids=ids, **words)["exists"]
+    session.must(worker, "forget", at=owner, ids=ids, **fields)
+    left = session.must(owner, "exists", ids=ids, **fields)["exists"]
     there = [label for label, yes in zip(labels, left, strict=True) if yes]
     session.fail_on(there, f"{who}: still there after forget")
-    after = session.op(worker, "remember", at=owner, ids=ids[:1], **words)
+    after = session.op(worker, "remember", at=owner, ids=ids[:1], **fields)
     if after.error != "EntryNotFound":
         session.fail(f"{who}: remember after forget gave {after} instead of EntryNotFound")
 

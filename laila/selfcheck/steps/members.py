@@ -24,19 +24,19 @@ from laila.lab.threads import in_threads
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.steps import replicas
 
-_REST = 0.02
+_PAUSE = 0.02
 """Seconds between two operations of a client."""
 _CATCH_UP = "bringing every name"
-"""The beginning of the text with which a change announces that it brings the next members up to date."""
+"""The beginning of the message with which a change announces that it brings the next members up to date."""
 _ATTEMPTS = 20
-"""The most removals of a member. Nodes repair their replicas every 4 s, and may do so before the change does."""
+"""The maximum number of removals of a member. Nodes repair their replicas every 4 s, and may get there first."""
 
 Steps = list[tuple[str, bool]]
-"""The texts of a change's steps, and whether the replica had a name at each."""
+"""The messages of a change's steps, and whether the replica had a name at each."""
 
 
 class _Load:
-    """A client beside each node writes and reads one name of the store. These are the programs of the trial."""
+    """A client on each node writes and reads one name of the store. These are the programs of the trial."""
 
     def __init__(self, session: LailaSession) -> None:
         self.session, self.key = session, f"{session.context.step}-load-{session.rng.getrandbits(32):08x}"
@@ -47,13 +47,15 @@ class _Load:
         session, program = self.session, self.session.programs.at(node, "replicas")
         for turn in itertools.count():
             op, value = ("read", None) if turn % 3 else ("write", f"{node}.{turn}")
-            told = session.op(program, op, key=self.key, value=value, timeout=replicas.op_limit(session))
-            outcome = OK if told.ok else FAIL if op == "read" else UNKNOWN
-            start, end = (moment - session.history.began for moment in (told.started, told.ended))
+            response = session.op(
+                program, op, key=self.key, value=value, timeout=replicas.op_timeout(session)
+            )
+            outcome = OK if response.ok else FAIL if op == "read" else UNKNOWN
+            start, end = (moment - session.history.began for moment in (response.started, response.ended))
             times = start, math.inf if outcome == UNKNOWN else end
-            result, error = told.result.get("value"), "" if told.ok else str(told)
+            result, error = response.result.get("value"), "" if response.ok else str(response)
             self.done.append(Op(program.name, node, op, self.key, value, result, *times, outcome, error))
-            if self.over.wait(_REST):
+            if self.over.wait(_PAUSE):
                 return
 
     def served(self, when: str) -> None:
@@ -66,9 +68,7 @@ class _Load:
             errors = {op.node: f": {op.error}" for op in ops if op.error}
             wanted = itertools.product(self.session.names, ("write", "read"))
             return [
-                f"no {op} beside {node}{errors.get(node, '')}"
-                for node, op in wanted
-                if (node, op) not in good
+                f"no {op} on {node}{errors.get(node, '')}" for node, op in wanted if (node, op) not in good
             ]
 
         self.session.fail_on(
@@ -118,7 +118,9 @@ def change_under_load(session: LailaSession) -> str:
                 name = replicas.missed(session, writer, behind)
                 if not attempt:  # later attempts do not stop, so that nodes have less time to repair
                     change("remove", leaving, stop=_CATCH_UP)
-                    late = session.op(writer, "write", key=f"{name}-late", timeout=replicas.op_limit(session))
+                    late = session.op(
+                        writer, "write", key=f"{name}-late", timeout=replicas.op_timeout(session)
+                    )
                     if late.error != "QuorumLost":
                         wrong.append(f"halfway, a save without {behind} gave {late} instead of QuorumLost")
                     load.served("during the change")
@@ -143,19 +145,21 @@ def change_under_load(session: LailaSession) -> str:
     )
 
 
-def _change(session: LailaSession, beside: str, how: str, node: str, **words: str) -> Steps:
-    """Let the program beside a node change the members. Return its steps."""
-    program, timeout = replicas.store_at(session, beside), session.thresholds.converge_within
-    told = session.must(program, "change", how=how, at=replicas.replica_at(node), timeout=timeout, **words)
-    steps: Steps = told["steps"]
+def _change(session: LailaSession, host: str, how: str, node: str, **fields: str) -> Steps:
+    """Let the program on a node change the members. Return its steps."""
+    program, timeout = replicas.store_at(session, host), session.thresholds.converge_within
+    response = session.must(
+        program, "change", how=how, at=replicas.replica_at(node), timeout=timeout, **fields
+    )
+    steps: Steps = response["steps"]
     session.history.event("note", steps[-1][0], node=node)
     return steps
 
 
 def _around_catch_up(steps: Steps) -> tuple[bool, bool]:
     """Return whether the replica had the name before the change brought it up to date, and just after."""
-    for (said, before), (_, after) in itertools.pairwise(steps):
-        if said.startswith(_CATCH_UP):
+    for (message, before), (_, after) in itertools.pairwise(steps):
+        if message.startswith(_CATCH_UP):
             return before, after
     raise LabError(f"the change had no step {_CATCH_UP!r}, so it could not be stopped there")
 
@@ -171,31 +175,31 @@ def exchange_under_load(session: LailaSession) -> str:
     """
     nodes = session.rng.sample(session.names, len(session.names))
     behind, victim = nodes[0], nodes[len(nodes) // 2]
-    beside, wrong, asked, over = replicas.store_at(session, victim), set(), [], threading.Event()
+    program, wrong, asked, over = replicas.store_at(session, victim), set(), [], threading.Event()
     everywhere = set.intersection(*map(set, replicas.digests_of_all(session).values()))
     with _under_load(session) as load, replicas.two_quorums(session, nodes) as (writer, reader):
-        names = {how: replicas.missed(session, writer, behind) for how in reversed(replicas.HOW)}
+        names = {how: replicas.missed(session, writer, behind) for how in reversed(replicas.LOOKUPS)}
 
         def ask() -> None:
             for how, name in itertools.cycle(names.items()):
-                told = session.op(reader, "find", how=how, key=name, timeout=replicas.op_limit(session))
+                response = session.op(reader, "find", how=how, key=name, timeout=replicas.op_timeout(session))
                 asked.append(how)
-                if not told.result.get("found") and told.error != "QuorumLost":
-                    wrong.add(f"{how} did not find {name}{'' if told.ok else f': {told}'}")
-                if len(asked) >= len(names) and over.wait(_REST):
+                if not response.result.get("found") and response.error != "QuorumLost":
+                    wrong.add(f"{how} did not find {name}{'' if response.ok else f': {response}'}")
+                if len(asked) >= len(names) and over.wait(_PAUSE):
                     return
 
-        session.op(reader, "find", how="exists", key=load.key)  # a program trusts a stamp for a second
-        if not (exchanged := session.op(beside, "exchange")).ok:
+        session.op(reader, "find", how="exists", key=load.key)  # a program trusts an identity for a second
+        if not (exchanged := session.op(program, "exchange")).ok:
             raise LabError(f"the replica of {victim} cannot be replaced by an empty directory: {exchanged}")
         session.history.event(
             "damage", f"{victim}: the replica is replaced by an empty directory", node=victim
         )
         with in_threads({"reader": ask}, over):
-            there = session.must(beside, "rebuilt", timeout=session.thresholds.converge_within)["names"]
+            there = session.must(program, "rebuilt", timeout=session.thresholds.converge_within)["names"]
             seconds = time.monotonic() - exchanged.ended
-        if lacking := sorted({*everywhere, *names.values()} - set(there)):
-            wrong.add(f"the replica counted again while it lacked {len(lacking)} names, such as {lacking[0]}")
+        if missing := sorted({*everywhere, *names.values()} - set(there)):
+            wrong.add(f"the replica counted again while it lacked {len(missing)} names, such as {missing[0]}")
         session.fail_on(sorted(wrong), f"the empty disk of {victim} counted before it was rebuilt")
     return (
         f"{victim} was rebuilt with {len(there)} names in {seconds:.1f} s, during {len(load.done)} linearizable "

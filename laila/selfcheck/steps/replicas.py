@@ -1,8 +1,8 @@
 """Steps on the replicated store: a version that was read stays readable, replicas that missed a save or a forget do not
 change an answer, and damaged replicas are repaired.
 
-Programs that have the store open run beside each node. A step chooses the quorum of an operation by the links of its
-program. The files of the replicas are read directly beside the nodes, without the store.
+Programs that have the store open run on each node. A step chooses the quorum of an operation by the links of its
+program. The files of the replicas are read directly on the nodes, without the store.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ from laila.lab.run.client import ProgramClient
 from laila.selfcheck.nodes import STORE, laila_node
 from laila.selfcheck.session import LailaSession
 
-_LONGEST = 2000
-"""The most characters that a value has in addition to its beginning."""
-_BETWEEN_LOOKS = 0.2
-"""Seconds between two looks at the files, and so the precision of the measured times."""
-_NOTED = 8
-"""The most lines that the history and the report have of one finding."""
+_MAX_PADDING = 2000
+"""The maximum number of characters that pad a value."""
+_POLL_INTERVAL = 0.2
+"""Seconds between two reads of the files, and so the precision of the measured times."""
+_MAX_LINES = 8
+"""The maximum number of lines about one finding in the history and the report."""
 _BY_THEMSELVES = "by themselves"
 _ASIDE = "lab-check-aside"
-"""The directory for older versions during the check, beside the replica."""
+"""The directory for older versions during the check, next to the replica."""
 _ROUNDS = 2
 """How often every node loads every name after the damage."""
 _TURNS = 2
 """How many replicas miss saves and forgets, one after another. A node's own repair may hide one case."""
-HOW = ("exists", "load", "names")
+LOOKUPS = ("exists", "load", "names")
 """The methods of a store that tell whether it has a name. `names` is the last, because it repairs all names."""
 
 Digests = Mapping[str, Mapping[str, str]]
@@ -43,13 +43,13 @@ Digests = Mapping[str, Mapping[str, str]]
 
 
 def store_at(session: LailaSession, node: str, number: int = 0) -> ProgramClient:
-    """Return a program beside the node that has the store open, with links to all nodes."""
+    """Return a program on the node that has the store open, with links to all nodes."""
     return session.programs.at(node, "replicas", number, variant=str(len(session.names)))
 
 
 def _new_value(rng: random.Random, unique: str) -> str:
     """Return a unique value of any length."""
-    return f"{unique} {rng.getrandbits(32):08x} {'x' * rng.randrange(_LONGEST)}"
+    return f"{unique} {rng.getrandbits(32):08x} {'x' * rng.randrange(_MAX_PADDING)}"
 
 
 def digests_of_all(session: LailaSession) -> Digests:
@@ -62,7 +62,7 @@ def _settle(
 ) -> tuple[float, str]:
     """Wait until all nodes have the `wanted` digests; after `within` seconds, request one explicit scrub and repair.
 
-    Returns the seconds that it took, and a text that says how it was done. Fails when the repair was not enough.
+    Returns the seconds that it took, and a phrase that says how it happened. Fails when the repair was not enough.
     """
     within = within or session.thresholds.converge_within
     began = time.monotonic()
@@ -76,17 +76,17 @@ def _settle(
             if name not in there or there[name] != wanted(found).get(name)
         ]
 
-    if not (late := wait_until(missing, within, interval=_BETWEEN_LOOKS, done=operator.not_)):
+    if not (late := wait_until(missing, within, interval=_POLL_INTERVAL, done=operator.not_)):
         return time.monotonic() - began, _BY_THEMSELVES
     session.set_status(f"{what}: {len(late)} are missing after {within:g} s; requesting a scrub and a repair")
-    for line in late[:_NOTED]:
+    for line in late[:_MAX_LINES]:
         session.history.event("note", f"{what}: not within {within:g} s by themselves: {line}")
     session.must(store_at(session, session.names[0]), "repair", timeout=2 * session.thresholds.file_timeout)
     still = wait_until(
-        missing, session.thresholds.converge_within, interval=_BETWEEN_LOOKS, done=operator.not_
+        missing, session.thresholds.converge_within, interval=_POLL_INTERVAL, done=operator.not_
     )
     session.fail_on(
-        still[:_NOTED], f"{what}: not within {within:g} s, and not by an explicit scrub and repair either"
+        still[:_MAX_LINES], f"{what}: not within {within:g} s, and not by an explicit scrub and repair either"
     )
     return (
         time.monotonic() - began,
@@ -106,7 +106,7 @@ def has(session: LailaSession, node: str, name: str) -> bool:
 
 @contextmanager
 def reaching(session: LailaSession, node: str, nodes: Sequence[str]) -> Iterator[ProgramClient]:
-    """Yield the program beside a node, with links only to these nodes during the block."""
+    """Yield the program on a node, with links only to these nodes during the block."""
     program, within = store_at(session, node), session.thresholds.ready_within
     try:
         session.must(program, "reach", nodes=list(nodes), timeout=within)
@@ -121,10 +121,10 @@ def two_quorums(session: LailaSession, nodes: Sequence[str]) -> Iterator[tuple[P
 
     The first node misses the writer's work. The middle one is in both quorums, and its program reaches all nodes.
     """
-    most = len(nodes) // 2 + 1
+    majority = len(nodes) // 2 + 1
     with (
-        reaching(session, nodes[-1], nodes[-most:]) as writer,
-        reaching(session, nodes[0], nodes[:most]) as reader,
+        reaching(session, nodes[-1], nodes[-majority:]) as writer,
+        reaching(session, nodes[0], nodes[:majority]) as reader,
     ):
         yield writer, reader
 
@@ -139,23 +139,25 @@ def missed(session: LailaSession, writer: ProgramClient, node: str, *, forget: b
     while time.monotonic() < deadline:
         name = f"{'forgotten' if forget else 'saved'}-without-{node}-{session.rng.getrandbits(32):08x}"
         first = store_at(session, node) if forget else writer
-        session.must(first, "write", key=name, value=name, timeout=op_limit(session))
+        session.must(first, "write", key=name, value=name, timeout=op_timeout(session))
         if forget:
             if not wait_until(partial(has, session, node, name), within, interval=0.02):
                 session.fail(
                     f"{node} did not get {name} within {within:g} s, though its writer has a link to it"
                 )
-            session.must(writer, "forget", key=name, timeout=op_limit(session))
+            session.must(writer, "forget", key=name, timeout=op_timeout(session))
         if has(session, node, name) == forget:
             return name
     raise LabError(f"for {within:g} s, {node} got every change of a writer without a link to it")
 
 
-def _finds(session: LailaSession, reader: ProgramClient, how: str, name: str, **words: str) -> bool:
-    return bool(session.must(reader, "find", how=how, key=name, timeout=op_limit(session), **words)["found"])
+def _finds(session: LailaSession, reader: ProgramClient, how: str, name: str, **fields: str) -> bool:
+    return bool(
+        session.must(reader, "find", how=how, key=name, timeout=op_timeout(session), **fields)["found"]
+    )
 
 
-def op_limit(session: LailaSession) -> float:
+def op_timeout(session: LailaSession) -> float:
     """Return the seconds that one operation on the store may take."""
     return session.thresholds.replica_timeout + session.thresholds.op_timeout
 
@@ -172,7 +174,7 @@ def what_was_read_stays(session: LailaSession) -> str:
     wrong: list[str] = []
     session.each(lambda node: store_at(session, node))
     for node in session.names:
-        session.set_status(f"a writer dies beside {node}; later reads must not go back")
+        session.set_status(f"a writer dies on {node}; later reads must not go back")
         others = [other for other in session.names if other != node]
         with reaching(session, others[0], others) as later:
             wrong += _left_by_a_writer(session, node, later)
@@ -180,21 +182,21 @@ def what_was_read_stays(session: LailaSession) -> str:
         session.history.event("bad", wrong[0])
         session.fail(f"{len(wrong)} reads gave an older version than an earlier read", wrong)
     return (
-        f"{len(session.names) * len(HOW)} versions that a dying writer left on one replica were read by "
-        f"{', '.join(HOW)}, and then found without that replica"
+        f"{len(session.names) * len(LOOKUPS)} versions that a dying writer left on one replica were read by "
+        f"{', '.join(LOOKUPS)}, and then found without that replica"
     )
 
 
 def _left_by_a_writer(session: LailaSession, node: str, later: ProgramClient) -> list[str]:
-    """Leave versions on this node alone, read each, and read it with the `later` program; return the faults."""
-    names, reader = {how: f"{how}-once-{node}" for how in HOW}, store_at(session, node)
+    """Leave versions on this node alone, read each, and read it with the `later` program; return the violations."""
+    names, reader = {how: f"{how}-once-{node}" for how in LOOKUPS}, store_at(session, node)
     old, new = (_new_value(session.rng, which) for which in ("old", "new"))
-    session.must(reader, "write", key=names["load"], value=old, timeout=op_limit(session))
+    session.must(reader, "write", key=names["load"], value=old, timeout=op_timeout(session))
     writer = store_at(session, node, 1)
     end = session.op(writer, "write_and_die", keys=[*names.values()], value=new, at=replica_at(node))
     session.programs.dismiss(writer)
     if end.ok or end.error != "ClientGone":
-        raise LabError(f"the writer beside {node} should have died during its save, but answered: {end}")
+        raise LabError(f"the writer on {node} should have died during its save, but answered: {end}")
     wrong, within = [], session.thresholds.heal_within
     for how, name in names.items():
         if not wait_until(partial(_finds, session, reader, how, name, value=new), within, interval=0.02):
@@ -221,7 +223,7 @@ def missed_changes_count(session: LailaSession) -> str:
         behind = nodes[0]
         session.set_status(f"{behind} misses saves and forgets")
         with two_quorums(session, nodes) as (writer, reader):
-            for how, forget in itertools.product(HOW, (False, True)):
+            for how, forget in itertools.product(LOOKUPS, (False, True)):
                 name = missed(session, writer, behind, forget=forget)
                 if _finds(session, reader, how, name) == forget:
                     wrong.append(f"{how} {'found' if forget else 'did not find'} {name}")
@@ -236,17 +238,17 @@ def missed_changes_count(session: LailaSession) -> str:
         wrong, f"{len(wrong)} saves or forgets did not count, because one replica had missed them"
     )
     return (
-        f"{_TURNS} replicas missed {len(HOW)} saves and {len(HOW) + 1} forgets each: {', '.join(HOW)} were right "
+        f"{_TURNS} replicas missed {len(LOOKUPS)} saves and {len(LOOKUPS) + 1} forgets each: {', '.join(LOOKUPS)} were right "
         "through quorums with them, and a repair removed the forgotten files"
     )
 
 
 # -- damage
 
-_FLIPPED, _CUT, _REMOVED, _OLD = "hurt-flipped", "hurt-cut", "hurt-removed", "hurt-old"
+_FLIPPED, _TRUNCATED, _REMOVED, _OLD = "hurt-flipped", "hurt-cut", "hurt-removed", "hurt-old"
 _CASES: Mapping[str, str] = {
     _FLIPPED: "a bit of the content flipped",
-    _CUT: "the end cut off",
+    _TRUNCATED: "the end cut off",
     _REMOVED: "the file removed",
     _OLD: "an older version put back",
 }
@@ -261,14 +263,14 @@ def damage_is_repaired(session: LailaSession) -> str:
     scrub and repair. Damaged files must be in quarantine.
     """
     victim = session.rng.choice(session.names)
-    surgeon, spec = session.programs.at(victim, "files"), laila_node(session.topology, victim).replica(STORE)
-    place = "" if spec is None else spec.path.removeprefix("{state}/")
-    good = _save_everywhere(session, victim, surgeon, place)
+    editor, spec = session.programs.at(victim, "files"), laila_node(session.topology, victim).replica(STORE)
+    directory = "" if spec is None else spec.path.removeprefix("{state}/")
+    good = _save_everywhere(session, victim, editor, directory)
     digests = digests_of_all(session)[victim]
     for name, what in _CASES.items():
         session.set_status(f"{victim}: {what}")
-        _hurt(session, surgeon, name, f"{place}/{name}.maif")
-        if session.must(surgeon, "look", path=f"{place}/{name}.maif")["digest"].startswith(digests[name]):
+        _damage(session, editor, name, f"{directory}/{name}.maif")
+        if session.must(editor, "stat", path=f"{directory}/{name}.maif")["digest"].startswith(digests[name]):
             raise LabError(f"{what}, but {victim} still has the good bytes: the damage had no effect")
         session.history.event("damage", f"{victim}: {name}: {what}", node=victim)
     loads, served = _ROUNDS * len(good) * len(session.names), _load_everywhere(session, good)
@@ -278,12 +280,12 @@ def damage_is_repaired(session: LailaSession) -> str:
         session.history.event("bad", served[0], node=victim)
         session.fail(
             f"{len(served)} of {loads} loads did not give the newest version after one replica was damaged",
-            served[:_NOTED],
+            served[:_MAX_LINES],
         )
     what = f"the damaged files of {victim} are repaired"
     seconds, by = _settle(session, lambda found: digests, what, session.thresholds.repair_within)
-    kept = session.must(surgeon, "names", path=f"{place}/.laila/quarantine")["names"]
-    lost = [name for name in (_FLIPPED, _CUT) if not any(file.startswith(f"{name}.") for file in kept)]
+    kept = session.must(editor, "names", path=f"{directory}/.laila/quarantine")["names"]
+    lost = [name for name in (_FLIPPED, _TRUNCATED) if not any(file.startswith(f"{name}.") for file in kept)]
     session.fail_on(
         [f"{name}: {_CASES[name]}" for name in lost],
         f"{len(lost)} damaged files of {victim} were thrown away instead of put into quarantine",
@@ -297,7 +299,7 @@ def damage_is_repaired(session: LailaSession) -> str:
 
 
 def _save_everywhere(
-    session: LailaSession, victim: str, surgeon: ProgramClient, place: str
+    session: LailaSession, victim: str, editor: ProgramClient, directory: str
 ) -> dict[str, str]:
     """Save two versions of each name; the first one is kept aside on the node that will be damaged."""
     values: dict[str, str] = {}
@@ -315,24 +317,24 @@ def _save_everywhere(
         if turn == "older":
             before = digests_of_all(session)[victim]
             for name in _CASES:
-                session.must(surgeon, "copy", path=f"{place}/{name}.maif", to=f"{_ASIDE}/{name}")
+                session.must(editor, "copy", path=f"{directory}/{name}.maif", to=f"{_ASIDE}/{name}")
     return values
 
 
-def _hurt(session: LailaSession, surgeon: ProgramClient, name: str, file: str) -> None:
+def _damage(session: LailaSession, editor: ProgramClient, name: str, file: str) -> None:
     """Damage a file as `_CASES` says."""
     rng = session.rng
-    if name in (_FLIPPED, _CUT):
-        told = session.must(surgeon, "sections", path=file)
-        begin, end = next(marks for what, *marks in told["sections"] if what == "the content")
+    if name in (_FLIPPED, _TRUNCATED):
+        layout = session.must(editor, "sections", path=file)
+        begin, end = next(marks for what, *marks in layout["sections"] if what == "the content")
         if name == _FLIPPED:
-            session.must(surgeon, "flip", path=file, at=rng.randrange(begin, end), bit=rng.randrange(8))
+            session.must(editor, "flip", path=file, at=rng.randrange(begin, end), bit=rng.randrange(8))
         else:
-            session.must(surgeon, "cut", path=file, size=rng.randrange(1, told["size"]))
+            session.must(editor, "cut", path=file, size=rng.randrange(1, layout["size"]))
     elif name == _REMOVED:
-        session.must(surgeon, "remove", path=file)
+        session.must(editor, "remove", path=file)
     else:
-        session.must(surgeon, "copy", path=f"{_ASIDE}/{name}", to=file)
+        session.must(editor, "copy", path=f"{_ASIDE}/{name}", to=file)
 
 
 def _load_everywhere(session: LailaSession, good: Mapping[str, str]) -> list[str]:

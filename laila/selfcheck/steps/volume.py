@@ -1,7 +1,7 @@
-"""Steps on the shared volume: do its locks exclude, and does it serve only good versions, also when it is full,
+"""Steps on the shared volume: do its locks exclude, and does it serve only good versions, even when it is full,
 read-only or damaged?
 
-The check of the volume is the same as `laila volume check`, with programs beside the nodes. After SAFE the check
+The check of the volume is the same as `laila volume check`, with programs on the nodes. After SAFE the check
 continues, UNSAFE is a failure of the named volume, and UNKNOWN gives no verdict. The verdict is saved on the volume,
 where the stores of this check find it: on an UNSAFE volume they must refuse to work.
 """
@@ -30,9 +30,9 @@ from laila.volumecheck.verdict import BAD, SAFE, UNKNOWN
 
 STORE = "lab-check/store"
 """The directory of the checks' store on the volume."""
-HOW = ("load", "load_cached")
+LOADS = ("load", "load_cached")
 WRITER, READER = 0, 1
-"""The numbers of programs beside a node. Damage is done by writers."""
+"""The numbers of programs on a node. Damage is done by writers."""
 _VERSIONS = 3
 _FULL = ("ENOSPC", "EDQUOT")
 """The errors of a full volume."""
@@ -44,7 +44,7 @@ _CORRUPT = ("ArtifactCorrupt", "NotAnArtifact", "UnsupportedVersion")
 
 
 def _files(session: LailaSession, node: str, number: int = WRITER, volume: str = "") -> ProgramClient:
-    """Return a program beside the node that works on a volume, by default the shared one."""
+    """Return a program on the node that works on a volume, by default the shared one."""
     return session.programs.at(node, "files", number, volume or session.volume.name)
 
 
@@ -53,16 +53,16 @@ def _mounted_by_all(session: LailaSession) -> list[VolumeSpec]:
 
 
 class ProgramNode(NodeLink):
-    """A program beside a node that carries out the steps of a volume check."""
+    """A program on a node that carries out the steps of a volume check."""
 
     def __init__(self, session: LailaSession, node: str) -> None:
         self.name = node
         self.path = session.driver.files.volume_path(node, session.volume.name)
-        self._context, self._program = session, _files(session, node)
+        self._session, self._program = session, _files(session, node)
 
     def ask(self, step: dict[str, Any], timeout: float) -> dict[str, Any]:
         name = str(step.get("do"))
-        outcome = self._context.op(self._program, "probe", timeout=timeout, name=name, step=step)
+        outcome = self._session.op(self._program, "probe", timeout=timeout, name=name, step=step)
         if outcome.ok:
             return outcome.result
         if outcome.error == "ClientGone":
@@ -96,7 +96,7 @@ def locks_exclude(session: LailaSession) -> str:
 
 
 def _store_refuses(session: LailaSession, node: str) -> str:
-    """Return a text that says whether a store on this node refuses the volume."""
+    """Return a sentence that says whether a store on this node refuses the volume."""
     outcome = session.op(_files(session, node), "create", store="lab-check/refused", name="refused", seed=0)
     if outcome.error == "UnsafeVolume":
         return f"a store on {node} refuses to work there, as it should: UnsafeVolume"
@@ -116,7 +116,7 @@ class _Artifact:
     volume: str = ""
 
     def readers(self) -> list[ProgramClient]:
-        """Return the reader beside each node; missing ones start in parallel."""
+        """Return the reader on each node; missing ones start in parallel."""
         return [*self.session.each(lambda node: _files(self.session, node, READER, self.volume)).values()]
 
     def create(self, program: ProgramClient) -> str:
@@ -126,13 +126,13 @@ class _Artifact:
 
     def refused(self, right: Callable[[Outcome], bool]) -> tuple[str, list[str]]:
         """Try to create with every reader. Returns the errors, and the outcomes that are not `right`."""
-        told, wrong = set(), []
+        errors, wrong = set(), []
         for program in self.readers():
             outcome = self._op(program, "create", seed=self.session.rng.randrange(1 << 40))
-            told.add(f"{outcome.error} {outcome.reason}".strip())
+            errors.add(f"{outcome.error} {outcome.reason}".strip())
             if not right(outcome):
                 wrong.append(f"create by {program.name} gave {outcome}")
-        return ", ".join(sorted(told)), wrong
+        return ", ".join(sorted(errors)), wrong
 
     def load(self, how: str) -> dict[str, Outcome]:
         """Load on every node in parallel."""
@@ -143,14 +143,14 @@ class _Artifact:
         """Load on every node, with and without the cache. Returns the results that are not this version."""
         return [
             f"{how} on {node} gave {'another version' if got.ok else got}"
-            for how in HOW
+            for how in LOADS
             for node, got in self.load(how).items()
             if got.result.get("print") != expected
         ]
 
-    def _op(self, program: ProgramClient, op: str, **words: Any) -> Outcome:
+    def _op(self, program: ProgramClient, op: str, **fields: Any) -> Outcome:
         timeout = self.session.thresholds.file_timeout
-        return self.session.op(program, op, timeout=timeout, store=self.store, name=self.name, **words)
+        return self.session.op(program, op, timeout=timeout, store=self.store, name=self.name, **fields)
 
 
 # -- a full volume
@@ -166,8 +166,8 @@ def full_loses_nothing(session: LailaSession) -> str:
     spec = next((one for one in _mounted_by_all(session) if one.size_mib), None)
     if spec is None:
         raise SkipStep("the topology has no volume with a size limit")
-    if hindrance := session.driver.files.volume_caveat(spec.name):
-        raise SkipStep(f"no volume of {spec.size_mib} MiB can be made here: {hindrance}")
+    if caveat := session.driver.files.volume_caveat(spec.name):
+        raise SkipStep(f"no volume of {spec.size_mib} MiB can be made here: {caveat}")
     kept = _Artifact(session, "kept", "store", spec.name)
     programs, missed = kept.readers(), "not every node loads the last acknowledged version"
     first = kept.create(programs[0])
@@ -218,7 +218,7 @@ def readers_read_and_change_nothing(session: LailaSession) -> str:
     ]:
         why = driver.files.volume_caveat(spec.name)
         raise SkipStep(f"{', '.join(writable)} can write: no read-only mount can be made here: {why}")
-    loads, wrong, expected = _VERSIONS * len(HOW) * len(session.names), [], ""
+    loads, wrong, expected = _VERSIONS * len(LOADS) * len(session.names), [], ""
     for turn in range(_VERSIONS):
         expected = artifact.create(_files(session, session.names[turn % len(session.names)]))
         wrong += read_only.not_loaded(expected)
@@ -226,13 +226,13 @@ def readers_read_and_change_nothing(session: LailaSession) -> str:
         wrong, f"{len(wrong)} of {loads} loads through read-only mounts did not give the newest version"
     )
     right = ("StorageError", "LockUnavailable")
-    told, wrong = read_only.refused(lambda outcome: outcome.error in right)
+    errors, wrong = read_only.refused(lambda outcome: outcome.error in right)
     wrong += [f"afterwards {line}" for line in artifact.not_loaded(expected)]
     session.fail_on(wrong, "a reader on a read-only mount could publish, or got the wrong error")
     session.programs.dismiss(*readers)
     return (
         f"{len(readers)} readers on a read-only mount (a plain write there: EROFS) made {loads} loads, each of the "
-        f"version just created elsewhere; publishing there was refused ({told})"
+        f"version just created elsewhere; publishing there was refused ({errors})"
     )
 
 
@@ -242,18 +242,18 @@ def readers_read_and_change_nothing(session: LailaSession) -> str:
 def removed_artifacts_are_gone(session: LailaSession) -> str:
     """Every node creates and removes one name in turn. After each change all nodes must agree on whether it exists."""
     session.require_safe_volume()
-    artifact, methods = _Artifact(session, "removed"), ("exists", "names", *HOW)
-    readers, wrong, words = artifact.readers(), [], {"store": artifact.store, "name": artifact.name}
+    artifact, methods = _Artifact(session, "removed"), ("exists", "names", *LOADS)
+    readers, wrong, fields = artifact.readers(), [], {"store": artifact.store, "name": artifact.name}
     for node, there in itertools.product(session.names, (True, False)):
         if there:
             artifact.create(_files(session, node))
         else:
-            session.must(_files(session, node), "forget", **words)
+            session.must(_files(session, node), "forget", **fields)
         wrong += [
             f"{how} by {reader.name} {'did not find' if there else 'found'} it after {node} "
             f"{'created' if there else 'removed'} it"
             for reader, how in itertools.product(readers, methods)
-            if session.must(reader, "find", how=how, **words)["found"] != there
+            if session.must(reader, "find", how=how, **fields)["found"] != there
         ]
     session.fail_on(wrong, f"{len(wrong)} answers on whether an artifact exists were wrong")
     return f"each of {len(readers)} nodes created and removed a name; {', '.join(methods)} were right on all nodes"
@@ -267,7 +267,7 @@ class _Case(NamedTuple):
 
     what: str
     op: str
-    words: dict[str, Any]
+    fields: dict[str, Any]
     errors: tuple[str, ...]
     cached: tuple[str, ...] = ()
     """More errors that are right for `load_cached`, which reads only the head of a file."""
@@ -276,52 +276,52 @@ class _Case(NamedTuple):
 def damage_is_refused(session: LailaSession) -> str:
     """Every node refuses damaged, forged and old files with the right error, and continues with the good file.
 
-    Every node has first loaded the newest version. Then a program beside one node changes the file, as an accident or
+    Every node has first loaded the newest version. Then a program on one node changes the file, as an accident or
     an attacker would. Every node must see bytes that differ from before: this proves that the damage reached it. `load`
     must end with the right error, and `load_cached` with an error, or with the newest version from its own verified
     copy. After each case the good file is put back, and every node loads it.
     """
     session.require_safe_volume()
     node = session.rng.choice(session.names)
-    surgeon, artifact = _files(session, node), _Artifact(session, _NAME)
+    editor, artifact = _files(session, node), _Artifact(session, _NAME)
     for _ in range(_VERSIONS - 1):
-        artifact.create(surgeon)
-    session.must(surgeon, "copy", path=_FILE, to=f"{_ASIDE}/old")
-    newest = artifact.create(surgeon)
-    good = session.must(surgeon, "copy", path=_FILE, to=f"{_ASIDE}/good")["digest"]
+        artifact.create(editor)
+    session.must(editor, "copy", path=_FILE, to=f"{_ASIDE}/old")
+    newest = artifact.create(editor)
+    good = session.must(editor, "copy", path=_FILE, to=f"{_ASIDE}/good")["digest"]
     session.fail_on(artifact.not_loaded(newest), "a node cannot load the version just created")
     findings: list[str] = []
     done: list[dict[str, Any]] = []
-    cases = _cases(session, surgeon)
+    cases = _cases(session, editor)
     for number, case in enumerate(cases, 1):
         session.set_status(f"{number} of {len(cases)}: {case.what}")
-        session.must(surgeon, case.op, **case.words)
+        session.must(editor, case.op, **case.fields)
         done.append(_one_case(session, case, good, newest, findings))
-        session.must(surgeon, "copy", path=f"{_ASIDE}/good", to=_FILE)
+        session.must(editor, "copy", path=f"{_ASIDE}/good", to=_FILE)
         findings += [f"after the good file was put back: {line}" for line in artifact.not_loaded(newest)]
     session.findings["damage"] = {"cases": done, "wrong": len(findings)}
     session.fail_on(findings, f"{len(findings)} loads of damaged, forged or old files had a wrong outcome")
-    loads = len(cases) * len(session.names) * len(HOW)
+    loads = len(cases) * len(session.names) * len(LOADS)
     return (
-        f"{len(cases)} cases beside {node} (a bit of every section flipped, truncations, unknown signers,"
+        f"{len(cases)} cases on {node} (a bit of every section flipped, truncations, unknown signers,"
         f" another artifact's file, an old version): {loads} loads on {len(session.names)} nodes, none served, "
         "each for the right reason; then all loaded the good file again"
     )
 
 
-def _cases(session: LailaSession, surgeon: ProgramClient) -> list[_Case]:
-    told, found = session.must(surgeon, "sections", path=_FILE), []
-    for section, begin, end in told["sections"]:
-        words = {
+def _cases(session: LailaSession, editor: ProgramClient) -> list[_Case]:
+    layout, found = session.must(editor, "sections", path=_FILE), []
+    for section, begin, end in layout["sections"]:
+        fields = {
             "path": _FILE,
             "at": session.rng.randrange(begin, end),
             "bit": session.rng.randrange(8),
         }
         # In a file's head a damaged lineage looks like a missing one, as in files that are older than lineages.
         cached = ("RolledBack",) if section == "the lineage" else ()
-        what = f"a bit of {section} is flipped (byte {words['at']})"
-        found.append(_Case(what, "flip", words, _CORRUPT, cached))
-    size, (_, block, _) = told["size"], told["sections"][3]
+        what = f"a bit of {section} is flipped (byte {fields['at']})"
+        found.append(_Case(what, "flip", fields, _CORRUPT, cached))
+    size, (_, block, _) = layout["size"], layout["sections"][3]
     for what, left in (
         ("its last byte", size - 1),
         ("half of it", size // 2),
@@ -337,7 +337,7 @@ def _cases(session: LailaSession, surgeon: ProgramClient) -> list[_Case]:
         ("old", "the version before it replaces it", "RolledBack"),
     ):
         if kind != "old":
-            session.must(surgeon, "forge", path=_FILE, to=f"{_ASIDE}/{kind}", kind=kind)
+            session.must(editor, "forge", path=_FILE, to=f"{_ASIDE}/{kind}", kind=kind)
         found.append(_Case(what, "copy", {"path": f"{_ASIDE}/{kind}", "to": _FILE}, (error,)))
     return found
 
@@ -347,28 +347,28 @@ def _one_case(
 ) -> dict[str, Any]:
     """Load the damaged file on every node; return the case for the report, and add what was wrong to `findings`."""
     digests = {
-        node: session.must(_files(session, node), "look", path=_FILE)["digest"] for node in session.names
+        node: session.must(_files(session, node), "stat", path=_FILE)["digest"] for node in session.names
     }
-    if blind := [node for node, digest in digests.items() if digest == good]:
+    if unaffected := [node for node, digest in digests.items() if digest == good]:
         raise LabError(
-            f"{case.what}, but {', '.join(blind)} still read the old bytes: the damage had no effect"
+            f"{case.what}, but {', '.join(unaffected)} still read the old bytes: the damage had no effect"
         )
-    said: dict[str, list[dict[str, Any]]] = {node: [] for node in session.names}
+    outcomes: dict[str, list[dict[str, Any]]] = {node: [] for node in session.names}
     served = 0
-    for how in HOW:
+    for how in LOADS:
         for node, got in _Artifact(session, _NAME).load(how).items():
             cached = how == "load_cached"
             same = got.result.get("print") == newest
             fine = (
                 cached and same if got.ok else got.error in (*case.errors, *(case.cached if cached else ()))
             )
-            words = got.error or ("its own good copy" if fine else "served: other content")
+            verdict = got.error or ("its own good copy" if fine else "served: other content")
             if got.ok and same and not fine:
-                words = "served: the newest version"
+                verdict = "served: the newest version"
             served += got.ok and not fine
-            said[node].append({"how": how, "said": words, "good": fine})
+            outcomes[node].append({"how": how, "said": verdict, "good": fine})
             if not fine:
-                findings.append(f"{case.what}: {how} on {node} gave {words if got.ok else got}")
+                findings.append(f"{case.what}: {how} on {node} gave {verdict if got.ok else got}")
                 session.history.event("bad", findings[-1], node=node)
     proof = f"sha256 {good[:8]}… became {next(iter(digests.values()))[:8] or 'nothing'}… on every node"
-    return {"what": case.what, "proof": proof, "said": said, "served": served}
+    return {"what": case.what, "proof": proof, "said": outcomes, "served": served}
