@@ -107,7 +107,7 @@ class Files(ClientBase):
         return {"print": _fingerprint(content), "path": os.path.relpath(path, self.root)}
 
     def load(self, request: Request, timeout: float) -> dict[str, Any]:
-        """Load an artifact by `store.load` or `store.load_cached` (`how`); returns its fingerprint, number and signer."""
+        """Load an artifact by `store.load` or `store.load_cached` (`how`), and describe it."""
         store, how = self._store(request), string_field(request, "how")
         if how not in ("load", "load_cached"):
             raise BadValue(f"`how` must be load or load_cached, not {how!r}")

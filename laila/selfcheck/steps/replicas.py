@@ -238,7 +238,8 @@ def missed_changes_count(session: LailaSession) -> str:
         wrong, f"{len(wrong)} saves or forgets did not count, because one replica had missed them"
     )
     return (
-        f"{_TURNS} replicas missed {len(LOOKUPS)} saves and {len(LOOKUPS) + 1} forgets each: {', '.join(LOOKUPS)} were right "
+        f"{_TURNS} replicas missed {len(LOOKUPS)} saves and {len(LOOKUPS) + 1} forgets each: "
+        f"{', '.join(LOOKUPS)} were right "
         "through quorums with them, and a repair removed the forgotten files"
     )
 

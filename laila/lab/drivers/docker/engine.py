@@ -129,7 +129,8 @@ def has_start_interval(client: Any) -> bool:
 def missing_image(image: str) -> str:
     """Say that an image is missing, and how to build it. The scripts in tools/ need Linux."""
     kind = image.partition(":")[0].removeprefix("laila-")
-    kind = kind if kind in ("volumes", "faults", "sshd") else "node"
+    if kind not in ("node", "volumes", "faults", "sshd"):
+        return f"the engine has no image {image}; pull or build it"
     context = "-f images/node/Dockerfile ." if kind == "node" else f"images/{kind}"
     tool = f"`docker build -t {image} {context}` in a clone of laila" if IS_MACOS else f"tools/image {kind}"
     return f"the engine has no image {image}; build it with {tool}"
