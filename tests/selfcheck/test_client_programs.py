@@ -48,7 +48,7 @@ def test_every_operation_of_the_workloads_for_laila_has_a_subject() -> None:
 
 
 def test_an_unknown_subject_is_answered_with_those_that_exist() -> None:
-    with pytest.raises(BadConfig, match="there are memory, replicas, shared, locks, agents"):
+    with pytest.raises(BadConfig, match="choose from node, memory, replicas, shared, locks, agents"):
         clients.kind("nothing")
 
 

@@ -95,7 +95,7 @@ def test_it_answers_every_line_in_order_and_ends_with_its_input(
 
 def test_a_volume_that_is_not_there_ends_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(Files, {"directory": str(tmp_path / "nowhere")}) == 2
-    assert "no directory" in capsys.readouterr().err
+    assert "not a directory" in capsys.readouterr().err
 
 
 def test_what_is_created_is_what_is_loaded(worker: Files) -> None:
