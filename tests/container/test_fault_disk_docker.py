@@ -87,19 +87,19 @@ class TestDiskFaultsOfContainers(FaultConformance):
 
     def test_the_disk_of_one_node_is_full_and_the_others_is_not(self, driver: Driver) -> None:
         with broken(driver, "disk-full@node1") as proof:
-            assert "beside node1 a write of 64 KiB in /var/lib/laila gets ENOSPC" in proof
+            assert "on node1, writing 64 KiB to /var/lib/laila fails with ENOSPC" in proof
             assert written(driver, "node2", "/var/lib/laila") == ""
 
     def test_a_small_volume_is_full_for_all_who_mount_it(self, driver: Driver) -> None:
         with broken(driver, "disk-full:volume=small@node2") as proof:
-            assert "beside node1 a write of 64 KiB in /mnt/small gets ENOSPC" in proof
+            assert "on node1, writing 64 KiB to /mnt/small fails with ENOSPC" in proof
             assert written(driver, "node2", "/mnt/small") == "ENOSPC"
 
     @pytest.mark.parametrize("kind", ["read-only", "volume-gone"])
     def test_a_shared_volume_is_struck_for_one_node_alone(self, driver: Driver, kind: str) -> None:
         driver.exec("node2", ["touch", "/mnt/shared/kept"])
         with broken(driver, f"{kind}:volume=shared@node1") as proof:
-            assert "gets EROFS" in proof
+            assert "fails with EROFS" in proof
             assert ("now 0 names" in proof) == (kind == "volume-gone")
             assert written(driver, "node2", "/mnt/shared") == ""
             seen = driver.exec("node1", ["ls", "/mnt/shared"]).stdout.split()

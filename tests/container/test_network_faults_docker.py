@@ -64,8 +64,8 @@ class TestNetworkFaultsOfContainers(FaultConformance):
             done = [(fault, fault_journal.inject(fault)) for fault in several]
             driver.kill("node2")
             proofs = [fault.prove() for fault in several]
-            assert "node1-node2, node2-node3 cut: its nodes do not run" in proofs[0]
-            assert proofs[1].endswith("others: there are none")
+            assert "node1-node2, node2-node3 cut: its nodes are not running" in proofs[0]
+            assert proofs[1].endswith("others: none")
             driver.start("node2")
             for fault, entry in done:
                 fault_journal.heal(fault, entry)
@@ -109,7 +109,7 @@ class TestNetworkFaultsOfContainers(FaultConformance):
         with persistent_labs.attached(run_registry.load(driver.run.run_id)) as other:
             why = unsupported_reason(other, Packets)
             assert why.endswith("the engine has no image laila-faults:none; build it with tools/image faults")
-            assert faults.KINDS["partition"].hindrance(other) == why
+            assert faults.KINDS["partition"].unsupported_reason(other) == why
             assert "only root on the engine's machine" in unsupported_reason(other, Mounts)
             with pytest.raises(LabError, match="build it with tools/image faults"):
                 other.require(Agents).open("node1")
@@ -162,7 +162,7 @@ class TestBySideContainers(FaultConformance):
         assert unsupported_reason(driver, Packets) == ""
         assert "only root on the engine's machine can mount" in unsupported_reason(driver, Mounts)
         agent = AgentClient(driver.require(Agents).open("node1"), "node1")
-        with pytest.raises(LabError, match="not in the node's files"):
+        with pytest.raises(LabError, match="cannot change the node's mounts"):
             agent.must("cover", fault="x", path="/var/lib/laila")
         agent.close()
 

@@ -189,7 +189,7 @@ def test_faults_bite_and_heal_and_lose_nothing(driver: Driver, spec: str) -> Non
     rng = random.Random(7)  # noqa: S311  repeatable on purpose
     context = FaultContext(driver, (REDIS,), rng, wait_ready=driver.wait_ready)
     fault = faults.make(context, FaultSpec.parse(spec))
-    if why := type(fault).hindrance(driver):
+    if why := type(fault).unsupported_reason(driver):
         if os.environ.get("CI"):
             pytest.fail(why)
         pytest.skip(why)

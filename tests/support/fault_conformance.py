@@ -145,14 +145,14 @@ class FaultConformance:
     # -- the promises
 
     def test_it_can_be_done_here(self, driver: Driver, spec: str) -> None:
-        why = faults.KINDS[FaultSpec.parse(spec).kind].hindrance(driver)
+        why = faults.KINDS[FaultSpec.parse(spec).kind].unsupported_reason(driver)
         assert why == "", why
 
     def test_it_is_seen_while_it_lasts_and_only_then(
         self, driver: Driver, spec: str, record_property: Callable[[str, object], None]
     ) -> None:
         with made(driver, spec) as (fault,):
-            with hurried(fault), pytest.raises(FaultHadNoEffect):
+            with short_timeout(fault), pytest.raises(FaultHadNoEffect):
                 fault.prove()
             began = time.monotonic()
             entry = fault_journal.inject(fault)
@@ -161,7 +161,7 @@ class FaultConformance:
             proof = fault.prove()
             assert any(letter.isdigit() for letter in proof), f"no number in the proof: {proof}"
             if fault.kind not in self.momentary:
-                with hurried(fault), pytest.raises(NotHealed):
+                with short_timeout(fault), pytest.raises(NotHealed):
                     fault.prove_healed()
             healing = time.monotonic()
             fault_journal.heal(fault, entry)
@@ -218,7 +218,7 @@ def made(driver: Driver, turn: str) -> Iterator[list[Fault]]:
 
 
 @contextmanager
-def hurried(fault: Fault) -> Iterator[None]:
+def short_timeout(fault: Fault) -> Iterator[None]:
     """Its proofs give up soon."""
     within, fault.context.proof_timeout = fault.context.proof_timeout, SHORT
     yield
@@ -228,9 +228,9 @@ def hurried(fault: Fault) -> Iterator[None]:
 @contextmanager
 def beginning(driver: Driver, turn: str, *holder: object) -> Iterator[subprocess.Popen[str]]:
     """Another controller that is about to do these faults; `fault_holder` says what it prints when."""
-    words = [sys.executable, "-m", fault_holder.__name__, driver.run.run_id, turn, SEED, *holder]
+    argv = [sys.executable, "-m", fault_holder.__name__, driver.run.run_id, turn, SEED, *holder]
     with subprocess.Popen(
-        [str(word) for word in words],
+        [str(word) for word in argv],
         cwd=ROOT,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,

@@ -104,7 +104,7 @@ def test_unknown_setting(lab): ...
 def test_what_cannot_be_done(lab):
     with pytest.raises(Exception, match="offers no workload 'nothing'; it offers peering"):
         lab.run("nothing", faults="pause")
-    with pytest.raises(Exception, match="unknown fault 'tickle'; there are "):
+    with pytest.raises(Exception, match="unknown fault 'tickle'; choose from "):
         with lab.fault("tickle"):
             raise AssertionError("not here")
     with pytest.raises(Exception, match="use lab.run"):
@@ -164,7 +164,7 @@ def test_what_passes_and_what_does_not(session: tuple[Path, str]) -> None:
         ("unknown_topology", "unknown topology 'nowhere'; there are replicated, shared-volume"),
         ("unknown_option", "the lab marker has no argument node; it accepts driver and nodes"),
         ("two_topologies", "the lab marker takes one topology"),
-        ("unknown_fault", "unknown fault 'tickle'; there are "),
+        ("unknown_fault", "unknown fault 'tickle'; choose from "),
         ("no_fault", "the faults marker takes strings"),
         ("no_number", "time, duration, settle and clients of the faults marker must be numbers"),
         (

@@ -120,7 +120,7 @@ def _drivers(topology: Topology) -> Iterator[Diagnosis]:
         yield Diagnosis("driver", name, True, text)
         with closing(driver):
             for kind, fault in faults.KINDS.items():
-                why = fault.hindrance(driver)
+                why = fault.unsupported_reason(driver)
                 yield Diagnosis(driver.name, kind, not why, why or fault.summary, why)
 
 

@@ -170,7 +170,7 @@ def _inject_persistent(
     lasts = min(seconds or LONGEST, LONGEST)
     context = _context(driver, seed, time.time() + lasts)
     fault = faults.make(context, spec)
-    if why := fault.hindrance(context.driver, spec):
+    if why := fault.unsupported_reason(context.driver, spec):
         raise LabError(f"{spec.kind} is not supported here: {why}")
     entry = fault_journal.inject(fault, context.until)
     try:
@@ -228,7 +228,7 @@ def list_faults(options: argparse.Namespace) -> None:
     active: list[dict[str, Any]] = []
     if run is not None:
         with persistent_labs.attached(run) as driver:
-            reasons = {name: fault.hindrance(driver) for name, fault in faults.KINDS.items()}
+            reasons = {name: fault.unsupported_reason(driver) for name, fault in faults.KINDS.items()}
             starts = start_ids(driver, driver.topology.names)
         for entry in fault_journal.open_entries(run):
             seconds = round(entry.until - time.time(), 1) if entry.until else None

@@ -19,7 +19,7 @@ from laila.errors import DeadlineExceeded, LabError
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import ALIVE, Driver, ExitStatus, Files, NodeState, require_state
 from laila.lab.drivers.capabilities import Pausing
-from laila.lab.remote.supervisor import NODE, RUN, SIGNALLED, TOKEN, last_line
+from laila.lab.remote.supervisor import NODE, RUN, SIGNAL_TIMEOUT, TOKEN, last_line
 from laila.lab.topology import VolumeSpec
 
 AGENT_LEASE = 10.0
@@ -150,14 +150,16 @@ class SupervisedNodes(Pausing):
         what = f"{name} to exit after SIGKILL"
         if survivors := self._request(name, "kill")["left"]:
             pids = ", ".join(map(str, survivors))
-            raise DeadlineExceeded(f"waited {SIGNALLED:g} s for {what}; still alive: {pids}")
-        wait_until(lambda: self._driver.state(name) is NodeState.EXITED, SIGNALLED, interval=0.02, what=what)
+            raise DeadlineExceeded(f"waited {SIGNAL_TIMEOUT:g} s for {what}; still alive: {pids}")
+        wait_until(
+            lambda: self._driver.state(name) is NodeState.EXITED, SIGNAL_TIMEOUT, interval=0.02, what=what
+        )
 
     def pause(self, name: str) -> None:
         require_state(self._driver, name, NodeState.RUNNING, "pause")
         if not self._request(name, "pause")["still"]:
             self._request(name, "resume")
-            raise DeadlineExceeded(f"waited {SIGNALLED:g} s for {name} to pause")
+            raise DeadlineExceeded(f"waited {SIGNAL_TIMEOUT:g} s for {name} to pause")
 
     def resume(self, name: str) -> None:
         require_state(self._driver, name, NodeState.PAUSED, "resume")

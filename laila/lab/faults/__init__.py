@@ -1,4 +1,4 @@
-"""Faults by name. `laila lab fault list` shows them, with what each driver can do on this machine."""
+"""Faults by name. `laila lab fault list` shows them, and which of them each driver supports on this machine."""
 
 from __future__ import annotations
 
@@ -32,23 +32,23 @@ KINDS: Mapping[str, type[Fault]] = {
 
 
 def make(context: FaultContext, spec: FaultSpec) -> Fault:
-    """Create the fault that a spec describes. Raises BadConfig with the known kinds."""
+    """Create the fault that a spec describes. Raises BadConfig if the spec is invalid."""
     return fault_class(spec)(context, spec)
 
 
 def validate_spec(context: FaultContext, spec: FaultSpec) -> None:
-    """Raise BadConfig for a fault with a node, role, event, hook, option or value that this context does not have.
+    """Raise BadConfig if the spec names an unknown node, role, event, hook or option, or has an invalid value.
 
-    This needs no prepared driver.
+    The driver need not be prepared.
     """
     dry = replace(context, rng=random.Random(0))  # noqa: S311  the run's own seed chooses later
     make(dry, Roles(dry).assumed(spec))
 
 
 def fault_class(spec: FaultSpec) -> type[Fault]:
-    """The class of a fault or of a hook. Raises BadConfig with the known kinds."""
+    """Return the class of a fault or a hook. Raises BadConfig for an unknown kind."""
     if spec.kind == Hook.kind:
         return Hook
     if spec.kind not in KINDS:
-        raise BadConfig(f"unknown fault {spec.kind!r}; there are {', '.join(KINDS)}")
+        raise BadConfig(f"unknown fault {spec.kind!r}; choose from {', '.join(KINDS)}")
     return KINDS[spec.kind]

@@ -1,8 +1,8 @@
-"""Faults: what their environment offers, and the base classes.
+"""The base classes of faults, and the context in which they run.
 
 A fault is injected, proven, proven again at its end, healed, and proven to be healed. A fault without a measured effect
-is an error of the lab, never a pass. Each change is written to the journal before it is made, so that it can be undone
-even when this process is killed.
+is an error of the lab, never a pass. Every change is written to the journal before it is made, so it can be undone even
+if this process is killed.
 """
 
 from __future__ import annotations
@@ -13,58 +13,65 @@ import secrets
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Generic, TypeVar
 
+from laila.common.concurrency import in_parallel, wait_until
 from laila.errors import BadConfig, LabError
 from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, Capability
 from laila.lab.faults.schedule import ALL, MOST, TIMING, FaultSpec
-from laila.lab.remote.supervisor import until
 
-K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")
 V = TypeVar("V", int, float, str)
 
 
 class FaultHadNoEffect(LabError):
-    """The fault was injected and had no effect, so what the nodes did meanwhile shows nothing."""
+    """The fault was injected but had no measurable effect, so the nodes' behavior during it proves nothing."""
 
 
 class NotHealed(LabError):
-    """The fault was healed, and its effect is still there."""
+    """The fault was healed, but its effect persists."""
 
 
 class NotServed(LabError):
-    """A client gets nothing done, though nothing is broken."""
+    """A client makes no progress, although no fault is active."""
 
 
 class Unrecovered(NotServed):
-    """The system is the cause: it refuses operations, keeps the lock of a dead client, or a node is down."""
+    """The system did not recover: it refuses operations, keeps the lock of a dead client, or has a node down."""
 
 
 @dataclass(slots=True)
 class Option(Generic[V]):
-    """One setting of a fault, declared in its class: its default, what it means and its unit. The type is the
-    default's. On a fault, the attribute is the value.
+    """An option of a fault, declared as a class attribute. Reading it on an instance returns its value.
+
+    Example:
+        >>> delay = Option(100.0, "the delay in each direction", " ms", minimum=2, maximum=10_000)
+
+    Args:
+        default: The default value, which also determines the type.
+        text: The description for `laila lab fault list`.
+        unit: The unit, with a leading space.
+        minimum: The smallest valid number.
+        maximum: The largest valid number.
     """
 
     default: V
     text: str
     unit: str = ""
-    least: float = 0.0
-    most: float = float("inf")
+    minimum: float = 0.0
+    maximum: float = float("inf")
     name: str = field(init=False)
 
     def __set_name__(self, owner: type[Fault], name: str) -> None:
         self.name = name
 
     def __get__(self, fault: Fault, owner: type[Fault] | None = None) -> V:
-        """The value in the fault's spec, or the default. Raises BadConfig when it is out of bounds."""
+        """The value in the fault's spec, or the default. Raises BadConfig if it is out of range."""
         text = fault.spec.options.get(self.name)
         if text is None:
             return self.default
@@ -72,20 +79,22 @@ class Option(Generic[V]):
             value = type(self.default)(text)
         except ValueError:
             raise BadConfig(
-                f"{fault.kind}: {self.name}={text!r} is no {type(self.default).__name__}"
+                f"{fault.kind}: {self.name}={text!r} is not a valid {type(self.default).__name__}"
             ) from None
-        if not isinstance(value, str) and not self.least <= value <= self.most:
-            raise BadConfig(f"{fault.kind}: {self.name} must be {self.least:g} to {self.most:g}, not {text}")
+        if not isinstance(value, str) and not self.minimum <= value <= self.maximum:
+            raise BadConfig(
+                f"{fault.kind}: {self.name} must be between {self.minimum:g} and {self.maximum:g}, not {text}"
+            )
         return value
 
 
 @dataclass(slots=True)
 class FaultContext:
-    """The environment of faults: the nodes with their driver, a seeded random generator, and callbacks.
+    """What faults need from a run: the nodes and their driver, a seeded random generator, and callbacks.
 
-    `wait_ready` waits until a node that was started works again (it raises what the nodes did wrong). `close_clients`
-    is called before a node is killed or stopped: it ends the clients beside it. A fault that kills the node together
-    with these clients calls `before_kill` before that, and `close_clients` afterwards.
+    `wait_ready` waits until a started node works again, and raises if the system is at fault. `close_clients` ends the
+    clients on a node, and is called before the node is killed or stopped. A fault that kills a node together with its
+    clients calls `before_kill` first, and `close_clients` afterwards.
     """
 
     driver: Driver
@@ -96,24 +105,24 @@ class FaultContext:
     before_kill: Callable[[str], None] = lambda node: None
     progress: Callable[[str], None] = lambda text: None
     holders: Callable[[], Mapping[str, tuple[str, int]]] = lambda: {}
-    """Client programs that hold a lock alone now: name to the node beside which it runs, and its pid there. A client is
-    listed from the answer that gave it the lock until just before it is asked to release it.
+    """The client programs that currently hold an exclusive lock, as name → (node, pid). A client is listed from the
+    response that granted the lock until just before it is asked to release it.
     """
     writers: Callable[[], Mapping[str, tuple[str, int]]] = lambda: {}
-    """Client programs that were asked to change something and have not answered yet."""
+    """The client programs with a write in flight."""
     set_full_speed: Callable[[bool], None] = lambda on: None
-    """Lets all clients work without pauses, or with their pauses again."""
+    """Turns the clients' pauses off (True) or back on (False)."""
     unaffected_volumes: list[str] = field(default_factory=list)
-    """One sentence for each volume that a power loss could not strike."""
+    """One sentence for each volume that a power loss could not affect."""
     proof_timeout: float = 30.0
-    """Maximum seconds for a proof."""
+    """The timeout for a proof, in seconds."""
     until: float = 0.0
-    """Seconds since the epoch until which faults last without this process; 0: they end with it."""
+    """The Unix time until which faults outlive this process; 0 means that they end with it."""
     roles: Mapping[str, Callable[[str], object]] = field(default_factory=dict)
     hooks: Mapping[str, Callable[[str], object]] = field(default_factory=dict)
-    """Roles and hooks in Python, as functions of a node's name. They replace those of the topology with their names."""
+    """Roles and hooks in Python, as functions of a node's name. They override the topology's of the same name."""
     idle: Callable[[], Collection[str]] = tuple
-    """The nodes that faults have ended or paused now."""
+    """The nodes that are currently down or paused because of a fault."""
     last_injected: dict[str, float] = field(default_factory=dict)
     """For each node, when its latest fault began."""
     agents: dict[str, AgentClient] = field(default_factory=dict)
@@ -126,11 +135,10 @@ class FaultContext:
         return sorted({*self.driver.topology.roles, *self.roles})
 
     def agent(self, node: str) -> AgentClient:
-        """The fault agent of a node, opened when it is first needed. Raises LabError when there can be none.
+        """Return the fault agent of a node, opening it on first use. Raises LabError if the node cannot have one.
 
-        A node that was killed and started again has another network. Its agent is stale then, and another one is
-        opened. An agent with a lease (on a remote machine) gets renewals for as long as this process lives and reaches
-        it.
+        A restarted node has a new network, so its agent is stale and is replaced. An agent with a lease (on a remote
+        machine) is renewed for as long as this process lives and can reach it.
         """
         with self._opening[node]:
             if node in self.agents and self.agents[node].stale:
@@ -143,33 +151,22 @@ class FaultContext:
         """End all agents; they undo their faults."""
         agents = dict(self.agents)
         self.agents.clear()
-        at_once(agents, lambda node: agents[node].close())
+        in_parallel(lambda node: agents[node].close(), agents)
 
 
 def undo_by_agents(driver: Driver, op: str, requests: Mapping[str, Mapping[str, Any]]) -> None:
-    """Undo what other agents left, by new ones beside these nodes. Network and mounts of a node that does not run are
-    gone with it.
-    """
+    """Undo what other agents left behind, using new agents. A stopped node's network and mounts are gone."""
 
     def one(node: str) -> None:
         with closing(AgentClient(driver.require(Agents).open(node), node)) as agent:
             agent.must(op, timeout=30, **requests[node])
 
-    at_once([node for node in requests if driver.require(Agents).can_reach(node)], one)
-
-
-def at_once(keys: Iterable[K], task: Callable[[K], T]) -> dict[K, T]:
-    """Run the task for all keys in parallel and return the results. Raises the first error, after all have ended."""
-    if not (every := list(keys)):
-        return {}
-    with ThreadPoolExecutor(min(len(every), 16)) as pool:
-        futures = {key: pool.submit(task, key) for key in every}
-    return {key: future.result() for key, future in futures.items()}
+    in_parallel(one, [node for node in requests if driver.require(Agents).can_reach(node)])
 
 
 @dataclass(slots=True)
 class FaultRecord:
-    """One fault that was injected. Times are by the controller's monotonic clock; proofs say what was measured."""
+    """The record of an injected fault. Times are on the controller's monotonic clock."""
 
     spec: str
     kind: str
@@ -182,7 +179,7 @@ class FaultRecord:
     proof: str = ""
     proof_of_healing: str = ""
     idle: tuple[str, ...] = ()
-    """The nodes beside which no client can work while it lasts."""
+    """The nodes on which no client can work while the fault lasts."""
     traffic: Mapping[tuple[str, str], int] = field(default_factory=dict)
     """The result of `Fault.traffic`, when it was last counted."""
     last_proof: str = ""
@@ -197,8 +194,8 @@ class FaultRecord:
         """Update `last_proof` while the fault lasts. Raises FaultHadNoEffect. A plain record has no fault to ask."""
 
     def to_dict(self, began: float) -> dict[str, Any]:
-        """Convert to JSON for the report; times are seconds since the run began. A fault that is older than the run
-        begins with it, and one that still lasts ends now.
+        """Convert to JSON for the report; times are seconds since the run began. A fault that predates the run starts
+        at 0, and one that is still active ends now.
         """
         now = time.monotonic()
         times = {"from": self.injecting, "injected": self.injected, "to": self.healing, "healed": self.healed}
@@ -214,25 +211,25 @@ class FaultRecord:
 
 
 class Fault(abc.ABC):
-    """One fault of one kind, injected once. The order of calls is inject, prove, prove_again, heal, prove_healed.
-    `follow` may come between inject and heal, from another thread. `heal` may be called at any time, also twice; `undo`
-    heals from another process.
+    """The base class of faults. An instance is injected once.
+
+    The methods are called in this order: `inject`, `prove`, `prove_again`, `heal`, `prove_healed`. Another thread may
+    call `follow` between `inject` and `heal`. `heal` may be called at any time, even twice. `undo` heals the fault from
+    another process.
     """
 
     kind: ClassVar[str]
-    """The name of the fault: lower-case words joined by `-`. Classes have it as an argument: `class Kill(Fault,
-    kind="kill")`.
-    """
+    """The name of the fault, in lower case with hyphens. It is a class argument: `class Kill(Fault, kind="kill")`."""
     summary: ClassVar[str]
     """A short description for `laila lab fault list`: the first sentence of the docstring."""
     options: ClassVar[Mapping[str, Option[Any]]] = {}
     """The attributes of the class and its bases that are an `Option`."""
-    breaks_clients: ClassVar[bool] = False
-    """The fault ends the client programs beside its nodes."""
-    silences: ClassVar[bool] = False
-    """Client programs beside its nodes do nothing while the fault lasts."""
+    kills_clients: ClassVar[bool] = False
+    """The fault ends the client programs on its nodes."""
+    freezes_clients: ClassVar[bool] = False
+    """The client programs on its nodes are frozen while the fault lasts."""
     damages_files: ClassVar[bool] = False
-    """A node that is down or paused meets the fault only when it runs again."""
+    """A node that is down or paused notices the fault only when it runs again."""
     masked_by: ClassVar[tuple[str, ...]] = ()
     """The kinds of faults during which this one cannot be measured at the same node."""
     capability: ClassVar[type[Capability] | None] = None
@@ -257,93 +254,98 @@ class Fault(abc.ABC):
         self.facts: dict[str, Any] = {}
         """The facts for `undo`, as they are in the journal."""
         if unknown := sorted(set(spec.options) - set(self.options)):
-            known = ", ".join(self.options) or "none"
-            raise BadConfig(
-                f"{self.kind} has no option {', '.join(unknown)}; it has {known}, and every fault has "
-                f"{', '.join(TIMING)}"
-            )
+            known = ", ".join([*self.options, *TIMING])
+            raise BadConfig(f"{self.kind} has no option {', '.join(unknown)}; its options are {known}")
         for name in spec.options:
-            getattr(self, name)  # a value that is out of bounds raises now, not in the middle of a run
+            getattr(self, name)  # a value that is out of range raises now, not in the middle of a run
 
     @classmethod
-    def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
-        """Why this driver cannot inject the fault on this machine, and what to do about it; empty when it can. The
-        options of `spec` may make a difference.
+    def unsupported_reason(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
+        """Return why this driver cannot inject the fault on this machine, and the remedy; empty if it can.
+
+        The options in `spec` may make a difference.
         """
         return "" if cls.capability is None else unsupported_reason(driver, cls.capability)
 
     @abc.abstractmethod
     def inject(self) -> None:
-        """Inject the fault. First store the facts for `undo`, by `self.remember(**facts)`."""
+        """Inject the fault. Call `save_facts` first, with whatever `undo` needs."""
 
     @abc.abstractmethod
     def prove(self) -> str:
-        """Measure the effect; returns how it is known, with numbers. Raises FaultHadNoEffect."""
+        """Measure the effect and return the evidence, with numbers. Raises FaultHadNoEffect."""
 
     def traffic(self) -> dict[tuple[str, str], int]:
-        """For each link that the fault affects, how much of the system's own traffic has met it so far: packets, or
-        connections where a proxy carries the links. The lab's probes do not count. Empty for a fault of nodes.
+        """Count the system's own traffic that the fault has affected so far, by link.
+
+        The unit is packets, or connections where a proxy carries the links. The lab's probes do not count. Empty for a
+        node fault.
         """
         return {}
 
     def follow(self, restarted: Sequence[str]) -> Sequence[str]:
-        """Keep the fault in effect after nodes have exited or `restarted`, whether it affects them or not. Returns the
-        restarted nodes to which it had to be applied again: none for a fault that outlasts a restart. Raises LabError.
+        """Keep the fault in effect after any nodes have exited or `restarted`. Raises LabError.
+
+        Returns the restarted nodes to which it was applied again: none if the fault survives a restart.
         """
         return ()
 
     @abc.abstractmethod
     def prove_again(self, masked: Mapping[str, str]) -> str:
-        """Measure that the effect is still there, and return how that is known; empty for a fault that is over as soon
-        as it is injected. `masked` has the nodes with a fault of `masked_by`, and that fault. Raises FaultHadNoEffect.
+        """Measure that the effect is still present and return the evidence. Raises FaultHadNoEffect.
+
+        Returns an empty string for an instantaneous fault. `masked` maps each node that has a `masked_by` fault to that
+        fault.
         """
 
     def heal(self) -> None:
-        """Undo the fault. Not an error when there is nothing left to undo."""
+        """Undo the fault. Does nothing if there is nothing left to undo."""
         self.undo(self.driver, self.facts)
 
     @abc.abstractmethod
     def prove_healed(self) -> str:
-        """Measure that the effect is over; returns how that is known. Raises NotHealed."""
+        """Measure that the effect is gone and return the evidence. Raises NotHealed."""
 
     @classmethod
     @abc.abstractmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        """Heal from the facts in the journal, in another process than the one that injected the fault. Idempotent."""
+        """Heal the fault from its facts in the journal, possibly in another process. Idempotent."""
 
     # -- for all faults
 
-    def remember(self, **facts: Any) -> None:
+    def save_facts(self, **facts: Any) -> None:
         """Write facts, as plain JSON, to the journal now. `fault_journal` sets the function that does it."""
         self.facts |= facts
-        self._keep(facts)
+        self._write_journal(facts)
 
-    _keep: Callable[[dict[str, Any]], None] = staticmethod(lambda facts: None)
+    _write_journal: Callable[[dict[str, Any]], None] = staticmethod(lambda facts: None)
 
-    def until(
+    def wait_for(
         self,
-        seen: Callable[[], T | None],
+        probe: Callable[[], T | None],
         error: type[LabError],
         waiting_for: str | Callable[[], str],
-        within: float = 0.0,
+        timeout: float = 0.0,
     ) -> T:
-        """Call `seen` until it returns something true, and return that. Raises `error` after `within` seconds, by
-        default those of the context. `waiting_for` may be a function, for a text with what was seen last.
+        """Call `probe` until it returns a true value, and return that value.
+
+        Raises `error` after `timeout` seconds, by default the context's `proof_timeout`. `waiting_for` may be a
+        function, so that the message can include the last observation.
         """
-        within = within or self.context.proof_timeout
-        if found := until(seen, within, every=0.05):
+        timeout = timeout or self.context.proof_timeout
+        if found := wait_until(probe, timeout):
             return found
         what = waiting_for if isinstance(waiting_for, str) else waiting_for()
-        raise error(f"{self.spec}: waited {within:g} s for {what}")
+        raise error(f"{self.spec}: waited {timeout:g} s for {what}")
 
 
 def named(context: FaultContext, spec: FaultSpec) -> tuple[tuple[str, ...], ...]:
-    """The groups of a spec; without groups, one node that the seed chooses. Raises BadConfig for unknown nodes."""
+    """Return the groups of a spec, or one random node if it has none. Raises BadConfig for unknown nodes."""
     if not spec.groups:
         working = [name for name in context.names if name not in context.idle()]
         return ((context.rng.choice(working or context.names),),)
     if unknown := [name for group in spec.groups for name in group if name not in context.names]:
-        known = f"there are {', '.join(context.names)}; {ALL} alone is all"
+        known = f"the nodes are {', '.join(context.names)}, or {ALL} for all"
         if roles := context.role_names:
             known += f"; the roles are {', '.join(roles)}"
         raise BadConfig(f"{spec}: there is no node {', '.join(unknown)}; {known}")
@@ -351,10 +353,10 @@ def named(context: FaultContext, spec: FaultSpec) -> tuple[tuple[str, ...], ...]
 
 
 def chosen(context: FaultContext, spec: FaultSpec) -> tuple[str, ...]:
-    """The named nodes, `*` for all, `most` for more than half; without names, one by the seed. Raises BadConfig."""
+    """Return the named nodes: all for `*`, a random majority for `most`, one at random by default. Raises BadConfig."""
     if len(spec.groups) > 1:
         raise BadConfig(
-            f"{spec}: {spec.kind} affects single nodes, there are no sides; write @NODE.NODE, not @NODE/NODE"
+            f"{spec}: {spec.kind} affects individual nodes and has no sides; write @NODE.NODE, not @NODE/NODE"
         )
     if spec.groups == ((ALL,),):
         return context.names
@@ -364,28 +366,30 @@ def chosen(context: FaultContext, spec: FaultSpec) -> tuple[str, ...]:
 
 
 class NodeFault(Fault):
-    """A fault that does the same to each of its nodes, and is proven for each."""
+    """A fault that is injected into each of its nodes, and proven for each."""
 
-    masked_by: ClassVar[tuple[str, ...]] = ("pids",)  # proofs start programs beside the node
+    masked_by: ClassVar[tuple[str, ...]] = ("pids",)  # proofs start programs on the node
     sudden: ClassVar[bool] = False
-    """The client programs beside its nodes are not ended first: they work until their node dies."""
+    """The client programs on its nodes are not closed first; they keep working until their node dies."""
+    may_stop_nodes: ClassVar[bool] = False
+    """Its nodes may be down or paused during the fault, so healing waits until they are ready."""
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
         self.nodes = chosen(context, spec)
-        self._before: dict[str, Any] = {}
-        """The result of `_measure_before` at each node."""
+        self._baseline: dict[str, Any] = {}
+        """The result of `_snapshot` at each node."""
 
     def inject(self) -> None:
-        """Look at all nodes, then affect one after another, without a pause."""
-        self._before = {name: self._measure_before(name) for name in self.nodes}
-        self.remember(nodes=list(self.nodes), **self._facts())
-        for name in self.nodes if self.breaks_clients and not self.sudden else ():
+        """Measure all nodes, then inject the fault into one after another without pausing."""
+        self._baseline = {name: self._snapshot(name) for name in self.nodes}
+        self.save_facts(nodes=list(self.nodes), **self._facts())
+        for name in self.nodes if self.kills_clients and not self.sudden else ():
             self.context.close_clients(name)
         self._inject_all()
 
-    def _measure_before(self, name: str) -> Any:
-        """Measure a node before the fault. Raises LabError for one that cannot be affected."""
+    def _snapshot(self, name: str) -> Any:
+        """Measure a node, at least once before the fault. Raises LabError if the node cannot be affected."""
 
     def _facts(self) -> dict[str, Any]:
         """The facts for `undo` besides the nodes."""
@@ -396,55 +400,60 @@ class NodeFault(Fault):
             self._inject_into(name)
 
     def _inject_into(self, name: str) -> None:
-        """Affect one node. Subclasses have this, or an `inject` of their own."""
+        """Inject the fault into one node. A subclass implements this, or overrides `inject`."""
         raise NotImplementedError
 
     def prove(self) -> str:
-        return "; ".join(self._proof(name) for name in self.nodes)
+        return "; ".join(self._prove_node(name) for name in self.nodes)
 
     def follow(self, restarted: Sequence[str]) -> Sequence[str]:
         return [name for name in restarted if name in self.nodes and self._reinject(name)]
 
     def _reinject(self, name: str) -> bool:
-        """Affect a restarted node. Returns False if the fault outlasts a restart, as it does by default."""
+        """Inject the fault into a restarted node. Returns False (the default) if it survives a restart."""
         return False
 
     def prove_again(self, masked: Mapping[str, str]) -> str:
         def proof(name: str) -> str:
             if (state := self.driver.state(name)) is not NodeState.RUNNING:
-                return f"{name} is {state.value}, and is not measured"
+                return f"{name} is {state.value} and was not measured"
             if name in masked:
                 return f"{name} cannot be measured during {masked[name]}"
-            return self._proof_again(name)
+            return self._prove_node_again(name)
 
         return "; ".join(map(proof, self.nodes))
 
-    def _proof_again(self, name: str) -> str:
-        """Do for one running node what `prove_again` promises."""
-        return self._proof(name)
+    def _prove_node_again(self, name: str) -> str:
+        """`prove_again` for one running node."""
+        return self._prove_node(name)
+
+    def heal(self) -> None:
+        super().heal()
+        for name in self.facts.get("nodes", ()) if self.may_stop_nodes else ():
+            self.context.wait_ready(name)
 
     def prove_healed(self) -> str:
-        return "; ".join(self._proof_of_healing(name) for name in self.nodes)
+        return "; ".join(self._prove_node_healed(name) for name in self.nodes)
 
     @abc.abstractmethod
-    def _proof(self, name: str) -> str:
-        """Do for one node what `prove` promises."""
+    def _prove_node(self, name: str) -> str:
+        """`prove` for one node."""
 
     @abc.abstractmethod
-    def _proof_of_healing(self, name: str) -> str:
-        """Do for one node what `prove_healed` promises."""
+    def _prove_node_healed(self, name: str) -> str:
+        """`prove_healed` for one node."""
 
-    def _until_it_runs(self, name: str) -> None:
-        self.until(lambda: self.driver.state(name) is NodeState.RUNNING, NotHealed, f"{name} to run")
+    def wait_until_running(self, name: str) -> None:
+        self.wait_for(lambda: self.driver.state(name) is NodeState.RUNNING, NotHealed, f"{name} to run")
 
 
-def start_fallen(driver: Driver, names: Sequence[str]) -> list[str]:
+def start_exited(driver: Driver, names: Sequence[str]) -> list[str]:
     """Start the nodes that have exited. Returns their names."""
-    fallen = [name for name in names if driver.state(name) is NodeState.EXITED]
-    for name in fallen:
+    exited = [name for name in names if driver.state(name) is NodeState.EXITED]
+    for name in exited:
         try:
             driver.start(name)
         except LabError:
             if driver.state(name) is not NodeState.RUNNING:  # the cluster restarts a pod by itself
                 raise
-    return fallen
+    return exited

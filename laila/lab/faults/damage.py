@@ -1,14 +1,14 @@
-"""Damage files of a node: flip a bit, cut off the end, or put an older version back.
+"""Faults that corrupt a node's files: flip a bit, truncate a file, or roll it back to an older version.
 
-Healing puts the good bytes back, unless the system has changed or removed the damaged part.
+Healing restores the good bytes, unless the system has changed or removed the damaged part.
 
-Programs that every base system has (sh, dd, sha256sum …) change the files in place: inode, owner and time stay the
-same, as after a disk error. A file is read and written through one descriptor, so a file that the system put in its
-place meanwhile is not changed. The node need not run.
+Standard programs (sh, dd, sha256sum …) change the files in place, so the inode, owner and modification time stay the
+same, as after a disk error. A file is read and written through one descriptor, so a replacement that the system has
+created meanwhile is not touched. The node need not be running.
 
-Only a region of a file is compared, so that a log may grow meanwhile: `span` bytes from the offset `from`, or without
-`span` all up to the end. The damage begins at the offset `at`. The node's state directory has these numbers (`place`),
-the file's `path`, and the region before and after (`good`, `bad`) in `.laila-lab-kept/FAULT/NUMBER/`.
+Only a region of a file is compared, so that a log may keep growing: `span` bytes from the offset `from`, or everything
+up to the end if there is no `span`. The damage begins at the offset `at`. `.laila-lab-kept/FAULT/NUMBER/` in the node's
+state directory holds these numbers (`place`), the file's `path`, and the region before and after (`good`, `bad`).
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from laila.common.concurrency import wait_until
 from laila.errors import BadConfig
 from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Pausing
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option
-from laila.lab.faults.probes import ask
+from laila.lab.faults.probes import run_script
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.remote.supervisor import until
 
 KEPT = ".laila-lab-kept"
 GONE = "gone"
@@ -114,7 +114,7 @@ _AGE = """
 from=0 at=0
 keep
 cp -p "$3" "$kept/bad" || exit 1
-what="put back as it was $4 s before"
+what="rolled back by $4 s"
 """
 _APPLY = """
 printf %s "$path" >"$kept/path" && echo "$from $at $span" >"$kept/place" || exit 1
@@ -125,15 +125,15 @@ length=$(size "$kept/good") good=$(digest <"$kept/good") bad=$(digest <"$kept/ba
 printf '%s\\n' "$from" "$span" "$length" "$good" "$bad" "$what"
 """
 """Prints the fields of `FileEdit` if the file is damaged now. A log that was cut may have grown again already."""
-_LOOK = """
+_INSPECT = """
 while [ $# -gt 0 ]; do
     path=$1 from=$2 span=$3
     if open; then echo "$(region | digest) $(bytes $file "$from" "$4" | digest)"; else echo gone gone; fi
     shift 4
 done
 """
-_STILL = 'for kept in "$1"*/*; do damaged && echo "$path"; done; true'
-_MEND = """
+_LIST_DAMAGED = 'for kept in "$1"*/*; do damaged && echo "$path"; done; true'
+_RESTORE = """
 for kept in "$1"/*; do damaged && put "$kept/good"; done
 rm -rf "$1"; rmdir "${1%/*}" 2>/dev/null; true
 """
@@ -150,7 +150,7 @@ done
 
 
 class FileEdit(NamedTuple):
-    """A damaged region of a file, in the words of the scripts. `path` is relative to the node's state directory.
+    """A damaged region of a file, as the scripts print it. `path` is relative to the node's state directory.
     `length` is the size of the good region; `good` and `bad` are digests.
     """
 
@@ -163,7 +163,7 @@ class FileEdit(NamedTuple):
     what: str
 
 
-_WATCHED = 64
+_MAX_WATCHED = 64
 """Maximum number of files of a node that are copied: the last changed ones, which will soon change again."""
 _DAMAGED, _INTACT, _CHANGED, _REMOVED = "damaged", "intact", "changed", "removed"
 
@@ -172,7 +172,7 @@ class Damage(NodeFault):
     """Base class of faults that damage files."""
 
     files = Option("", "the files to damage, as a pattern below the state directory; by default `data_files`")
-    count = Option(1, "how many of them on each node", "", 1, 10_000)
+    count = Option(1, "the number of files per node", "", 1, 10_000)
     damages_files = True
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
@@ -182,10 +182,10 @@ class Damage(NodeFault):
         """The nodes that have been down since they were damaged."""
         self._pattern = self.files or context.driver.topology.data_files
         if self._pattern.startswith("/") or ".." in self._pattern.split("/"):
-            raise BadConfig(f"{spec}: files={self._pattern} is not below the state directory of a node")
+            raise BadConfig(f"{spec}: files={self._pattern} must be inside the node's state directory")
 
     @classmethod
-    def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
+    def unsupported_reason(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
         """The files must be named, by the fault or by the topology."""
         if spec is None or "files" in spec.options or driver.topology.data_files:
             return ""
@@ -198,78 +198,80 @@ class Damage(NodeFault):
         """Choose files and damage them. If they come and go too quickly, pause the node while it has some."""
         if self.driver.state(name) is NodeState.EXITED:
             self._not_started.add(name)
-        if self._damage_some(name, self._before[name]):
+        if self._damage_some(name, self._baseline[name]):
             return
         if self.driver.state(name) is NodeState.RUNNING:
-            self.remember(paused=name)
+            self.save_facts(paused=name)
             self.context.set_full_speed(True)
             try:
                 self._damage_some(name, self.pause_with_files(name))
             finally:
                 self.context.set_full_speed(False)
             resume_if_paused(self.driver, name)
-            self.remember(paused="")
+            self.save_facts(paused="")
         if not self._edits[name]:
-            raise FaultHadNoEffect(f"{self.spec}: {name} has no file {self._pattern} that could be damaged")
+            raise FaultHadNoEffect(f"{self.spec}: {name} has no file matching {self._pattern} to damage")
 
-    def _measure_before(self, name: str) -> list[str]:
+    def _snapshot(self, name: str) -> list[str]:
         """The files that may be damaged."""
-        return _ask(self.driver, name, _LIST, self._pattern)
+        return _run_script(self.driver, name, _LIST, self._pattern)
 
     def pause_with_files(self, name: str) -> list[str]:
-        """Pause a running node at a moment at which it has files to damage, and return them. A segment of a log may
-        exist for half a second only. Without any in time, or if the driver cannot pause, the node goes on running.
+        """Pause a running node at a moment when it has files to damage, and return them.
+
+        A log segment may exist for only half a second. If no file appears in time, or the driver cannot pause, the node
+        keeps running.
         """
 
         def caught() -> list[str]:
-            if not (found := self._measure_before(name)) or unsupported_reason(self.driver, Pausing):
+            if not (found := self._snapshot(name)) or unsupported_reason(self.driver, Pausing):
                 return found
             self.driver.require(Pausing).pause(name)
             found = []
             try:
-                found = self._measure_before(name)
+                found = self._snapshot(name)
             finally:
                 if not found:
                     self.driver.require(Pausing).resume(name)
             return found
 
-        return until(caught, self.context.proof_timeout, every=0.1)
+        return wait_until(caught, self.context.proof_timeout, interval=0.1)
 
     def _damage_some(self, name: str, paths: Sequence[str]) -> bool:
-        """Damage as many of these files as are still missing. Returns False without any, and when one got away."""
+        """Damage as many of these files as are still needed. Returns False if there are none, or one disappeared."""
         edits = self._edits[name]
-        there = sorted(set(paths) - {edit.path for edit in edits})
-        chosen = self.context.rng.sample(there, min(len(there), self.count - len(edits)))
+        candidates = sorted(set(paths) - {edit.path for edit in edits})
+        chosen = self.context.rng.sample(candidates, min(len(candidates), self.count - len(edits)))
         return bool(chosen) and all([self._damage(name, path, *self._script()) for path in chosen])
 
     def _script(self) -> Sequence[str]:
-        """The script that makes `good` and `bad` of a file, and its arguments from $3 on. Subclasses have this, or a
-        `_inject_into` of their own.
+        """The script that makes `good` and `bad` of a file, and its arguments from $3 on. A subclass implements this,
+        or overrides `_inject_into`.
         """
         raise NotImplementedError
 
-    def _damage(self, name: str, path: str, script: str, *words: str) -> bool:
+    def _damage(self, name: str, path: str, script: str, *args: str) -> bool:
         """Damage one file. Returns False if it was replaced or removed meanwhile, or did not change."""
         edits = self._edits[name]
         kept = f"{KEPT}/{self.id}/{len(edits)}"
-        if fields := _ask(self.driver, name, _OPEN + script + _APPLY, path, kept, *words):
+        if fields := _run_script(self.driver, name, _OPEN + script + _APPLY, path, kept, *args):
             edits.append(FileEdit(path, *fields))
         return bool(fields)
 
     def _states(self, name: str) -> list[tuple[FileEdit, str]]:
         """Each damaged region of a node, and its state now."""
         edits, found = self._edits[name], []
-        words = [word for edit in edits for word in (edit.path, edit.offset, edit.span, edit.length)]
-        for edit, line in zip(edits, _ask(self.driver, name, _LOOK, *words), strict=True):
+        args = [word for edit in edits for word in (edit.path, edit.offset, edit.span, edit.length)]
+        for edit, line in zip(edits, _run_script(self.driver, name, _INSPECT, *args), strict=True):
             region, same_length = line.split()
             other = _INTACT if same_length == edit.good else _CHANGED
             found.append((edit, {edit.bad: _DAMAGED, GONE: _REMOVED}.get(region, other)))
         return found
 
-    def _proof(self, name: str) -> str:
+    def _prove_node(self, name: str) -> str:
         """Report each file, and whether it is still damaged. `inject` has checked that each file changed."""
         if not self._edits[name]:
-            raise FaultHadNoEffect(f"{self.spec}: no file of {name} was touched")
+            raise FaultHadNoEffect(f"{self.spec}: no file of {name} was damaged")
         return "; ".join(
             f"{edit.path} of {name}: {edit.what}, {edit.good[:8]} became {edit.bad[:8]}"
             + {_DAMAGED: "", _INTACT: ", repaired since"}.get(state, f", {state} since")
@@ -287,22 +289,22 @@ class Damage(NodeFault):
             if name in masked:
                 return f"{name} cannot be measured during {masked[name]}"
             states = ", ".join(f"{edit.path} of {name} is {state}" for edit, state in self._states(name))
-            return states + f", but {name} was down all the time" * (name in self._not_started)
+            return states + f", but {name} was down throughout" * (name in self._not_started)
 
         return "; ".join(map(proof, self.nodes))
 
-    def _proof_of_healing(self, name: str) -> str:
+    def _prove_node_healed(self, name: str) -> str:
         """Check that no file has the bad bytes, of this fault or, when it was not injected here, of any."""
         states = self._states(name) if self._edits[name] else []
         bad = [edit.path for edit, state in states if state == _DAMAGED]
-        if bad := bad if states else _ask(self.driver, name, _STILL, f"{KEPT}/"):
+        if bad := bad if states else _run_script(self.driver, name, _LIST_DAMAGED, f"{KEPT}/"):
             raise NotHealed(f"{self.spec}: {', '.join(sorted(set(bad)))} of {name}: still damaged")
-        said = [
+        message = [
             f"{edit.path} of {name} "
             + (f"is {edit.good[:8]} again" if state == _INTACT else f"was {state} by the system")
             for edit, state in states
         ]
-        return "; ".join(said) or f"{name} has 0 damaged files"
+        return "; ".join(message) or f"{name} has 0 damaged files"
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
@@ -311,11 +313,11 @@ class Damage(NodeFault):
             resume_if_paused(driver, facts["paused"])
         for name in facts.get("nodes", ()):
             if driver.state(name) is not NodeState.ABSENT:
-                _ask(driver, name, _MEND, f"{KEPT}/{facts['fault']}")
+                _run_script(driver, name, _RESTORE, f"{KEPT}/{facts['fault']}")
 
 
 class Flip(Damage, kind="flip"):
-    """A bit of a node's file is flipped."""
+    """One bit in a node's file is flipped."""
 
     def _script(self) -> Sequence[str]:
         rng = self.context.rng
@@ -323,31 +325,31 @@ class Flip(Damage, kind="flip"):
 
 
 class Truncate(Damage, kind="truncate"):
-    """The end of a node's file is cut off."""
+    """A node's file is truncated."""
 
     def _script(self) -> Sequence[str]:
         return _CHOOSE + _CUT, str(self.context.rng.getrandbits(60))
 
 
 class Rollback(Damage, kind="rollback"):
-    """An older version of a node's file is put back."""
+    """A node's file is replaced by an older version."""
 
-    after = Option(1.0, "how old the version is at least", " s", 0.0, 3600)
+    after = Option(1.0, "the minimum age of that version", " s", 0.0, 3600)
 
     def _inject_into(self, name: str) -> None:
         """Copy files, wait, and put back old versions of files that have changed since."""
-        if not self._before[name]:
-            raise FaultHadNoEffect(
-                f"{self.spec}: {name} has no file {self._pattern} that could be rolled back"
-            )
-        watched = sorted(_ask(self.driver, name, _NEWEST, self._pattern, str(_WATCHED)))
+        if not self._baseline[name]:
+            raise FaultHadNoEffect(f"{self.spec}: {name} has no file matching {self._pattern} to roll back")
+        watched = sorted(_run_script(self.driver, name, _NEWEST, self._pattern, str(_MAX_WATCHED)))
         old, edits = f"{KEPT}/{self.id}/old", self._edits[name]
         began = time.monotonic()
-        were = _ask(self.driver, name, _COPIES, old, *watched)
+        old_digests = _run_script(self.driver, name, _COPIES, old, *watched)
         time.sleep(self.after)
 
         def done() -> bool:
-            pairs = enumerate(zip(were, _ask(self.driver, name, _DIGESTS, *watched), strict=True))
+            pairs = enumerate(
+                zip(old_digests, _run_script(self.driver, name, _DIGESTS, *watched), strict=True)
+            )
             changed = [number for number, (was, now) in pairs if GONE not in (was, now) and was != now]
             changed = [number for number in changed if watched[number] not in {edit.path for edit in edits}]
             if len(changed) >= (missing := self.count - len(edits)):
@@ -357,7 +359,7 @@ class Rollback(Damage, kind="rollback"):
             return len(edits) == self.count
 
         what = f"{self.count} of the {len(watched)} files {self._pattern} of {name} to change"
-        self.until(done, FaultHadNoEffect, what)
+        self.wait_for(done, FaultHadNoEffect, what)
 
 
 def resume_if_paused(driver: Driver, node: str) -> None:
@@ -365,7 +367,7 @@ def resume_if_paused(driver: Driver, node: str) -> None:
         driver.require(Pausing).resume(node)
 
 
-def _ask(driver: Driver, node: str, script: str, *words: str) -> list[str]:
+def _run_script(driver: Driver, node: str, script: str, *args: str) -> list[str]:
     """Run a script in the state directory of a node, running or not, and return its lines. Raises LabError."""
     place = driver.files.state_path(node)
-    return ask(driver, node, "work on files", _BEGIN + script, place, *words, at_state=True)
+    return run_script(driver, node, "work on files", _BEGIN + script, place, *args, at_state=True)

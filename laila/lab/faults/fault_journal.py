@@ -1,9 +1,9 @@
-"""The fault journal: the faults that are not healed yet, on disk, one file for each. It is written before the
-injection.
+"""The fault journal: one file on disk for each fault that has not been healed, written before the injection.
 
-All faults go through `inject` and `heal` here. A controller that was killed leaves its files, and `healing.heal_all`
-undoes these faults, from any process that reaches the same nodes. An entry names the process that injected the fault,
-until `hand_over`; then only its end time counts. So faults that a killed command left in a lab are found (`orphans`).
+All faults go through `inject` and `heal` here. A killed controller leaves its files behind, and `healing.heal_all`
+undoes those faults from any process that can reach the same nodes. An entry names the process that injected the fault
+until `hand_over`; after that, only its end time counts. This is how `orphans` finds the faults that a killed command
+left in a lab.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from laila.lab.faults.base import Fault
 from laila.lab.process_id import ProcessId
 from laila.lab.run_registry import Run
 
-_FOLDER = "faults"
-_LATE = 60.0
+_DIRECTORY = "faults"
+_ORPHAN_GRACE = 60.0
 """Seconds after its end time from which a fault counts as orphaned."""
 KEEP_DOWN = ("kill", "power-loss", "oom")
 """The kinds of faults whose nodes stay down until they are healed."""
@@ -42,11 +42,11 @@ class JournalEntry:
     spec: str
     nodes: tuple[str, ...]
     until: float = 0.0
-    """Seconds since the epoch at which the fault ends by itself; 0: it does not."""
+    """Seconds since the epoch at which the fault expires; 0 means never."""
     facts: dict[str, Any] = field(default_factory=dict)
     by: str = ""
-    """The process that injected the fault, as text. Empty after `hand_over`: the fault lasts until it is healed or its
-    time is over.
+    """The process that injected the fault, as a string. Empty after `hand_over`: the fault lasts until it is healed or
+    its time is over.
     """
     fault_id: str = ""
     seed: int = 0
@@ -60,10 +60,10 @@ class JournalEntry:
 
     @property
     def orphaned(self) -> bool:
-        """Whether the process that injected the fault is dead, or the end time is long over."""
-        doer = ProcessId.from_text(self.by)
-        dead = doer is not None and doer.here and not doer.alive
-        return dead or 0 < self.until < time.time() - _LATE
+        """Whether the process that injected the fault is dead, or the end time has long passed."""
+        owner = ProcessId.from_text(self.by)
+        dead = owner is not None and owner.here and not owner.alive
+        return dead or 0 < self.until < time.time() - _ORPHAN_GRACE
 
     def hand_over(self, fault_id: str, seed: int, starts: dict[str, str]) -> None:
         """Let the fault last without the process that injected it."""
@@ -78,10 +78,10 @@ class JournalEntry:
 
 def inject(fault: Fault, until: float = 0.0) -> JournalEntry:
     """Write an entry, inject the fault, and store the facts that undo it. A failed injection is undone."""
-    path = fault.driver.run.path / _FOLDER / f"{secrets.token_hex(4)}.json"
+    path = fault.driver.run.path / _DIRECTORY / f"{secrets.token_hex(4)}.json"
     by = str(ProcessId.of(os.getpid()))
     entry = JournalEntry(path, fault.kind, str(fault.spec), fault.nodes, until, fault.facts, by)
-    fault._keep = lambda facts: entry.save()
+    fault._write_journal = lambda facts: entry.save()
     entry.save()
     try:
         fault.inject()
@@ -105,7 +105,7 @@ def heal(fault: Fault, entry: JournalEntry) -> None:
 def open_entries(run: Run) -> list[JournalEntry]:
     """Faults that are not healed yet, oldest first. Other processes may heal some meanwhile."""
     found = []
-    for path in run.path.glob(f"{_FOLDER}/*.json"):
+    for path in run.path.glob(f"{_DIRECTORY}/*.json"):
         with suppress(FileNotFoundError):
             written, fields = path.stat().st_mtime, json.loads(path.read_text(encoding="utf-8"))
             fields["nodes"] = tuple(fields["nodes"])
@@ -120,5 +120,5 @@ def affected(run: Run, kinds: Collection[str], but: str = "") -> dict[str, str]:
 
 
 def orphans(run: Run) -> list[JournalEntry]:
-    """Faults that are not healed, though their process is dead or their time is over."""
+    """Unhealed faults whose process is dead or whose end time has passed."""
     return [entry for entry in open_entries(run) if entry.orphaned]

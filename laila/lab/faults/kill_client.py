@@ -1,8 +1,8 @@
-"""Client programs are killed in the middle of a change, or while they hold a lock.
+"""Faults that kill client programs in the middle of a write, or while they hold a lock.
 
-The part that runs the clients knows what they do (`FaultContext.writers` and `holders`). A client may finish while a
-signal is on its way, so it is stopped first, and then the list is read again. A client that is still on it was surely
-in the middle, and is killed there. Any other one goes on.
+The trial knows what each client is doing (`FaultContext.writers` and `holders`). A client may finish while a signal is
+on its way, so it is stopped first and the list is read again. A client that is still listed was certainly caught in the
+act, and is killed. Any other client is resumed.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ from laila.lab.faults.base import (
     Option,
     Unrecovered,
     chosen,
-    start_fallen,
+    start_exited,
 )
 from laila.lab.faults.probes import ProcessInfo
 from laila.lab.faults.schedule import FaultSpec
 
 _SIGNALS = """
 while read -r signal pid; do
-    [ "$signal" = LOOK ] || kill -s "$signal" "$pid" 2>/dev/null
+    [ "$signal" = STAT ] || kill -s "$signal" "$pid" 2>/dev/null
     read -r line 2>/dev/null <"/proc/$pid/stat" && echo "$line" || echo gone
 done
 """
-_LOOK, _STOP, _GO_ON, _KILL = "LOOK", "STOP", "CONT", "KILL"
-_STANDS = ("T", "t")
-_STOPS_WITHIN = 2.0
+_STAT, _STOP, _CONTINUE, _KILL = "STAT", "STOP", "CONT", "KILL"
+_STOPPED_STATES = ("T", "t")
+_STOP_TIMEOUT = 2.0
 _SAME_CLIENT_FOR = 1.0
 """Seconds in which only the client in the journal is tried. Under load a journal entry took 3 s, and a change 5 ms."""
 
@@ -51,7 +51,7 @@ class Victim:
 
 
 class _Signals:
-    """A shell that stays open beside a node, to send signals and report process states without delay."""
+    """A shell that stays open on a node, to send signals and report process states without delay."""
 
     def __init__(self, driver: Driver, node: str) -> None:
         self.node = node
@@ -63,8 +63,8 @@ class _Signals:
         self._channel.send(f"{signal} {pid}".encode("ascii"))
         line = next(self._lines, None)
         if line is None:
-            said = self._channel.stderr().strip()[-200:]
-            raise LabError(f"the shell beside {self.node} ended{': ' * bool(said)}{said}")
+            message = self._channel.stderr().strip()[-200:]
+            raise LabError(f"the shell on {self.node} exited{': ' * bool(message)}{message}")
         return ProcessInfo.parse(line)
 
     def close(self) -> None:
@@ -72,47 +72,48 @@ class _Signals:
 
 
 class KillClient(Fault, kind="kill-client"):
-    """Client programs die of SIGKILL in the middle of a change."""
+    """Client programs are killed with SIGKILL in the middle of a write."""
 
-    times = Option(1, "how many of them, one after another", "", 1, 1000)
-    workload = Option("", "only clients of this workload")
-    doing: ClassVar[str] = "was in the middle of a change"
+    times = Option(1, "the number of clients to kill, one after another", "", 1, 1000)
+    workload = Option("", "kill only clients of this workload")
+    activity: ClassVar[str] = "had a write in flight"
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
         self._allowed = chosen(context, spec) if spec.groups else context.names
         self.nodes = self._allowed
-        """The nodes beside which clients may be killed; after the first kill, those where it happened."""
+        """The nodes on which clients may be killed; after the first kill, those where it happened."""
         self._victims: list[Victim] = []
         self._signals: dict[str, _Signals] = {}
-        self._looked = 0
+        self._attempts = 0
         self._recorded: Victim | None = None
         self._recorded_at = 0.0
 
     def inject(self) -> None:
-        """Wait for clients that are in the middle, and kill them. Raises FaultHadNoEffect when one was not caught."""
+        """Wait for busy clients and kill them. Raises FaultHadNoEffect if none can be caught in time."""
         for _ in range(self.times):
             end = time.monotonic() + self.context.proof_timeout
-            struck = {victim.node for victim in self._victims}
-            fresh = set(self._allowed) - struck  # one beside each node first, if it is in the middle soon
+            hit = {victim.node for victim in self._victims}
+            fresh = set(self._allowed) - hit  # prefer nodes that have not had a victim yet
             while (victim := self._catch(fresh or self._allowed)) is None:
                 if time.monotonic() > end - self.context.proof_timeout / 2:
                     fresh = set()
                 if time.monotonic() > end:
                     raise FaultHadNoEffect(
-                        f"{self.spec}: within {self.context.proof_timeout:g} s no client beside "
-                        f"{', '.join(self._allowed)} was stopped while it {self.doing}; {self._looked} were tried"
+                        f"{self.spec}: within {self.context.proof_timeout:g} s, no client on "
+                        f"{', '.join(self._allowed)} was stopped while it {self.activity}; made "
+                        f"{self._attempts} attempts"
                     )
                 time.sleep(0.002)
             self._victims.append(victim)
             self.nodes = tuple(dict.fromkeys(one.node for one in self._victims))
-            self._inject_into(victim)
+            self._kill(victim)
 
     def _targets(self) -> Mapping[str, tuple[str, int]]:
         return self.context.writers()
 
     def _catch(self, nodes: Collection[str]) -> Victim | None:
-        """Stop a client beside one of these nodes. Returns it if it is still in the middle then."""
+        """Stop a client on one of these nodes, and return it if it is still busy."""
         targets = {
             name: at
             for name, at in self._targets().items()
@@ -124,50 +125,52 @@ class KillClient(Fault, kind="kill-client"):
             return None
         name = self.context.rng.choice(sorted(targets))
         node, pid = targets[name]
-        send = self._beside(node).send
-        if (process := send(_LOOK, pid)) is None:
+        send = self._shell(node).send
+        if (process := send(_STAT, pid)) is None:
             return None
-        self._looked += 1
+        self._attempts += 1
         victim = Victim(name, node, process)
         if victim != self._recorded:
-            self.remember(name=name, node=node, pid=pid, started=str(process.started))
+            self.save_facts(name=name, node=node, pid=pid, started=str(process.started))
             self._recorded, self._recorded_at = victim, time.monotonic()
         if not self._stop(node, pid) or self._targets().get(name) != (node, pid):
-            send(_GO_ON, pid)
+            send(_CONTINUE, pid)
             return None
         self._recorded = None
         return victim
 
     def _stop(self, node: str, pid: int) -> bool:
         """Stop the process. Returns whether it is stopped."""
-        send, end = self._beside(node).send, time.monotonic() + _STOPS_WITHIN
+        send, end = self._shell(node).send, time.monotonic() + _STOP_TIMEOUT
         process = send(_STOP, pid)
-        while process and process.state not in _STANDS and time.monotonic() < end:
-            process = send(_LOOK, pid)
-        return process is not None and process.state in _STANDS
+        while process and process.state not in _STOPPED_STATES and time.monotonic() < end:
+            process = send(_STAT, pid)
+        return process is not None and process.state in _STOPPED_STATES
 
-    def _inject_into(self, victim: Victim) -> None:
-        send, pid = self._beside(victim.node).send, victim.process.pid
+    def _kill(self, victim: Victim) -> None:
+        send, pid = self._shell(victim.node).send, victim.process.pid
         send(_KILL, pid)
-        self.until(lambda: send(_LOOK, pid) != victim.process, FaultHadNoEffect, f"{victim.name} to be gone")
+        self.wait_for(
+            lambda: send(_STAT, pid) != victim.process, FaultHadNoEffect, f"{victim.name} to be gone"
+        )
 
     def prove(self) -> str:
-        """Name the clients: each was in the middle while it was stopped, and is gone. Nothing asks beside the nodes,
-        which another fault may have paused by now.
-        """
+        """List the killed clients. This runs nothing on the nodes, which another fault may have paused by now."""
         if not self._victims:
-            raise FaultHadNoEffect(f"{self.spec}: no client was killed; {len(self._targets())} could be now")
-        names = ", ".join(f"{one.name} (pid {one.process.pid} beside {one.node})" for one in self._victims)
+            raise FaultHadNoEffect(
+                f"{self.spec}: no client was killed; {len(self._targets())} are eligible now"
+            )
+        names = ", ".join(f"{one.name} (pid {one.process.pid} on {one.node})" for one in self._victims)
         return (
-            f"each was stopped, {self.doing}, and was killed: {names}; "
-            f"{self._looked - len(self._victims)} others had finished in time"
+            f"each was killed while it {self.activity}: {names}; "
+            f"{self._attempts - len(self._victims)} others had finished in time"
         )
 
     def prove_again(self, masked: Mapping[str, str]) -> str:
         return ""
 
     def heal(self) -> None:
-        """Close the shells, and start the nodes that died. The part that runs the clients starts new ones."""
+        """Close the shells, and start the nodes that died. The trial starts new clients."""
         for signals in self._signals.values():
             signals.close()
         self._signals.clear()
@@ -177,9 +180,9 @@ class KillClient(Fault, kind="kill-client"):
 
     def prove_healed(self) -> str:
         """Nothing is left to be healed: the run itself waits until every client works."""
-        return "other clients take their places"
+        return "new clients replace them"
 
-    def _beside(self, node: str) -> _Signals:
+    def _shell(self, node: str) -> _Signals:
         if node not in self._signals:
             self._signals[node] = _Signals(self.driver, node)
         return self._signals[node]
@@ -187,59 +190,61 @@ class KillClient(Fault, kind="kill-client"):
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
         """Start a node that died with its client, and continue a client that was stopped and not killed."""
-        start_fallen(driver, facts.get("nodes", ()))
+        start_exited(driver, facts.get("nodes", ()))
         node = facts.get("node", "")
         if not node or driver.state(node) is not NodeState.RUNNING:
             return  # nothing was done, or it died with its node
-        with closing(_Signals(driver, node)) as beside:
-            process = beside.send(_LOOK, facts["pid"])
+        with closing(_Signals(driver, node)) as shell:
+            process = shell.send(_STAT, facts["pid"])
             if process is not None and str(process.started) == facts["started"]:
-                beside.send(_GO_ON, facts["pid"])
+                shell.send(_CONTINUE, facts["pid"])
 
 
 class KillHolder(KillClient, kind="kill-holder"):
-    """Client programs die of SIGKILL while they hold a lock, which must pass on.
+    """Client programs are killed with SIGKILL while they hold a lock.
 
-    After each of them another client must soon hold one.
+    After each kill, another client must acquire a lock soon.
     """
 
-    within = Option(30.0, "how soon another client must hold a lock", " s", 0.1, 600)
-    node = Option(0, "1: the whole node of the client dies with it", "", 0, 1)
-    doing = "held a lock"
-    _heirs: tuple[str, ...] = ()
+    within = Option(30.0, "the time within which another client must acquire a lock", " s", 0.1, 600)
+    node = Option(0, "set to 1 to kill the client's node as well", "", 0, 1)
+    activity = "held a lock"
+    _handovers: tuple[str, ...] = ()
 
     @classmethod
-    def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
+    def unsupported_reason(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
         return driver.topology.excluded_faults.get(cls.kind, "")
 
     def _targets(self) -> Mapping[str, tuple[str, int]]:
         return self.context.holders()
 
-    def _inject_into(self, victim: Victim) -> None:
+    def _kill(self, victim: Victim) -> None:
         """Kill the client. Raises Unrecovered when no other one gets a lock in time."""
         dead = victim.node, victim.process.pid
         if self.node:
             self._kill_node(victim)
         else:
-            super()._inject_into(victim)
+            super()._kill(victim)
         began = time.monotonic()
-        heir = self.until(
+        successor = self.wait_for(
             lambda: next((name for name, at in self.context.holders().items() if at != dead), ""),
             Unrecovered,
-            f"another client to hold a lock after {victim.name} was killed with one",
+            f"another client to hold a lock after {victim.name} was killed holding one",
             self.within,
         )
         took = time.monotonic() - began
-        self._heirs += (f"{heir} held a lock {took:.2f} s after {victim.name} was killed with one",)
+        self._handovers += (
+            f"{successor} held a lock {took:.2f} s after {victim.name} was killed holding one",
+        )
 
     def _kill_node(self, victim: Victim) -> None:
         node = victim.node
         self._signals.pop(node).close()
-        self.remember(nodes=[*self.facts.get("nodes", ()), node])
+        self.save_facts(nodes=[*self.facts.get("nodes", ()), node])
         self.context.before_kill(node)
         self.driver.kill(node)
         self.context.close_clients(node)
 
     def prove(self) -> str:
         """Check the same, and report who held a lock next."""
-        return "; ".join((super().prove(), *self._heirs))
+        return "; ".join((super().prove(), *self._handovers))

@@ -1,8 +1,8 @@
-"""Faults of links: nodes do not reach each other, connections break, and links are late, lossy or narrow.
+"""Network faults: partitions, connection resets, latency, packet loss and bandwidth limits.
 
-They affect ways between nodes, and are proven by new connections. Before the injection, the nodes connect to each
-other; a way that did not work then shows nothing. A proof tests the affected ways and the others, which must work as
-before. Latency, loss and bandwidth affect each direction separately, as over long distances.
+They affect routes between nodes, and are proven with new connections. The nodes connect to each other before the
+injection, because a route that did not work then proves nothing. A proof tests the affected routes, and checks that the
+others still work. Latency, loss and bandwidth apply to each direction separately, as over long distances.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any, ClassVar, TypeVar
 
+from laila.common.concurrency import in_parallel
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import REFUSED, RESET, Dial, Links, Packets, Unsupported
@@ -23,7 +24,6 @@ from laila.lab.faults.base import (
     FaultHadNoEffect,
     NotHealed,
     Option,
-    at_once,
     undo_by_agents,
 )
 from laila.lab.faults.link_selection import LinkSelection, Route, shown
@@ -32,18 +32,18 @@ from laila.lab.faults.schedule import FaultSpec
 from laila.lab.remote.fault_agent import HOLD
 
 T = TypeVar("T")
-QUICK = 0.8
+SILENCE_TIMEOUT = 0.8
 """Seconds without an answer that count as silence: an answer takes a millisecond."""
-PATIENT = 3.0
+CONNECT_TIMEOUT = 3.0
 """Maximum seconds for a connection that must succeed, on a busy machine."""
-_MOST = 24
-"""Maximum number of ways of a kind that a proof tests with new connections."""
-_MEASURED = 4
-"""Maximum number of ways that a proof measures."""
-_STANDING = 6
+_MAX_PROBED = 24
+"""Maximum number of routes of a kind that a proof tests with new connections."""
+_MAX_MEASURED = 4
+"""Maximum number of routes that a proof measures."""
+_MAX_KEPT_OPEN = 6
 """Maximum number of connections that a proof keeps open."""
-_SENT = 60
-"""Number of datagrams that a proof sends on each way."""
+_DATAGRAMS = 60
+"""Number of datagrams that a proof sends on each route."""
 Bounds = tuple[float, float]
 NEW = "--tcp-flags FIN,SYN,RST,ACK SYN"
 """Packets that open a connection, for iptables."""
@@ -53,35 +53,35 @@ REJECT = "-j REJECT --reject-with tcp-reset"
 
 
 class NetworkFault(Fault):
-    """Subclasses choose the ways and the effect (`_choose`, `_effect`), and measure it (`_seen`). By default, all
+    """Subclasses choose the routes and the effect (`_choose`, `_effect`), and measure it (`_observe`). By default, all
     packets between groups are dropped, and new connections get no answer in both directions.
     """
 
-    needs: ClassVar[str] = "drop"
+    agent_feature: ClassVar[str] = "drop"
     """The feature that the agent must support."""
-    links_cannot: ClassVar[str] = ""
-    """Why a program that carries links cannot inject the fault."""
+    proxy_limitation: ClassVar[str] = ""
+    """Why the link proxy cannot inject this fault; empty if it can."""
     cuts: ClassVar[bool] = True
     """The proof is that nothing gets through, which another fault on the same link cannot spoil."""
-    standing = False
+    uses_open_connections = False
     """The proof uses connections that were open before the injection."""
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
         if why := self.no_links(context.driver):
             raise BadConfig(f"{spec}: {why}")
-        self.sides: LinkSelection = self._choose()
-        self.nodes = self.sides.nodes
-        self._before: dict[Route, Dial] = {}
+        self.selection: LinkSelection = self._choose()
+        self.nodes = self.selection.nodes
+        self._baseline: dict[Route, Dial] = {}
 
     @classmethod
-    def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
+    def unsupported_reason(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
         if why := cls.no_links(driver):
             return why
         try:
-            driver.require(Packets).require_feature(cls.needs)
+            driver.require(Packets).require_feature(cls.agent_feature)
         except Unsupported as error:
-            return str(error) if unsupported_reason(driver, Links) else cls.links_cannot
+            return str(error) if unsupported_reason(driver, Links) else cls.proxy_limitation
         return ""
 
     @staticmethod
@@ -96,7 +96,7 @@ class NetworkFault(Fault):
         )
 
     @cached_property
-    def wires(self) -> PacketControl | ProxyControl:
+    def control(self) -> PacketControl | ProxyControl:
         return (PacketControl if by_packets(self.driver) else ProxyControl)(self.context, self.id)
 
     def _choose(self) -> LinkSelection:
@@ -109,25 +109,26 @@ class NetworkFault(Fault):
 
     def inject(self) -> None:
         by = "packets" if by_packets(self.driver) else "links"
-        self.remember(id=self.id, by=by, nodes=list(self.sides.ends), links=self.sides.links)
-        affected = self._some(self.sides.affected)
-        self._before = at_once(
-            affected + self._some(self.sides.free), partial(self.wires.dial, patience=PATIENT)
+        self.save_facts(id=self.id, by=by, nodes=list(self.selection.ends), links=self.selection.links)
+        affected = self._sample(self.selection.affected)
+        self._baseline = in_parallel(
+            partial(self.control.dial, timeout=CONNECT_TIMEOUT),
+            affected + self._sample(self.selection.unaffected),
         )
         if not affected:
-            apart = not any(map(self._linked, self.sides.affected))
+            apart = not any(map(self._linked, self.selection.affected))
             why = "no network joins the ends of" if apart else "no node runs at one end of"
-            raise LabError(f"{self.spec}: {why} {shown(self.sides.affected)}")
-        if not any(self._before[route].ok for route in affected):
-            how = self._before[affected[0]].outcome
+            raise LabError(f"{self.spec}: {why} {shown(self.selection.affected)}")
+        if not any(self._baseline[route].ok for route in affected):
+            how = self._baseline[affected[0]].outcome
             raise LabError(f"{self.spec}: no connection between these nodes worked before the fault ({how})")
-        for route in self._some(self.sides.links, _STANDING) if self.standing else ():
-            self.wires.talk(route, PATIENT)
-        self.wires.impose(self.sides.affected, self._effect())
+        for route in self._sample(self.selection.links, _MAX_KEPT_OPEN) if self.uses_open_connections else ():
+            self.control.ping(route, CONNECT_TIMEOUT)
+        self.control.apply(self.selection.affected, self._effect())
 
     def heal(self) -> None:
-        self.wires.end()
-        self.wires.lift()
+        self.control.end()
+        self.control.clear()
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
@@ -137,74 +138,74 @@ class NetworkFault(Fault):
             undo_by_agents(driver, "clear", {node: {"fault": facts["id"]} for node in facts["nodes"]})
 
     def prove(self) -> str:
-        seen = self._seen()
-        if not (count := self.wires.hits()):
-            raise FaultHadNoEffect(f"{self.spec}: none of the {self.wires.unit} was affected")
-        others, own = self._others_work(), sum(self.traffic().values())
-        affected = f"{count} {self.wires.unit} affected; {own} of the system's own met the fault so far"
-        return f"{seen}, {affected}; others: {others}"
+        observed = self._observe()
+        if not (count := self.control.hits()):
+            raise FaultHadNoEffect(f"{self.spec}: none of the {self.control.unit} was affected")
+        others, own = self._check_others(), sum(self.traffic().values())
+        affected = f"{count} {self.control.unit} affected, {own} of the system's own so far"
+        return f"{observed}, {affected}; others: {others}"
 
     def follow(self, restarted: Sequence[str]) -> Sequence[str]:
         """See Fault.follow. Any node may have got the address of another one. A proxy's rules name nodes, and stay."""
-        if self._effect().once or isinstance(self.wires, ProxyControl):
+        if self._effect().once or isinstance(self.control, ProxyControl):
             return ()
-        self.wires.require_rules(but=restarted)  # new rules must not hide that
-        self.wires.impose(self.sides.affected, self._effect())
-        return [name for name in restarted if name in self.sides.ends]
+        self.control.require_rules(but=restarted)  # new rules must not hide that
+        self.control.apply(self.selection.affected, self._effect())
+        return [name for name in restarted if name in self.selection.ends]
 
     def prove_again(self, masked: Mapping[str, str]) -> str:
         if self._effect().once:
             return ""
-        self.wires.require_rules()
+        self.control.require_rules()
         shared = set() if self.cuts else self._links_of_other_faults()
-        if routes := self._some(
-            route for route in self.sides.affected if (min(route), max(route)) not in shared
+        if routes := self._sample(
+            route for route in self.selection.affected if (min(route), max(route)) not in shared
         ):
-            return self._seen_again(routes)
-        return "its rules are in place; each of its links has another fault or a node that does not run"
+            return self._observe_again(routes)
+        return "its rules are in place; each of its links has another fault or a stopped node"
 
-    def _seen_again(self, routes: Sequence[Route]) -> str:
-        """Measure the effect on these ways between running nodes. Connections from before the fault may be gone."""
+    def _observe_again(self, routes: Sequence[Route]) -> str:
+        """Measure the effect on these routes between running nodes. Connections from before the fault may be gone."""
         return f"{shown(routes)} cut: {self._cut(routes=routes)}"
 
     def traffic(self) -> dict[Route, int]:
-        counted = self.wires.traffic()
-        return {link: counted[link] + counted[link[::-1]] for link in self.sides.links}
+        counted = self.control.traffic()
+        return {link: counted[link] + counted[link[::-1]] for link in self.selection.links}
 
-    def _seen(self) -> str:
-        """Measure the effect on the affected ways. Raises FaultHadNoEffect."""
-        return f"{shown(self.sides.affected)} cut: {self._cut()} after {QUICK:g} s"
+    def _observe(self) -> str:
+        """Measure the effect on the affected routes. Raises FaultHadNoEffect."""
+        return f"{shown(self.selection.affected)} cut: {self._cut()} after {SILENCE_TIMEOUT:g} s"
 
     def prove_healed(self) -> str:
-        """Check that all ways work that worked before the fault; if that is unknown, all ways."""
-        return f"{shown(self.sides.affected)}: {self._connect(self.sides.affected, NotHealed)}"
+        """Check that every route works that worked before the fault, or every route if that is unknown."""
+        return f"{shown(self.selection.affected)}: {self._connect(self.selection.affected, NotHealed)}"
 
     # -- for proofs
 
-    def _some(self, routes: Iterable[Route], most: int = _MOST) -> list[Route]:
-        """At most `most` ways between running nodes, evenly chosen. Ways that did not work before are left out."""
+    def _sample(self, routes: Iterable[Route], limit: int = _MAX_PROBED) -> list[Route]:
+        """At most `limit` routes between running nodes, evenly spaced. Routes that did not work before are left out."""
         running = {name for name in self.context.names if self.driver.state(name) is NodeState.RUNNING}
         known = [
             route
             for route in routes
-            if {*route} <= running and (route not in self._before or self._before[route].ok)
+            if {*route} <= running and (route not in self._baseline or self._baseline[route].ok)
         ]
         known = list(filter(self._linked, known))
-        return known[:: max(1, -(-len(known) // most))]
+        return known[:: max(1, -(-len(known) // limit))]
 
     def _linked(self, route: Route) -> bool:
-        """Whether the ends of a way share a network. A compose file may keep them apart."""
+        """Whether the ends of a route share a network. A compose file may keep them apart."""
         try:
             near, far = map(self.driver.require(Packets).subnets, route)
         except Unsupported:  # a proxy connects all nodes
             return True
         return not near or not far or bool(near & far)
 
-    def _others(self, most: int = _MOST) -> list[Route]:
+    def _others(self, limit: int = _MAX_PROBED) -> list[Route]:
         """Both directions between nodes whose link is not affected, by this fault or another one."""
         links = self._links_of_other_faults()
-        return self._some(
-            link_selection.both(link for link in self.sides.free_links if link not in links), most
+        return self._sample(
+            link_selection.both(link for link in self.selection.unaffected_links if link not in links), limit
         )
 
     def _links_of_other_faults(self) -> set[Route]:
@@ -217,57 +218,60 @@ class NetworkFault(Fault):
         self,
         routes: Sequence[Route],
         measure: Callable[[Route], T],
-        right: Callable[[T], bool],
+        is_expected: Callable[[T], bool],
         waiting_for: str,
         error: type[LabError] = FaultHadNoEffect,
     ) -> dict[Route, T]:
-        """Measure in parallel until each way was right once. Returns the results."""
+        """Measure in parallel until each route was right once. Returns the results."""
         found: dict[Route, T] = {}
 
-        def wrong() -> dict[Route, T]:
-            return {route: one for route, one in found.items() if not right(one)}
+        def failing() -> dict[Route, T]:
+            return {route: one for route, one in found.items() if not is_expected(one)}
 
         def done() -> bool:
-            found.update(at_once(wrong() or routes, measure))
-            return not wrong()
+            found.update(in_parallel(measure, failing() or routes))
+            return not failing()
 
-        self.until(done, error, lambda: f"{waiting_for} on {shown([*wrong()])} ({_counted(wrong())})")
+        self.wait_for(done, error, lambda: f"{waiting_for} on {shown([*failing()])} ({_counted(failing())})")
         return found
 
     def _connect(self, routes: Sequence[Route], error: type[LabError] = FaultHadNoEffect) -> str:
         """Wait until all of them connect."""
-        dial = partial(self.wires.dial, patience=PATIENT)
-        found = self._until_all(self._some(routes), dial, lambda one: one.ok, "new connections", error)
+        dial = partial(self.control.dial, timeout=CONNECT_TIMEOUT)
+        found = self._until_all(self._sample(routes), dial, lambda one: one.ok, "new connections", error)
         slowest = max((one.seconds for one in found.values()), default=0.0)
         return f"new connections answer within {slowest * 1000:.1f} ms"
 
-    def _others_work(self) -> str:
-        """Check that ways work which no fault affects. Raises FaultHadNoEffect when they do not: the fault broke more
+    def _check_others(self) -> str:
+        """Check that the unaffected routes work. Raises FaultHadNoEffect when they do not: the fault broke more
         than it should.
         """
         free = self._others()
-        return f"{shown(free)}: {self._connect(free)}" if free else "there are none"
+        return f"{shown(free)}: {self._connect(free)}" if free else "none"
 
     def _cut(self, wanted: Sequence[str] = (), routes: Sequence[Route] = ()) -> str:
-        """Wait until none of the ways connects, by default the affected ones, and each attempt ends with one of
+        """Wait until none of the routes connects, by default the affected ones, and each attempt ends with one of
         `wanted`, if given. Returns how they ended. While the nodes are down, packets to them must meet the fault.
         Raises FaultHadNoEffect.
         """
-        affected, state = self.sides.affected, self.driver.state
-        there = routes or self._some(affected)
+        affected, state = self.selection.affected, self.driver.state
+        running = routes or self._sample(affected)
         found = self._until_all(
-            there or [route for route in affected if state(route[0]) is NodeState.RUNNING][:_MOST],
-            partial(self.wires.dial, patience=QUICK),
+            running or [route for route in affected if state(route[0]) is NodeState.RUNNING][:_MAX_PROBED],
+            partial(self.control.dial, timeout=SILENCE_TIMEOUT),
             lambda one: not one.ok and (not wanted or one.outcome in wanted),
             "new connections to fail",
         )
-        return _counted(found) if there else "its nodes do not run"
+        return _counted(found) if running else "its nodes are not running"
 
-    def _talk(self, wanted: str, error: type[LabError] = FaultHadNoEffect) -> str:
+    def _ping_all(self, wanted: str, error: type[LabError] = FaultHadNoEffect) -> str:
         """Wait until each kept connection does what is wanted: ANSWERED or RESET."""
-        routes, talk = self._some(self.sides.links, _STANDING), partial(self.wires.talk, patience=2.0)
+        routes, ping = (
+            self._sample(self.selection.links, _MAX_KEPT_OPEN),
+            partial(self.control.ping, timeout=2.0),
+        )
         found = self._until_all(
-            routes, talk, lambda said: said == wanted, f"open connections to be {wanted}", error
+            routes, ping, lambda message: message == wanted, f"open connections to be {wanted}", error
         )
         return f"{len(found)} of {len(found)} open connections {wanted}"
 
@@ -279,13 +283,11 @@ class NetworkFault(Fault):
         unit: str,
         error: type[LabError] = FaultHadNoEffect,
     ) -> str:
-        """Measure a number on each way until it was within the bounds once. Returns the numbers."""
-        least, most = bounds
-        wanted = f"{least:g} to {most:g}{unit}"
-        found = self._until_all(routes, number, lambda one: least <= one <= most, wanted, error)
-        return (
-            ", ".join(f"{shown([route])} {one:.1f}{unit}" for route, one in found.items()) or "there are none"
-        )
+        """Measure a number on each route until it was within the bounds once. Returns the numbers."""
+        minimum, maximum = bounds
+        wanted = f"{minimum:g} to {maximum:g}{unit}"
+        found = self._until_all(routes, number, lambda one: minimum <= one <= maximum, wanted, error)
+        return ", ".join(f"{shown([route])} {one:.1f}{unit}" for route, one in found.items()) or "none"
 
 
 def _counted(found: Mapping[Route, object]) -> str:
@@ -293,10 +295,10 @@ def _counted(found: Mapping[Route, object]) -> str:
 
 
 class Partition(NetworkFault, kind="partition"):
-    """Groups of nodes do not reach each other."""
+    """Groups of nodes cannot reach each other."""
 
     shape = Option(
-        "", f"which nodes, by the seed: {', '.join(link_selection.SHAPES)}; without it one against the rest"
+        "", f"a random partition: {', '.join(link_selection.SHAPES)}; by default one node against the rest"
     )
 
     def _choose(self) -> LinkSelection:
@@ -304,7 +306,7 @@ class Partition(NetworkFault, kind="partition"):
 
 
 class Isolate(NetworkFault, kind="isolate"):
-    """One node, or each of several, reaches no other node."""
+    """Nodes cannot reach any other node."""
 
     def _choose(self) -> LinkSelection:
         if len(self.spec.groups) > 1:
@@ -315,16 +317,16 @@ class Isolate(NetworkFault, kind="isolate"):
 
 
 class OneWay(NetworkFault, kind="one-way"):
-    """Data from one group to another is lost, and data the other way arrives."""
+    """Traffic from one group to another is dropped, while traffic in the opposite direction arrives."""
 
-    new = Option(0, "1: only new connections fail, and open ones go on", most=1)
+    new = Option(0, "set to 1 to drop only new connections and keep open ones", maximum=1)
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
-        self.standing = bool(self.new)
-        if self.standing and not by_packets(context.driver):
+        self.uses_open_connections = bool(self.new)
+        if self.uses_open_connections and not by_packets(context.driver):
             raise BadConfig(
-                f"{spec}: the {context.driver.name} driver carries links by a program, which cannot drop only the "
+                f"{spec}: the {context.driver.name} driver routes links through a proxy, which cannot drop only the "
                 "packets that open a connection; use --driver docker for new=1"
             )
 
@@ -332,81 +334,87 @@ class OneWay(NetworkFault, kind="one-way"):
         return link_selection.towards(self.context, self.spec)
 
     def _effect(self) -> Effect:
-        return Effect({"drop": True}, tcp_flags=NEW if self.standing else "")
+        return Effect({"drop": True}, tcp_flags=NEW if self.uses_open_connections else "")
 
-    def _arrive(
+    def _delivery_rate(
         self, routes: Sequence[Route], bounds: Bounds, error: type[LabError] = FaultHadNoEffect
     ) -> str:
         return self._measure(
-            routes, lambda route: 100 * self.wires.arrived(route, _SENT), bounds, " %", error
+            routes, lambda route: 100 * self.control.arrived(route, _DATAGRAMS), bounds, " %", error
         )
 
-    def _seen(self) -> str:
+    def _observe(self) -> str:
         """Check that nothing arrives, or with `new` that new connections fail, and that the other way works."""
-        routes = self._some(self.sides.affected, _MOST if self.standing else _MEASURED)
+        routes = self._sample(
+            self.selection.affected, _MAX_PROBED if self.uses_open_connections else _MAX_MEASURED
+        )
         back = [route[::-1] for route in routes]
-        if self.standing:
-            cut = f"{shown(self.sides.affected)}: {self._cut()} when dialed"
-            return f"{cut}, the other way {self._connect(back)}, {self._talk(ANSWERED)}"
-        lost = self._arrive(routes, (0, 0))
-        return f"messages arrive: {lost}, the other way {self._arrive(back, _ALL)}"
+        if self.uses_open_connections:
+            cut = f"{shown(self.selection.affected)}: {self._cut()} when dialed"
+            return f"{cut}, the other way {self._connect(back)}, {self._ping_all(ANSWERED)}"
+        lost = self._delivery_rate(routes, (0, 0))
+        return f"messages arrive: {lost}, the other way {self._delivery_rate(back, _ALL_ARRIVE)}"
 
-    def _seen_again(self, routes: Sequence[Route]) -> str:
-        if self.standing:
-            return super()._seen_again(routes)
-        return f"messages arrive: {self._arrive(self._some(routes, _MEASURED), (0, 0))}"
+    def _observe_again(self, routes: Sequence[Route]) -> str:
+        if self.uses_open_connections:
+            return super()._observe_again(routes)
+        return f"messages arrive: {self._delivery_rate(self._sample(routes, _MAX_MEASURED), (0, 0))}"
 
     def prove_healed(self) -> str:
-        arrived = self._arrive(self._some(self.sides.affected, _MEASURED), _ALL, NotHealed)
+        arrived = self._delivery_rate(
+            self._sample(self.selection.affected, _MAX_MEASURED), _ALL_ARRIVE, NotHealed
+        )
         return f"{super().prove_healed()}, messages arrive: {arrived}"
 
 
-_ALL: Bounds = (80, 100)
-"""Per cent of datagrams that count as all of them, because a busy machine loses some."""
+_ALL_ARRIVE: Bounds = (80, 100)
+"""The percentage of datagrams that counts as all of them, because a busy machine loses some."""
 
 
 class Reset(NetworkFault, kind="reset"):
-    """Connections are reset, and can be made again."""
+    """Open connections are reset; new ones can be opened."""
 
-    needs = "reject"
-    again = Option(0, "1: new ones are reset as well, as long as it lasts", most=1)
-    standing = True
+    agent_feature = "reject"
+    again = Option(0, "set to 1 to also reset new connections while the fault lasts", maximum=1)
+    uses_open_connections = True
 
     def _effect(self) -> Effect:
         if self.again:
             return Effect({"reset": True}, REJECT, OPEN)
         return Effect({"reset": True}, REJECT, OPEN, ends=("in",), once=True)
 
-    def _seen(self) -> str:
-        reset = self._talk(RESET)
-        return f"{reset}, {f'new ones: {self._cut()}' if self.again else self._connect(self.sides.affected)}"
+    def _observe(self) -> str:
+        reset = self._ping_all(RESET)
+        return (
+            f"{reset}, {f'new ones: {self._cut()}' if self.again else self._connect(self.selection.affected)}"
+        )
 
     def prove_healed(self) -> str:
         try:
-            return f"{super().prove_healed()}, {self._talk(ANSWERED, NotHealed)}"
+            return f"{super().prove_healed()}, {self._ping_all(ANSWERED, NotHealed)}"
         finally:
-            self.wires.end()
+            self.control.end()
 
 
 class Refuse(NetworkFault, kind="refuse"):
-    """New connections are refused, and standing ones go on."""
+    """New connections are refused, while open ones keep working."""
 
-    needs = "reject"
+    agent_feature = "reject"
     cuts = False
-    standing = True
+    uses_open_connections = True
 
     def _effect(self) -> Effect:
         return Effect({"refuse": True}, REJECT, NEW)
 
-    def _seen(self) -> str:
-        return f"new connections within {QUICK:g} s: {self._cut((REFUSED,))}, {self._talk(ANSWERED)}"
+    def _observe(self) -> str:
+        return f"new connections within {SILENCE_TIMEOUT:g} s: {self._cut((REFUSED,))}, {self._ping_all(ANSWERED)}"
 
-    def _seen_again(self, routes: Sequence[Route]) -> str:
+    def _observe_again(self, routes: Sequence[Route]) -> str:
         return f"new connections: {self._cut((REFUSED,), routes)}"
 
 
 class _MeasuredFault(NetworkFault):
-    """A fault that is proven by a number for each way: it has other bounds while the fault lasts."""
+    """A fault that is proven by a measurement on each route, which has different bounds while the fault lasts."""
 
     cuts = False
     unit: ClassVar[str]
@@ -414,42 +422,49 @@ class _MeasuredFault(NetworkFault):
     """The numbers, for proofs."""
 
     @abc.abstractmethod
-    def _number(self, route: Route, affected: bool) -> float:
-        """Measure one way."""
+    def _measure_route(self, route: Route, affected: bool) -> float:
+        """Measure one route."""
 
     @abc.abstractmethod
     def _bounds(self, affected: bool) -> Bounds:
-        """The bounds of affected ways, and of others."""
+        """The bounds of affected routes, and of others."""
 
-    def _numbers(
+    def _measure_routes(
         self, routes: Sequence[Route], affected: bool, error: type[LabError] = FaultHadNoEffect
     ) -> str:
         return self._measure(
-            routes, lambda route: self._number(route, affected), self._bounds(affected), self.unit, error
+            routes,
+            lambda route: self._measure_route(route, affected),
+            self._bounds(affected),
+            self.unit,
+            error,
         )
 
-    def _seen(self) -> str:
-        return self._seen_again(self.sides.affected)
+    def _observe(self) -> str:
+        return self._observe_again(self.selection.affected)
 
-    def _seen_again(self, routes: Sequence[Route]) -> str:
-        return f"{self.what}: {self._numbers(self._some(routes, _MEASURED), True)}"
+    def _observe_again(self, routes: Sequence[Route]) -> str:
+        return f"{self.what}: {self._measure_routes(self._sample(routes, _MAX_MEASURED), True)}"
 
-    def _others_work(self) -> str:
-        return self._numbers(self._others(_MEASURED), False)
+    def _check_others(self) -> str:
+        return self._measure_routes(self._others(_MAX_MEASURED), False)
 
     def prove_healed(self) -> str:
-        return f"{self.what}: {self._numbers(self._some(self.sides.affected, _MEASURED), False, NotHealed)}"
+        return (
+            f"{self.what}: "
+            f"{self._measure_routes(self._sample(self.selection.affected, _MAX_MEASURED), False, NotHealed)}"
+        )
 
 
 _TRIPS = 8
 
 
 class Latency(_MeasuredFault, kind="latency"):
-    """Packets are delayed, each way."""
+    """Packets are delayed in both directions."""
 
-    needs = "delay"
-    ms = Option(100.0, "how much later, each way", " ms", least=2, most=10_000)
-    jitter = Option(0.0, "random variation of the delay", " ms", most=10_000)
+    agent_feature = "delay"
+    ms = Option(100.0, "the delay in each direction", " ms", minimum=2, maximum=10_000)
+    jitter = Option(0.0, "the random variation of the delay", " ms", maximum=10_000)
     unit = " ms"
     what = "round trips"
 
@@ -461,9 +476,9 @@ class Latency(_MeasuredFault, kind="latency"):
         links = {"delay_ms": ms, "jitter_ms": jitter}
         return Effect(links, HOLD, hold={"ms": ms, "jitter_ms": jitter}, ends=("in",))
 
-    def _number(self, route: Route, affected: bool) -> float:
+    def _measure_route(self, route: Route, affected: bool) -> float:
         """The mean of round trips, infinite when one fails. A single quick one shows that there is no delay."""
-        dial = self.wires.dial(route, PATIENT + 4 * self.ms / 1000, _TRIPS if affected else 1)
+        dial = self.control.dial(route, CONNECT_TIMEOUT + 4 * self.ms / 1000, _TRIPS if affected else 1)
         return dial.seconds * 1000 if dial.ok else float("inf")
 
     def _bounds(self, affected: bool) -> Bounds:
@@ -473,24 +488,21 @@ class Latency(_MeasuredFault, kind="latency"):
 
 
 class Loss(_MeasuredFault, kind="loss"):
-    """Some packets are lost, each way."""
+    """A fraction of packets is dropped in both directions."""
 
-    needs = "chance"
-    links_cannot = (
-        "the program that carries the links forwards the bytes of connections, where no packet can be lost; "
-        "use --driver docker"
-    )
-    percent = Option(30.0, "how many of a hundred, each way", " %", least=1, most=100)
+    agent_feature = "chance"
+    proxy_limitation = "the link proxy forwards byte streams, so it cannot drop packets; use --driver docker"
+    percent = Option(30.0, "the loss rate in each direction", " %", minimum=1, maximum=100)
     unit = " %"
     what = "datagrams lost"
 
     def _effect(self) -> Effect:
-        rng = f"--probability {self.percent / 100:.6f}"
-        return Effect({}, f"-m statistic --mode random {rng} -j DROP", ends=("in",))
+        probability = f"--probability {self.percent / 100:.6f}"
+        return Effect({}, f"-m statistic --mode random {probability} -j DROP", ends=("in",))
 
-    def _number(self, route: Route, affected: bool) -> float:
-        """Send so many datagrams that at least 40 should be lost, so that chance matters little."""
-        return 100 * (1 - self.wires.arrived(route, round(min(4000.0, max(400.0, 4000 / self.percent)))))
+    def _measure_route(self, route: Route, affected: bool) -> float:
+        """Send enough datagrams that at least 40 should be lost, which keeps the sampling error small."""
+        return 100 * (1 - self.control.arrived(route, round(min(4000.0, max(400.0, 4000 / self.percent)))))
 
     def _bounds(self, affected: bool) -> Bounds:
         percent = self.percent
@@ -498,10 +510,10 @@ class Loss(_MeasuredFault, kind="loss"):
 
 
 class Bandwidth(_MeasuredFault, kind="bandwidth"):
-    """The bandwidth is limited, each way."""
+    """Bandwidth is limited in both directions."""
 
-    needs = "shape"
-    kbit = Option(1000, "thousand bits a second, each way of each link", " kbit/s", least=64, most=1_000_000)
+    agent_feature = "shape"
+    kbit = Option(1000, "the rate in each direction of each link", " kbit/s", minimum=64, maximum=1_000_000)
     unit = " kbit/s"
     what = "bandwidth"
 
@@ -509,11 +521,11 @@ class Bandwidth(_MeasuredFault, kind="bandwidth"):
         kbit = {"kbit": self.kbit}
         return Effect(kbit, HOLD, hold=kbit, ends=("out",))
 
-    def _number(self, route: Route, affected: bool) -> float:
+    def _measure_route(self, route: Route, affected: bool) -> float:
         """Measure with data that takes a second at the requested bandwidth."""
         nbytes = max(32_768, self.kbit * 125)
         kbits = nbytes * 8 / 1000
-        dial = self.wires.dial(route, 3 * (PATIENT + 2 * kbits / self.kbit), nbytes=nbytes)
+        dial = self.control.dial(route, 3 * (CONNECT_TIMEOUT + 2 * kbits / self.kbit), nbytes=nbytes)
         return kbits / max(dial.seconds, 1e-6) if dial.ok else 0.0
 
     def _bounds(self, affected: bool) -> Bounds:

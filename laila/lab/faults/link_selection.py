@@ -1,7 +1,8 @@
-"""Choose the links that a network fault affects, as directed ways from one node to another.
+"""Select the links that a network fault affects, as directed routes from one node to another.
 
-`@node1` separates node1 from all others, `@node1/node2.node3` one group from the other, `@*` every pair. Without nodes,
-the seed chooses one, which is separated from the others. A partition also has shapes; the seed assigns their nodes.
+`@node1` separates node1 from all others, `@node1/node2.node3` one group from the other, and `@*` every pair. If no
+nodes are named, a random one is separated from the others. A partition can also have a shape, whose nodes are chosen at
+random.
 """
 
 from __future__ import annotations
@@ -21,26 +22,26 @@ Groups = tuple[tuple[str, ...], ...]
 
 @dataclass(frozen=True, slots=True)
 class LinkSelection:
-    """The affected ways, the others, and the nodes that the report shades."""
+    """The affected routes, the others, and the nodes that the report shades."""
 
     affected: tuple[Route, ...]
-    free: tuple[Route, ...]
+    unaffected: tuple[Route, ...]
     nodes: tuple[str, ...]
 
     @property
     def links(self) -> tuple[Route, ...]:
-        """The pairs of nodes with an affected way, each once."""
+        """The pairs of nodes with an affected route, each once."""
         return once(self.affected)
 
     @property
-    def free_links(self) -> tuple[Route, ...]:
-        """The pairs of nodes without an affected way."""
+    def unaffected_links(self) -> tuple[Route, ...]:
+        """The pairs of nodes without an affected route."""
         affected = set(self.links)
-        return tuple(link for link in once(self.free) if link not in affected)
+        return tuple(link for link in once(self.unaffected) if link not in affected)
 
     @property
     def ends(self) -> tuple[str, ...]:
-        """Every node at either end of an affected way."""
+        """Every node at either end of an affected route."""
         return tuple(dict.fromkeys(itertools.chain.from_iterable(self.affected)))
 
 
@@ -55,10 +56,10 @@ def both(links: Iterable[Route]) -> tuple[Route, ...]:
 
 
 def of(names: Sequence[str], affected: Iterable[Route], nodes: Iterable[str]) -> LinkSelection:
-    """Build a LinkSelection in which these ways are affected."""
+    """Build a LinkSelection in which these routes are affected."""
     chosen = tuple(dict.fromkeys(affected))
-    free = tuple(route for route in itertools.permutations(names, 2) if route not in set(chosen))
-    return LinkSelection(chosen, free, tuple(dict.fromkeys(nodes)))
+    unaffected = tuple(route for route in itertools.permutations(names, 2) if route not in set(chosen))
+    return LinkSelection(chosen, unaffected, tuple(dict.fromkeys(nodes)))
 
 
 def groups_of(context: FaultContext, spec: FaultSpec) -> Groups:
@@ -77,7 +78,9 @@ def between(context: FaultContext, spec: FaultSpec) -> LinkSelection:
     groups = groups_of(context, spec)
     pairs = itertools.combinations(_opposed(context, groups), 2)
     return of(
-        context.names, both(route for pair in pairs for route in itertools.product(*pair)), _fewer(groups)
+        context.names,
+        both(route for pair in pairs for route in itertools.product(*pair)),
+        _shaded_nodes(groups),
     )
 
 
@@ -85,9 +88,9 @@ def towards(context: FaultContext, spec: FaultSpec) -> LinkSelection:
     """Only from the first group to the second, or to all other nodes. Raises BadConfig for three groups."""
     groups = groups_of(context, spec)
     if spec.groups != ((ALL,),) and len(groups) > 2:
-        raise BadConfig(f"{spec}: from one group to one other; write @NODE/NODE.NODE")
-    sides = _opposed(context, groups)
-    return of(context.names, itertools.product(sides[0], sides[1]), groups[0])
+        raise BadConfig(f"{spec}: this fault takes at most two groups; write @NODE/NODE.NODE")
+    selection = _opposed(context, groups)
+    return of(context.names, itertools.product(selection[0], selection[1]), groups[0])
 
 
 def _opposed(context: FaultContext, groups: Groups) -> Groups:
@@ -98,7 +101,7 @@ def _opposed(context: FaultContext, groups: Groups) -> Groups:
     return (groups[0], others) if others else tuple((name,) for name in groups[0])
 
 
-def _fewer(groups: Sequence[Sequence[str]]) -> list[str]:
+def _shaded_nodes(groups: Sequence[Sequence[str]]) -> list[str]:
     """The nodes that the report shades: all groups but the largest, or all groups if they have the same size."""
     largest = max(groups, key=len)
     alone = len(groups) == 1 or all(len(group) == len(largest) for group in groups)
@@ -112,30 +115,32 @@ SHAPES: Mapping[str, tuple[int, Callable[[int, int, int], bool]]] = {
     "bridge": (3, lambda a, b, count: 0 < a < (count + 1) // 2 <= b),
     "ring": (4, lambda a, b, count: 1 < b - a < count - 1),
 }
-"""For each shape of a partition the least number of nodes, and whether two of them, by their places a < b in a list of
-`count` nodes, are separated.
+"""For each shape of a partition the minimum number of nodes, and whether two of them, by their places a < b in a list
+of `count` nodes, are separated.
 """
 
 
 def shaped(context: FaultContext, spec: FaultSpec, shape: str) -> LinkSelection:
     """Build a partition of this shape. Raises BadConfig for an unknown shape, named nodes or too few nodes."""
     if shape not in SHAPES:
-        raise BadConfig(f"{spec}: there is no shape {shape!r}; there are {', '.join(SHAPES)}")
+        raise BadConfig(f"{spec}: unknown shape {shape!r}; choose from {', '.join(SHAPES)}")
     if spec.groups:
-        raise BadConfig(f"{spec}: a shape chooses its nodes itself; give nodes, or a shape")
-    least, separated = SHAPES[shape]
-    if (count := len(context.names)) < least:
-        raise BadConfig(f"{spec}: a {shape} needs {least} nodes or more, not {count}")
+        raise BadConfig(f"{spec}: a shape chooses its own nodes; specify either nodes or a shape")
+    minimum, separated = SHAPES[shape]
+    if (count := len(context.names)) < minimum:
+        raise BadConfig(f"{spec}: a {shape} needs {minimum} nodes or more, not {count}")
     names = context.rng.sample(context.names, count)
     pairs = itertools.combinations(range(count), 2)
     links = [(names[a], names[b]) for a, b in pairs if separated(a, b, count)]
     return of(
-        context.names, both(links), _fewer([list(dict.fromkeys(side)) for side in zip(*links, strict=True)])
+        context.names,
+        both(links),
+        _shaded_nodes([list(dict.fromkeys(side)) for side in zip(*links, strict=True)]),
     )
 
 
 def shown(routes: Sequence[Route], most: int = 4) -> str:
-    """Format ways for a message: `node1-node2` for both directions, `node1→node2` for one."""
+    """Format routes for a message: `node1-node2` for both directions, `node1→node2` for one."""
     links = once(routes)
     have = set(routes)
     texts = [

@@ -1,13 +1,13 @@
-"""Change the links between nodes, and measure them, by packets or by connections.
+"""Change and measure the links between nodes, at the level of packets or of connections.
 
-Faults use both controls in the same way, and proofs make their own connections.
+Faults use both controls in the same way, and proofs open their own connections.
 
-`PacketControl` works where an agent runs in each node's network. Packets are dropped, refused or reset at both ends:
-a node that is killed and started again meanwhile has a new network without rules, and until it has them again, the
-rules at the other end cut it off. Loss and delay are applied where packets arrive, bandwidth limits where they leave.
-`packet_rules` has the rules, also those for paths through published ports.
+`PacketControl` needs an agent in each node's network. Packets are dropped, refused or reset at both ends: a restarted
+node has a new network without rules, and until it gets them again, the rules at the other end keep it cut off. Loss and
+delay are applied where packets arrive, and bandwidth limits where they leave. `packet_rules` builds the rules,
+including those for paths through published ports.
 
-`ProxyControl` works on the links of a driver that carries them by a program of its own.
+`ProxyControl` works with drivers that route links through a proxy.
 """
 
 from __future__ import annotations
@@ -21,12 +21,13 @@ from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from typing import Any, ClassVar
 
+from laila.common.concurrency import in_parallel
 from laila.errors import LabError
 from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import Driver, unsupported_reason
 from laila.lab.drivers.capabilities import CONNECTED, RESET, TIMED_OUT, Agents, Dial, Links, Packets, Pipe
 from laila.lab.faults import packet_rules
-from laila.lab.faults.base import FaultContext, at_once
+from laila.lab.faults.base import FaultContext
 from laila.lab.faults.link_selection import Route
 from laila.lab.faults.packet_rules import IN, OUT, Addresses, Match
 from laila.lab.remote.fault_agent import PROBE_PORTS
@@ -38,10 +39,10 @@ _MARGIN = 10.0
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """The effect of a fault on the traffic of a way, for both controls."""
+    """The effect of a fault on the traffic of a route, for both controls."""
 
     links: Mapping[str, Any]
-    """The arguments of `ProxyControlClient.rule`."""
+    """The arguments of the proxy's `rule`."""
     rule: str = "-j DROP"
     """The action of iptables on packets."""
     tcp_flags: str = ""
@@ -59,8 +60,9 @@ def by_packets(driver: Driver) -> bool:
 
 
 class PacketControl:
-    """One fault's control of the ways between nodes, by rules, queues and measurements of the agents of both ends.
-    Measuring raises LabError only when a node cannot be asked.
+    """Controls one fault's routes through the agents at both ends, with rules, queues and measurements.
+
+    Measuring raises LabError only if a node cannot be reached.
     """
 
     unit: ClassVar[str] = "packets"
@@ -74,7 +76,7 @@ class PacketControl:
         self._kept: dict[Route, tuple[AgentClient, int]] = {}
         self._sinks: dict[str, tuple[AgentClient, int]] = {}
         self._ips: dict[str, list[str]] = {}
-        self._good: dict[Route, str] = {}
+        self._working_address: dict[Route, str] = {}
         self._routes: set[Route] = set()
         self._last_addresses: dict[str, Addresses] = {}
         self._seen_ips: set[str] = set()
@@ -85,13 +87,13 @@ class PacketControl:
         self._replaced: list[Counter[str]] = []
         """The counters of earlier rules."""
 
-    def impose(self, routes: Sequence[Route], effect: Effect) -> None:
-        """Apply an effect to these ways, under the fault's name. After restarts, call it again: it replaces the rules
+    def apply(self, routes: Sequence[Route], effect: Effect) -> None:
+        """Apply an effect to these routes, under the fault's name. After restarts, call it again: it replaces the rules
         that are out of date. Raises LabError.
         """
         nodes = self._alive(name for route in routes for name in route)
         self._touched = self._touched | nodes  # a new set, because another thread may be counting
-        agents = at_once(nodes, self._context.agent)  # before anything is changed
+        agents = in_parallel(self._context.agent, nodes)  # before anything is changed
         addresses = self._expected_addresses(nodes)
         self._ips |= {name: list(addresses[name].ips) for name in nodes}
         self._routes.update(routes)
@@ -108,13 +110,13 @@ class PacketControl:
             if agent is agents[node]:  # new rules count from zero
                 self._read_counters(node)
             if rules:
-                self._tell(node, "hold" if effect.hold else "filter", rules=rules, **effect.hold)
+                self._call_agent(node, "hold" if effect.hold else "filter", rules=rules, **effect.hold)
             else:
-                self._tell(node, "clear")
+                self._call_agent(node, "clear")
             self._rules[node] = agents[node], rules
             self._replaced.append(self._counters.pop(node, Counter()))
 
-        at_once(nodes, change)
+        in_parallel(change, nodes)
 
     def _expected_addresses(self, ends: Iterable[str]) -> dict[str, Addresses]:
         """The addresses of all nodes. One that is down gets those that nodes have had and none has now, because an
@@ -134,36 +136,38 @@ class PacketControl:
         """Raise LabError if a node that has a network now, other than those in `but`, has lost the fault's rules."""
         having = [node for node, (_, rules) in self._rules.copy().items() if rules and node not in but]
         nodes = sorted(self._alive(having))
-        left = at_once(nodes, lambda node: self._context.agent(node).must("left", timeout=30)["faults"])
+        left = in_parallel(lambda node: self._context.agent(node).must("left", timeout=30)["faults"], nodes)
         if lost := [node for node in nodes if self._fault not in left[node]]:
             raise LabError(f"its rules are gone from the network of {', '.join(lost)}")
 
-    def lift(self) -> None:
+    def clear(self) -> None:
         """Undo everything of the fault. Not an error when there is nothing to undo."""
-        self._each("clear")
+        self._call_all("clear")
 
     def hits(self) -> int:
         """How many packets or connections the fault has affected so far."""
-        return sum(int(one["packets"]) for one in self._each("counters").values())
+        return sum(int(one["packets"]) for one in self._call_all("counters").values())
 
     def traffic(self) -> Counter[Route]:
-        """How many of the system's own packets or connections have met the fault so far, on each way."""
-        at_once(self._alive(self._touched), self._read_counters)
+        """How many of the system's own packets or connections have met the fault so far, on each route."""
+        in_parallel(self._read_counters, self._alive(self._touched))
         total = sum((*self._replaced, *self._counters.values()), Counter[str]())
         return Counter({route: total[packet_rules.label(route)] for route in self._routes})
 
     # -- measuring
 
-    def dial(self, route: Route, patience: float, trips: int = 1, nbytes: int = 0) -> Dial:
-        """Open a connection, and measure the mean of so many round trips, each with `nbytes` more bytes on the way
+    def dial(self, route: Route, timeout: float, trips: int = 1, nbytes: int = 0) -> Dial:
+        """Open a connection, and measure the mean of `trips` round trips, each with `nbytes` more bytes on the way
         there. The far end need not run: then what is sent meets a fault, and nothing else. Each address of the far end
         is tried until one answers.
         """
         result = Dial("it has no address")
         for host in self._addresses(route):
-            answer = self._ask(route, "probe", patience, trips + 1, host=host, trips=trips, bytes=nbytes)
+            answer = self._probe_sink(
+                route, "probe", timeout, trips + 1, host=host, trips=trips, bytes=nbytes
+            )
             if answer["outcome"] == CONNECTED:
-                self._good[route] = host
+                self._working_address[route] = host
                 return Dial(CONNECTED, statistics.fmean(answer["trips"]))
             result = Dial(answer["outcome"])
         return result
@@ -171,7 +175,7 @@ class PacketControl:
     def arrived(self, route: Route, count: int) -> float:
         """Send `count` messages one way, without answers. Returns the share that arrived, 0 to 1."""
         tag = secrets.token_hex(4)
-        self._ask(route, "burst", count / 1000, tag=tag, count=count)
+        self._probe_sink(route, "burst", count / 1000, tag=tag, count=count)
         far, seen, changed = self._context.agent(route[1]), -1, time.monotonic()
         while time.monotonic() - changed < 0.3:  # until nothing has arrived for 0.3 s
             now = int(far.must("sink", tag=tag)["arrived"])
@@ -182,20 +186,20 @@ class PacketControl:
             time.sleep(0.02)
         return seen / count
 
-    def talk(self, route: Route, patience: float) -> str:
+    def ping(self, route: Route, timeout: float) -> str:
         """Send a byte there and back on a connection that is kept until it is reset, or on a new one. Returns
         `answered`, or the failure.
         """
         if route not in self._kept:
             self._kept[route] = self._context.agent(route[0]), 1 + secrets.randbits(48)
         agent, connection = self._kept[route]
-        words = {"within": patience, "trips": 1, "connection": connection, **self._target(route)}
-        answer = agent.call("probe", timeout=2 * patience + _MARGIN, **words)
+        args = {"within": timeout, "trips": 1, "connection": connection, **self._target(route)}
+        answer = agent.call("probe", timeout=2 * timeout + _MARGIN, **args)
         gone = f"{CONNECTED}, then {RESET}"  # without an outcome the agent has ended, and its connections too
-        said, _, then = str(answer.result.get("outcome", gone)).partition(", then ")
-        if said != CONNECTED or then == RESET:
+        message, _, then = str(answer.result.get("outcome", gone)).partition(", then ")
+        if message != CONNECTED or then == RESET:
             del self._kept[route]
-        return (then or ANSWERED) if said == CONNECTED else "not connected"
+        return (then or ANSWERED) if message == CONNECTED else "not connected"
 
     def end(self) -> None:
         """Close the kept connections."""
@@ -205,16 +209,16 @@ class PacketControl:
 
     # -- inside
 
-    def _tell(self, node: str, op: str, **words: Any) -> dict[str, Any]:
-        return self._context.agent(node).must(op, fault=self._fault, timeout=30, **words)
+    def _call_agent(self, node: str, op: str, **args: Any) -> dict[str, Any]:
+        return self._context.agent(node).must(op, fault=self._fault, timeout=30, **args)
 
-    def _each(self, op: str) -> dict[str, dict[str, Any]]:
-        """Do this beside each node that the fault affects, and that has a network now."""
-        return at_once(self._alive(self._touched), lambda node: self._tell(node, op))
+    def _call_all(self, op: str) -> dict[str, dict[str, Any]]:
+        """Do this on each node that the fault affects, and that has a network now."""
+        return in_parallel(lambda node: self._call_agent(node, op), self._alive(self._touched))
 
     def _read_counters(self, node: str) -> None:
         try:
-            self._counters[node] |= Counter(self._tell(node, "counters")["counted"])
+            self._counters[node] |= Counter(self._call_agent(node, "counters")["counted"])
         except LabError:
             if self._alive([node]):  # else it has just exited, and its last counters stay
                 raise
@@ -232,7 +236,10 @@ class PacketControl:
         near = self._packets.subnets(route[0])
         return sorted(
             self._ips.get(route[1], ()),
-            key=lambda one: (one != self._good.get(route), not any(ip_address(one) in net for net in near)),
+            key=lambda one: (
+                one != self._working_address.get(route),
+                not any(ip_address(one) in net for net in near),
+            ),
         )
 
     def _target(self, route: Route) -> dict[str, Any]:
@@ -242,17 +249,19 @@ class PacketControl:
             self._sinks[route[1]] = now, port
         return {"host": next(iter(self._addresses(route))), "port": port}
 
-    def _ask(self, route: Route, op: str, patience: float, times: int = 2, **words: Any) -> dict[str, Any]:
+    def _probe_sink(
+        self, route: Route, op: str, timeout: float, times: int = 2, **args: Any
+    ) -> dict[str, Any]:
         """Run an operation of the near end's agent against the sink of the far end."""
-        aim = {**self._target(route), **words}
+        fields = {**self._target(route), **args}
         return self._context.agent(route[0]).must(
-            op, timeout=times * patience + _MARGIN, within=patience, **aim
+            op, timeout=times * timeout + _MARGIN, within=timeout, **fields
         )
 
     def _open_connections(
         self, node: str, routes: Sequence[Route], addresses: Mapping[str, Addresses]
     ) -> list[Match]:
-        """Match each TCP connection of these ways that is open at the node now, and no later one, by both ports."""
+        """Match each TCP connection of these routes that is open at the node now, and no later one, by both ports."""
         connections = self._context.agent(node).must("connections")["connections"]
         return [
             match
@@ -264,7 +273,7 @@ class PacketControl:
 
 
 class ProxyControl:
-    """The same as PacketControl, by the program that carries the links: on connections, not packets."""
+    """The same as PacketControl, through the link proxy, which acts on connections instead of packets."""
 
     unit: ClassVar[str] = "connections"
 
@@ -272,40 +281,40 @@ class ProxyControl:
         self._links = context.driver.require(Links)
         self._until = context.until
         self._fault = fault
-        self._met: int | None = 0
+        self._hits: int | None = 0
         """The connections that were affected; None while the rule counts them."""
         self._traffic = Counter[Route]()
         """The system's connections that earlier rules have affected."""
         self._pipes: dict[Route, Pipe] = {}
 
-    def impose(self, routes: Sequence[Route], effect: Effect) -> None:
+    def apply(self, routes: Sequence[Route], effect: Effect) -> None:
         self._traffic = self.traffic()
         self._links.rule(self._fault, routes, until=self._until, **effect.links)
-        self._met = None
+        self._hits = None
         if effect.once:
             self._traffic = self.traffic()
-            self._met = self.hits()
-            self.lift()
+            self._hits = self.hits()
+            self.clear()
 
     def require_rules(self) -> None:
         self._links.connections(self._fault)
 
-    def lift(self) -> None:
+    def clear(self) -> None:
         self._links.clear(self._fault)
 
     def hits(self) -> int:
-        return self._links.connections(self._fault) if self._met is None else self._met
+        return self._links.connections(self._fault) if self._hits is None else self._hits
 
     def traffic(self) -> Counter[Route]:
-        return self._traffic + self._links.traffic(self._fault) if self._met is None else self._traffic
+        return self._traffic + self._links.traffic(self._fault) if self._hits is None else self._traffic
 
     # -- measuring
 
-    def dial(self, route: Route, patience: float, trips: int = 1, nbytes: int = 0) -> Dial:
+    def dial(self, route: Route, timeout: float, trips: int = 1, nbytes: int = 0) -> Dial:
         """See PacketControl.dial. Each round trip has a connection of its own."""
         seconds = []
         for _ in range(trips):
-            dial = self._links.probe(*route, nbytes=nbytes, timeout=patience)
+            dial = self._links.probe(*route, nbytes=nbytes, timeout=timeout)
             if not dial.ok:
                 return dial
             seconds.append(dial.seconds)
@@ -315,7 +324,7 @@ class ProxyControl:
         """Send one message: a carried connection loses no part of it, so all of it arrives or nothing."""
         return float(self._links.flow(*route, timeout=1.0))
 
-    def talk(self, route: Route, patience: float) -> str:
+    def ping(self, route: Route, timeout: float) -> str:
         try:
             pipe = self._pipes[route] = self._pipes.get(route) or self._links.pipe(
                 *route, time.monotonic() + 2.0
@@ -324,7 +333,7 @@ class ProxyControl:
             return "not connected"
         try:
             for sender in route:
-                pipe.carry(sender, time.monotonic() + patience)
+                pipe.carry(sender, time.monotonic() + timeout)
         except TimeoutError:
             return TIMED_OUT
         except OSError:

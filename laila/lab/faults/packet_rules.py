@@ -1,4 +1,4 @@
-"""The iptables rules that apply a fault to the ways between nodes, and that count the system's packets on them.
+"""The iptables rules that apply a fault to the routes between nodes, and that count the system's packets on them.
 
 Packets go from one node to another directly, or through a port that one of the two publishes on its host. On the second
 path NAT or the engine's proxy replaces the address of the node that dialed, so the other node cannot tell it from other
@@ -37,7 +37,7 @@ class Addresses:
 
 @dataclass(frozen=True, slots=True)
 class Match:
-    """Some packets of a way, as the arguments of iptables in the network of one of its ends."""
+    """Some packets of a route, as the arguments of iptables in the network of one of its ends."""
 
     route: Route
     addresses: str
@@ -46,7 +46,7 @@ class Match:
     ports: str = ""
 
     def rules(self, action: str, tcp_flags: str = "") -> list[str]:
-        """Rules that count the system's packets under the `label` of the way, then the rule with the action.
+        """Rules that count the system's packets under the `label` of the route, then the rule with the action.
 
         Only TCP and UDP are counted, because the lab's probes also cause ICMP: neighbor discovery, and errors.
         """
@@ -62,14 +62,14 @@ class Match:
 
 
 def label(route: Route) -> str:
-    """The name under which agents count the system's packets on a way."""
+    """The name under which agents count the system's packets on a route."""
     return "_".join(route)
 
 
 def at_node(
     node: str, routes: Sequence[Route], ends: Collection[str], addresses: Mapping[str, Addresses]
 ) -> list[Match]:
-    """The packets of these ways that a node's rules must match. `ends` says where direct packets are matched: where
+    """The packets of these routes that a node's rules must match. `ends` says where direct packets are matched: where
     they arrive (IN), where they leave (OUT), or both.
     """
     found = []
@@ -82,7 +82,7 @@ def at_node(
 
 
 def _through_host(route: Route, end: str, node: Addresses, peer: Addresses) -> list[Match]:
-    """The packets of a way on connections that `node` opens to the published ports of `peer`, where they arrive at
+    """The packets of a route on connections that `node` opens to the published ports of `peer`, where they arrive at
     `node` (IN) or leave it (OUT).
     """
     own, remote, port_option = ("-d", "-s", "--sport") if end == IN else ("-s", "-d", "--dport")

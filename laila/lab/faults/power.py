@@ -1,10 +1,12 @@
-"""Power loss of nodes: what was written without fsync is lost, on the nodes' own disks, and on volumes whose nodes all
-lose power. This fault finds nodes that report success before their data is on disk. It names every other directory
-that the nodes mount, with the reason why its data stays.
+"""Power loss: data written without fsync is lost.
 
-The nodes are frozen together, while clients write, so that they send nothing more. Then their disks stop at once
-(`Disks.cut`), and only then the nodes are killed. The proof writes test files to each disk right before. When the disk
-is mounted again, data written with fsync must be there, byte for byte, and data written without fsync must be gone.
+This applies to the nodes' own disks, and to volumes whose nodes all lose power. It finds nodes that report success
+before their data is on disk. Every other directory that the nodes mount is reported, with the reason why it keeps its
+data.
+
+The nodes are frozen together while clients write, so that they send nothing more. Then their disks are cut off at once,
+and only then are the nodes killed. For the proof, test files are written to each disk just before. When the disk is
+mounted again, the data written with fsync must be intact, and the data written without fsync must be gone.
 """
 
 from __future__ import annotations
@@ -15,39 +17,40 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from laila.common.concurrency import in_parallel
 from laila.common.system.durable_files import sync_directory
 from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Driver, NodeState, require_state
 from laila.lab.drivers.capabilities import Disks, Pausing, Storage
-from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NotHealed, at_once
+from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed
 from laila.lab.faults.probes import fsync_seconds
-from laila.lab.faults.process_faults import ProcessFault
+from laila.lab.faults.process_faults import NodeProcesses, restart_exited
 from laila.lab.faults.schedule import FaultSpec
 
-_UNDISTURBED = 2.0
+_QUIET_PERIOD = 2.0
 """Seconds in which the nodes write and the lab does not fsync, because that would also save the nodes' data."""
-_WITNESS = ".lab-witness"
+_TEST_FILE = ".lab-witness"
 _SIZE = 65536
-_TOP = 2
+_ROOT_INODE = 2
 """The inode of the top directory of ext4."""
 
 
-class PowerLoss(ProcessFault, kind="power-loss"):
-    """The power of nodes fails, of all when none is named: data without fsync is lost.
+class PowerLoss(NodeFault, kind="power-loss"):
+    """Nodes lose power (all of them by default), and data written without fsync is lost.
 
-    Healing starts them on what their disks have.
+    Healing restarts them with whatever is on their disks.
     """
 
-    breaks_clients = sudden = True
-    needed = ALIVE
+    kills_clients = sudden = may_stop_nodes = True
     capability = Disks
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
         if not spec.groups:
             self.nodes = context.names
+        self._processes = NodeProcesses(self)
         self._disks: dict[str, Storage] = {}
-        self._spared: list[str] = []
+        self._unaffected: list[str] = []
         self._fsynced, self._unsynced = os.urandom(_SIZE), os.urandom(_SIZE)
         """The data of the test files. `kept` gets the first, `new` the second, and `over` one after the other."""
 
@@ -55,24 +58,24 @@ class PowerLoss(ProcessFault, kind="power-loss"):
         """Freeze the nodes, stop their disks, then kill the nodes."""
         driver = self.driver
         for name in self.nodes:
-            require_state(driver, name, self.needed, "cut the power of")
+            require_state(driver, name, ALIVE, "cut the power of")
         self._choose(driver.require(Disks).storage(self.nodes))
-        disks = {name: self._place(one) for name, one in self._disks.items()}
-        self.remember(nodes=list(self.nodes), disks=list(disks))
+        disks = {name: self._host_path(one) for name, one in self._disks.items()}
+        self.save_facts(nodes=list(self.nodes), disks=list(disks))
         for place in disks.values():
-            _put(place, ("over", "kept"), self._fsynced, fsync=True)
-        time.sleep(_UNDISTURBED)
-        with self._under_load():
-            at_once(
-                [name for name in self.nodes if driver.state(name) is NodeState.RUNNING],
+            _write_test_files(place, ("over", "kept"), self._fsynced, fsync=True)
+        time.sleep(_QUIET_PERIOD)
+        with self._processes.under_load():
+            in_parallel(
                 driver.require(Pausing).pause,
+                [name for name in self.nodes if driver.state(name) is NodeState.RUNNING],
             )
         for place in disks.values():
-            _put(place, ("over", "new"), self._unsynced, fsync=False)
+            _write_test_files(place, ("over", "new"), self._unsynced, fsync=False)
         for name, place in disks.items():
             driver.require(Disks).devices.cut(name, place)
         for name in self.nodes:
-            self._kill(name)
+            self._processes.kill(name)
         for name in disks:
             driver.require(Disks).devices.unmount(name)
 
@@ -80,21 +83,21 @@ class PowerLoss(ProcessFault, kind="power-loss"):
         """Choose the disks, and report the other directories. Raises FaultHadNoEffect when there is no disk."""
         for one in storage:
             # A node may mount only a part of a volume, and the test files must be at its top.
-            if one.disk and one.disk not in self._disks and self._place(one).stat().st_ino == _TOP:
+            if one.disk and one.disk not in self._disks and self._host_path(one).stat().st_ino == _ROOT_INODE:
                 self._disks[one.disk] = one
-        self._spared = [
-            f"{one.path} of {one.node} {one.why or 'is only a part of a volume'}"
+        self._unaffected = [
+            f"{one.path} of {one.node} {one.why or 'is only part of a volume'}"
             for one in storage
             if one.disk not in self._disks
         ]
         if not self._disks:
-            raise FaultHadNoEffect(f"{self.spec}: no disk can lose power: {'; '.join(self._spared)}")
-        said = (f"Not struck by the power loss: {text}" for text in self._spared)
+            raise FaultHadNoEffect(f"{self.spec}: no disk can lose power: {'; '.join(self._unaffected)}")
+        message = (f"Not affected by the power loss: {text}" for text in self._unaffected)
         self.context.unaffected_volumes += [
-            text for text in said if text not in self.context.unaffected_volumes
+            text for text in message if text not in self.context.unaffected_volumes
         ]
 
-    def _place(self, storage: Storage) -> Path:
+    def _host_path(self, storage: Storage) -> Path:
         return self.driver.require(Disks).host_path(storage.node, storage.path)
 
     def prove(self) -> str:
@@ -107,33 +110,33 @@ class PowerLoss(ProcessFault, kind="power-loss"):
         names, kib = ", ".join(self._disks), f"{_SIZE >> 10} KiB"
         return (
             f"on {len(self._disks)} disks ({names}), read after their journals were replayed: {kib} written with "
-            f"fsync right before are there, {kib} written without are gone, {kib} overwritten without are as before"
-        ) + "".join(f"; not struck: {text}" for text in self._spared)
+            f"fsync are intact, {kib} written without it are gone, and {kib} overwritten without it are unchanged"
+        ) + "".join(f"; not affected: {text}" for text in self._unaffected)
 
     def prove_again(self, masked: Mapping[str, str]) -> str:
-        return self._still_down()
+        return self._processes.prove_still_down()
 
     def _difference(self, place: Path) -> str:
         """How the test files differ from what a power loss leaves; empty when they do not."""
-        found = {file.suffix: file.read_bytes() for file in place.glob(f"{_WITNESS}.*")}
+        found = {file.suffix: file.read_bytes() for file in place.glob(f"{_TEST_FILE}.*")}
         if found.get(".kept") != self._fsynced:
             return "data written with fsync is missing or changed"
         if found.get(".over") != self._fsynced:
             return "data overwritten without fsync has changed"
         return "data written without fsync is still there" if found.get(".new") else ""
 
-    def _proof(self, name: str) -> str:
-        self._must_be(NodeState.EXITED, name)
+    def _prove_node(self, name: str) -> str:
+        self._processes.prove_state(NodeState.EXITED, name)
         if not self._disks:
             raise FaultHadNoEffect(f"{self.spec}: no disk of {name} lost power")
         return f"{name} is dead"
 
-    def _proof_of_healing(self, name: str) -> str:
+    def _prove_node_healed(self, name: str) -> str:
         """Check that the node runs on its disks, and that a write with fsync succeeds on its own one."""
-        self._until_it_runs(name)
+        self.wait_until_running(name)
         for disk, one in self._disks.items():
-            if one.node == name and not self.driver.require(Disks).devices.holds(disk, self._place(one)):
-                raise NotHealed(f"{self.spec}: {one.path} of {name} does not lie on its disk")
+            if one.node == name and not self.driver.require(Disks).devices.holds(disk, self._host_path(one)):
+                raise NotHealed(f"{self.spec}: {one.path} of {name} is not on its disk")
         if not self.driver.require(Disks).devices.device(name):
             return f"{name} runs"
         try:
@@ -152,20 +155,20 @@ class PowerLoss(ProcessFault, kind="power-loss"):
         for name in names:
             if driver.state(name) is NodeState.PAUSED:
                 driver.kill(name)
-        fallen = [name for name in names if driver.state(name) is NodeState.EXITED]
-        for name in disks if fallen == names else [name for name in fallen if name in disks]:
+        exited = [name for name in names if driver.state(name) is NodeState.EXITED]
+        for name in disks if exited == names else [name for name in exited if name in disks]:
             driver.require(Disks).devices.unmount(name)
             with driver.require(Disks).devices.opened(name) as place:
-                for file in place.glob(f"{_WITNESS}.*"):
+                for file in place.glob(f"{_TEST_FILE}.*"):
                     file.unlink(missing_ok=True)
-        super().undo(driver, {"nodes": names})
+        restart_exited(driver, {"nodes": names}, cls.kind)
 
 
-def _put(place: Path, endings: Sequence[str], data: bytes, *, fsync: bool) -> None:
+def _write_test_files(place: Path, suffixes: Sequence[str], data: bytes, *, fsync: bool) -> None:
     """Write test files; with `fsync` they and their names are on disk afterwards. Raises LabError."""
     try:
-        for ending in endings:
-            descriptor = os.open(place / f"{_WITNESS}.{ending}", os.O_CREAT | os.O_WRONLY, 0o600)
+        for suffix in suffixes:
+            descriptor = os.open(place / f"{_TEST_FILE}.{suffix}", os.O_CREAT | os.O_WRONLY, 0o600)
             with os.fdopen(descriptor, "wb") as file:
                 file.write(data)
                 file.flush()

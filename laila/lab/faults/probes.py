@@ -1,7 +1,7 @@
-"""Measure a node by programs beside it, which every system has: its processes, its port, and writes on its disks.
+"""Measure a node with standard programs that run on it: its processes, its port, and writes to its disks.
 
-These probes are independent of the mechanism that a fault uses. A port that did not answer before the fault shows
-nothing while the fault lasts, so its probe is created while the node answers.
+These probes are independent of the mechanism that a fault uses. A port that did not answer before the fault proves
+nothing during it, so a port's probe is created while the node still answers.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.remote.fault_agent import PROBE_PORTS
 
-PATIENCE = 30.0
-"""Maximum seconds for a small program beside a node, on a busy machine."""
-DISK_PATIENCE = 60.0
+EXEC_TIMEOUT = 30.0
+"""The timeout for a small program on a busy node, in seconds."""
+DISK_TIMEOUT = 60.0
 """The same for a program that waits for a disk."""
-_SILENCE = 1.0
+_SILENCE_TIMEOUT = 1.0
 """Seconds without an answer that count as silence; an answer takes milliseconds."""
 _HERE = ""
 _ERRNOS = {
@@ -42,33 +42,35 @@ _EVERY_STAT = (
 )
 
 
-def shell(driver: Driver, node: str, script: str, *words: str, timeout: float = PATIENCE) -> Output:
-    """Run a shell script beside the node, with messages in English; `words` are $1, $2 …"""
-    return driver.exec(node, _shell_argv(script, words), timeout=timeout)
+def shell(driver: Driver, node: str, script: str, *args: str, timeout: float = EXEC_TIMEOUT) -> Output:
+    """Run a shell script on the node, with messages in English; `args` are $1, $2 …"""
+    return driver.exec(node, _shell_argv(script, args), timeout=timeout)
 
 
-def _shell_argv(script: str, words: Sequence[str]) -> list[str]:
-    return ["env", "LC_ALL=C", "sh", "-c", script, "sh", *words]
+def _shell_argv(script: str, args: Sequence[str]) -> list[str]:
+    return ["env", "LC_ALL=C", "sh", "-c", script, "sh", *args]
 
 
-def ask(driver: Driver, node: str, doing: str, script: str, *words: str, at_state: bool = False) -> list[str]:
-    """Run a script that may wait for a disk, and return its lines. Raises LabError with what it was `doing`.
+def run_script(
+    driver: Driver, node: str, action: str, script: str, *args: str, at_state: bool = False
+) -> list[str]:
+    """Run a script that may wait for a disk, and return its lines. Raises LabError that names the `action`.
 
     `at_state`: the script needs only the state directory, so the node may be paused or down.
     """
     stopped = at_state and driver.state(node) is not NodeState.RUNNING
     run = driver.files.exec_offline if stopped else driver.exec
-    output = run(node, _shell_argv(script, words), timeout=DISK_PATIENCE)
+    output = run(node, _shell_argv(script, args), timeout=DISK_TIMEOUT)
     if output.code:
-        raise LabError(f"cannot {doing} beside {node}: {reason(output)}")
+        raise LabError(f"cannot {action} on {node}: {reason(output)}")
     return output.stdout.decode("utf-8", "surrogateescape").splitlines()
 
 
 def reason(output: Output) -> str:
     """The errno of a failed program, such as ENOSPC, else its last line."""
-    said = (output.stdout + output.stderr).decode("utf-8", "replace")
-    found = next((word for text, word in _ERRNOS.items() if text in said), "")
-    return found or (said.strip().splitlines() or [f"it ended with {output.code}"])[-1]
+    message = (output.stdout + output.stderr).decode("utf-8", "replace")
+    found = next((word for text, word in _ERRNOS.items() if text in message), "")
+    return found or (message.strip().splitlines() or [f"exit code {output.code}"])[-1]
 
 
 # -- processes
@@ -97,17 +99,19 @@ class ProcessInfo:
         return cls(int(pid), int(fields[1]), int(fields[19]), fields[0].decode("ascii"))
 
 
-def family(driver: Driver, name: str) -> list[ProcessInfo]:
-    """The processes of a running node, the main process first, without programs that the lab runs beside it.
+def process_tree(driver: Driver, name: str) -> list[ProcessInfo]:
+    """The processes of a running node, the main process first, without programs that the lab runs on it.
 
-    Raises LabError when there is no shell beside the node, or when the main process is not visible there.
+    Raises LabError when there is no shell on the node, or when the main process is not visible there.
     """
-    told = shell(driver, name, _EVERY_STAT)
-    seen = {process.pid: process for line in told.stdout.splitlines() if (process := ProcessInfo.parse(line))}
+    output = shell(driver, name, _EVERY_STAT)
+    seen = {
+        process.pid: process for line in output.stdout.splitlines() if (process := ProcessInfo.parse(line))
+    }
     main = seen.get(driver.main_pid(name))
     if main is None:
-        complaint = told.stderr.decode("utf-8", "replace").strip()
-        raise LabError(f"the main process of {name} is not seen beside it{': ' * bool(complaint)}{complaint}")
+        stderr = output.stderr.decode("utf-8", "replace").strip()
+        raise LabError(f"the main process of {name} is not visible on the node{': ' * bool(stderr)}{stderr}")
     found = [main]
     for process in found:  # the list grows in the loop
         found += [one for one in seen.values() if one.parent == process.pid and one not in found]
@@ -117,7 +121,7 @@ def family(driver: Driver, name: str) -> list[ProcessInfo]:
 def incarnation(driver: Driver, name: str) -> str:
     """The main process of a running node as `pid/start time`; empty when it cannot be read."""
     try:
-        return str(family(driver, name)[0])
+        return str(process_tree(driver, name)[0])
     except LabError:
         return ""
 
@@ -126,56 +130,56 @@ KILLED = (-9, 137)
 """Exit codes of a process that was killed by SIGKILL."""
 
 
-def died(driver: Driver, name: str) -> str:
-    """A text that a node has exited, with its exit code; empty while it runs."""
+def exit_message(driver: Driver, name: str) -> str:
+    """A message that a node has exited, with its exit code; empty while it runs."""
     if driver.state(name) is not NodeState.EXITED:
         return ""
     code = driver.exit_status(name).code
-    return f"{name} has ended{'' if code is None else f' with {code}'}"
+    return f"{name} has exited{'' if code is None else f' with code {code}'}"
 
 
 # -- the port
 
 
-def connect_probe(host: str, port: int, patience: float, sources: Sequence[int] = ()) -> tuple[float, str]:
+def connect_probe(host: str, port: int, timeout: float, sources: Sequence[int] = ()) -> tuple[float, str]:
     """Connect and wait for a byte. Returns the seconds that it took, and why no byte came; empty when one came.
 
     Any byte is an answer, whatever the protocol: the probe sends an HTTP request, and other servers answer it with an
     error. A frozen program's port still accepts connections, because the kernel does that, but no byte comes back.
     The connection comes from the first free port of `sources`, else from any port.
-    This function also runs alone beside a node, so it uses only `errno`, `socket` and `time`.
+    This function also runs standalone on a node, so it uses only `errno`, `socket` and `time`.
     """
     began, why = time.monotonic(), ""
     try:
         with socket.create_connection(
-            (host, port), patience, ("", sources[0]) if sources else None
-        ) as visitor:
-            visitor.settimeout(max(0.01, patience - (time.monotonic() - began)))
-            visitor.sendall(b"GET / HTTP/1.0\r\n\r\n")
-            if not visitor.recv(1):
+            (host, port), timeout, ("", sources[0]) if sources else None
+        ) as connection:
+            connection.settimeout(max(0.01, timeout - (time.monotonic() - began)))
+            connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+            if not connection.recv(1):
                 why = "closes the connection without an answer"
     except TimeoutError:
         why = f"is silent for {time.monotonic() - began:.1f} s"
     except OSError as error:
         if sources and error.errno == errno.EADDRINUSE:
-            return connect_probe(host, port, patience, sources[1:])
+            return connect_probe(host, port, timeout, sources[1:])
         why = f"refuses ({error.strerror or error})"
     return time.monotonic() - began, why
 
 
 @dataclass(frozen=True, slots=True)
 class PeerProbe:
-    """The port of one node, and the place from which it is probed: this machine, or beside another node."""
+    """The port of one node, and the place from which it is probed: this machine, or another node."""
 
     driver: Driver
     host: str
     port: int
-    asker: str
+    source: str
     before: float = 0.0
     """Seconds in which it answered when this probe was created."""
 
     @classmethod
-    def of(cls, driver: Driver, node: str, patience: float = 2.0) -> PeerProbe | None:
+    def of(cls, driver: Driver, node: str, timeout: float = 2.0) -> PeerProbe | None:
         """Create a probe of a running node. None when the node does not answer: then its silence would show nothing."""
         try:
             address = driver.address(node)
@@ -188,45 +192,45 @@ class PeerProbe:
         with suppress(LailaError):  # this machine does not reach the port, or the node has none
             probes.insert(0, cls(driver, *split_address(driver.reach(node, declared)), _HERE))
         for probe in probes:
-            answer = probe._connect(patience)
+            answer = probe._connect(timeout)
             if answer is not None and not answer[1]:
                 return replace(probe, before=answer[0])
         return None
 
     def silence(self) -> str:
         """How the port does not answer now; empty when it answers."""
-        answer = self._connect(_SILENCE)
+        answer = self._connect(_SILENCE_TIMEOUT)
         if answer is None:
             return "no node is left to probe it"
         return answer[1] and f"now it {answer[1]}"
 
     def __str__(self) -> str:
-        beside = f", asked from {self.asker}" if self.asker else ""
+        beside = f", probed from {self.source}" if self.source else ""
         return f"{format_address(self.host, self.port)}{beside}"
 
-    def _connect(self, patience: float) -> tuple[float, str] | None:
-        """Call `connect_probe` here or beside another node. None when that is not possible."""
+    def _connect(self, timeout: float) -> tuple[float, str] | None:
+        """Call `connect_probe` here or another node. None when that is not possible."""
         if not self.port:
             return None
-        if self.asker == _HERE:
-            return connect_probe(self.host, self.port, patience)
-        if self.driver.state(self.asker) is not NodeState.RUNNING:
+        if self.source == _HERE:
+            return connect_probe(self.host, self.port, timeout)
+        if self.driver.state(self.source) is not NodeState.RUNNING:
             return None
         # From these ports, a network fault does not count it as the system's. The lower ones are left to sinks.
         sources = PROBE_PORTS[len(PROBE_PORTS) // 4 :]
-        ask = (
+        call = (
             f"print(json.dumps(connect_probe(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]), {sources})))"
         )
         imports = "from __future__ import annotations\nimport errno, json, socket, sys, time"
-        program = f"{imports}\n{inspect.getsource(connect_probe)}\n{ask}"
+        program = f"{imports}\n{inspect.getsource(connect_probe)}\n{call}"
         try:
-            words = ["python3", "-c", program, self.host, str(self.port), str(patience)]
-            told = self.driver.exec(self.asker, words, timeout=patience + PATIENCE)
+            args = ["python3", "-c", program, self.host, str(self.port), str(timeout)]
+            output = self.driver.exec(self.source, args, timeout=timeout + EXEC_TIMEOUT)
         except LailaError:
             return None  # it has no Python
-        if told.code:
+        if output.code:
             return None
-        seconds, why = json.loads(told.stdout)
+        seconds, why = json.loads(output.stdout)
         return seconds, why
 
 
@@ -237,22 +241,22 @@ def written(driver: Driver, node: str, place: str, kib: int = 64) -> str:
     """Write and fsync a file of `kib` KiB, and remove it. Returns the error, such as ENOSPC; empty on success."""
     script = 'dd if=/dev/zero of="$1" bs=1024 count="$2" conv=fsync 2>&1; code=$?; rm -f "$1" 2>/dev/null; exit $code'
     file = f"{place}/.lab-probe-{secrets.token_hex(4)}"
-    output = shell(driver, node, script, file, str(kib), timeout=DISK_PATIENCE)
+    output = shell(driver, node, script, file, str(kib), timeout=DISK_TIMEOUT)
     return "" if output.code == 0 else reason(output)
 
 
 def fsync_seconds(driver: Driver, node: str, place: str, kib: int) -> float:
-    """Write and fsync a new file of `kib` KiB beside the node. Returns the seconds, with those of the call itself.
+    """Write and fsync a new file of `kib` KiB on the node. Returns the seconds, with those of the call itself.
     Raises LabError with the reason, such as ENOSPC, when that fails.
     """
     began = time.monotonic()
     if why := written(driver, node, place, kib):
-        raise LabError(f"{kib} KiB cannot be written in {place} beside {node}: {why}")
+        raise LabError(f"cannot write {kib} KiB to {place} on {node}: {why}")
     return time.monotonic() - began
 
 
 def free_kib(driver: Driver, node: str, place: str) -> tuple[int, int]:
     """KiB that an ordinary user can still write there, and the size of the file system in KiB. Raises LabError."""
-    [line] = ask(driver, node, f"read the free space of {place}", 'stat -f -c "%a %b %S" "$1"', place)
+    [line] = run_script(driver, node, f"read the free space of {place}", 'stat -f -c "%a %b %S" "$1"', place)
     free, blocks, size = map(int, line.split())
     return free * size >> 10, blocks * size >> 10

@@ -1,8 +1,8 @@
-"""Faults of processes: nodes are killed, paused or restarted, and pods are replaced.
+"""Process faults: nodes are killed, paused or restarted, and pods are replaced.
 
-They are proven by the driver, the nodes' ports and main processes, and by the pods' UIDs, which the API server gives
-only once. While a node is down or paused, its port must not answer, if it answered before. After healing it must
-answer. After a restart, the main process must be another one.
+They are proven through the driver, the nodes' ports and main processes, and the pods' UIDs, which the API server never
+reuses. While a node is down or paused, a port that answered before must not answer. After healing, it must answer
+again. After a restart, the main process must be a different one.
 """
 
 from __future__ import annotations
@@ -17,143 +17,153 @@ from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Driver, NodeState, require_state, unsupported_reason
 from laila.lab.drivers.capabilities import Pausing, Pod, Pods, Unsupported
 from laila.lab.faults import fault_journal
-from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option, start_fallen
-from laila.lab.faults.probes import KILLED, PeerProbe, died, incarnation
+from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option, start_exited
+from laila.lab.faults.probes import KILLED, PeerProbe, exit_message, incarnation
 from laila.lab.faults.schedule import FaultSpec
 
-_HURRY = 0.05
+_FULL_SPEED_SECONDS = 0.05
 """Seconds for which clients work without pauses before a node dies. It is longer than their usual pauses."""
 
 
-class ProcessFault(NodeFault):
-    """Base class: records the processes before the fault, affects one node after another, and checks that all nodes are
-    back. Healing starts the nodes that have exited, and waits until they work.
-    """
+class NodeProcesses:
+    """The main processes and ports of a fault's nodes: what they were before it, and proofs of what changed."""
 
-    needed: ClassVar[tuple[NodeState, ...]] = (NodeState.RUNNING,)
-    """The states in which a node can be affected."""
+    def __init__(self, fault: NodeFault) -> None:
+        self._fault = fault
+        self._driver = fault.driver
+        self.ports: dict[str, PeerProbe] = {}
+        """The probe of each port that answered before the fault."""
+        self.previous: dict[str, str] = {}
+        """The `incarnation` of each node before the fault."""
 
-    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
-        super().__init__(context, spec)
-        self._ports: dict[str, PeerProbe] = {}
-        self._were: dict[str, str] = {}
-
-    def _measure_before(self, name: str) -> Any:
-        """Record the process and the port."""
-        require_state(self.driver, name, self.needed, self.kind)
-        self._were[name] = incarnation(self.driver, name)
-        if (port := PeerProbe.of(self.driver, name)) is not None:
-            self._ports[name] = port
-
-    def _facts(self) -> dict[str, Any]:
-        return {"were": self._were}
+    def record(self, name: str, states: tuple[NodeState, ...] = (NodeState.RUNNING,)) -> None:
+        """Record a node's process and port. Raises LabError unless it is in one of these states."""
+        require_state(self._driver, name, states, self._fault.kind)
+        self.previous[name] = incarnation(self._driver, name)
+        if (port := PeerProbe.of(self._driver, name)) is not None:
+            self.ports[name] = port
 
     @contextmanager
-    def _under_load(self) -> Iterator[None]:
-        """Let clients work without pauses during a block in which the nodes die, with the client programs beside them.
+    def under_load(self) -> Iterator[None]:
+        """Let clients work without pauses during a block in which the nodes die, together with their client programs.
 
         A system loses only its last writes: PostgreSQL without `synchronous_commit` those of 0 to 200 ms.
         """
-        self.context.set_full_speed(True)
+        self._fault.context.set_full_speed(True)
         try:
-            time.sleep(_HURRY)
-            for name in self.nodes:
-                self.context.before_kill(name)
+            time.sleep(_FULL_SPEED_SECONDS)
+            for name in self._fault.nodes:
+                self._fault.context.before_kill(name)
             yield
         finally:
-            self.context.set_full_speed(False)
+            self._fault.context.set_full_speed(False)
 
-    def _kill(self, name: str) -> None:
-        self.driver.kill(name)
-        self.context.close_clients(name)
+    def kill(self, name: str) -> None:
+        self._driver.kill(name)
+        self._fault.context.close_clients(name)
 
-    def _must_be(self, state: NodeState, name: str) -> None:
-        if (now := self.driver.state(name)) is not state:
-            raise FaultHadNoEffect(f"{self.spec}: {name} is {now.value}")
+    def prove_state(self, state: NodeState, name: str) -> None:
+        if (now := self._driver.state(name)) is not state:
+            raise FaultHadNoEffect(f"{self._fault.spec}: {name} is {now.value}")
 
-    def _still_down(self) -> str:
+    def prove_still_down(self) -> str:
         """Check that nothing has started the nodes. Their ports show nothing now: other nodes may have their addresses.
         Raises FaultHadNoEffect.
         """
-        if started := [name for name in self.nodes if self.driver.state(name) in ALIVE]:
+        if started := [name for name in self._fault.nodes if self._driver.state(name) in ALIVE]:
             raise FaultHadNoEffect(
-                f"{self.spec}: something started {', '.join(started)} before the fault was over; end the fault "
+                f"{self._fault.spec}: something started {', '.join(started)} before the fault was over; end the fault "
                 "instead, with for= or at the end of its block"
             )
-        return f"{', '.join(self.nodes)} still down"
+        return f"{', '.join(self._fault.nodes)} still down"
 
-    def _unanswered(self, name: str) -> str:
+    def prove_port_silent(self, name: str) -> str:
         """Check that the port does not answer any more. Raises FaultHadNoEffect."""
-        if (port := self._ports.get(name)) is None:
+        if (port := self.ports.get(name)) is None:
             return "its port cannot be probed from here"
-        now = self.until(port.silence, FaultHadNoEffect, f"the port of {name} to stop answering")
+        now = self._fault.wait_for(port.silence, FaultHadNoEffect, f"the port of {name} to stop answering")
         return f"{port} answered in {port.before * 1000:.0f} ms before, {now}"
 
-    def _back(self, name: str) -> str:
+    def prove_running(self, name: str) -> str:
         """Check that the node runs and answers. Raises NotHealed."""
-        self._until_it_runs(name)
-        who = incarnation(self.driver, name)
-        text = f"{name} runs" + (f" as {who}" if who else "")
-        if name not in self._ports and not self.driver.topology.node(name).probe:
+        self._fault.wait_until_running(name)
+        process = incarnation(self._driver, name)
+        text = f"{name} runs" + (f" as {process}" if process else "")
+        if name not in self.ports and not self._driver.topology.node(name).probe:
             return text
         what = f"the port of {name} to answer"
-        port = self.until(lambda: PeerProbe.of(self.driver, name), NotHealed, what)
+        port = self._fault.wait_for(lambda: PeerProbe.of(self._driver, name), NotHealed, what)
         return f"{text}, {port} answers in {port.before * 1000:.0f} ms"
 
-    def _proof_of_healing(self, name: str) -> str:
+    def prove_replaced(self, name: str) -> str:
         """Check that another process runs now, and answers."""
-        text, was = self._back(name), self._were.get(name, "")
-        if was and incarnation(self.driver, name) == was:
-            raise NotHealed(f"{self.spec}: {name} still runs as {was}, as before")
+        text, was = self.prove_running(name), self.previous.get(name, "")
+        if was and incarnation(self._driver, name) == was:
+            raise NotHealed(f"{self._fault.spec}: {name} still runs as {was}, as before")
         return f"{text} (before: {was})" if was else text
 
-    def heal(self) -> None:
-        super().heal()
-        for name in self.facts.get("nodes", ()):
-            self.context.wait_ready(name)
+
+def restart_exited(driver: Driver, facts: Mapping[str, Any], kind: str) -> None:
+    """Start the exited nodes of a fault of this kind, except those that another fault keeps down."""
+    kinds = () if kind in fault_journal.KEEP_DOWN else fault_journal.KEEP_DOWN
+    kept_down = fault_journal.affected(driver.run, kinds)
+    start_exited(driver, [name for name in facts.get("nodes", ()) if name not in kept_down])
+
+
+class Kill(NodeFault, kind="kill"):
+    """Nodes are killed with SIGKILL; healing restarts them."""
+
+    kills_clients = sudden = may_stop_nodes = True
+
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
+        self._processes = NodeProcesses(self)
+
+    def _snapshot(self, name: str) -> None:
+        self._processes.record(name, ALIVE)
+
+    def _inject_all(self) -> None:
+        with self._processes.under_load():
+            for name in self.nodes:
+                self._processes.kill(name)
+
+    def _prove_node(self, name: str) -> str:
+        """Check that the node has exited, and that its port does not answer."""
+        self._processes.prove_state(NodeState.EXITED, name)
+        was = f" (was {self._processes.previous[name]})" if self._processes.previous.get(name) else ""
+        return f"{exit_message(self.driver, name)}{was}; {self._processes.prove_port_silent(name)}"
+
+    def prove_again(self, masked: Mapping[str, str]) -> str:
+        return self._processes.prove_still_down()
+
+    def _prove_node_healed(self, name: str) -> str:
+        return self._processes.prove_replaced(name)
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        """Start the nodes that have exited, except those that another fault keeps down."""
-        kinds = () if cls.kind in fault_journal.KEEP_DOWN else fault_journal.KEEP_DOWN
-        kept_down = fault_journal.affected(driver.run, kinds)
-        start_fallen(driver, [name for name in facts.get("nodes", ()) if name not in kept_down])
+        restart_exited(driver, facts, cls.kind)
 
 
-class Kill(ProcessFault, kind="kill"):
-    """Nodes die of SIGKILL and are started again later."""
+class Pause(NodeFault, kind="pause"):
+    """Nodes are frozen; healing resumes them."""
 
-    breaks_clients = sudden = True
-    needed = ALIVE
-
-    def _inject_all(self) -> None:
-        with self._under_load():
-            for name in self.nodes:
-                self._kill(name)
-
-    def _proof(self, name: str) -> str:
-        """Check that the node has exited, and that its port does not answer."""
-        self._must_be(NodeState.EXITED, name)
-        was = f" (was {self._were[name]})" if self._were.get(name) else ""
-        return f"{died(self.driver, name)}{was}; {self._unanswered(name)}"
-
-    def prove_again(self, masked: Mapping[str, str]) -> str:
-        return self._still_down()
-
-
-class Pause(ProcessFault, kind="pause"):
-    """Nodes are paused, and resumed later."""
-
-    silences = True
+    freezes_clients = may_stop_nodes = True
     capability = Pausing
+
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
+        self._processes = NodeProcesses(self)
+
+    def _snapshot(self, name: str) -> None:
+        self._processes.record(name)
 
     def _inject_into(self, name: str) -> None:
         self.driver.require(Pausing).pause(name)
 
-    def _proof(self, name: str) -> str:
+    def _prove_node(self, name: str) -> str:
         """Check that the driver reports the node as paused, and that its port does not answer."""
-        self._must_be(NodeState.PAUSED, name)
-        return f"{name} is paused; {self._unanswered(name)}"
+        self._processes.prove_state(NodeState.PAUSED, name)
+        return f"{name} is paused; {self._processes.prove_port_silent(name)}"
 
     def _reinject(self, name: str) -> bool:
         if self.driver.state(name) is NodeState.RUNNING:
@@ -168,8 +178,8 @@ class Pause(ProcessFault, kind="pause"):
             )
         return ", ".join(f"{name} is {state.value}" for name, state in states.items())
 
-    def _proof_of_healing(self, name: str) -> str:
-        return self._back(name)
+    def _prove_node_healed(self, name: str) -> str:
+        return self._processes.prove_running(name)
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
@@ -184,71 +194,84 @@ class Pause(ProcessFault, kind="pause"):
                     except LabError:
                         if attempt == 3:
                             raise
-        super().undo(driver, facts)
+        restart_exited(driver, facts, cls.kind)
 
 
-class Restart(ProcessFault, kind="restart"):
-    """Nodes are asked to end, and are started again at once."""
+class Restart(NodeFault, kind="restart"):
+    """Nodes are shut down gracefully and restarted immediately."""
 
-    grace = Option(30.0, "how long a node may take to end", " s", 0.1, 600)
-    breaks_clients = True
-    needed = ALIVE
+    grace = Option(30.0, "the time a node may take to shut down", " s", 0.1, 600)
+    kills_clients = may_stop_nodes = True
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
         self._codes: dict[str, int] = {}
+        self._processes = NodeProcesses(self)
+
+    def _snapshot(self, name: str) -> None:
+        self._processes.record(name, ALIVE)
+
+    def _facts(self) -> dict[str, Any]:
+        return {"previous": self._processes.previous}
 
     def inject(self) -> None:
         """Stop all nodes, then start all nodes."""
         super().inject()
-        start_fallen(self.driver, self.nodes)
+        start_exited(self.driver, self.nodes)
 
     def _inject_into(self, name: str) -> None:
         self._codes[name] = self.driver.stop(name, self.grace)
 
-    def _proof(self, name: str) -> str:
+    def _prove_node(self, name: str) -> str:
         """Check that the node ended by itself, and that another process runs in its place."""
         if name not in self._codes:
             raise FaultHadNoEffect(f"{self.spec}: {name} was not restarted")
         if (code := self._codes[name]) in KILLED:
             raise FaultHadNoEffect(
-                f"{self.spec}: {name} did not end within {self.grace:g} s and was killed; give it more "
+                f"{self.spec}: {name} did not exit within {self.grace:g} s and was killed; give it more "
                 f"time with restart:grace=SECONDS, or use kill"
             )
-        was, now = self._were[name], incarnation(self.driver, name)
+        was, now = self._processes.previous[name], incarnation(self.driver, name)
         if was and was == now:
             raise FaultHadNoEffect(f"{self.spec}: {name} still runs as {was}")
-        new = f"it ran as {was} and runs as {now}" if was and now else "it was started again"
-        return f"{name} ended with {code}; {new}"
+        new = f"it ran as {was} and runs as {now}" if was and now else "it was restarted"
+        return f"{name} exited with code {code}; {new}"
 
     def prove_again(self, masked: Mapping[str, str]) -> str:
         return ""
 
+    def _prove_node_healed(self, name: str) -> str:
+        return self._processes.prove_replaced(name)
+
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
         """See Fault.undo. A node that was asked to end may still be about to do so: the restart is completed."""
-        for name, was in facts.get("were", {}).items():
+        for name, was in facts.get("previous", {}).items():
             if was and driver.state(name) is NodeState.RUNNING and incarnation(driver, name) == was:
                 with suppress(LabError):  # it ended meanwhile
                     driver.stop(name)
-        super().undo(driver, facts)
+        restart_exited(driver, facts, cls.kind)
 
 
-_LOOKS = 40
-"""Number of looks at a pod, two seconds or more in all, until it counts as one that finds no machine."""
+_SCHEDULING_POLLS = 40
+"""How often a pod is polled, over two seconds or more, before it counts as unschedulable."""
 
 
-class PodFault(ProcessFault):
+class PodFault(NodeFault):
     """Base class: each node of the fault gets another pod. The state of the nodes stays: without storage that outlasts
     pods, these faults cannot be injected. Except for `Drain`, they are over as soon as the new pods run.
     """
 
-    breaks_clients = True
-    act: ClassVar[str]
+    kills_clients = may_stop_nodes = True
+    method: ClassVar[str]
     """The method of `Pods` that replaces the pod of a node, and returns when the old pod is gone."""
 
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
+        self._processes = NodeProcesses(self)
+
     @classmethod
-    def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
+    def unsupported_reason(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
         if unsupported_reason(driver, Pods):
             advice = (
                 "use --driver kubernetes"
@@ -268,23 +291,23 @@ class PodFault(ProcessFault):
 
     def inject(self) -> None:
         """Replace the pods one after another."""
-        self._before = {name: self._measure_before(name) for name in self.nodes}
-        self.remember(nodes=list(self.nodes))
+        self._baseline = {name: self._snapshot(name) for name in self.nodes}
+        self.save_facts(nodes=list(self.nodes))
         for name in self.nodes:
             self.context.close_clients(name)
-            getattr(self.driver.require(Pods), self.act)(name)
-            start_fallen(self.driver, (name,))
+            getattr(self.driver.require(Pods), self.method)(name)
+            start_exited(self.driver, (name,))
 
-    def _measure_before(self, name: str) -> Pod:
-        super()._measure_before(name)
+    def _snapshot(self, name: str) -> Pod:
+        self._processes.record(name)
         pod: Pod | None = self.driver.require(Pods).pod(name)
         if pod is None:
             raise LabError(f"{self.spec}: {name} has no pod")
         return pod
 
-    def _proof(self, name: str) -> str:
+    def _prove_node(self, name: str) -> str:
         """Check that the node does not have its former pod."""
-        was, now = self._before.get(name), self.driver.require(Pods).pod(name)
+        was, now = self._baseline.get(name), self.driver.require(Pods).pod(name)
         if was is None or (now is not None and now.uid == was.uid):
             raise FaultHadNoEffect(f"{self.spec}: {name} still has the pod {now}, as before")
         return f"{name} ran in pod {was}, now {'it has none' if now is None else f'in {now}'}"
@@ -292,8 +315,12 @@ class PodFault(ProcessFault):
     def prove_again(self, masked: Mapping[str, str]) -> str:
         return ""
 
-    def _proof_of_healing(self, name: str) -> str:
-        return f"{super()._proof_of_healing(name)}, in pod {self.driver.require(Pods).pod(name)}"
+    def _prove_node_healed(self, name: str) -> str:
+        return f"{self._processes.prove_replaced(name)}, in pod {self.driver.require(Pods).pod(name)}"
+
+    @classmethod
+    def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
+        restart_exited(driver, facts, cls.kind)
 
 
 class Rollout(PodFault, kind="rollout"):
@@ -302,13 +329,13 @@ class Rollout(PodFault, kind="rollout"):
     The StatefulSet gets a new revision, as by `kubectl rollout restart`.
     """
 
-    act = "roll"
+    method = "roll"
 
 
 class Evict(PodFault, kind="evict"):
-    """Pods are evicted, as the disruption budget allows it."""
+    """Pods are evicted, subject to the disruption budget."""
 
-    act = "evict"
+    method = "evict"
 
 
 class DeletePod(PodFault, kind="delete-pod"):
@@ -317,16 +344,16 @@ class DeletePod(PodFault, kind="delete-pod"):
     The disruption budget is not checked.
     """
 
-    act = "delete"
+    method = "delete"
 
 
 class Drain(PodFault, kind="drain"):
-    """The nodes' machines are cordoned and drained, and opened again later.
+    """The nodes' machines are cordoned and drained; healing uncordons them.
 
-    Only pods of this run are evicted; other pods stay.
+    Only the pods of this run are evicted.
     """
 
-    _closed: tuple[str, ...] = ()
+    _cordoned: tuple[str, ...] = ()
 
     @staticmethod
     def _require_permissions(pods: Pods) -> None:
@@ -335,64 +362,64 @@ class Drain(PodFault, kind="drain"):
 
     def inject(self) -> None:
         """Cordon the machines, and evict one pod after another, until a new pod finds no other machine. That pod waits
-        until the machines are open again, and the remaining pods stay.
+        until the machines are uncordoned again, and the remaining pods stay.
         """
-        placement = self.driver.require(Pods)
-        self._closed = tuple(dict.fromkeys(self._measure_before(name).machine for name in self.nodes))
-        there = {name: placement.pod(name) for name in self.context.names}
+        pods_api = self.driver.require(Pods)
+        self._cordoned = tuple(dict.fromkeys(self._snapshot(name).machine for name in self.nodes))
+        pods = {name: pods_api.pod(name) for name in self.context.names}
         self.nodes = tuple(
             name
-            for name, pod in there.items()
+            for name, pod in pods.items()
             if pod is not None
-            and pod.machine in self._closed
+            and pod.machine in self._cordoned
             and (name in self.nodes or self.driver.state(name) is NodeState.RUNNING)
         )
-        self._before = {name: self._measure_before(name) for name in self.nodes}
-        self.remember(nodes=list(self.nodes), machines=list(self._closed))
-        for machine in self._closed:
-            placement.cordon(machine)
+        self._baseline = {name: self._snapshot(name) for name in self.nodes}
+        self.save_facts(nodes=list(self.nodes), machines=list(self._cordoned))
+        for machine in self._cordoned:
+            pods_api.cordon(machine)
         for number, name in enumerate(self.nodes, 1):
             self.context.close_clients(name)
-            placement.evict(name)
-            if not self._found_a_machine(name):  # the disruption budget allows no other eviction now
+            pods_api.evict(name)
+            if not self._was_scheduled(name):  # the disruption budget allows no other eviction now
                 self.nodes = self.nodes[:number]
                 break
 
-    def _found_a_machine(self, name: str) -> bool:
+    def _was_scheduled(self, name: str) -> bool:
         """Wait until the new pod has a machine and runs. Returns false when it finds no machine in time."""
-        looks = itertools.count(1)
+        polls = itertools.count(1)
 
         def settled() -> tuple[str] | None:
             pod = self.driver.require(Pods).pod(name)
-            return (pod.machine,) if pod and (pod.machine or next(looks) >= _LOOKS) else None
+            return (pod.machine,) if pod and (pod.machine or next(polls) >= _SCHEDULING_POLLS) else None
 
-        (machine,) = self.until(settled, FaultHadNoEffect, f"another pod of {name}")
+        (machine,) = self.wait_for(settled, FaultHadNoEffect, f"another pod of {name}")
         if machine:
-            start_fallen(self.driver, (name,))
+            start_exited(self.driver, (name,))
         return bool(machine)
 
     def prove(self) -> str:
         """Check that this run has cordoned the machines, and that none of its nodes is there."""
-        closed = [machine for machine in self.driver.require(Pods).cordoned() if machine in self._closed]
-        if not closed:
-            raise FaultHadNoEffect(f"{self.spec}: no machine is cordoned by it")
-        return f"{', '.join(closed)} cordoned; {super().prove()}"
+        cordoned = [machine for machine in self.driver.require(Pods).cordoned() if machine in self._cordoned]
+        if not cordoned:
+            raise FaultHadNoEffect(f"{self.spec}: it has not cordoned any machine")
+        return f"{', '.join(cordoned)} cordoned; {super().prove()}"
 
     def prove_again(self, masked: Mapping[str, str]) -> str:
         return self.prove()
 
-    def _proof(self, name: str) -> str:
-        text, now = super()._proof(name), self.driver.require(Pods).pod(name)
-        if now is not None and now.machine in self._closed:
+    def _prove_node(self, name: str) -> str:
+        text, now = super()._prove_node(name), self.driver.require(Pods).pod(name)
+        if now is not None and now.machine in self._cordoned:
             raise FaultHadNoEffect(f"{self.spec}: {name} is still on {now.machine}")
         return text
 
     def prove_healed(self) -> str:
-        """Check that the machines are open, and that the nodes run and answer."""
-        closed = self.driver.require(Pods).cordoned()
-        if left := [machine for machine in closed if machine in (self._closed or closed)]:
+        """Check that the machines are uncordoned, and that the nodes run and answer."""
+        cordoned = self.driver.require(Pods).cordoned()
+        if left := [machine for machine in cordoned if machine in (self._cordoned or cordoned)]:
             raise NotHealed(f"{self.spec}: {', '.join(left)} is still cordoned")
-        return f"its machine is open; {super().prove_healed()}"
+        return f"its machine is uncordoned; {super().prove_healed()}"
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:

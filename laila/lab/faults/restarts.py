@@ -19,7 +19,7 @@ from laila.lab.drivers.capabilities import Pods, Restarts, Unsupported
 from laila.lab.faults.base import Fault
 from laila.lab.threads import in_threads
 
-EVERY = 0.5
+POLL_INTERVAL = 0.5
 """Seconds between two checks for restarts that this process did not make."""
 
 
@@ -53,12 +53,12 @@ class Follower:
     checked: float = field(default_factory=time.monotonic)
     """When they were last known to be current."""
     gaps: list[tuple[str, float]] = field(default_factory=list)
-    """For each restart, the node and the most seconds for which it ran without the fault."""
+    """For each restart, the node and an upper bound on the seconds for which it ran without the fault."""
     error: LailaError | None = None
     """Why the fault could not be applied after the last restart."""
 
-    def update(self, starts: dict[str, str], asked: float) -> None:
-        """Apply the fault again if `starts`, which were read after the time `asked`, are new. An error is kept."""
+    def update(self, starts: dict[str, str], read_at: float) -> None:
+        """Apply the fault again if `starts`, which were read after the time `read_at`, are new. An error is kept."""
         if starts != self.starts:
             try:
                 applied = self.fault.follow(restarted(self.starts, starts))
@@ -66,7 +66,7 @@ class Follower:
                 self.error = error
                 return
             self.gaps += [(name, time.monotonic() - self.checked) for name in applied]
-        self.starts, self.checked, self.error = starts, asked, None
+        self.starts, self.checked, self.error = starts, read_at, None
 
     def summary(self) -> str:
         """The restarts after which the fault was applied again, for its proof; empty without any."""
@@ -78,7 +78,7 @@ class Follower:
 
 
 class RestartWatch:
-    """Updates the followers of the faults that last. Safe under threads."""
+    """Updates the followers of the faults that last. Thread-safe."""
 
     def __init__(self, driver: Driver, names: Sequence[str]) -> None:
         self._driver = driver
@@ -92,7 +92,7 @@ class RestartWatch:
         over = threading.Event()
 
         def poll() -> None:
-            while not over.wait(EVERY):
+            while not over.wait(POLL_INTERVAL):
                 with suppress(LailaError):  # the last update before a fault is healed raises it
                     self.update()
 
@@ -116,10 +116,10 @@ class RestartWatch:
         """Apply the faults again where nodes have restarted. Raises LabError when the nodes cannot be asked."""
         with self._lock:
             if self._followers:
-                asked, starts = time.monotonic(), start_ids(self._driver, self._names)
-                # A pause comes last, because other faults run programs beside the node.
-                for follower in sorted(self._followers, key=lambda one: one.fault.silences):
-                    follower.update(starts, asked)
+                read_at, starts = time.monotonic(), start_ids(self._driver, self._names)
+                # A pause comes last, because other faults run programs on the node.
+                for follower in sorted(self._followers, key=lambda one: one.fault.freezes_clients):
+                    follower.update(starts, read_at)
 
     @contextmanager
     def _starting(self) -> Iterator[None]:

@@ -2,11 +2,11 @@
 
 `KIND[:OPTION=VALUE…][@WHERE][:OPTION=VALUE…]` is a fault, and several make a schedule:
 
-kill                          one node, which the seed chooses
+kill                          one random node
 kill@node2                    this node
 pause@node1.node3             both nodes
 pause@*                       all nodes
-slow-fsync@most               more than half of the nodes, which the seed chooses
+slow-fsync@most               a random majority of the nodes
 kill@leader                   a node that has this role at that moment
 partition@node1/node2.node3   between these two groups
 latency:ms=200@node2:for=30   for 30 s
@@ -30,7 +30,7 @@ HOOK = "hook"
 HEALED = "healed"
 """The event that all other faults of a turn are healed."""
 LONGEST = 86_400.0
-"""The most seconds of a fault, and of each wait."""
+"""The maximum duration of a fault, and of each wait, in seconds."""
 _KIND = re.compile(r"[a-z][a-z0-9-]*")
 
 
@@ -45,10 +45,10 @@ class Timing:
     until: str = ""
     """The event until which it lasts: `ROLE` or `new-ROLE`."""
     lasts: float = 0.0
-    """The option `for`: its least duration, after `until` if that is given. 0: the default."""
+    """The option `for`: its minimum duration, after `until` if that is given. 0 means the default."""
     repeat: int = 1
     timeout: float = 0.0
-    """The limit for each event, and for a hook. 0: the default."""
+    """The limit for each event, and for a hook. 0 means the default."""
 
     def __str__(self) -> str:
         values = {option: getattr(self, name) for option, name in TIMING.items()}
@@ -96,36 +96,38 @@ class FaultSpec:
     def parse(cls, text: str) -> FaultSpec:
         """Parse a fault. Raises BadConfig with the correct form."""
         head, at, tail = text.strip().partition("@")
-        (kind, *words), (where, *more) = head.split(":"), tail.split(":")
-        if kind == HOOK and words and "=" not in words[0]:
-            words[0] = f"name={words[0]}"
-        options = dict(word.partition("=")[::2] for word in (*words, *more))
+        (kind, *args), (where, *more) = head.split(":"), tail.split(":")
+        if kind == HOOK and args and "=" not in args[0]:
+            args[0] = f"name={args[0]}"
+        options = dict(part.partition("=")[::2] for part in (*args, *more))
         groups = tuple(tuple(group.split(".")) for group in where.split("/")) if at else ()
-        right = _KIND.fullmatch(kind) and all(name and value for name, value in options.items())
-        if not right or any(not name for group in groups for name in group):
+        valid = _KIND.fullmatch(kind) and all(name and value for name, value in options.items())
+        if not valid or any(not name for group in groups for name in group):
             raise BadConfig(
-                f"{text!r} is no fault; write KIND, KIND@NODE, KIND:OPTION=VALUE or partition@NODE/NODE.NODE"
+                f"{text!r} is not a valid fault; write KIND, KIND@NODE, KIND:OPTION=VALUE or partition@NODE/NODE.NODE"
             )
-        if len(options) < len(words) + len(more):
-            raise BadConfig(f"{text!r} has an option twice; give each once")
-        timing = {TIMING[name]: _timed(text, name, options.pop(name)) for name in TIMING if name in options}
+        if len(options) < len(args) + len(more):
+            raise BadConfig(f"{text!r} has a duplicate option")
+        timing = {
+            TIMING[name]: _timing_value(text, name, options.pop(name)) for name in TIMING if name in options
+        }
         return cls(kind, options, groups, Timing(**timing))
 
 
-def _timed(fault: str, option: str, text: str) -> Any:
+def _timing_value(fault: str, option: str, text: str) -> Any:
     """The value of an option of `Timing`. Raises BadConfig."""
     if option in ("when", "until"):
         return text
     if option == "repeat":
         if not (text.isdecimal() and len(text) < 6 and int(text)):
-            raise BadConfig(f"{fault}: repeat takes a whole number from 1 to 99999, not {text!r}")
+            raise BadConfig(f"{fault}: repeat must be an integer from 1 to 99999, not {text!r}")
         return int(text)
     try:
         seconds = float(text)
     except ValueError:
         seconds = -1.0
     if not (0 < seconds <= LONGEST or (option == "delay" and seconds == 0)):
-        raise BadConfig(f"{fault}: {option} takes seconds above 0, up to {LONGEST:g}, not {text!r}")
+        raise BadConfig(f"{fault}: {option} must be above 0 and at most {LONGEST:g} seconds, not {text!r}")
     return seconds
 
 

@@ -1,9 +1,9 @@
 """One turn of a schedule: its faults begin, overlap, repeat and end as their timing says, and are healed in any case.
 
-One thread does everything, in the order in which it is due, so that no proof runs during another injection. So each
-time is a least time. Faults that are due together are all injected before the first is proven. The healing of a fault
-is proven as soon as nothing of the turn is broken: another fault may still cut the same links. Only then must a
-restarted node of another system be ready, because its health check may need a quorum.
+One thread does everything, in the order in which it is due, so that no proof runs during another injection. All times
+are therefore lower bounds. Faults that are due together are all injected before the first is proven. The healing of a
+fault is proven only when no fault of the turn is active, because another fault may still cut the same links. Only then
+must a restarted node of another system be ready, because its health check may need a quorum.
 
 While a fault lasts it follows its nodes through restarts (`restarts`), and it is proven again before it is healed.
 """
@@ -27,11 +27,11 @@ from laila.lab.faults.base import (
     FaultRecord,
     NodeFault,
     Unrecovered,
-    start_fallen,
+    start_exited,
 )
 from laila.lab.faults.damage import Damage, resume_if_paused
 from laila.lab.faults.restarts import Follower, RestartWatch, start_ids
-from laila.lab.faults.roles import NEW, POLL, Roles, timeout_of
+from laila.lab.faults.roles import NEW, POLL_INTERVAL, Roles, timeout_of
 from laila.lab.faults.schedule import ALL, HEALED, HOOK, FaultSpec
 
 _PROOF_ATTEMPTS = 3
@@ -53,7 +53,7 @@ class ScheduledFault(FaultRecord):
         try:
             self.traffic = self.fault.traffic()
         except LabError:
-            if not self.healing:  # else another thread has just counted and healed it
+            if not self.healing:  # otherwise another thread has just counted and healed it
                 raise
 
     def prove_again(self) -> None:
@@ -95,7 +95,7 @@ def run_turn(
 ) -> Iterator[list[ScheduledFault]]:
     """Run a turn. The block runs after its first faults and hooks; the rest of the turn follows the block.
 
-    `on_inject` is called for each fault as soon as its nodes are known, also when it could not be injected. `duration`:
+    `on_inject` is called for each fault as soon as its nodes are known, even if it could not be injected. `duration`:
     seconds of faults without `for`. `before_heal` is called with faults before they are healed, and may wait. All
     faults are healed, even after an error. Raises FaultHadNoEffect, NotHealed, Unrecovered when an event does not come,
     and LabError when a hook fails or something could not be undone.
@@ -109,9 +109,9 @@ def run_turn(
             turn.finish()
             turn.begin([spec for spec in specs if spec.timing.when == HEALED])
             turn.finish()
-    except BaseException as problem:
-        for trouble in turn.undo(turn.lasting):
-            problem.add_note(f"could not undo a fault: {trouble}")
+    except BaseException as failure:
+        for error in turn.undo(turn.lasting):
+            failure.add_note(f"could not undo a fault: {error}")
         raise
 
 
@@ -157,7 +157,7 @@ class _Turn:
     def begin(self, specs: Sequence[FaultSpec]) -> None:
         """Inject the faults that wait for nothing, and run such hooks. The delays of the others count from then."""
         self.roles.forget()
-        waits = [self._before(spec, spec.timing.repeat) for spec in specs]
+        waits = [self._baseline(spec, spec.timing.repeat) for spec in specs]
         for spec in specs:  # now, while the role is not vacant
             self._known(spec, spec.timing.until)
         first = [wait for wait in waits if not wait.event and not wait.seconds]
@@ -173,10 +173,10 @@ class _Turn:
     def finish(self) -> None:
         """Do all that is due, until nothing waits. Faults without an end of their own end then."""
         while self._waits:
-            self._look_for_events()
+            self._poll_events()
             first = min(self._waits, key=lambda wait: (wait.due, wait.spec.kind == HOOK))
             if (left := first.due - time.monotonic()) > 0:
-                time.sleep(min(left, POLL))
+                time.sleep(min(left, POLL_INTERVAL))
             elif first.record is not None:
                 self._end(self._take(lambda wait: wait.record is not None, first))
             elif first.spec.kind == HOOK:  # alone, because it may change what the next one finds
@@ -196,7 +196,7 @@ class _Turn:
 
     # -- events
 
-    def _before(self, spec: FaultSpec, times: int) -> _Wait:
+    def _baseline(self, spec: FaultSpec, times: int) -> _Wait:
         event = "" if spec.timing.when == HEALED else spec.timing.when
         return _Wait(spec, times, spec.timing.delay, event, self._known(spec, event))
 
@@ -210,7 +210,7 @@ class _Turn:
         self._holders[role] = frozenset(now) or self._holders[role]
         return self._holders[role]
 
-    def _look_for_events(self) -> None:
+    def _poll_events(self) -> None:
         """Begin to count the seconds of waits whose event has come. Raises Unrecovered when one takes too long."""
         self.roles.forget()
         asked, waiting = time.monotonic(), [wait for wait in self._waits if wait.event]
@@ -246,7 +246,7 @@ class _Turn:
     def _inject(self, due: Sequence[_Wait]) -> float:
         """Inject faults together, and prove them. Returns the time from which all of them had an effect.
 
-        While something is broken, a fault whose role is vacant waits for it, and the rest of the turn goes on.
+        While a fault is active, a fault whose role is vacant waits for it, and the rest of the turn goes on.
         """
         waits: list[_Wait] = []
         specs: list[FaultSpec] = []
@@ -291,14 +291,14 @@ class _Turn:
             text, fault.kind, fault.nodes, fault=fault, follower=follower, watch=self.watch
         )
         self.records.append(record)
-        self.context.progress(f"{text} strikes {', '.join(fault.nodes)}")
+        self.context.progress(f"injecting {text} into {', '.join(fault.nodes)}")
         record.injecting = time.monotonic()
         try:
             record.entry = fault_journal.inject(fault)
             self.watch.add(follower)
         finally:  # some faults choose their nodes only then
             record.nodes = fault.nodes
-            record.idle = fault.nodes if fault.breaks_clients or fault.silences else ()
+            record.idle = fault.nodes if fault.kills_clients or fault.freezes_clients else ()
             self.context.last_injected |= dict.fromkeys(fault.nodes * (spec.kind != HOOK), record.injecting)
             self.on_inject(record)
             for node in paused:  # the kill may have been interrupted
@@ -311,13 +311,13 @@ class _Turn:
         self.roles.forget()
         for wait in waits:
             if wait.times:
-                self._waits.append(again := self._before(wait.spec, wait.times))
+                self._waits.append(again := self._baseline(wait.spec, wait.times))
                 again.since = time.monotonic()
 
     def _heal(self, records: Sequence[ScheduledFault]) -> None:
         damaged = {node for record in records if record.fault.damages_files for node in record.nodes}
         if first := [record for record in records if damaged & set(record.idle)]:
-            self._heal(first)  # else these nodes would never run on their damaged files
+            self._heal(first)  # otherwise these nodes would never run on their damaged files
             time.sleep(self.duration or self.context.driver.topology.durations[0])
             records = [record for record in records if not record.healing]
         if faults := [record for record in records if record.kind != HOOK]:
@@ -325,32 +325,32 @@ class _Turn:
         for record in faults:
             record.prove_again()
             record.count_traffic()
-        if troubles := self.undo(records):
-            raise LabError(f"could not undo a fault: {troubles[0]}") from troubles[0]
+        if errors := self.undo(records):
+            raise LabError(f"could not undo a fault: {errors[0]}") from errors[0]
         for record in () if self.lasting else reversed(self.records):
             record.proof_of_healing = record.proof_of_healing or record.fault.prove_healed()
 
     def undo(self, records: Sequence[ScheduledFault]) -> list[LailaError]:
         """Heal all these faults, even when some fail, and wait for the nodes that this starts. Returns the errors."""
-        troubles: list[LailaError] = []
+        errors: list[LailaError] = []
         for record in records:  # first: the healing of one may start a node of another
             self.watch.discard(record.follower)
         for record in reversed(records):
             record.healing = time.monotonic()
             if record.entry is not None:
-                _attempt(partial(fault_journal.heal, record.fault, record.entry), troubles)
+                _attempt(partial(fault_journal.heal, record.fault, record.entry), errors)
         needs_peers = any(node.needs_peers for node in self.context.driver.topology.nodes)
         later = self._affected and needs_peers and len(self.context.names) > 1
         if not later:
             unready = fault_journal.affected(self.context.driver.run, fault_journal.KEEP_UNREADY)
             for node in dict.fromkeys(self._started):
                 if node not in unready:
-                    _attempt(partial(self._wait_ready, node), troubles)
+                    _attempt(partial(self._wait_ready, node), errors)
             self._started.clear()
         healed = time.monotonic()
         for record in records:
             record.healed = healed
-        return troubles
+        return errors
 
     def _wait_ready(self, node: str) -> None:
         """Wait for a node. One that was restarted under a fault of its own may die of that just after the healing, so
@@ -360,14 +360,14 @@ class _Turn:
             self.context.wait_ready(node)
         except LailaError:
             healed = [one for one in self.records if one.healing and isinstance(one.fault, NodeFault)]
-            hindered = any(name == node for one in healed for name, _ in one.follower.gaps)
-            if not (hindered and start_fallen(self.context.driver, [node])):
+            reinjected = any(name == node for one in healed for name, _ in one.follower.gaps)
+            if not (reinjected and start_exited(self.context.driver, [node])):
                 raise
             self.context.wait_ready(node)
 
 
-def _attempt(step: Callable[[], None], troubles: list[LailaError]) -> None:
+def _attempt(step: Callable[[], None], errors: list[LailaError]) -> None:
     try:
         step()
     except LailaError as error:
-        troubles.append(error)
+        errors.append(error)

@@ -1,13 +1,13 @@
 """The fault agent: it breaks the network and the mounts of one node, and undoes everything that it did.
 
-It is one file that uses only the standard library (Python 3.9 or newer) and needs root rights. It can run on the host
-beside a container, whose namespaces it enters (`--pid`), in a side container that shares the node's network, or on a
-machine behind ssh. It reads operations as JSON lines from its input and answers on its output, as docs/lab/faults.md
-describes. An operation that cannot be done gets an error with a reason.
+It is one file that uses only the standard library (Python 3.9 or newer) and needs root. It can run on a container's
+host, where it enters the container's namespaces (`--pid`), in a sidecar that shares the node's network, or on a machine
+behind ssh. It reads operations as JSON lines from its input and answers on its output, as docs/lab/faults.md describes.
+An operation that fails gets an error with a reason.
 
 The agent undoes all faults when its input ends, on SIGTERM, and when its lease expires without renewal. Chains in the
 kernel have the fault's name, LAILA-<id>, so another agent can clear what a killed agent left. A child process holds
-late packets; without it they pass.
+delayed packets; if it dies, they pass.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from pathlib import Path
 from typing import IO, Any, Iterator  # noqa: UP035  Python 3.9 too
 
 WORKERS = 24
-TOOL_SECONDS = 20.0
+COMMAND_TIMEOUT = 20.0
 BURST_RATE = 4000.0
 """Datagrams a second."""
 SYSTEM_PATHS = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -78,56 +78,58 @@ FIELDS: dict[str, Any] = {
     "path": r"(?s)/[^\0]*",
     "rules": ["-[sd] [0-9a-f.:]+ [ -~]+"],
 }
-"""The bounds of fields that are numbers (with whole bounds, whole numbers), and the form of texts, or of those in a
-list.
+"""The valid values of each field: bounds for a number (integer bounds mean an integer), or a pattern for a string or
+for the strings in a list.
 """
 
 
-def checked(name: str, found: Any) -> Any:
+def checked(name: str, value: Any) -> Any:
     """The value of a field. Raises AgentError with what it must be."""
-    form = FIELDS[name]
-    if isinstance(form, tuple):
-        if type(found) in (int, float) and form[0] <= found <= form[1]:
-            return type(form[0])(found)
-        raise AgentError(f"{name} must be a number from {form[0]:g} to {form[1]:g}, not {found!r}")
-    several = isinstance(form, list)
-    texts, one_form = (found, form[0]) if several else ([found], form)
-    if not (isinstance(texts, list) and texts and all(isinstance(one, str) for one in texts)):
-        raise AgentError(f"{name} must be {'a list of texts' if several else 'a text'}, not {found!r}")
-    if wrong := [one for one in texts if not re.fullmatch(one_form, one)]:
-        raise AgentError(f"{name} must have the form {one_form}, not {wrong[0]!r}")
-    return os.path.normpath(found) if name == "path" else found
+    constraint = FIELDS[name]
+    if isinstance(constraint, tuple):
+        if type(value) in (int, float) and constraint[0] <= value <= constraint[1]:
+            return type(constraint[0])(value)
+        raise AgentError(
+            f"{name} must be a number from {constraint[0]:g} to {constraint[1]:g}, not {value!r}"
+        )
+    several = isinstance(constraint, list)
+    strings, pattern = (value, constraint[0]) if several else ([value], constraint)
+    if not (isinstance(strings, list) and strings and all(isinstance(one, str) for one in strings)):
+        raise AgentError(f"{name} must be {'a list of strings' if several else 'a string'}, not {value!r}")
+    if wrong := [one for one in strings if not re.fullmatch(pattern, one)]:
+        raise AgentError(f"{name} must match {pattern}, not {wrong[0]!r}")
+    return os.path.normpath(value) if name == "path" else value
 
 
 # -- system programs
 
 
-def tool(*names: str) -> str:
+def find_program(*names: str) -> str:
     """Return the path of the first of these programs that is installed, else an empty string."""
     search = f"{os.environ.get('PATH', '')}:{SYSTEM_PATHS}"
     return next((path for path in (shutil.which(name, path=search) for name in names) if path), "")
 
 
-def run(argv: list[str], given: str = "", name: str = "") -> str:
+def run(argv: list[str], stdin: str = "", name: str = "") -> str:
     """Run a program and return its output. Raises AgentError with its `name` or command, and the end of its stderr."""
     name = name or " ".join(argv)
     try:
         done = subprocess.run(
-            argv, input=given, capture_output=True, text=True, timeout=TOOL_SECONDS, check=False
+            argv, input=stdin, capture_output=True, text=True, timeout=COMMAND_TIMEOUT, check=False
         )
     except subprocess.TimeoutExpired:
-        raise AgentError(f"{name} did not end within {TOOL_SECONDS:g} s") from None
+        raise AgentError(f"{name} did not finish within {COMMAND_TIMEOUT:g} s") from None
     except OSError as error:
         raise AgentError(f"{argv[0]}: {error.strerror}") from None
     if done.returncode:
-        said = [line for line in done.stderr.strip().splitlines() if not line.startswith("Try `")]
-        raise AgentError(f"{name}: {' '.join(said)[-300:] or f'exit code {done.returncode}'}")
+        message = [line for line in done.stderr.strip().splitlines() if not line.startswith("Try `")]
+        raise AgentError(f"{name}: {' '.join(message)[-300:] or f'exit code {done.returncode}'}")
     return done.stdout
 
 
-def child(*words: Any) -> list[str]:
-    """The command that calls `hold` or `mount`, the first word, in another process."""
-    return [sys.executable, "-I", os.path.abspath(__file__), "--child", json.dumps(words)]  # noqa: PTH100
+def child(*args: Any) -> list[str]:
+    """The command that calls `hold` or `mount`, the first argument, in another process."""
+    return [sys.executable, "-I", os.path.abspath(__file__), "--child", json.dumps(args)]  # noqa: PTH100
 
 
 def enter(pid: int, what: str, flag: int) -> None:
@@ -161,26 +163,26 @@ TABLES = {4: "iptables", 6: "ip6tables"}
 class Tables:
     """Rules of iptables, and of ip6tables for IPv6 peers: one chain for each fault and table.
 
-    No chain affects connections of `spare`, an address and a port of this machine (`ADDRESS,PORT`). `book` is a
+    No chain affects connections of `spare`, an address and a port of this machine (`ADDRESS,PORT`). `journal` is a
     directory for empty files with the names of all faults, by which another program can clear them.
     """
 
-    def __init__(self, spare: str = "", book: str = "") -> None:
+    def __init__(self, spare: str = "", journal: str = "") -> None:
         address, _, port = spare.rpartition(",")
-        self._book = book
+        self._journal = journal
         self._spared = (ipaddress.ip_address(address).version if address else 0, [
             f"-p tcp -s {address} --dport {port} {EXEMPT}", f"-p tcp -d {address} --sport {port} {EXEMPT}"
         ])  # fmt: skip
         self._programs = {
-            version: tool(name, f"{name}-nft", f"{name}-legacy") for version, name in TABLES.items()
+            version: find_program(name, f"{name}-nft", f"{name}-legacy") for version, name in TABLES.items()
         }
 
     def install(self, name: str, table: str, hooks: list[str], rules: list[str]) -> None:
         """Create the chain of a fault and insert it first in hooks, or replace its rules. `rules` begin with an address
         from which packets come (-s) or to which they go (-d). The change is atomic for each IP version.
         """
-        if self._book:
-            Path(self._book, name).touch()
+        if self._journal:
+            Path(self._journal, name).touch()
         chain = f"LAILA-{name}"
         existing = {(program, its) for program, its, line in self._saved() if line.startswith(f":{chain} ")}
         for version, program in self._programs.items():
@@ -188,7 +190,7 @@ class Tables:
             if not mine and (program, table) not in existing:
                 continue
             if not program:
-                raise AgentError(f"there is no {TABLES[version]} here; install iptables")
+                raise AgentError(f"{TABLES[version]} is not installed; install iptables")
             if version == self._spared[0]:
                 mine = [*self._spared[1], *mine]
             lines = [f"-A {chain} {rule}" for rule in mine]
@@ -243,7 +245,7 @@ class Tables:
         run([f"{program}-restore", "-w", "5", "--noflush"], text)
 
 
-# -- late packets: held by a separate process, so that other work does not delay them more
+# -- delayed packets: held by a separate process, so that other work does not delay them more
 
 
 LONGEST_QUEUE = 0.4
@@ -258,18 +260,18 @@ def enlarge_buffer(sock: socket.socket, size: int) -> None:
 
 
 class QueueProcess(subprocess.Popen[str]):
-    """The child process that holds the packets of one kernel queue (NFQUEUE). The words are those of `hold`."""
+    """The child process that holds the packets of one kernel queue (NFQUEUE). The arguments are those of `hold`."""
 
-    def __init__(self, *words: float) -> None:
-        self.words, pipe = words, subprocess.PIPE
-        super().__init__(child("hold", *words), stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True)
+    def __init__(self, *args: float) -> None:
+        self.settings, pipe = args, subprocess.PIPE
+        super().__init__(child("hold", *args), stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True)
         assert self.stdout is not None
-        said = "no reason given"
+        message = "no reason given"
         while (line := self.stdout.readline()) != "ready\n":  # warnings of the system may come first
             if not line:
                 self.end()
-                raise AgentError(f"packets cannot be held here: {said}")
-            said = line.strip()
+                raise AgentError(f"cannot delay packets here: {message}")
+            message = line.strip()
 
     def end(self) -> None:
         """End the child; it releases the packets that it holds."""
@@ -333,8 +335,9 @@ class PacketQueue:
 
 def hold(number: int, seconds: float, jitter: float, pace: float) -> None:
     """Hold each packet of a queue for `seconds` ± `jitter`, in order within a flow, until the input ends. With `pace`,
-    the packets between two addresses pass one after another, and each byte takes so many seconds. Packets that would
-    wait over LONGEST_QUEUE for others are dropped then, as a router does: else large transfers would delay all calls.
+    the packets between two addresses pass one after another, and each byte takes `pace` seconds. Packets that would
+    wait over LONGEST_QUEUE for others are dropped then, as a router does; otherwise large transfers would delay all
+    calls.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     queue = PacketQueue(number, whole=not pace)
@@ -351,7 +354,7 @@ def hold(number: int, seconds: float, jitter: float, pace: float) -> None:
         for packet, head in queue.arrived() if queue.link in readable else ():
             flow, size = flow_of(head)
             flow = flow[1:-4] if pace else flow
-            due = now + seconds + random.uniform(-jitter, jitter)  # noqa: S311  no secret
+            due = now + seconds + random.uniform(-jitter, jitter)  # noqa: S311  not a secret
             due = max(due, latest.get(flow, 0.0))
             if pace and due > now + LONGEST_QUEUE:
                 queue.decide(queue.DROP, packet)
@@ -399,16 +402,16 @@ def mount(pid: int, act: str, place: str, depth: int) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     path = os.fsencode(place)
 
-    def system(name: str, *words: Any) -> None:
-        if getattr(libc, name)(*words):
+    def system(name: str, *args: Any) -> None:
+        if getattr(libc, name)(*args):
             raise AgentError(f"{name} {place}: {os.strerror(ctypes.get_errno())}")
 
     def put(source: bytes, kind: bytes | None, flags: int, data: bytes | None = None) -> None:
         system("mount", source, path, kind, ctypes.c_ulong(flags), data)
 
-    with Path(__file__).open("rb") as turn, mounts_of(pid) as known:
+    with Path(__file__).open("rb") as lock_file, mounts_of(pid) as known:
         # One at a time on this host: an agent that ends and one that clears after it would each remove a mount.
-        fcntl.flock(turn, fcntl.LOCK_EX)
+        fcntl.flock(lock_file, fcntl.LOCK_EX)
         enter(pid, "mnt", CLONE_NEWNS)  # after this, /proc is another one
         if act == "cover":  # as if the disk were gone
             put(b"laila-lab-gone", b"tmpfs", 1 | 2 | 4 | 8, b"size=4k,mode=0555")
@@ -416,14 +419,16 @@ def mount(pid: int, act: str, place: str, depth: int) -> None:
             flags, options = 0x1000 | 0x20 | 1, "".join(mounts_at(known, place)[-1:])  # BIND REMOUNT RDONLY
             for option, flag in (("nosuid", 2), ("nodev", 4), ("noexec", 8)):
                 flags |= flag if option in options else 0
-            for chances in range(50, 0, -1):  # fails as busy when a node opened a file for writing in between
+            for attempts_left in range(
+                50, 0, -1
+            ):  # fails as busy when a node opened a file for writing in between
                 put(path, None, 0x1000)
                 try:
                     put(b"", None, flags)
                     break
                 except AgentError:
                     system("umount2", path, 2)
-                    if chances == 1:
+                    if attempts_left == 1:
                         raise
         while act == "uncover" and len(mounts_at(known, place)) > depth:
             system("umount2", path, 2 | 8)  # DETACH NOFOLLOW
@@ -538,32 +543,32 @@ class Probes:
         bytes: int = 0,
         connection: int = 0,
     ) -> dict[str, Any]:
-        """Open a connection, and measure that many round trips on it, each with so many bytes there and one back.
+        """Open a connection, and measure `trips` round trips on it, each sending `bytes` bytes and receiving one.
         `connection`, a number above 0 that the caller chooses, keeps it: the next probe with this number uses it again,
         unless it was reset.
         """
         began, took = time.monotonic(), list[float]()
-        made = self._kept.pop(connection, None)
+        sock = self._kept.pop(connection, None)
         try:
-            made = made or socket.create_connection((host, port), within)
-            made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            made.settimeout(within)
+            sock = sock or socket.create_connection((host, port), within)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            sock.settimeout(within)
             for _ in range(trips):
                 sent = time.monotonic()
-                made.sendall(bytes.to_bytes(8, "big"))
+                sock.sendall(bytes.to_bytes(8, "big"))
                 for at in range(0, bytes, 65536):
-                    made.sendall(b"x" * min(65536, bytes - at))
-                if not made.recv(1):
+                    sock.sendall(b"x" * min(65536, bytes - at))
+                if not sock.recv(1):
                     raise ConnectionResetError(errno.ECONNRESET, "closed")
                 took.append(time.monotonic() - sent)
-            said = "connected"
+            message = "connected"
         except OSError as error:
-            said = f"connected, then {outcome(error)}" if made else outcome(error)
-        if made and connection and not said.endswith("reset"):
-            self._kept[connection] = made
-        elif made:
-            made.close()
-        return {"outcome": said, "seconds": time.monotonic() - began, "trips": took}
+            message = f"connected, then {outcome(error)}" if sock else outcome(error)
+        if sock and connection and not message.endswith("reset"):
+            self._kept[connection] = sock
+        elif sock:
+            sock.close()
+        return {"outcome": message, "seconds": time.monotonic() - began, "trips": took}
 
     def hang_up(self, connection: int) -> dict[str, Any]:
         """Close a connection that was kept."""
@@ -599,10 +604,10 @@ class Probes:
 def _socket(written: str) -> tuple[str, int]:
     """Parse an address and a port of /proc/net: 32-bit words in the machine's byte order."""
     address, _, port = written.partition(":")
-    words = struct.pack(
+    packed = struct.pack(
         f"={len(address) // 8}I", *(int(address[n : n + 8], 16) for n in range(0, len(address), 8))
     )
-    found = ipaddress.ip_address(words)
+    found = ipaddress.ip_address(packed)
     mapped = found.ipv4_mapped if isinstance(found, ipaddress.IPv6Address) else None
     return str(mapped or found), int(port, 16)
 
@@ -628,10 +633,10 @@ class Agent(Probes):
         self._target = start_time(pid) if pid else ""
         self._devices = dict(socket.if_nameindex())
         self._tables = tables
-        self._book: dict[str, None] = {}
+        self._journal: dict[str, None] = {}
         self.holds: dict[str, QueueProcess] = {}
         self._mounts: list[tuple[str, str, int]] = []
-        self._over = False
+        self._stopping = False
 
     def answer(self, request: Any) -> dict[str, Any]:
         """Answer any request; errors become answers too."""
@@ -639,11 +644,13 @@ class Agent(Probes):
         base = {"id": known.get("id")}
         try:
             if known.get("op") not in OPERATIONS:
-                raise AgentError(f"no operation {known.get('op')!r}; there are {', '.join(OPERATIONS)}")
+                raise AgentError(
+                    f"unknown operation {known.get('op')!r}; choose from {', '.join(OPERATIONS)}"
+                )
             operation = getattr(self, known["op"])
             fields = inspect.signature(operation).parameters.values()
-            given = [one.name for one in fields if one.name in known or one.default is one.empty]
-            result = operation(**{name: checked(name, known.get(name)) for name in given})
+            names = [one.name for one in fields if one.name in known or one.default is one.empty]
+            result = operation(**{name: checked(name, known.get(name)) for name in names})
             return {**base, "ok": True, "result": result}
         except AgentError as error:
             return {**base, "ok": False, "error": {"code": "Refused", "message": str(error)}}
@@ -655,7 +662,7 @@ class Agent(Probes):
 
     def hello(self) -> dict[str, Any]:
         """Facts about the agent. `alive`: the node still has this network."""
-        faults = sorted(self._book)
+        faults = sorted(self._journal)
         return {"pid": os.getpid(), "alive": self.alive, "lease": self.leased, "faults": faults}
 
     @property
@@ -684,17 +691,17 @@ class Agent(Probes):
     def _changing(self, name: str) -> Iterator[None]:
         """Record a fault while it is changed. When the change fails, all of the fault is undone."""
         with self._lock:
-            if self._over:
-                raise AgentError("the agent is ending")
+            if self._stopping:
+                raise AgentError("the agent is shutting down")
             try:
                 yield
-                self._book[name] = None
+                self._journal[name] = None
             except BaseException:
                 self._undo(name)
                 raise
 
     def filter(self, fault: str, rules: list[str]) -> dict[str, Any]:
-        """Have these rules of iptables instead of earlier ones of this fault. No packet slips through in between."""
+        """Replace this fault's iptables rules with these. No packet slips through in between."""
         with self._changing(fault):
             if fault in self.holds:
                 self._undo(fault)
@@ -705,18 +712,18 @@ class Agent(Probes):
         self, fault: str, rules: list[str], ms: float = 0.0, jitter_ms: float = 0.0, kbit: float = 0.0
     ) -> dict[str, Any]:
         """As `filter`, and hold the packets of the rules that end with HOLD for `ms`, plus or minus `jitter_ms`; each
-        flow keeps its order. With `kbit`, hold them so that each pair of addresses gets so many kbit/s: a sender that
+        flow keeps its order. With `kbit`, hold them so that each pair of addresses gets that rate: a sender that
         still owns the held packets waits, as for a slow device.
         """
         # Another agent may still have the queue with which it began this fault.
         queue = 1 + zlib.crc32(f"{fault} {os.getpid()}".encode()) % 0xFFFE
         rules = [rule.replace(HOLD, f"{HOLD} --queue-num {queue} --queue-bypass") for rule in rules]
         with self._changing(fault):
-            words = (queue, ms / 1000, min(jitter_ms, ms) / 1000, 0.008 / kbit if kbit else 0.0)
+            args = (queue, ms / 1000, min(jitter_ms, ms) / 1000, 0.008 / kbit if kbit else 0.0)
             holder = self.holds.get(fault)
-            if holder is None or holder.words != words or holder.poll() is not None:
+            if holder is None or holder.settings != args or holder.poll() is not None:
                 self._undo(fault)
-                self.holds[fault] = QueueProcess(*words)
+                self.holds[fault] = QueueProcess(*args)
             self._tables.install(fault, "mangle", ["INPUT", "POSTROUTING"], rules)
             return {"holder": self.holds[fault].pid}
 
@@ -728,7 +735,7 @@ class Agent(Probes):
         return {"packets": found.pop("", 0), "counted": found}
 
     def clear(self, fault: str) -> dict[str, Any]:
-        """Undo all of a fault, also when another agent injected it. `found`: there was something to undo."""
+        """Undo all of a fault, even if another agent injected it. `found`: there was something to undo."""
         with self._lock:
             return {"found": self._undo(fault)}
 
@@ -757,16 +764,16 @@ class Agent(Probes):
             return in_mounts(self._inside(), act, path)
 
     def uncover(self, path: str, depth: int) -> dict[str, Any]:
-        """Unmount what lies over `path` until `depth` mounts are left, also what another agent mounted."""
+        """Unmount what lies over `path` until `depth` mounts are left, including another agent's."""
         with self._lock:
             return in_mounts(self._inside(), "uncover", path, depth)
 
     def _inside(self) -> int:
         """The process whose mounts are changed. Raises AgentError when there is none."""
         if not self.pid:
-            raise AgentError("this agent is not in the node's files: it was started without --pid")
+            raise AgentError("this agent cannot change the node's mounts: it was started without --pid")
         if not self.alive:
-            raise AgentError(f"cannot change the files of process {self.pid}: it has ended")
+            raise AgentError(f"cannot change the files of process {self.pid}: it has exited")
         return self.pid
 
     # -- the end
@@ -775,8 +782,8 @@ class Agent(Probes):
         """Undo every fault of this agent, newest first. Returns the faults that could not be undone."""
         failed = []
         with self._lock:
-            self._over = True
-            for name in reversed(list(self._book)):
+            self._stopping = True
+            for name in reversed(list(self._journal)):
                 for attempt in (1, 2, 3):
                     try:
                         self._undo(name)
@@ -800,7 +807,7 @@ class Agent(Probes):
                 in_mounts(self.pid, "uncover", *entry[1:])
             self._mounts.remove(entry)
             found.append(True)
-        self._book.pop(name, None)
+        self._journal.pop(name, None)
         return any(found)
 
     @property
@@ -808,7 +815,7 @@ class Agent(Probes):
         """Whether another agent has already undone all faults of this one."""
         with self._lock:
             covered = any(self.alive and self.mounts(path)["depth"] > was for _, path, was in self._mounts)
-            return not (covered or self._tables.names() & set(self._book))
+            return not (covered or self._tables.names() & set(self._journal))
 
     def leave(self) -> None:
         """Continue in a forked process, so that the parent sees this one end. Only the calling thread continues."""
@@ -836,7 +843,7 @@ def serve(agent: Agent) -> None:
         try:
             request = json.loads(line)
         except (ValueError, RecursionError):
-            request = {"op": "a line that is no JSON"}
+            request = {"op": "invalid JSON"}
         if isinstance(request, dict) and request.get("op") in ("lease", "detach"):
             answer(request)  # in this thread, so that the loop uses the new deadline
         else:
@@ -880,12 +887,12 @@ FEATURES: dict[str, dict[str, Any]] = {
 """For each feature that faults need, a request that must succeed."""
 
 
-def trial() -> dict[str, str]:
+def probe_features() -> dict[str, str]:
     """For each feature: empty, or why it cannot be used here. Tested in a new network namespace."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(CLONE_NEWNET):
-        said = os.strerror(ctypes.get_errno())
-        return dict.fromkeys(FEATURES, f"no root rights over the network here: {said}")
+        message = os.strerror(ctypes.get_errno())
+        return dict.fromkeys(FEATURES, f"no permission to change the network: {message}")
     agent, found = Agent(0, 0.0, Tables()), dict[str, str]()
     for feature, request in FEATURES.items():
         answer = agent.answer({**request, "fault": f"try{feature}"})
@@ -902,33 +909,31 @@ def main() -> int:
         ("--pid", 0, "work in the namespaces of this process"),
         ("--lease", 0.0, "seconds after which all faults are undone unless renewed"),
         ("--spare", "", "ADDRESS,PORT: no fault affects these connections to this machine"),
-        ("--book", "", "write down the names of all faults in this directory"),
+        ("--book", "", "record the names of all faults in this directory"),
         ("--child", "", argparse.SUPPRESS),
     ):
         parser.add_argument(name, type=type(default), default=default, help=text)
     parser.add_argument(
-        "--try", dest="trial", action="store_true", help="print the faults that work here, and exit"
+        "--try", dest="probe", action="store_true", help="print the faults that work here, and exit"
     )
-    parser.add_argument(
-        "--clear", action="store_true", help="undo the faults that are written down, and exit"
-    )
-    words = parser.parse_args()
-    if words.child:
-        act, *rest = json.loads(words.child)
+    parser.add_argument("--clear", action="store_true", help="undo the recorded faults and exit")
+    args = parser.parse_args()
+    if args.child:
+        act, *rest = json.loads(args.child)
         (hold if act == "hold" else mount)(*rest)
         return 0
-    if words.trial:
-        print(json.dumps(trial()))
+    if args.probe:
+        print(json.dumps(probe_features()))
         return 0
-    if words.clear:
+    if args.clear:
         tables = Tables()
         for name in tables.names():
-            if Path(words.book, name).exists():
+            if Path(args.book, name).exists():
                 tables.remove(name)
         return 0
-    if words.pid:
-        enter(words.pid, "net", CLONE_NEWNET)
-    agent = Agent(words.pid, words.lease, Tables(words.spare, words.book))
+    if args.pid:
+        enter(args.pid, "net", CLONE_NEWNET)
+    agent = Agent(args.pid, args.lease, Tables(args.spare, args.book))
     serve(agent)
     failed = agent.undo_all()
     for one in failed:

@@ -1,9 +1,9 @@
-"""The lab's program beside nodes: on this machine, on hosts of the ssh driver, and in pods. It starts, signals, reads
+"""The lab's supervisor of nodes: on this machine, on hosts of the ssh driver, and in pods. It starts, signals, reads
 and removes what a run has there. The drivers send this file, so it needs only Python and Linux.
 
 `serve` answers requests, JSON lines on its input, each with one line, and ends with its input. `keep` starts a node,
-waits for it and writes down its exit code, so nodes go on without `serve`. `beside` becomes a program beside a node.
-`end` ends fault agents, for callers that need root for that.
+waits for it and records its exit code, so nodes keep running without `serve`. `beside` executes a program in a node's
+environment. `end` ends fault agents, for callers that need root for that.
 
 In a pod `keep` is the first process. So a killed node stays dead until the lab starts it again, on the same files, in
 the same pod. When the pod gets a signal to end, `keep` ends the node, and the node's exit code becomes the pod's.
@@ -41,8 +41,8 @@ STATE = "LAILA_LAB_STATE"
 """In a pod, the variable with the node's state directory."""
 POD = PLACE in os.environ
 FOLDER = "laila-lab"
-IDLE = 900
-"""Seconds without a request after which `serve` ends: its connection is gone, and it got no notice."""
+IDLE_TIMEOUT = 900
+"""Seconds without a request after which `serve` ends: its connection is gone, without notice."""
 INHERITED = ("HOME", "LANG", "LC_ALL", "LOGNAME", "PATH", "TMPDIR", "TZ", "USER")
 WATCHED = {signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGUSR1}
 PORT_OFFSETS = 80
@@ -50,16 +50,16 @@ PORT_OFFSETS = 80
 gets any free ports.
 """
 PROC = Path("/proc")
-_EXECVE = 2.0
+_EXECVE_TIMEOUT = 2.0
 """Seconds that execve may take on a busy machine."""
-SIGNALLED = 20.0
+SIGNAL_TIMEOUT = 20.0
 """Seconds that processes may take to end or stop after a signal, on a busy machine."""
-_WRITTEN = 10.0
-"""Seconds that a keeper may take to write down the exit code of its node, on a busy machine."""
+_EXIT_CODE_TIMEOUT = 10.0
+"""Seconds that a keeper may take to record the exit code of its node, on a busy machine."""
 
 
 class SupervisorError(Exception):
-    """The request cannot be done. The controller shows the message."""
+    """The request failed. The controller shows the message."""
 
 
 # -- processes
@@ -71,7 +71,7 @@ def environment_of(pid: int) -> set[bytes]:
     While a process executes another program (execve), Linux shows no environment of it: a read returns nothing, or
     fails with ESRCH. Measured: 1 read in 130, for a process that does little else. So an empty one is read again.
     """
-    deadline = time.monotonic() + _EXECVE
+    deadline = time.monotonic() + _EXECVE_TIMEOUT
     while True:
         try:
             found = (PROC / str(pid) / "environ").read_bytes()
@@ -131,10 +131,10 @@ def until(done: Callable[[], T], timeout: float, every: float = 0.01) -> T:
     return found
 
 
-def run_program(words: list[str], timeout: float, cwd: str | None = None) -> subprocess.CompletedProcess[str]:
+def run_program(args: list[str], timeout: float, cwd: str | None = None) -> subprocess.CompletedProcess[str]:
     """Run a program without input to its end, and collect its outputs. Raises OSError, subprocess.TimeoutExpired."""
     return subprocess.run(
-        words, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=timeout, cwd=cwd
+        args, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=timeout, cwd=cwd
     )
 
 
@@ -143,8 +143,8 @@ def last_line(output: str, default: str) -> str:
     return (output.strip().splitlines() or [default])[-1]
 
 
-def end(find: Callable[[], list[int]], timeout: float = SIGNALLED) -> list[int]:
-    """Send SIGKILL to the processes that `find` returns until there are none, also to those forked meanwhile. Returns
+def end(find: Callable[[], list[int]], timeout: float = SIGNAL_TIMEOUT) -> list[int]:
+    """Send SIGKILL to the processes that `find` returns until there are none, including those forked meanwhile. Returns
     the pids that are left.
     """
 
@@ -221,7 +221,7 @@ def unmount(below: Path) -> list[str]:
             run_program(["umount", str(place)], 20)
         return not mounted(below)
 
-    until(done, SIGNALLED, every=0.1)
+    until(done, SIGNAL_TIMEOUT, every=0.1)
     return [f"mount {place}" for place in mounted(below)]
 
 
@@ -241,7 +241,7 @@ def remove_tree(path: Path) -> list[str]:
 
 class Supervisor:
     """The nodes below one directory, and the operations on them that all drivers use. The methods named `op_…` are the
-    operations; their arguments are the words of the request. An operation that returns None has an empty result.
+    operations; their arguments are the fields of the request. An operation that returns None has an empty result.
     """
 
     def __init__(self, root: Path, run: str = "") -> None:
@@ -318,7 +318,7 @@ class Supervisor:
             raise SupervisorError(f"cannot start {node}: it is {state}")
         written = directory / "exit"
         if state == "exited":
-            until(written.exists, _WRITTEN)
+            until(written.exists, _EXIT_CODE_TIMEOUT)
             written.unlink(missing_ok=True)
         if POD:
             until((self.root / "keeper").exists, 20.0)
@@ -330,7 +330,7 @@ class Supervisor:
             write_whole(
                 directory / "environment", json.dumps({**inherited, "PATH": path, **environment, **marks})
             )
-            subprocess.run(  # it goes on as an orphan, so that it is nobody's task to wait for it
+            subprocess.run(  # it daemonizes, so nobody has to wait for it
                 [sys.executable, "-BIS", str(self.root / "supervisor.py"), "keep", node, *command],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
@@ -339,8 +339,8 @@ class Supervisor:
                 start_new_session=True,
             )
         until(lambda: self.pid(node) or written.exists(), 20.0)
-        if complaint := read_json(written).get("error"):
-            raise SupervisorError(f"cannot start {node}: {complaint}")
+        if error_message := read_json(written).get("error"):
+            raise SupervisorError(f"cannot start {node}: {error_message}")
 
     def op_terminate(self, node: str) -> None:
         pid = self.pid(node)
@@ -354,7 +354,7 @@ class Supervisor:
 
     def op_exit_code(self, node: str) -> dict[str, Any]:
         written = self.node(node) / "exit"
-        until(written.exists, _WRITTEN)
+        until(written.exists, _EXIT_CODE_TIMEOUT)
         return {"code": read_json(written).get("code")}
 
     def op_pause(self, node: str) -> dict[str, Any]:
@@ -364,7 +364,7 @@ class Supervisor:
             return not moving
 
         (self.node(node) / "paused").touch()  # first, so that a later command can resume the node
-        return {"still": until(still, SIGNALLED)}
+        return {"still": until(still, SIGNAL_TIMEOUT)}
 
     def op_resume(self, node: str) -> None:
         signal_all(self.beside(node), signal.SIGCONT)
@@ -373,10 +373,10 @@ class Supervisor:
     def op_end(self, token: str, sudo: bool = False) -> dict[str, Any]:
         """End a program beside a node, or an agent, with all that it started."""
         end_agents(self.run, token)
-        self.end_as_root(sudo, token)
+        self.end_agents_as_root(sudo, token)
         return {"left": end(lambda: marked((RUN, self.run), (TOKEN, token)))}
 
-    def end_as_root(self, sudo: bool, token: str) -> None:
+    def end_agents_as_root(self, sudo: bool, token: str) -> None:
         program = self.root / "supervisor.py"
         if sudo and os.getuid() and program.exists():
             with contextlib.suppress(OSError, subprocess.TimeoutExpired):
@@ -389,7 +389,7 @@ class Supervisor:
                 argv, stdin=subprocess.DEVNULL, capture_output=True, timeout=seconds, check=False
             )
         except subprocess.TimeoutExpired:
-            raise SupervisorError(f"a program for {node} did not end within {seconds:g} s") from None
+            raise SupervisorError(f"a program for {node} did not finish within {seconds:g} s") from None
         streams = {"stdout": done.stdout, "stderr": done.stderr}
         return {
             "code": done.returncode,
@@ -439,10 +439,10 @@ class Host(Supervisor):
         ipv6: bool,
     ) -> dict[str, Any]:
         self.make(programs, nodes)
-        hindrances = {spec["name"]: make_volume(spec) for spec in volumes}
+        caveats = {spec["name"]: make_volume(spec) for spec in volumes}
         return {
             "ports": self._choose_ports(ports, ipv6),
-            "hindrances": {name: why for name, why in hindrances.items() if why},
+            "caveats": {name: why for name, why in caveats.items() if why},
         }
 
     def op_leave_mark(self, path: str, name: str) -> None:
@@ -460,8 +460,8 @@ class Host(Supervisor):
     def op_end_all(self, sudo: bool) -> dict[str, Any]:
         """End every process of this run here. Fault agents first undo their faults."""
         end_agents(self.run)
-        self.end_as_root(sudo, "")
-        tidy(self.root)
+        self.end_agents_as_root(sudo, "")
+        undo_faults(self.root)
         for held in self._held:
             held.close()
         self._held.clear()
@@ -523,12 +523,12 @@ class Host(Supervisor):
     # -- for faults
 
     def op_powers(self, agent: str) -> dict[str, Any]:
-        """Whether root rights can be had here, and whether by sudo; whether root may mount; and the features that a
+        """Whether root is available here, and whether by sudo; whether root may mount; and the features that a
         fault agent lacks.
         """
-        way = [] if os.getuid() == 0 else ["sudo", "-n"]
+        sudo = [] if os.getuid() == 0 else ["sudo", "-n"]
         try:
-            status = run_program(["env", "LC_ALL=C", *way, "cat", "/proc/self/status"], 15)
+            status = run_program(["env", "LC_ALL=C", *sudo, "cat", "/proc/self/status"], 15)
         except (OSError, subprocess.TimeoutExpired) as error:
             return {"root": False, "why": str(error)}
         if status.returncode:
@@ -536,11 +536,11 @@ class Host(Supervisor):
         with tempfile.TemporaryDirectory() as place:
             program = Path(place) / "agent.py"
             program.write_text(agent, encoding="utf-8")
-            tried = run_program([*way, sys.executable, "-BIS", str(program), "--try"], 60)
+            tried = run_program([*sudo, sys.executable, "-BIS", str(program), "--try"], 60)
         if tried.returncode:
-            raise SupervisorError(last_line(tried.stderr, "the fault agent cannot be tried"))
+            raise SupervisorError(last_line(tried.stderr, "the fault agent's self-test failed"))
         mounts = "SYS_ADMIN" not in missing_capabilities(status.stdout)
-        return {"root": True, "sudo": bool(way), "mounts": mounts, "lacks": json.loads(tried.stdout)}
+        return {"root": True, "sudo": bool(sudo), "mounts": mounts, "lacks": json.loads(tried.stdout)}
 
     def op_resolve(self, host: str) -> dict[str, Any]:
         try:
@@ -576,15 +576,15 @@ def make_volume(spec: dict[str, Any]) -> str:
         return ""
     if os.getuid() != 0:
         return "only root can mount"
-    for words in (["--bind", spec["original"], str(path)], ["-o", "remount,bind,ro", str(path)]):
-        done = run_program(["mount", *words], 20)
+    for args in (["--bind", spec["original"], str(path)], ["-o", "remount,bind,ro", str(path)]):
+        done = run_program(["mount", *args], 20)
         if done.returncode:
             return last_line(done.stderr, "mount failed")
     return ""
 
 
-def tidy(root: Path) -> None:
-    """Undo the faults of killed agents: rules that are written down here, and mounts below this directory. Needs
+def undo_faults(root: Path) -> None:
+    """Undo the faults of killed agents: rules that are recorded here, and mounts below this directory. Needs
     root.
     """
     names = root / "faults"
@@ -595,15 +595,15 @@ def tidy(root: Path) -> None:
     unmount(root)
 
 
-# -- the ways in which this program runs
+# -- the modes of this program
 
 
 def serve(nodes: Supervisor) -> None:
     """Answer requests until the input ends."""
-    signal.alarm(IDLE)
+    signal.alarm(IDLE_TIMEOUT)
     for line in sys.stdin.buffer:
-        signal.alarm(IDLE)
-        say(json.dumps(answer(nodes, json.loads(line))))
+        signal.alarm(IDLE_TIMEOUT)
+        write_line(json.dumps(answer(nodes, json.loads(line))))
 
 
 def answer(nodes: Supervisor, request: dict[str, Any]) -> dict[str, Any]:
@@ -619,7 +619,7 @@ def answer(nodes: Supervisor, request: dict[str, Any]) -> dict[str, Any]:
     return {"id": number, "ok": False, "error": {"code": "Refused", "message": why}}
 
 
-def say(line: str) -> None:
+def write_line(line: str) -> None:
     data = line.encode() + b"\n"
     while data:
         data = data[os.write(1, data) :]
@@ -637,19 +637,19 @@ def beside(nodes: Supervisor, node: str, argv: list[str]) -> None:
     start.
     """
     if (state := nodes.state(node)) not in ("running", "paused"):
-        return say("! the node does not run any more")
+        return write_line("! the node is no longer running")
     environment = {**read_json(nodes.node(node) / "environment"), TOKEN: os.environ[TOKEN]}
     if not POD:
         os.chdir(nodes.node(node))
     try:
         program = find_program(argv[0], environment)
     except SupervisorError as error:
-        return say(f"! {error}")
+        return write_line(f"! {error}")
     with contextlib.suppress(OSError):  # it leads a session already
         os.setsid()
     if state == "paused":
         os.kill(os.getpid(), signal.SIGSTOP)
-    say("+")
+    write_line("+")
     os.execve(program, argv, environment)  # noqa: S606  its argv is the caller's
 
 
@@ -680,7 +680,7 @@ def keep(nodes: Supervisor, node: str, argv: list[str]) -> int:
 
 
 def launch(directory: Path, argv: list[str]) -> int:
-    """Start the node, and write down its process, or why there is none. Returns its pid, or 0. In a pod its output is
+    """Start the node, and record its process, or why there is none. Returns its pid, or 0. In a pod its output is
     that of the container.
     """
     environment = read_json(directory / "environment")
@@ -717,27 +717,27 @@ def reap() -> dict[int, int]:
     return found
 
 
-def main(way: str, *words: str) -> int:
-    if way == "serve" and not POD:
+def main(mode: str, *args: str) -> int:
+    if mode == "serve" and not POD:
         try:
-            folder = Path("~", Path(words[0]).expanduser()).expanduser()
+            folder = Path("~", Path(args[0]).expanduser()).expanduser()
         except RuntimeError:
             sys.exit("the user has no home directory; set `home` of this host to an absolute path")
         serve(Host(folder / FOLDER / os.environ[RUN]))
         return 0
     nodes = Supervisor(Path(os.environ[PLACE]) if POD else Path(__file__).resolve().parent)
-    if way == "serve":
+    if mode == "serve":
         serve(nodes)
-    elif way == "keep":
+    elif mode == "keep":
         if not POD and os.fork():
             return 0
-        return keep(nodes, words[0], list(words[1:]))
-    elif way == "beside":
-        beside(nodes, words[0], list(words[1:]))
+        return keep(nodes, args[0], list(args[1:]))
+    elif mode == "beside":
+        beside(nodes, args[0], list(args[1:]))
     else:
-        end_agents(nodes.run, words[0])
-        if not words[0]:
-            tidy(nodes.root)
+        end_agents(nodes.run, args[0])
+        if not args[0]:
+            undo_faults(nodes.root)
     return 0
 
 

@@ -56,7 +56,7 @@ def select(driver: Driver, plan: Plan, workload_names: Collection[str]) -> Selec
             plan.faults == ALL and _opt_in(spec, driver)
         ):
             inapplicable[str(spec)] = reason
-        elif reason := faults.fault_class(spec).hindrance(driver, spec):
+        elif reason := faults.fault_class(spec).unsupported_reason(driver, spec):
             skipped[str(spec)] = reason
     omitted = inapplicable | skipped
     if plan.schedule() and omitted:
@@ -77,7 +77,7 @@ def _no_target(spec: FaultSpec, driver: Driver, workload_names: Collection[str])
     kind = faults.fault_class(spec)
     if issubclass(kind, NetworkFault):
         return kind.no_links(driver)
-    return kind.hindrance(driver, spec) if issubclass(kind, Damage) else ""
+    return kind.unsupported_reason(driver, spec) if issubclass(kind, Damage) else ""
 
 
 def _opt_in(spec: FaultSpec, driver: Driver) -> str:

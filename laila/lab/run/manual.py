@@ -88,7 +88,7 @@ class ManualActions:
         """Raise BadConfig for an invalid fault, and LabError for one that is not supported here."""
         for spec in specs:
             validate_spec(self.context, spec)
-            if why := fault_class(spec).hindrance(self.driver, spec):
+            if why := fault_class(spec).unsupported_reason(self.driver, spec):
                 raise LabError(f"{spec} is not supported here: {why}")
 
     @contextmanager

@@ -31,7 +31,7 @@ def clocks_do_not_count(session: LailaSession) -> str:
     reader that has been open since the beginning, and with a new one.
     """
     session.require_safe_volume()
-    if why := ClockSkew.hindrance(session.driver):
+    if why := ClockSkew.unsupported_reason(session.driver):
         raise SkipStep(why)
     ahead, behind = session.rng.sample(session.names, 2)
     jumps = [FaultSpec.parse(f"clock:seconds={by}@{node}") for by, node in ((JUMP, ahead), (-JUMP, behind))]

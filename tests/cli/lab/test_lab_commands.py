@@ -51,7 +51,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.real
 
 PROCESS = ("replicated", "--driver", "process")
-NO_PACKETS = "no packet can be lost"
+NO_PACKETS = "cannot drop packets"
 """Why plain processes cannot have the fault `loss`."""
 
 
@@ -61,15 +61,15 @@ NO_PACKETS = "no packet can be lost"
 @pytest.mark.parametrize(
     ("schedule", "message"),
     [
-        ("kill@node9", "kill@node9: there is no node node9; there are node1, node2, node3"),
+        ("kill@node9", "kill@node9: there is no node node9; the nodes are node1, node2, node3"),
         ("pause,partition@node1/node7", "there is no node node7"),
-        ("kill:foo=1", "kill has no option foo; it has none"),
-        ("pause,latency:ms=99999", "latency: ms must be 2 to 10000, not 99999"),
-        ("latency:ms=soon", "latency: ms='soon' is no float"),
+        ("kill:foo=1", "kill has no option foo; its options are when"),
+        ("pause,latency:ms=99999", "latency: ms must be between 2 and 10000, not 99999"),
+        ("latency:ms=soon", "latency: ms='soon' is not a valid float"),
         ("slow-fsync:kib=1", "slow-fsync: kib must be 4 to"),
-        ("flip:files=/etc/passwd", "is not below the state directory"),
+        ("flip:files=/etc/passwd", "must be inside the node's state directory"),
         ("disk-full:volume=nowhere", "mounts no volume 'nowhere'"),
-        ("partition:shape=star", "there is no shape 'star'; there are pair"),
+        ("partition:shape=star", "unknown shape 'star'; choose from pair"),
         ("pause+one-way:new=1", "use --driver docker for new=1"),
         (",", "is empty; use --faults none"),
     ],
@@ -87,7 +87,7 @@ def test_a_fault_that_is_badly_written_starts_nothing(schedule: str, message: st
 def test_an_unknown_fault_lists_all_that_there_are(tmp_path: Path) -> None:
     done = lab("check", *PROCESS, "--faults", "kill,earthquake", "--out", str(tmp_path / "out"))
     assert done.returncode == 2
-    assert f"unknown fault 'earthquake'; there are {', '.join(faults.KINDS)}\n" in done.stderr
+    assert f"unknown fault 'earthquake'; choose from {', '.join(faults.KINDS)}\n" in done.stderr
     assert not (tmp_path / "out").exists()
 
 
@@ -461,12 +461,12 @@ def test_a_fault_for_some_seconds_ends_by_itself() -> None:
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["earthquake"], "unknown fault 'earthquake'; there are partition, "),
-        (["kill@node9"], "there is no node node9; there are node1, node2, node3"),
-        (["latency:ms=1e9"], "ms must be 2 to 10000"),
+        (["earthquake"], "unknown fault 'earthquake'; choose from partition, "),
+        (["kill@node9"], "there is no node node9; the nodes are node1, node2, node3"),
+        (["latency:ms=1e9"], "ms must be between 2 and 10000"),
         (["loss"], "loss is not supported here: "),
         (["pause@node1", "--for", "0"], "--for must be greater than 0, not 0"),
-        (["Kill!"], "is no fault; write KIND, KIND@NODE"),
+        (["Kill!"], "is not a valid fault; write KIND, KIND@NODE"),
     ],
 )
 def test_a_fault_that_cannot_be_is_refused_and_breaks_nothing(words: list[str], message: str) -> None:

@@ -135,7 +135,7 @@ def test_two_holders_are_named_with_the_time_for_which_both_had_it() -> None:
 
 
 @pytest.mark.parametrize(
-    ("second", "kind", "words"),
+    ("second", "kind", "args"),
     [
         (
             held(0.5, 2, 4, "node2/0", 75),
@@ -155,10 +155,10 @@ def test_two_holders_are_named_with_the_time_for_which_both_had_it() -> None:
         (held(0.5, 2, 4, "node2/0"), locks.OVERLAP, "two clients held it, for 1000.000 ms: "),
     ],
 )
-def test_holders_and_tokens_are_named_in_plain_words(second: list[Op], kind: str, words: str) -> None:
+def test_holders_and_tokens_are_named_in_plain_words(second: list[Op], kind: str, args: str) -> None:
     found = judged(held(0, 1, 3, "node1/0", 75), second)
     assert found.why is not None
-    assert (found.why.kind, found.why.text[: len(words)], found.violations) == (kind, words, 1)
+    assert (found.why.kind, found.why.text[: len(args)], found.violations) == (kind, args, 1)
 
 
 @pytest.mark.parametrize("token", [1, 0, 2])
@@ -187,13 +187,13 @@ def test_shared_holds_exclude_only_others_and_have_the_token_of_the_last_one() -
     assert kind_of(judged(first, as_reader(held(2.5, 3.1, 5, "node1/0", 1)), later)) == locks.NOT_INCREASING
 
 
-def test_too_few_who_waited_say_nothing() -> None:
+def test_too_few_waits_prove_nothing() -> None:
     (found,) = locks.judge_all([op for hold in RIGHT for op in hold], waits=100)
     assert found.verdict is Verdict.UNKNOWN
     assert "a verdict needs 100" in found.reason
 
 
-def test_a_lock_let_go_by_one_who_never_got_it_is_named() -> None:
+def test_a_release_by_a_client_that_never_acquired_the_lock_is_named() -> None:
     found = judged(RIGHT[0], RIGHT[1], [release(5, 6, "node9/0")])
     assert kind_of(found) == locks.STRAY
     assert found.why is not None
@@ -202,7 +202,7 @@ def test_a_lock_let_go_by_one_who_never_got_it_is_named() -> None:
     assert kind_of(judged(RIGHT[0], RIGHT[1], [asked, release(5, 6, "node9/0")])) == "ok"
 
 
-def test_one_who_died_may_have_lost_it_right_after_its_last_answer() -> None:
+def test_a_dead_client_may_have_lost_it_right_after_its_last_answer() -> None:
     dead = [acquire(0, 1, "node1/0", 1)]
     other = held(0.5, 2, 3, "node2/0", 2)
     assert kind_of(judged(dead, other)) == "ok"
@@ -333,7 +333,7 @@ def test_a_refused_write_must_not_be_seen() -> None:
     assert kind_of(counted(first, COUNTED[1])) == atomic.REFUSED
 
 
-def test_a_late_write_of_one_who_died_is_a_fault_only_where_the_store_asks_for_tokens() -> None:
+def test_a_late_write_of_a_dead_client_is_a_fault_only_where_the_store_asks_for_tokens() -> None:
     late = [acquire(0, 0.1, "node9/0", 1), write("1:late", 0.2, None, "node9/0", "count")]
     second = counting(2, 0.5, 1.2, 2, "node2/0", None)
     third = counting(3, 0.6, 2.2, 3, "node3/0", "1:late")

@@ -58,7 +58,7 @@ def test_one_end_may_learn_it_later_but_not_much_later() -> None:
     assert judged(talk(0, 5), talk(5, 9, one_way), talk(9, 20), END)[0] == peering.ONE_SIDED
 
 
-def test_a_one_sided_link_is_told_with_how_long_it_was_seen() -> None:
+def test_a_one_sided_link_is_reported_with_how_long_it_was_seen() -> None:
     found = peering.judge([*talk(0, 5), *talk(5, 9, [("node2", "node1")]), *talk(9, 20), *END], GRACE)[0]
     assert found.why is not None
     assert found.why.text == (
@@ -79,7 +79,7 @@ def test_silence_proves_nothing() -> None:
         assert judged(ops)[0] == "ok"
 
 
-def test_flapping_is_no_lasting_asymmetry() -> None:
+def test_flapping_is_not_a_lasting_asymmetry() -> None:
     parts = [talk(0, 5)]
     for turn in range(10):
         parts.append(talk(5 + turn, 6 + turn, [("node1", "node2")] if turn % 2 else [("node2", "node1")]))
@@ -115,8 +115,8 @@ def digest(node: str, at: float, digests: dict[str, str] | None) -> Op:
     return done("digest", at, at + 0.1, f"{node}/0", "all", result=digests)
 
 
-def converged(*told: Any) -> Judgement:
-    return convergence.judge([digest(*one) for one in told], within=5.0)
+def converged(*reported: Any) -> Judgement:
+    return convergence.judge([digest(*one) for one in reported], within=5.0)
 
 
 def test_nodes_that_are_equal_at_once_or_in_time_are_right() -> None:
@@ -155,7 +155,7 @@ def test_nodes_that_are_equal_too_late_are_named() -> None:
 
 
 def test_equality_of_which_too_little_was_seen_is_unknown() -> None:
-    for ops, said in (
+    for ops, message in (
         ([], "0 nodes"),
         ([("n1", 0, SAME)], "1 nodes"),
         ([("n1", 0, SAME), ("n2", 0, None)], "n2 never reported"),
@@ -164,4 +164,4 @@ def test_equality_of_which_too_little_was_seen_is_unknown() -> None:
     ):
         found = converged(*ops)
         assert found.verdict is Verdict.UNKNOWN
-        assert said in found.reason
+        assert message in found.reason

@@ -112,22 +112,22 @@ def test_every_explanation_is_wrong_by_itself_and_each_of_its_operations_is_need
         why = judged(*ops).why
         if why is None or why.kind in (atomic.PHANTOM, atomic.REFUSED):
             continue
-        told = set(map(id, why.operations))
-        assert not some_order(_only(ops, told), None, of_register), why
-        for one in told:
-            assert some_order(_only(ops, told - {one}), None, of_register), why
-        assert id(why.offender) in told
+        reported = set(map(id, why.operations))
+        assert not some_order(_only(ops, reported), None, of_register), why
+        for one in reported:
+            assert some_order(_only(ops, reported - {one}), None, of_register), why
+        assert id(why.offender) in reported
         assert all(op.client in why.text for op in why.operations)
-        sizes.append(len(told))
+        sizes.append(len(reported))
     assert len(sizes) > 400
     assert sum(size <= 3 for size in sizes) > 0.7 * len(sizes)
 
 
-def _only(ops: list[Op], told: set[int]) -> list[Op]:
+def _only(ops: list[Op], reported: set[int]) -> list[Op]:
     """These operations, and all others as if nobody knew of them."""
     found = []
     for op in ops:
-        if id(op) in told:
+        if id(op) in reported:
             found.append(op)
         elif op.op == "write" or (op.op == "cas" and (op.outcome == UNKNOWN or op.result is True)):
             found.append(replace(op, end=math.inf, outcome=UNKNOWN, result=None))
@@ -175,7 +175,7 @@ def test_what_is_not_known_may_be_late_or_never() -> None:
     assert kind_of(judged(write("a", 0, 1), opened, *twice)) == swaps.READ_WRONG
 
 
-def test_a_contradiction_after_thousands_of_operations_is_told_in_three() -> None:
+def test_a_contradiction_after_thousands_of_operations_is_reported_in_three() -> None:
     ops = real_register(seeded(4), 3000, swaps=True)
     last = max(op.end for op in ops if op.outcome == OK)
     first = next(op for op in ops if op.op == "write" and op.outcome == OK)

@@ -85,8 +85,8 @@ def test_every_volume_loses_power_or_is_named(tmp_path: Path) -> None:
         context = FaultContext(driver, ("db", "web"), random.Random(1))  # noqa: S311  repeatable on purpose
         for name in context.names:
             driver.start(name)
-        assert faults.KINDS["power-loss"].hindrance(driver) == ""
-        assert "web has no disk of its own" in faults.KINDS["slow-fsync"].hindrance(driver)
+        assert faults.KINDS["power-loss"].unsupported_reason(driver) == ""
+        assert "web has no disk of its own" in faults.KINDS["slow-fsync"].unsupported_reason(driver)
         alone = {one.path: one.why for one in driver.require(Disks).storage(["db"])}
         assert alone["/both"] == "is also mounted by web, whose power stays on"
         with pytest.raises(FaultHadNoEffect, match="no disk can lose power: / of web is the container's own"):
@@ -97,12 +97,12 @@ def test_every_volume_loses_power_or_is_named(tmp_path: Path) -> None:
                 file.write(b"kept")
                 os.fsync(file.fileno())
         with run_turn(context, [FaultSpec.parse("power-loss")], lambda turn: None) as (turn,):
-            affected, *spared = turn.proof.split("; not struck: ")
+            affected, *spared = turn.proof.split("; not affected: ")
         assert all(f"volume.{name}" in affected for name in ("data", "both", "laila-lab-db-1"))
         assert spared == [
             "/here of db is a path on this machine; mount a named volume instead",
             "/logs of db is also mounted by backup, whose power stays on",
             "/ of web is the container's own file system, and the node has no writable volume",
         ]
-        assert context.unaffected_volumes == [f"Not struck by the power loss: {text}" for text in spared]
+        assert context.unaffected_volumes == [f"Not affected by the power loss: {text}" for text in spared]
         assert driver.exec("db", ["cat", "/data/synced", "/wal/synced", "/both/synced"]).stdout == b"kept" * 3

@@ -204,7 +204,7 @@ def test_an_engine_says_which_faults_it_lacks(
     start(kind, **info)
     with new_driver() as driver:
         for fault, wanted in (("oom", oom), ("pids", oom), ("pause", pause)):
-            assert faults.KINDS[fault].hindrance(driver)[: len(wanted) or None] == wanted
+            assert faults.KINDS[fault].unsupported_reason(driver)[: len(wanted) or None] == wanted
 
 
 @pytest.mark.parametrize(("kind", "info"), [("podman4", {"Rootless": True}), ("docker", ROOTLESS_DOCKER)])

@@ -317,14 +317,14 @@ def test_pods_are_not_replaced_where_their_state_would_go(
     monkeypatch.setattr(Cluster, "allowed", lambda self, verb, group, what, namespace="": what != "nodes")
     classed = replace(replicated(), cluster=ClusterSpec(storage_class="fast"))
     with closing(KubernetesDriver(run_of(replicated()), replicated())) as driver:
-        assert "name one with --storage-class" in faults.KINDS["evict"].hindrance(driver)
+        assert "name one with --storage-class" in faults.KINDS["evict"].unsupported_reason(driver)
     with closing(KubernetesDriver(run_of(classed), classed)) as driver:
-        assert [faults.KINDS[kind].hindrance(driver) for kind in ("evict", "rollout", "delete-pod")] == [
-            ""
-        ] * 3
-        assert "you may not get nodes nor list nodes nor patch nodes" in faults.KINDS["drain"].hindrance(
-            driver
-        )
+        assert [
+            faults.KINDS[kind].unsupported_reason(driver) for kind in ("evict", "rollout", "delete-pod")
+        ] == [""] * 3
+        assert "you may not get nodes nor list nodes nor patch nodes" in faults.KINDS[
+            "drain"
+        ].unsupported_reason(driver)
         monkeypatch.setattr(Cluster, "allowed", lambda self, verb, group, what, namespace="": True)
         found = fault_selection.select(driver, Plan(faults="all"), ("register",))
         assert "evict" in {spec.kind for turn in found.turns for spec in turn}
@@ -334,7 +334,7 @@ def test_pods_are_not_replaced_where_their_state_would_go(
 def test_nodes_of_others_are_no_pods() -> None:
     with closing(drivers.make(replace(run_of(replicated()), driver="process"), replicated())) as driver:
         for kind in ("evict", "rollout", "delete-pod", "drain"):
-            assert faults.KINDS[kind].hindrance(driver) == (
+            assert faults.KINDS[kind].unsupported_reason(driver) == (
                 "nodes of the process driver are not pods; use --driver kubernetes"
             )
         with pytest.raises(Unsupported, match="not pods; use --driver kubernetes"):

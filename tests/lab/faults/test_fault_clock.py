@@ -65,7 +65,7 @@ class ClockFaults(FaultConformance):
         assert [round(seconds / 86400) for seconds in days] == [1, 0]
         fault_journal.heal(fault, entry)
 
-    def test_a_clock_is_set_right_while_its_node_is_down_or_stands_still(self, driver: Driver) -> None:
+    def test_a_clock_is_set_right_while_its_node_is_down_or_paused(self, driver: Driver) -> None:
         fault = self.fault(driver, "clock@*")
         entry = fault_journal.inject(fault)
         driver.require(Pausing).pause("node1")
@@ -89,15 +89,15 @@ class TestClocksOfProcesses(ClockFaults):
         assert gained > 0.2
         fault_journal.heal(fault, entry)
 
-    def test_a_jump_that_is_too_small_to_be_seen_is_no_bite(self, driver: Driver) -> None:
+    def test_a_jump_that_is_too_small_to_be_seen_has_no_effect(self, driver: Driver) -> None:
         fault = self.fault(driver, "clock:seconds=0.000001@node1")
         fault.context.proof_timeout = 0.5
         entry = fault_journal.inject(fault)
-        with pytest.raises(FaultHadNoEffect, match="the clock of node1 to show it"):
+        with pytest.raises(FaultHadNoEffect, match="the clock of node1 to change"):
             fault.prove()
         fault_journal.heal(fault, entry)
 
-    def test_a_node_that_has_not_loaded_the_library_is_no_bite(
+    def test_a_node_that_has_not_loaded_the_library_has_no_effect(
         self, driver: Driver, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """Programs beside it are bent, the node is not: as one that is linked statically."""
@@ -109,7 +109,7 @@ class TestClocksOfProcesses(ClockFaults):
         self.ready(driver)
         fault = self.fault(driver, "clock@node1")
         entry = fault_journal.inject(fault)
-        with pytest.raises(FaultHadNoEffect, match="no program of node1 has loaded the library"):
+        with pytest.raises(FaultHadNoEffect, match="no process of node1 has loaded the library"):
             fault.prove()
         fault_journal.heal(fault, entry)
         driver.kill("node1")
@@ -117,12 +117,12 @@ class TestClocksOfProcesses(ClockFaults):
     @pytest.mark.parametrize(
         ("text", "complaint"),
         [
-            ("clock:seconds=soon", "seconds='soon' is no float"),
+            ("clock:seconds=soon", "seconds='soon' is not a valid float"),
             ("clock:seconds=1e12", "seconds must be"),
-            ("clock:ppm=2000000", "ppm must be -1e\\+06 to 1e\\+06"),
+            ("clock:ppm=2000000", "ppm must be between -1e\\+06 and 1e\\+06"),
         ],
     )
-    def test_bad_words_are_told_at_once(self, driver: Driver, text: str, complaint: str) -> None:
+    def test_bad_options_are_reported_at_once(self, driver: Driver, text: str, complaint: str) -> None:
         with pytest.raises(BadConfig, match=complaint):
             self.fault(driver, text)
 
@@ -144,7 +144,7 @@ def test_nodes_that_were_not_started_for_it_have_no_such_clock(lab_home: Path) -
 
     with Plain.make() as driver:
         driver.prepare()
-        assert "give the topology clocks = true" in faults.KINDS["clock"].hindrance(driver)
+        assert "give the topology clocks = true" in faults.KINDS["clock"].unsupported_reason(driver)
         with pytest.raises(LabError, match="the nodes were started without the clock shift library"):
             driver.require(Clocks).shift("node1", clock_shift.pack(1.0))
 
@@ -186,17 +186,17 @@ def run(library: Path, tmp_path: Path) -> Run:
         if shift is not None:
             file.write_bytes(shift)
         environment = {**os.environ, **clock_shift.environment(str(library), str(file))}
-        words = [sys.executable, "-c", f"import time, sys\n{program}", str(file)]
-        done = subprocess.run(words, env=environment, capture_output=True, text=True, timeout=60, check=True)
+        args = [sys.executable, "-c", f"import time, sys\n{program}", str(file)]
+        done = subprocess.run(args, env=environment, capture_output=True, text=True, timeout=60, check=True)
         assert done.stderr == ""
         return [float(word) for word in done.stdout.split()]
 
     return run
 
 
-def test_every_way_to_ask_for_the_wall_clock_is_bent_and_no_other_clock(run: Run) -> None:
+def test_every_way_to_ask_for_the_wall_clock_is_shifted_and_no_other_clock(run: Run) -> None:
     asked = time.time(), time.monotonic(), time.clock_gettime(time.CLOCK_BOOTTIME)
-    told = run(
+    reported = run(
         "import ctypes\n"
         "c = ctypes.CDLL(None)\n"
         "both = (ctypes.c_longlong * 2)()\n"
@@ -206,13 +206,13 @@ def test_every_way_to_ask_for_the_wall_clock_is_bent_and_no_other_clock(run: Run
         "print(time.monotonic(), time.clock_gettime(time.CLOCK_BOOTTIME), time.process_time())",
         clock_shift.pack(-1000.5),
     )
-    assert [round(wall - asked[0] + 1000.5) for wall in told[:6]] == pytest.approx([0] * 6, abs=60)
-    assert told[6:8] == pytest.approx(asked[1:], abs=60)
-    assert 0 < told[8] < 10
+    assert [round(wall - asked[0] + 1000.5) for wall in reported[:6]] == pytest.approx([0] * 6, abs=60)
+    assert reported[6:8] == pytest.approx(asked[1:], abs=60)
+    assert 0 < reported[8] < 10
 
 
 @pytest.mark.parametrize("file", [None, b"", b"half of it", b"\1" * 23])
-def test_without_a_whole_file_the_clock_is_straight(run: Run, file: bytes | None) -> None:
+def test_without_a_complete_file_the_clock_is_not_shifted(run: Run, file: bytes | None) -> None:
     assert run("print(time.time())", file)[0] == pytest.approx(time.time(), abs=60)
 
 
@@ -271,12 +271,12 @@ def test_an_unknown_clock_is_refused_as_without_it(run: Run) -> None:
 
 def test_the_library_needs_nothing(library: Path) -> None:
     """No other library and no version of one: so it loads beside any."""
-    told = subprocess.run(["readelf", "-dV", library], capture_output=True, text=True, check=True).stdout
-    assert "NEEDED" not in told
-    assert "No version information found" in told
+    reported = subprocess.run(["readelf", "-dV", library], capture_output=True, text=True, check=True).stdout
+    assert "NEEDED" not in reported
+    assert "No version information found" in reported
 
 
 def test_the_source_compiles_without_a_warning(tmp_path: Path) -> None:
     strict = (*clock_shift._FLAGS, "-Wall", "-Wextra", "-Werror")
-    words = [str(clock_shift._compiler()), *strict, "-o", str(tmp_path / "it"), str(SOURCE)]
-    assert subprocess.run(words, capture_output=True, check=False).stderr == b""
+    args = [str(clock_shift._compiler()), *strict, "-o", str(tmp_path / "it"), str(SOURCE)]
+    assert subprocess.run(args, capture_output=True, check=False).stderr == b""

@@ -23,7 +23,7 @@ from laila.lab.topology import Topology
 from laila.selfcheck.topologies import replicated
 from laila.testing import Lab
 from tests.support import fault_holder
-from tests.support.fault_conformance import SEED, FaultConformance, beginning, hurried, interrupt
+from tests.support.fault_conformance import SEED, FaultConformance, beginning, interrupt, short_timeout
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -110,7 +110,7 @@ class DamageFaults(FaultConformance):
         entry = fault_journal.inject(fault)
         writer.join()
         assert driver.files.read("node1", ONE) == b"older"
-        assert "put back as it was" in fault.prove()
+        assert "rolled back by" in fault.prove()
         with pytest.raises(NotHealed, match=ONE):
             fault.prove_healed()
         fault_journal.heal(fault, entry)
@@ -142,13 +142,13 @@ class DamageFaults(FaultConformance):
     def test_a_node_that_does_not_run_is_damaged(
         self, driver: Driver, originals: dict[str, bytes], stop: str
     ) -> None:
-        getattr(driver, stop)("node1")
+        (driver.require(Pausing).pause if stop == "pause" else getattr(driver, stop))("node1")
         fault = self.fault(driver, f"truncate:files={ONE}@node1")
         entry = fault_journal.inject(fault)
         left = driver.files.read("node1", ONE)
         assert f"cut from 5000 bytes to {len(left)}," in fault.prove()
         assert originals[ONE].startswith(left)
-        assert fault.prove_again({}).endswith("was down all the time" if stop == "kill" else "is damaged")
+        assert fault.prove_again({}).endswith("was down throughout" if stop == "kill" else "is damaged")
         fault_journal.heal(fault, entry)
         assert driver.files.read("node1", ONE) == originals[ONE]
         self.ready(driver)
@@ -156,12 +156,12 @@ class DamageFaults(FaultConformance):
     def test_without_a_file_nothing_is_damaged(self, driver: Driver) -> None:
         fault = self.fault(driver, "flip:files=nothing/here@node1")
         with (
-            hurried(fault),
-            pytest.raises(FaultHadNoEffect, match="node1 has no file nothing/here that could be"),
+            short_timeout(fault),
+            pytest.raises(FaultHadNoEffect, match="node1 has no file matching nothing/here to"),
         ):
             fault.inject()
         for outside in ("/etc/passwd", "../secrets/*"):
-            with pytest.raises(BadConfig, match="not below the state directory"):
+            with pytest.raises(BadConfig, match="must be inside the node's state directory"):
                 self.fault(driver, f"flip:files={outside}@node1")
 
     def test_the_seed_chooses_the_file_and_the_bit(self, driver: Driver) -> None:
@@ -253,20 +253,20 @@ class TestDamageToProcesses(DamageFaults):
         self, driver: Driver, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """As when a node moves the damaged file to quarantine at once, and then gets it from a peer again."""
-        file, ask = Path(driver.files.state_path("node1"), ONE), damage._ask
+        file, ask = Path(driver.files.state_path("node1"), ONE), damage._run_script
         away, moves = file.with_name("away"), [damage._APPLY, damage._LIST]
 
-        def moving(driver: Driver, node: str, script: str, *words: str) -> list[str]:
+        def moving(driver: Driver, node: str, script: str, *args: str) -> list[str]:
             if not (moves and script.endswith(moves[0])):
-                return ask(driver, node, script, *words)
+                return ask(driver, node, script, *args)
             if moves.pop(0) == damage._APPLY:
                 file.rename(away)
-            said = ask(driver, node, script, *words)
+            message = ask(driver, node, script, *args)
             if not moves:
                 away.rename(file)
-            return said
+            return message
 
-        monkeypatch.setattr(damage, "_ask", moving)
+        monkeypatch.setattr(damage, "_run_script", moving)
         fault = self.fault(driver, f"flip:files={ONE}@node1")
         fault_journal.inject(fault)
         assert ("flipped" in fault.prove(), moves) == (True, [])

@@ -98,11 +98,11 @@ def goes(context: FaultContext, text: str) -> tuple[str, str]:
 @needs_disks
 def test_a_small_volume_is_filled_for_all_who_mount_it(volumes: FaultContext) -> None:
     """Without disks it is what `disk-full` means, and it takes no name."""
-    assert fault(volumes, "disk-full").hindrance(volumes.driver) == ""
+    assert fault(volumes, "disk-full").unsupported_reason(volumes.driver) == ""
     for text in ("disk-full", "disk-full:volume=small@node2"):
         proof, healed = goes(volumes, text)
-        assert "beside node1 a write of 64 KiB" in proof
-        assert "beside node2 a write of 64 KiB" in proof
+        assert "on node1, writing 64 KiB" in proof
+        assert "on node2, writing 64 KiB" in proof
         assert "ENOSPC" in proof
         assert "of 4096 KiB free" in healed
     assert list(Path(volumes.driver.files.volume_path("node1", "small")).iterdir()) == []
@@ -111,16 +111,16 @@ def test_a_small_volume_is_filled_for_all_who_mount_it(volumes: FaultContext) ->
 @needs_disks
 def test_nobody_elses_disk_is_filled(volumes: FaultContext) -> None:
     for text in ("disk-full:volume=shared", "disk-full:volume=again"):
-        with pytest.raises(BadConfig, match=r"has no limited size .*unless you set really=1"):
+        with pytest.raises(BadConfig, match=r"has no size limit .*unless you set really=1"):
             fault(volumes, text)
     with pytest.raises(BadConfig, match=r"node2 mounts no volume 'mine'; it has shared, small, again"):
         fault(volumes, "disk-full:volume=mine@node2")
     with made(replicated(2)) as plain:
-        with pytest.raises(BadConfig, match=r"is on no disk of its own \(.*state_mib"):
+        with pytest.raises(BadConfig, match=r"is not on a dedicated disk \(.*state_mib"):
             fault(FaultContext(plain, ("node1", "node2"), RNG), "disk-full@node1")
         kind = faults.KINDS["disk-full"]
-        assert "state_mib" in kind.hindrance(plain)
-        assert kind.hindrance(plain, FaultSpec.parse("disk-full:really=1")) == ""
+        assert "state_mib" in kind.unsupported_reason(plain)
+        assert kind.unsupported_reason(plain, FaultSpec.parse("disk-full:really=1")) == ""
 
 
 @needs_disks
@@ -130,7 +130,7 @@ def test_a_file_system_that_is_not_the_one_that_was_made_is_left_alone(volumes: 
 
     one, place = fault(volumes, "disk-full@node1"), Path(volumes.driver.files.volume_path("node1", "small"))
     volume_mounts.unmount(place)
-    with pytest.raises(LabError, match="and not the 4 that the lab gave it; it is left alone"):
+    with pytest.raises(LabError, match="instead of the 4 that the lab gave it; refusing to fill it"):
         fault_journal.inject(one)
     assert list(place.iterdir()) == []
 
@@ -142,21 +142,21 @@ def test_a_volume_of_one_node_is_gone_or_read_only_and_one_of_all_processes_is_n
     place = Path(volumes.driver.files.volume_path("node1", "mine"))
     (place / "kept").write_text("here")
     proof, _ = goes(volumes, "volume-gone:volume=mine@node1")
-    assert "1 names on device" in proof
-    assert "now 0 names on device" in proof
+    assert "1 entries on device" in proof
+    assert "now 0 entries on device" in proof
     proof, _ = goes(volumes, "read-only:volume=mine@node1")
-    assert "gets EROFS" in proof
+    assert "fails with EROFS" in proof
     assert (place / "kept").read_text() == "here"
     with pytest.raises(BadConfig, match=r"shared would be affected for node2 too; use --driver docker"):
         fault(volumes, "read-only:volume=shared@node1")
-    with pytest.raises(BadConfig, match="mounts again read-only as it is"):
+    with pytest.raises(BadConfig, match="already mounts again read-only"):
         fault(volumes, "volume-gone:volume=again@node1")
 
 
 @needs_disks
 def test_what_needs_disks_says_so_where_there_are_none(volumes: FaultContext) -> None:
     for kind in ("power-loss", "slow-fsync"):
-        assert "give the topology state_mib" in faults.KINDS[kind].hindrance(volumes.driver)
+        assert "give the topology state_mib" in faults.KINDS[kind].unsupported_reason(volumes.driver)
 
 
 @needs_disks
@@ -212,6 +212,6 @@ def test_disks_that_cannot_be_are_memory_which_can_be_full_and_keeps_nothing(tmp
         context = FaultContext(driver, ("node1",), RNG, proof_timeout=1.0)
         assert "of 16384 KiB free" in goes(context, "disk-full")[1]
         for kind in ("power-loss", "slow-fsync"):
-            assert "File exists" in faults.KINDS[kind].hindrance(driver)
+            assert "File exists" in faults.KINDS[kind].unsupported_reason(driver)
         (driver.run.path / "disks").unlink()
         assert driver.remove() == []

@@ -112,7 +112,7 @@ class KillsOfHolders(FaultConformance):
         proof = fault.prove()
         wait_until(lambda: bool(contenders.gone()), "the program to be gone")
         (victim,) = contenders.gone()
-        assert f"{victim} (pid {contenders.pids[victim]} beside" in proof
+        assert f"{victim} (pid {contenders.pids[victim]} on" in proof
         assert fault.nodes == (victim.removeprefix("client of "),)
         assert f"{({*contenders.pids} - {victim}).pop()} held a lock " in proof
         fault_journal.heal(fault, entry)
@@ -123,12 +123,12 @@ class KillsOfHolders(FaultConformance):
     def test_a_whole_node_dies_with_the_holder_beside_it(
         self, driver: Driver, context: FaultContext, contenders: Contenders
     ) -> None:
-        told: list[str] = []
-        context.before_kill = lambda node: told.append(f"{node} is {driver.state(node).value}")
-        context.close_clients = lambda node: told.append(f"{node} is {driver.state(node).value}")
+        reported: list[str] = []
+        context.before_kill = lambda node: reported.append(f"{node} is {driver.state(node).value}")
+        context.close_clients = lambda node: reported.append(f"{node} is {driver.state(node).value}")
         fault = faults.make(context, FaultSpec.parse("kill-holder:node=1@node1"))
         entry = fault_journal.inject(fault)
-        assert told == ["node1 is running", "node1 is exited"]
+        assert reported == ["node1 is running", "node1 is exited"]
         assert "client of node2 held a lock " in fault.prove()
         wait_until(lambda: contenders.gone() == ["client of node1"], "the program to be gone")
         fault_journal.heal(fault, entry)
@@ -158,7 +158,7 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
                 driver.require(Pausing).resume(node)
         fault_journal.heal(fault, entry)
 
-    def test_who_lets_go_in_time_is_not_killed(
+    def test_a_holder_that_releases_in_time_is_not_killed(
         self, driver: Driver, client: tuple[RemoteClient, int]
     ) -> None:
         """It is listed when it is chosen, and not any more when it stands still: it goes on."""
@@ -171,14 +171,16 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
             return {"the client": ("node1", pid)} if looks % 2 else {}
 
         fault = self.fault(driver, holders, within=1.0)
-        with pytest.raises(FaultHadNoEffect, match=r"was stopped while it held a lock; [1-9]\d* were tried"):
+        with pytest.raises(
+            FaultHadNoEffect, match=r"was stopped while it held a lock; made [1-9]\d* attempts"
+        ):
             fault.inject()
         fault.heal()
         assert program.call("hello").ok
 
     def test_nobody_holds_anything(self, driver: Driver) -> None:
         with pytest.raises(
-            FaultHadNoEffect, match="no client beside node1, node2 was stopped .*; 0 were tried"
+            FaultHadNoEffect, match="no client on node1, node2 was stopped .*; made 0 attempts"
         ):
             self.fault(driver, dict, within=1.0).inject()
 
@@ -198,7 +200,7 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
         fault = self.fault(driver, dict, "kill-client:workload=set")
         fault.context.writers = lambda: {"node1/set/0": ("node1", pid), "node1/register/0": ("node1", 1)}
         fault.inject()
-        assert f"was in the middle of a change, and was killed: node1/set/0 (pid {pid} " in fault.prove()
+        assert f"killed while it had a write in flight: node1/set/0 (pid {pid} " in fault.prove()
         wait_until(lambda: program.gone, "the program to be gone")
         fault.heal()
 
@@ -215,18 +217,18 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
             return {"the client": ("node1", pid)}
 
         fault = self.fault(driver, dict, "kill-client")
-        fault.context.writers, fault._keep = writers, written.append
+        fault.context.writers, fault._write_journal = writers, written.append
         fault.inject()
         wait_until(lambda: program.gone, "the program to be gone")
         fault.heal()
 
-    def test_who_was_stopped_by_a_controller_that_died_goes_on(
+    def test_a_client_stopped_by_a_dead_controller_is_resumed(
         self, driver: Driver, client: tuple[RemoteClient, int]
     ) -> None:
         program, pid = client
         fault = self.fault(driver, lambda: {"the client": ("node1", pid)})
         facts: dict[str, object] = {}
-        fault._keep = facts.update  # the ledger's end of it
+        fault._write_journal = facts.update  # the ledger's end of it
         fault.context.holders = once_then(fault.context.holders(), KeyboardInterrupt)
         with pytest.raises(KeyboardInterrupt):
             fault.inject()

@@ -14,7 +14,7 @@ from laila.lab.drivers.base import Driver
 from laila.lab.drivers.capabilities import Limits
 from laila.lab.drivers.linux import cgroups
 from laila.lab.faults import fault_journal
-from laila.lab.faults.limit_faults import files
+from laila.lab.faults.limit_faults import open_files
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import ClientSpec, Topology
 from laila.selfcheck.topologies import replicated
@@ -36,7 +36,7 @@ class LimitFaults(FaultConformance):
 
     def test_limits_are_what_they_were(self, driver: Driver) -> None:
         """Also those that the driver set itself, and the numbers of files of every process."""
-        before = [driver.require(Limits).usage("node1"), [one.soft for one in files(driver, "node2")]]
+        before = [driver.require(Limits).usage("node1"), [one.soft for one in open_files(driver, "node2")]]
         context = fault_holder.context_of(driver, SEED)
         for spec in self.specs:
             fault = faults.make(context, FaultSpec.parse(spec))
@@ -46,7 +46,7 @@ class LimitFaults(FaultConformance):
         now = driver.require(Limits).usage("node1")
         limits = [(u.memory_limit, u.swap_limit, u.pids_limit) for u in (before[0], now)]
         assert limits[0] == limits[1]
-        assert [one.soft for one in files(driver, "node2")] == before[1]
+        assert [one.soft for one in open_files(driver, "node2")] == before[1]
 
 
 class ProcessLimits(FaultConformance):
@@ -82,10 +82,10 @@ class TestLimitsOfProcesses(LimitFaults):
 
     def test_without_root_it_says_what_to_do(self, monkeypatch: pytest.MonkeyPatch, driver: Driver) -> None:
         monkeypatch.setattr(cgroups.os, "geteuid", lambda: 1000)
-        assert "run the lab as root" in faults.KINDS["oom"].hindrance(driver)
+        assert "run the lab as root" in faults.KINDS["oom"].unsupported_reason(driver)
         with pytest.raises(LabError, match="process limits need root"):
             driver.require(Limits).limit("node1", pids=100)
-        assert faults.KINDS["nofile"].hindrance(driver) == ""
+        assert faults.KINDS["nofile"].unsupported_reason(driver) == ""
 
 
 class TestProcessLimitsOfProcesses(ProcessLimits):

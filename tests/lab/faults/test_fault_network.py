@@ -45,8 +45,8 @@ class TestNetworkFaultsOfProcesses(FaultConformance):
     test_it_heals_when_its_controller_and_its_agents_are_killed = None  # they have no agents
 
     def test_loss_cannot_be_done_and_it_says_what_to_do(self, driver: Driver) -> None:
-        why = faults.KINDS["loss"].hindrance(driver)
-        assert "no packet can be lost; use --driver docker" in why
+        why = faults.KINDS["loss"].unsupported_reason(driver)
+        assert "cannot drop packets; use --driver docker" in why
 
     def test_only_new_connections_cannot_be_told_from_others(self, driver: Driver) -> None:
         with pytest.raises(BadConfig, match="use --driver docker for new=1"):
@@ -75,7 +75,7 @@ class TestShapesOfPartitions(FaultConformance):
         every = set(itertools.permutations(driver.topology.names, 2))
         with made(driver, f"partition:shape={shape}") as (fault,):
             entry = fault_journal.inject(fault)
-            affected = set(fault.sides.affected)
+            affected = set(fault.selection.affected)
             assert affected < every
             proof = fault.prove()
             assert connected(driver) == every - affected
@@ -103,9 +103,11 @@ def connected(driver: Driver) -> set[tuple[str, str]]:
     def seen_from(name: str) -> set[tuple[str, str]]:
         others = [other for other in driver.topology.names if other != name]
         doors = [driver.peer_address(other, seen_from=name) for other in others]
-        told = driver.exec(name, ["python", "-c", DIALS, *doors], timeout=60)
-        assert told.code == 0, told.stderr
-        return {(name, other) for other, got in zip(others, told.stdout.split(), strict=True) if got == b"1"}
+        reported = driver.exec(name, ["python", "-c", DIALS, *doors], timeout=60)
+        assert reported.code == 0, reported.stderr
+        return {
+            (name, other) for other, got in zip(others, reported.stdout.split(), strict=True) if got == b"1"
+        }
 
     with ThreadPoolExecutor(5) as pool:
         return set().union(*pool.map(seen_from, driver.topology.names))
@@ -130,7 +132,7 @@ def context(driver: Driver, seed: int = 1) -> FaultContext:
 
 def of(driver: Driver, text: str, seed: int = 1) -> link_selection.LinkSelection:
     fault = faults.make(context(driver, seed), FaultSpec.parse(text))
-    found: link_selection.LinkSelection = fault.sides  # type: ignore[attr-defined]  # every fault of the network has them
+    found: link_selection.LinkSelection = fault.selection  # type: ignore[attr-defined]  # every fault of the network has them
     return found
 
 
@@ -152,7 +154,7 @@ def links(text: str) -> set[tuple[str, str]]:
         ("isolate@node1.node2", "12 13 14 15 23 24 25", "12"),
     ],
 )
-def test_both_ways_between_the_groups_are_struck(
+def test_both_directions_between_the_groups_are_affected(
     driver: Driver, text: str, affected: str, shaded: str
 ) -> None:
     found = of(driver, text)
@@ -160,20 +162,20 @@ def test_both_ways_between_the_groups_are_struck(
     assert set(found.affected) == {way for a, b in links(affected) for way in ((a, b), (b, a))}
     assert set(found.nodes) == {f"node{one}" for one in shaded}
     every = set(itertools.permutations(driver.topology.names, 2))
-    assert set(found.free) == every - set(found.affected)
+    assert set(found.unaffected) == every - set(found.affected)
 
 
-def test_one_way_strikes_one_way(driver: Driver) -> None:
+def test_one_way_affects_one_direction(driver: Driver) -> None:
     assert of(driver, "one-way@node1/node2.node3").affected == (("node1", "node2"), ("node1", "node3"))
     assert set(of(driver, "one-way@node5").affected) == {("node5", f"node{n}") for n in range(1, 5)}
-    assert set(of(driver, "one-way@node1/node2").free_links) == set(
-        of(driver, "partition@node1/node2").free_links
+    assert set(of(driver, "one-way@node1/node2").unaffected_links) == set(
+        of(driver, "partition@node1/node2").unaffected_links
     )
 
 
 def degrees(found: link_selection.LinkSelection) -> list[int]:
     """With how many others each node is connected still, fewest first."""
-    return sorted(sum(name in link for link in found.free_links) for name in found.ends)
+    return sorted(sum(name in link for link in found.unaffected_links) for name in found.ends)
 
 
 @pytest.mark.parametrize(
@@ -196,11 +198,11 @@ def test_a_bridge_joins_two_halves(driver: Driver) -> None:
     found = of(driver, "partition:shape=bridge")
     (bridge,) = set(driver.topology.names) - set(found.ends)
     assert bridge not in found.nodes
-    assert sum(bridge in link for link in found.free_links) == 4
+    assert sum(bridge in link for link in found.unaffected_links) == 4
 
 
 def test_a_ring_is_one_ring(driver: Driver) -> None:
-    near = of(driver, "partition:shape=ring").free_links
+    near = of(driver, "partition:shape=ring").unaffected_links
     reached = {"node1"}
     for _ in range(5):
         reached |= {b for a, b in (*near, *((b, a) for a, b in near)) if a in reached}
@@ -216,18 +218,18 @@ def test_the_seed_chooses_and_chooses_the_same_again(driver: Driver) -> None:
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("partition@node9", "there is no node node9; there are node1, node2"),
+        ("partition@node9", "there is no node node9; the nodes are node1, node2"),
         ("partition@node1/node1", "node1 cannot be on two sides"),
-        ("partition@node1/*", r"there is no node \*; .* \* alone is all"),
-        ("partition:shape=star", "no shape 'star'; there are pair, halves, majority, bridge, ring"),
-        ("partition:shape=ring@node1", "a shape chooses its nodes itself"),
+        ("partition@node1/*", r"there is no node \*; .* \* for all"),
+        ("partition:shape=star", "unknown shape 'star'; choose from pair, halves, majority, bridge, ring"),
+        ("partition:shape=ring@node1", "a shape chooses its own nodes"),
         ("isolate@node1/node2", "isolation has no sides"),
-        ("one-way@node1/node2/node3", "from one group to one other"),
-        ("latency:ms=0", "ms must be 2 to 10000, not 0"),
-        ("latency:ms=fast", "'fast' is no float"),
-        ("loss:percent=101", "percent must be 1 to 100"),
-        ("bandwidth:kbit=1", "kbit must be 64 to"),
-        ("refuse:hard=1", "refuse has no option hard; it has none"),
+        ("one-way@node1/node2/node3", "at most two groups"),
+        ("latency:ms=0", "ms must be between 2 and 10000, not 0"),
+        ("latency:ms=fast", "'fast' is not a valid float"),
+        ("loss:percent=101", "percent must be between 1 and 100"),
+        ("bandwidth:kbit=1", "kbit must be between 64 and"),
+        ("refuse:hard=1", "refuse has no option hard; its options are when"),
     ],
 )
 def test_what_makes_no_sense_is_refused_with_what_does(driver: Driver, text: str, why: str) -> None:
@@ -251,6 +253,6 @@ def test_processes_have_links_and_no_packets(driver: Driver) -> None:
     assert unsupported_reason(driver, Links) == ""
     assert unsupported_reason(driver, Packets) != ""
     for kind in LINK_FAULTS:
-        assert faults.KINDS[kind].hindrance(driver) == ""
+        assert faults.KINDS[kind].unsupported_reason(driver) == ""
     with pytest.raises(LabError):
         driver.require(Agents).open("node1")

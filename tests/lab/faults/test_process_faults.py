@@ -16,7 +16,7 @@ from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Pausing
 from laila.lab.faults import fault_journal, healing
 from laila.lab.faults.base import Fault, FaultHadNoEffect
-from laila.lab.faults.probes import PeerProbe, family
+from laila.lab.faults.probes import PeerProbe, process_tree
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology
 from laila.selfcheck.topologies import replicated
@@ -39,17 +39,17 @@ class LifeFaults(FaultConformance):
     def fault(self, driver: Driver, text: str, seed: int = SEED) -> Fault:
         return faults.make(fault_holder.context_of(driver, seed), FaultSpec.parse(text))
 
-    def test_clients_hurry_until_their_node_is_dead(self, driver: Driver) -> None:
+    def test_clients_run_at_full_speed_until_their_node_is_dead(self, driver: Driver) -> None:
         """And the lab waits for a node after all of them were started."""
-        told: list[str] = []
+        reported: list[str] = []
         fault = self.fault(driver, "kill@*")
-        fault.context.set_full_speed = lambda on: told.append(f"hurry {on}")
-        fault.context.before_kill = lambda node: told.append(f"dying {node} {driver.state(node).value}")
-        fault.context.close_clients = lambda node: told.append(f"left {node} {driver.state(node).value}")
-        fault.context.wait_ready = lambda node: told.append(f"ready {node} {driver.state('node2').value}")
+        fault.context.set_full_speed = lambda on: reported.append(f"hurry {on}")
+        fault.context.before_kill = lambda node: reported.append(f"dying {node} {driver.state(node).value}")
+        fault.context.close_clients = lambda node: reported.append(f"left {node} {driver.state(node).value}")
+        fault.context.wait_ready = lambda node: reported.append(f"ready {node} {driver.state('node2').value}")
         entry = fault_journal.inject(fault)
         fault_journal.heal(fault, entry)
-        assert told == [
+        assert reported == [
             "hurry True",
             "dying node1 running",
             "dying node2 running",
@@ -70,7 +70,7 @@ class LifeFaults(FaultConformance):
         fault_journal.heal(fault, entry)
         assert fault.prove_healed()
 
-    def test_a_door_is_knocked_at_from_beside_another_node(self, driver: Driver) -> None:
+    def test_a_port_is_probed_from_another_node(self, driver: Driver) -> None:
         """Where this machine does not reach it."""
         address = driver.address("node1")
         beside = PeerProbe(driver, address.host, address.ports["status"], "node2", before=0.0)
@@ -92,15 +92,15 @@ class TestLifeOfProcesses(LifeFaults):
     @pytest.mark.parametrize(
         ("text", "complaint"),
         [
-            ("kill@node1/node2", "affects single nodes, there are no sides; write @NODE.NODE"),
-            ("kill@node7", "there is no node node7; there are node1, node2"),
+            ("kill@node1/node2", "affects individual nodes and has no sides; write @NODE.NODE"),
+            ("kill@node7", "there is no node node7; the nodes are node1, node2"),
             ("pause@stranger", "there is no node stranger"),
-            ("restart:grace=-1", "grace must be 0.1 to 600"),
-            ("restart:grace=soon", "grace='soon' is no float"),
-            ("kill:down=3", "kill has no option down; it has none"),
+            ("restart:grace=-1", "grace must be between 0.1 and 600"),
+            ("restart:grace=soon", "grace='soon' is not a valid float"),
+            ("kill:down=3", "kill has no option down; its options are when"),
         ],
     )
-    def test_bad_words_are_told_before_anything_is_done(
+    def test_bad_options_are_reported_before_anything_is_done(
         self, driver: Driver, text: str, complaint: str
     ) -> None:
         with pytest.raises(BadConfig, match=complaint):
@@ -109,10 +109,10 @@ class TestLifeOfProcesses(LifeFaults):
     def test_a_node_that_does_not_end_by_itself_was_not_restarted(self, driver: Driver) -> None:
         """It stands still, so it cannot hear that it is asked to end, and is killed after its grace."""
         fault = self.fault(driver, "restart:grace=0.5@node1")
-        pid = family(driver, "node1")[0].pid
+        pid = process_tree(driver, "node1")[0].pid
         driver.exec("node1", ["sh", "-c", f"kill -STOP {pid}"])
         entry = fault_journal.inject(fault)
-        with pytest.raises(FaultHadNoEffect, match="did not end within 0.5 s and was killed; .* use kill"):
+        with pytest.raises(FaultHadNoEffect, match="did not exit within 0.5 s and was killed; .* use kill"):
             fault.prove()
         fault_journal.heal(fault, entry)
 
@@ -121,7 +121,7 @@ class TestLifeOfProcesses(LifeFaults):
         self, driver: Driver, number: signal.Signals
     ) -> None:
         """The node was asked to end, and takes its time; the ledger alone knows that it must be started again."""
-        before = family(driver, "node1")[0]
+        before = process_tree(driver, "node1")[0]
         os.kill(before.pid, signal.SIGSTOP)
         with beginning(driver, "restart:grace=60@node1") as controller:
             wait_until(lambda: _asked_to_end(before.pid), "node1 to be asked to end", 60)
@@ -133,10 +133,10 @@ class TestLifeOfProcesses(LifeFaults):
         assert healing.heal_all(driver) == []
         going_on.join()
         assert driver.state("node1") is NodeState.RUNNING
-        assert family(driver, "node1")[0] != before
+        assert process_tree(driver, "node1")[0] != before
         fault_holder.context_of(driver, SEED).wait_ready("node1")
 
-    def test_the_word_of_a_driver_is_not_enough(
+    def test_the_drivers_state_alone_proves_nothing(
         self, driver: Driver, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """It says that the node stands still, and does nothing: the door answers."""
@@ -167,8 +167,8 @@ def _asked_to_end(pid: int) -> bool:
 
 
 @pytest.mark.container
-@pytest.mark.thorough(but=["seen_while_it_lasts", "door_is_knocked"])
+@pytest.mark.thorough(but=["seen_while_it_lasts", "port_is_probed"])
 class TestLifeOfContainers(LifeFaults):
     driver_name = "docker"
-    test_clients_hurry_until_their_node_is_dead = None  # the same for every driver
+    test_clients_run_at_full_speed_until_their_node_is_dead = None  # the same for every driver
     test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself

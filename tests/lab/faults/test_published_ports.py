@@ -84,8 +84,8 @@ def reaches(lab: Lab, name: str, address: str) -> bool:
 
 def published(lab: Lab, name: str, host: str = "outer") -> str:
     """The address of a node's published port. `outer` is the host's address on Docker's default bridge."""
-    words = ["docker", "compose", "-p", lab.topology.attach, "port", name, str(PORT)]
-    mapped = subprocess.run(words, capture_output=True, text=True, check=True, timeout=60).stdout
+    args = ["docker", "compose", "-p", lab.topology.attach, "port", name, str(PORT)]
+    mapped = subprocess.run(args, capture_output=True, text=True, check=True, timeout=60).stdout
     return f"{host}:{mapped.strip().rpartition(':')[2]}"
 
 
@@ -113,7 +113,7 @@ def test_a_partition_cuts_published_ports_at_every_address_of_the_host(lab: Lab)
         with closing(HTTPConnection(published(lab, "follower", "127.0.0.1"), timeout=30)) as from_host:
             from_host.request("GET", "/nothing")
             assert from_host.getresponse().status == 200, "clients on the host use the same port"
-    assert "; 0 of the system's own met the fault so far" in proof, "probes do not count"
+    assert ", 0 of the system's own so far" in proof, "probes do not count"
     assert lab.manual.injected[0].traffic["follower", "leader"] >= len(cut)
     wait_until(lambda: all(reaches(lab, *path) for path in cut), "the paths to work again")
 
@@ -201,8 +201,8 @@ with socket.create_connection(sys.argv[1].split(":"), 30) as connection:
 
 @pytest.mark.thorough
 def test_a_connection_to_a_published_port_is_reset(lab: Lab) -> None:
-    words = ["python3", "-c", KEEPS_A_CONNECTION, published(lab, "follower")]
-    with closing(lab.driver.open("leader", words)) as program:
+    args = ["python3", "-c", KEEPS_A_CONNECTION, published(lab, "follower")]
+    with closing(lab.driver.open("leader", args)) as program:
         lines = program.lines()
         assert next(lines) == b"connected"
         with lab.fault("reset@leader/follower"):

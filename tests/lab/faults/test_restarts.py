@@ -69,7 +69,7 @@ def last_proof(lab: Lab) -> str:
 def follows_a_restart(lab: Lab, text: str, node: str) -> None:
     """The fault is proven again after its node was killed and started; the block raises if it is gone."""
     spec = FaultSpec.parse(text)
-    if why := fault_class(spec).hindrance(lab.driver, spec):
+    if why := fault_class(spec).unsupported_reason(lab.driver, spec):
         pytest.skip(why)
     with lab.fault(text):
         restart(lab, node)
@@ -112,7 +112,7 @@ class TestContainers:
             container = f"laila-{lab.driver.run.run_id}-a-1"
             subprocess.run(["docker", "restart", container], check=True, capture_output=True, timeout=60)
             wait_until(lambda: lab.nodes["a"].exec("touch", "/data/new").code, "the mount to be there again")
-        assert "of a restart of a; at its end: beside a a write of 64 KiB in /data gets EROFS" in last_proof(
+        assert "of a restart of a; at its end: on a, writing 64 KiB to /data fails with EROFS" in last_proof(
             lab
         )
 
@@ -126,8 +126,8 @@ class TestContainers:
 
     @pytest.mark.thorough
     def test_the_commands_of_a_lab_that_stays_apply_earlier_faults_again(self, lab: Lab) -> None:
-        def command(*words: str) -> str:
-            done = laila_lab("fault", *words, "--run", lab.driver.run.run_id)
+        def command(*args: str) -> str:
+            done = laila_lab("fault", *args, "--run", lab.driver.run.run_id)
             assert done.returncode == 0, done.stderr
             return done.stdout
 

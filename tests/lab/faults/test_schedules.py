@@ -105,7 +105,7 @@ class Cut(NodeFault, kind="cut"):
         self.driver.since[self.kind, name] = self.driver.clock.now()
         self.driver.note(f"{self.kind} {name}")
 
-    def _proof(self, name: str) -> str:
+    def _prove_node(self, name: str) -> str:
         return "it has an effect"
 
     def heal(self) -> None:
@@ -113,7 +113,7 @@ class Cut(NodeFault, kind="cut"):
             del self.driver.since[self.kind, name]
             self.driver.note(f"{self.kind} {name} ends")
 
-    def _proof_of_healing(self, name: str) -> str:
+    def _prove_node_healed(self, name: str) -> str:
         assert not self.driver.since, "another fault may hide that this one is over"
         return "it is over"
 
@@ -124,7 +124,7 @@ class Cut(NodeFault, kind="cut"):
 class Stop(Cut, kind="stop"):
     """The same, and the node does not run."""
 
-    breaks_clients = True
+    kills_clients = True
 
     def heal(self) -> None:
         super().heal()
@@ -274,7 +274,7 @@ def test_the_seed_chooses_no_node_that_is_down(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said", "seconds"),
+    ("text", "message", "seconds"),
     [
         (
             "cut@node3:until=new-leader:timeout=9",
@@ -287,9 +287,9 @@ def test_the_seed_chooses_no_node_that_is_down(cluster: Cluster) -> None:
     ],
 )
 def test_an_event_that_does_not_come_fails_the_turn_and_heals_it(
-    cluster: Cluster, text: str, said: str, seconds: float
+    cluster: Cluster, text: str, message: str, seconds: float
 ) -> None:
-    with pytest.raises(Unrecovered, match=said):
+    with pytest.raises(Unrecovered, match=message):
         cluster.play(text)
     assert cluster.since == {}
     assert cluster.clock.now() - 1000 == pytest.approx(seconds, abs=0.6)
@@ -308,12 +308,12 @@ def test_a_hook_that_fails_or_hangs_ends_the_turn_and_heals_it(cluster: Cluster)
         "fails": lambda name: Output(3, b"", b"first\nno such standby\n"),
         "hangs": lambda name: released.wait(),
     }
-    said = {
+    message = {
         "raises": "ZeroDivisionError",
         "fails": "exit code 3, no such standby",
         "hangs:timeout=0.1": "did not return within 0.1 s",
     }
-    for hook, text in said.items():
+    for hook, text in message.items():
         with pytest.raises(LabError, match=f"failed on node2: .*{text}"):
             cluster.play(f"stop@node1+hook:{hook}@node2")
         assert cluster.since == {}
@@ -328,37 +328,37 @@ def test_commands_of_the_topology_run_beside_the_nodes(cluster: Cluster) -> None
     assert cluster.log[3] == "node3 runs ['c', 'd']"
     assert record.proof.startswith("restore ran on node3 (restored); ")
     cluster.output, began = Output(1, b"", b"sh: 1: a: not found"), cluster.clock.now()
-    with pytest.raises(
-        LabError, match="role primary cannot run beside node1: exit code 1, sh: 1: a: not found"
-    ):
+    with pytest.raises(LabError, match="role primary cannot run on node1: exit code 1, sh: 1: a: not found"):
         cluster.play("cut@primary")
     assert cluster.clock.now() == began, "a command that does not exist is not asked again"
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
-        ("cut:for=0", "for takes seconds above 0"),
-        ("cut:for=nan", "for takes seconds above 0"),
-        ("cut@node1:delay=soon", "delay takes seconds"),
-        ("cut:repeat=0", "repeat takes a whole number"),
-        ("cut:repeat=1.5", "repeat takes a whole number"),
-        ("cut:for=1@node1:for=2", "has an option twice"),
-        ("cut@node1:", "is no fault"),
+        ("cut:for=0", "for must be above 0"),
+        ("cut:for=nan", "for must be above 0"),
+        ("cut@node1:delay=soon", "delay must be above 0"),
+        ("cut:repeat=0", "repeat must be an integer"),
+        ("cut:repeat=1.5", "repeat must be an integer"),
+        ("cut:for=1@node1:for=2", "has a duplicate option"),
+        ("cut@node1:", "is not a valid fault"),
         (
             "cut@node1:during=3",
-            "has no option during; it has none, and every fault has when, delay, until, for",
+            "has no option during; its options are when, delay, until, for",
         ),
-        ("cut:until=new-king", "there is no event 'new-king'.* The roles are: follower, leader, never"),
-        ("cut:until=healed", "there is no event 'healed'"),
+        ("cut:until=new-king", "unknown event 'new-king'.* The roles are: follower, leader, never"),
+        ("cut:until=healed", "unknown event 'healed'"),
         ("cut@king", "there is no node king.* the roles are follower, leader, never"),
         ("cut@leader.leader.leader.leader", "names more nodes than there are"),
-        ("hook:demote@node1", "there is no hook 'demote'.* The hooks are: promote"),
+        ("hook:demote@node1", "unknown hook 'demote'.* The hooks are: promote"),
         ("hook", "write hook:NAME@NODE"),
     ],
 )
-def test_a_wrong_schedule_is_refused_before_anything_happens(cluster: Cluster, text: str, said: str) -> None:
-    with pytest.raises(BadConfig, match=said):
+def test_a_wrong_schedule_is_refused_before_anything_happens(
+    cluster: Cluster, text: str, message: str
+) -> None:
+    with pytest.raises(BadConfig, match=message):
         cluster.play(text)
     assert cluster.log == []
 
@@ -399,7 +399,7 @@ def test_a_topology_has_a_schedule_roles_and_hooks() -> None:
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "said"),
+    ("before", "after", "message"),
     [
         ("duration = -1\n", "", "duration must be 0 to"),
         ("roles = 1\n", "", "roles of Topology is Mapping"),
@@ -410,6 +410,6 @@ def test_a_topology_has_a_schedule_roles_and_hooks() -> None:
         ("", '[hooks]\n"Fix it" = "x"', "must be lower-case"),
     ],
 )
-def test_wrong_roles_and_hooks_of_a_topology_are_refused(before: str, after: str, said: str) -> None:
-    with pytest.raises(BadConfig, match=said):
+def test_wrong_roles_and_hooks_of_a_topology_are_refused(before: str, after: str, message: str) -> None:
+    with pytest.raises(BadConfig, match=message):
         topologies.from_toml(before + PAIR + after)

@@ -81,7 +81,7 @@ def test_verdict_and_reports_have_the_errors_unless_they_are_ok(tmp_path: Path, 
 
 
 def test_an_ok_verdict_names_the_volumes_that_kept_their_power(tmp_path: Path) -> None:
-    spared = "Not struck by the power loss: /data of db is a path of this machine"
+    spared = "Not affected by the power loss: /data of db is a path of this machine"
     History(tmp_path / "history.jsonl").close()
     run = run_folder.read(tmp_path)
     result = replace(run.result, steps=(StepResult("trial", "work", "ok", ""),), unaffected_volumes=(spared,))
@@ -136,10 +136,10 @@ def test_a_mistake_in_the_code_ends_the_trial_with_its_place(tmp_path: Path, kin
     """The trial has a patience of ten minutes."""
     client = Mistaken(lambda op, asked: op.op == kind)
     place = r"\(test_client_errors.py, line (\d+)\)"
-    said = rf"^the client does not work: {kind} by east/\S+: AttributeError: .*'db' {place}$"
-    with pytest.raises(LabError, match=said) as raised:
+    message = rf"^the client does not work: {kind} by east/\S+: AttributeError: .*'db' {place}$"
+    with pytest.raises(LabError, match=message) as raised:
         play(tmp_path, lambda workload, client_id: ObjectClient(client))
-    number = int(re.findall(said, str(raised.value))[0])
+    number = int(re.findall(message, str(raised.value))[0])
     assert "the mistake" in Path(__file__).read_text().splitlines()[number - 1]
 
 
@@ -183,7 +183,7 @@ def test_a_call_that_hangs_is_one_unknown_operation_also_when_it_returns_later(t
 
 @pytest.mark.real
 @pytest.mark.parametrize(
-    ("argv", "said"),
+    ("argv", "message"),
     [
         (
             [sys.executable, "-S", "-c", "import nothing"],
@@ -193,10 +193,10 @@ def test_a_call_that_hangs_is_one_unknown_operation_also_when_it_returns_later(t
         (["no-such-program"], "cannot run 'no-such-program'"),
     ],
 )
-def test_a_program_that_cannot_start_ends_the_trial(tmp_path: Path, argv: list[str], said: str) -> None:
+def test_a_program_that_cannot_start_ends_the_trial(tmp_path: Path, argv: list[str], message: str) -> None:
     local = LocalPrograms("a-test")
     programs = Programs(lambda key: RemoteClient(local.open(key.node, argv, {}), key.node), 600.0)
-    with pytest.raises(LabError, match=f"^the client does not work: east/register/0: .*({said})"):
+    with pytest.raises(LabError, match=f"^the client does not work: east/register/0: .*({message})"):
         play(
             tmp_path, lambda workload, client_id: programs.for_workload(client_id.node, "", client_id.number)
         )

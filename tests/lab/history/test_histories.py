@@ -25,20 +25,20 @@ def lines_of(file: Path) -> list[str]:
 
 
 def expected(file: Path) -> dict[str, Any]:
-    told: dict[str, Any] = json.loads(lines_of(file)[0])
-    assert told["what"] == "expect"
-    return told
+    reported: dict[str, Any] = json.loads(lines_of(file)[0])
+    assert reported["what"] == "expect"
+    return reported
 
 
-def agrees(found: list[Judgement], told: dict[str, Any]) -> bool:
+def agrees(found: list[Judgement], reported: dict[str, Any]) -> bool:
     """Whether the worst verdict is as told, and somebody says it for the reason that is told."""
-    if worst(found).value != told["verdict"]:
+    if worst(found).value != reported["verdict"]:
         return False
-    said = [one for one in found if one.verdict.value == told["verdict"]]
-    said = [one for one in said if told.get("check", one.check) == one.check]
-    if "kind" in told:
-        return any(one.why is not None and one.why.kind == told["kind"] for one in said)
-    return any(told.get("reason", "") in one.reason for one in said)
+    message = [one for one in found if one.verdict.value == reported["verdict"]]
+    message = [one for one in message if reported.get("check", one.check) == one.check]
+    if "kind" in reported:
+        return any(one.why is not None and one.why.kind == reported["kind"] for one in message)
+    return any(reported.get("reason", "") in one.reason for one in message)
 
 
 # -- of known verdict ---------------------------------------------------------------------------------------
@@ -56,13 +56,13 @@ def test_a_history_is_judged_as_it_is_known(file: Path) -> None:
 
 
 def test_there_are_enough_of_every_sort() -> None:
-    told = [expected(file) for file in FILES]
-    counts = Counter(one["verdict"] for one in told)
+    reported = [expected(file) for file in FILES]
+    counts = Counter(one["verdict"] for one in reported)
     assert sum(counts.values()) >= 30
     assert min(counts["ok"], counts["illegal"], counts["unknown"]) >= 10
     for name in workloads.WORKLOADS:
-        assert {one["verdict"] for one in told if one["workload"] == name} >= {"ok", "illegal"}, name
-    for file, one in zip(FILES, told, strict=True):
+        assert {one["verdict"] for one in reported if one["workload"] == name} >= {"ok", "illegal"}, name
+    for file, one in zip(FILES, reported, strict=True):
         assert file.stem.startswith((one["workload"], "damaged", "unknown"))
         assert ("-right" in file.stem) == (one["verdict"] == "ok")
         assert ("kind" in one) == (one["verdict"] == "illegal")
@@ -85,8 +85,8 @@ def test_every_kind_of_fault_that_a_judge_can_name_has_a_history() -> None:
         transactions,
     )
 
-    words = {"CHECK", "CHECK_END", "DURING", "CLOSING", "READ", "WRITE", "MARK", "DEFAULT_BOUNDS"}
-    words |= {"UNTESTED", "LOST_WRITE", "STALE_READ"}
+    args = {"CHECK", "CHECK_END", "DURING", "CLOSING", "READ", "WRITE", "MARK", "DEFAULT_BOUNDS"}
+    args |= {"UNTESTED", "LOST_WRITE", "STALE_READ"}
     judges = (
         atomic,
         bank,
@@ -106,7 +106,7 @@ def test_every_kind_of_fault_that_a_judge_can_name_has_a_history() -> None:
         value
         for judge in judges
         for name, value in vars(judge).items()
-        if name.isupper() and isinstance(value, str) and name not in words | {"OK", "FAIL", "UNKNOWN"}
+        if name.isupper() and isinstance(value, str) and name not in args | {"OK", "FAIL", "UNKNOWN"}
     }
     shown = {expected(file)["kind"] for file in FILES if "kind" in expected(file)}
     unshown = {locks.NO_ORDER, sessions.NOT_A_COUNTER, "acquire", "release", "shared"}
@@ -157,7 +157,7 @@ def test_a_history_without_operations_is_unknown() -> None:
 
 
 def test_each_workload_is_judged_with_its_own_options() -> None:
-    def told(most: float) -> list[Judgement]:
+    def reported(most: float) -> list[Judgement]:
         lines = [json.dumps({"what": "workload", "workload": "convergence", "options": {"within": most}})]
         for at, node, digests in (
             (0, "n1", "a"),
@@ -171,9 +171,9 @@ def test_each_workload_is_judged_with_its_own_options() -> None:
             lines.append(line(op, "convergence"))
         return judge_history([*whole(3), *lines])
 
-    assert [one.workload for one in told(5.0)] == ["register", "register", "convergence"]
-    assert worst(told(5.0)) is Verdict.OK
-    assert worst(told(2.0)) is Verdict.ILLEGAL
+    assert [one.workload for one in reported(5.0)] == ["register", "register", "convergence"]
+    assert worst(reported(5.0)) is Verdict.OK
+    assert worst(reported(2.0)) is Verdict.ILLEGAL
     wrong = judge_history(['{"what": "workload", "workload": "convergence", "options": {"with": 1}}'])
     assert "convergence has no option with" in wrong[0].reason
 
@@ -227,7 +227,7 @@ def test_a_line_that_says_nothing_is_named_with_its_number(text: str, reason: st
         {"op": "digest", "result": ["a"]},
     ],
 )
-def test_a_record_that_cannot_be_is_no_record(changes: dict[str, Any]) -> None:
+def test_an_impossible_record_is_rejected(changes: dict[str, Any]) -> None:
     record = {**json.loads(line(write("a", 0, 1))), **changes}
     found = judge_history([*whole(3), json.dumps(record)])
     assert [one.name for one in found if one.check == saved_history.CHECK] == ["line 8"]

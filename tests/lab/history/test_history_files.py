@@ -26,9 +26,9 @@ Judge = Callable[..., tuple[int, str]]
 def judge(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Judge:
     """Runs the command on a text; returns its exit code and all that it printed."""
 
-    def run(text: str, model: str, *words: str) -> tuple[int, str]:
+    def run(text: str, model: str, *args: str) -> tuple[int, str]:
         (tmp_path / "history").write_text(text, encoding="utf-8")
-        code = main(["lab", "judge", str(tmp_path / "history"), "--as", model, *words])
+        code = main(["lab", "judge", str(tmp_path / "history"), "--as", model, *args])
         return code, "".join(capsys.readouterr())
 
     return run
@@ -70,7 +70,7 @@ def test_edn_becomes_json_values(text: str, values: list[Any]) -> None:
 
 
 @pytest.mark.parametrize("text", ["[1", "[1)", "]", "{:a}", '"a', '"\\q"', "[" * 101 + "]" * 101, "1" * 5000])
-def test_a_text_that_is_no_edn_is_refused(text: str) -> None:
+def test_invalid_edn_is_refused(text: str) -> None:
     with pytest.raises(edn.EdnError):
         list(edn.values(text))
 
@@ -93,7 +93,7 @@ SKEW = (
 
 @pytest.mark.parametrize("form", [as_edn, as_vector, as_log])
 @pytest.mark.parametrize(
-    ("model", "short", "code", "words"),
+    ("model", "short", "code", "args"),
     [
         ("register", TWO + "1 invoke read nil; 1 ok read 2", 0, "ok: 3 operations, linearizable register"),
         ("register", TWO + "1 invoke read nil; 1 ok read 1", 1, "process 1 that returned 1 (index 4 to 5)"),
@@ -139,10 +139,10 @@ SKEW = (
     ],
 )
 def test_a_history_of_jepsen_gets_its_verdict(
-    judge: Judge, form: Callable[[str], str], model: str, short: str, code: int, words: str
+    judge: Judge, form: Callable[[str], str], model: str, short: str, code: int, args: str
 ) -> None:
     found, text = judge(form(short), model)
-    assert (found, words in text) == (code, True), text
+    assert (found, args in text) == (code, True), text
 
 
 def in_turn(short: str) -> str:
@@ -208,12 +208,12 @@ def test_transactions_are_judged_at_the_level_that_is_given_or_recorded(judge: J
     without_function = as_edn(SKEW.format("ok", "[1]")).replace(":f :txn,", "")
     assert judge(without_function, "append", "--isolation", "snapshot-isolation")[0] == 0
     recorded = ours("transactions-right-write-skew-under-snapshot-isolation")
-    assert [judge(recorded, "append", *words)[0] for words in ((), ("--isolation", "serializable"))] == [0, 1]
+    assert [judge(recorded, "append", *args)[0] for args in ((), ("--isolation", "serializable"))] == [0, 1]
 
 
 def test_a_register_may_begin_with_a_value(judge: Judge) -> None:
     text = as_edn("0 invoke cas [0 1]; 0 ok cas [0 1]; 0 invoke read nil; 0 ok read 1")
-    assert [judge(text, "cas", *words)[0] for words in ((), ("--initial", "0"), ("--initial", "5"))] == [
+    assert [judge(text, "cas", *args)[0] for args in ((), ("--initial", "0"), ("--initial", "5"))] == [
         1,
         0,
         1,
@@ -268,7 +268,7 @@ def test_of_several_workloads_the_model_takes_its_own(judge: Judge) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "words", "said"),
+    ("text", "args", "message"),
     [
         ("", ("cas",), "has no operations: give JSON lines"),
         ("some text\n", ("cas",), "has no operations"),
@@ -317,9 +317,9 @@ def test_of_several_workloads_the_model_takes_its_own(judge: Judge) -> None:
     ],
     ids=lambda value: value[-30:] if isinstance(value, str) else "",
 )
-def test_bad_input_gets_one_sentence(judge: Judge, text: str, words: tuple[str, ...], said: str) -> None:
-    code, printed = judge(text, *words)
-    assert (code, said in printed, printed.count("\n")) == (2, True, 1), printed
+def test_bad_input_gets_one_sentence(judge: Judge, text: str, args: tuple[str, ...], message: str) -> None:
+    code, printed = judge(text, *args)
+    assert (code, message in printed, printed.count("\n")) == (2, True, 1), printed
 
 
 def test_a_folder_is_sent_to_recheck(tmp_path: Path) -> None:
@@ -372,8 +372,8 @@ def test_the_comparison_reports_each_file_whose_verdict_differs(tmp_path: Path) 
         (tmp_path / name).write_text(text)
 
     def compare(*checkouts: str) -> tuple[int, str]:
-        words = [sys.executable, ROOT / "tools/release/known-verdicts", *checkouts]
-        done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+        args = [sys.executable, ROOT / "tools/release/known-verdicts", *checkouts]
+        done = subprocess.run(args, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
         return done.returncode, done.stdout + done.stderr
 
     code, text = compare("p")

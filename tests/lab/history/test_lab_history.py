@@ -86,7 +86,7 @@ def test_after_the_end_nothing_is_taken_any_more(tmp_path: Path) -> None:
     assert len(lines(tmp_path / "history.jsonl")) == 1
 
 
-def test_a_full_disk_is_told_to_whoever_writes_next(tmp_path: Path) -> None:
+def test_a_full_disk_is_reported_to_whoever_writes_next(tmp_path: Path) -> None:
     full = Path("/dev/full")
     if not full.exists():
         pytest.skip("this system has no /dev/full")

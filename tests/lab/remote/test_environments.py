@@ -37,7 +37,7 @@ def test_a_process_that_becomes_another_program_is_found() -> None:
     assert marked((RUN, run)) == []
 
 
-def test_who_is_gone_has_none() -> None:
+def test_an_exited_process_has_no_environment() -> None:
     with subprocess.Popen(["true"]) as process:
         process.wait()
     with pytest.raises(OSError, match="No such"):

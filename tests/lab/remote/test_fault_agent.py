@@ -61,11 +61,11 @@ class Place:
         self.process.stdout.readline()
         self.pid = self.process.pid
 
-    def run(self, *words: str) -> str:
+    def run(self, *args: str) -> str:
         done = subprocess.run(
-            ["nsenter", "-t", str(self.pid), "-n", "-m", *words], capture_output=True, text=True, check=False
+            ["nsenter", "-t", str(self.pid), "-n", "-m", *args], capture_output=True, text=True, check=False
         )
-        assert done.returncode == 0, f"{words}: {done.stderr}"
+        assert done.returncode == 0, f"{args}: {done.stderr}"
         return done.stdout
 
     def plug(self, switch: Place, number: int) -> None:
@@ -109,18 +109,18 @@ class Agent(RemoteClient):
     def sink(self) -> int:
         return int(self.must("sink")["port"])
 
-    def dials(self, other: Agent, within: float = 0.6, **words: Any) -> str:
-        aim = {"host": other.place.ip, "port": other.sink(), "trips": 1, "within": within, **words}
+    def dials(self, other: Agent, within: float = 0.6, **args: Any) -> str:
+        aim = {"host": other.place.ip, "port": other.sink(), "trips": 1, "within": within, **args}
         return str(self.must("probe", **aim)["outcome"])
 
     def trip(self, other: Agent) -> float:
         """The mean of some round trips, in milliseconds."""
-        words = {"host": other.place.ip, "port": other.sink(), "trips": 8, "within": 5}
-        return statistics.fmean(self.must("probe", timeout=30, **words)["trips"]) * 1000
+        args = {"host": other.place.ip, "port": other.sink(), "trips": 8, "within": 5}
+        return statistics.fmean(self.must("probe", timeout=30, **args)["trips"]) * 1000
 
     def kbit(self, other: Agent, nbytes: int) -> float:
-        words = {"host": other.place.ip, "port": other.sink(), "trips": 1, "bytes": nbytes, "within": 20}
-        (took,) = self.must("probe", timeout=50, **words)["trips"]
+        args = {"host": other.place.ip, "port": other.sink(), "trips": 1, "bytes": nbytes, "within": 20}
+        (took,) = self.must("probe", timeout=50, **args)["trips"]
         return float(nbytes * 8 / 1000 / took)
 
     def carries(self, other: Agent, nbytes: int, least: float, most: float = math.inf) -> None:
@@ -224,7 +224,7 @@ def arrived(near: Agent, far: Agent, tag: str, count: int = 100, least: Callable
     return seen
 
 
-def test_some_are_lost_by_chance(crew: list[Agent]) -> None:
+def test_some_packets_are_dropped_at_random(crew: list[Agent]) -> None:
     a, b, _ = crew
     b.filter("loss", f"-s {a.place.ip} -m statistic --mode random --probability 0.3 -j DROP")
     lost = 2000 - arrived(a, b, "lossloss", 2000, least=lambda: 2000 - b.packets("loss"))
@@ -232,7 +232,7 @@ def test_some_are_lost_by_chance(crew: list[Agent]) -> None:
     assert b.packets("loss") == lost
 
 
-def test_new_connections_are_refused_and_standing_ones_go_on(crew: list[Agent]) -> None:
+def test_new_connections_are_refused_and_open_ones_keep_working(crew: list[Agent]) -> None:
     a, b, _ = crew
     assert a.dials(b, 5, connection=1) == "connected"
     b.filter("no", f"-s {a.place.ip} -p tcp {NEW} {REJECT}")
@@ -253,8 +253,8 @@ def test_one_connection_is_reset_at_both_ends_by_its_ports(crew: list[Agent]) ->
         f"-s {a.place.ip} -p tcp --sport {far} --dport {near} {rule}",
         f"-d {a.place.ip} -p tcp --sport {near} --dport {far} {rule}",
     )
-    said = [a.dials(b, 5, connection=number) for number in (1, 2)]
-    assert sorted(said) == ["connected", "connected, then reset"]
+    message = [a.dials(b, 5, connection=number) for number in (1, 2)]
+    assert sorted(message) == ["connected", "connected, then reset"]
     assert a.dials(b, 5) == "connected"
 
 
@@ -292,8 +292,8 @@ for n in range(300): out.sendto(b"%d" % n, (sys.argv[1], 7007)); time.sleep(0.00
 def test_a_flow_with_jitter_keeps_its_order(crew: list[Agent], places: list[Place]) -> None:
     a, b, _ = places
     crew[1].must("hold", fault="shaky", rules=[f"-s {a.ip} {HOLD}"], ms=30, jitter_ms=30)
-    words = ["nsenter", "-t", str(b.pid), "-n", sys.executable, "-c", RECEIVER]
-    with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as receiver:
+    args = ["nsenter", "-t", str(b.pid), "-n", sys.executable, "-c", RECEIVER]
+    with subprocess.Popen(args, stdout=subprocess.PIPE, text=True) as receiver:
         assert receiver.stdout is not None
         assert receiver.stdout.readline() == "ready\n"
         a.run(sys.executable, "-c", SENDER, b.ip)
@@ -308,14 +308,14 @@ def test_traffic_flows_again_when_the_holder_of_packets_dies(crew: list[Agent]) 
     wait_until(lambda: a.trip(b) < 100, "packets to pass")
 
 
-def test_a_warning_of_the_system_is_no_failure_of_the_holder(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_warning_of_the_system_is_not_a_failure_of_the_holder(monkeypatch: pytest.MonkeyPatch) -> None:
     warns = "echo 'ERROR: ld.so: object gone.so cannot be preloaded: ignored.' >&2; echo ready; exec cat"
     monkeypatch.setattr(
-        "laila.lab.remote.fault_agent.child", lambda *words: ["timeout", "20", "sh", "-c", warns]
+        "laila.lab.remote.fault_agent.child", lambda *args: ["timeout", "20", "sh", "-c", warns]
     )
     QueueProcess(1, 0.1).end()
     monkeypatch.setattr(
-        "laila.lab.remote.fault_agent.child", lambda *words: ["sh", "-c", "echo one; echo 'no such queue'"]
+        "laila.lab.remote.fault_agent.child", lambda *args: ["sh", "-c", "echo one; echo 'no such queue'"]
     )
     with pytest.raises(AgentError, match="here: no such queue$"):
         QueueProcess(1, 0.1)
@@ -491,7 +491,7 @@ def test_it_says_when_what_it_was_started_for_is_gone() -> None:
     agent = Agent(place)
     place.end()
     assert agent.must("hello")["alive"] is False
-    with pytest.raises(LabError, match="has ended"):
+    with pytest.raises(LabError, match="has exited"):
         agent.must("cover", fault="x", path="/tmp")  # noqa: S108  of a namespace that is gone
     agent.close()
 
@@ -568,7 +568,7 @@ def test_answers_are_told_apart_when_many_are_asked_at_once(crew: list[Agent]) -
     assert counted == [1, 2, 3, 4, 5]
 
 
-def test_the_trial_says_for_each_feature_whether_it_can_be_had() -> None:
+def test_the_probe_reports_whether_each_feature_is_available() -> None:
     found = fault_agents.missing_host_features()
     assert set(found) == {"drop", "reject", "chance", "delay", "shape"}
     assert found["drop"] == ""
@@ -581,15 +581,15 @@ def test_the_trial_names_the_right_that_is_missing() -> None:
         text=True,
         check=True,
     )
-    said = json.loads(without.stdout)
-    assert all("no root rights" in why for why in said.values()), said
+    message = json.loads(without.stdout)
+    assert all("no permission" in why for why in message.values()), message
 
 
 def test_the_trial_names_the_program_that_is_missing() -> None:
     place = Place(9)
     try:
         place.run("mount", "-t", "tmpfs", "none", "/usr/sbin")
-        said = json.loads(place.run(sys.executable, "-I", str(fault_agents.AGENT), "--try"))
-        assert said["drop"] == said["shape"] == "there is no iptables here; install iptables"
+        message = json.loads(place.run(sys.executable, "-I", str(fault_agents.AGENT), "--try"))
+        assert message["drop"] == message["shape"] == "iptables is not installed; install iptables"
     finally:
         place.end()

@@ -157,7 +157,7 @@ def test_a_stale_read_does_not_hide_a_later_lost_write(judge: Judge) -> None:
     assert re.fullmatch(r"stale read .* at 5.00 s .*; later, lost write .* at 11.00 s through node1", summary)
 
 
-def test_the_last_read_of_a_replica_that_lags_is_no_later_loss() -> None:
+def test_the_last_read_of_a_replica_that_lags_is_not_a_later_loss() -> None:
     assert (
         atomic.judge([*LAGGING, write(3, 8, 9), read(3, 10, 11, "node1/0"), read(2, 12, 13)], "x").loss
         is None
@@ -178,11 +178,11 @@ def test_a_later_loss_is_a_cause_in_recheck_and_in_the_judgement_of_a_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     made = run_folder(tmp_path / "run", [*LAGGING, *FORGOTTEN], 14.0)
-    for words in (
+    for args in (
         ["recheck", str(made.path)],
         ["judge", str(made.path / "history.jsonl"), "--as", "register"],
     ):
-        assert main(["lab", *words]) == 1
+        assert main(["lab", *args]) == 1
         assert re.search("stale read.*lost write", capsys.readouterr().out, re.DOTALL)
 
 
@@ -294,7 +294,7 @@ def test_all_stale_reads_of_a_run_are_one_cause(tmp_path: Path, capsys: pytest.C
     assert "  node: node3 answered client node3/register/" in text
     assert re.search(r"\d; node[124] acknowledged the write at [\d.]+ s\n", text)
     assert "  fault: latency:ms=200 on node4 (6.00 to 7.00 s) was active" in text
-    assert "  log: the last lines of node3 until then\n    0.01 s  node3 <started>\n" in text
+    assert "  log: the last lines of node3 up to that point\n    0.01 s  node3 <started>\n" in text
     assert main(["lab", "recheck", str(made.path), "--json"]) == 1
     assert json.loads(capsys.readouterr().out)["causes"][0]["count"] == count
 

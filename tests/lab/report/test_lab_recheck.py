@@ -71,7 +71,7 @@ def test_a_failed_run_fails_again_with_the_same_explanation(bad: Made) -> None:
     assert why.text in found.text
 
 
-def test_a_run_that_lied_is_found_out(bad: Made) -> None:
+def test_a_wrong_ok_verdict_is_detected(bad: Made) -> None:
     """Its result says that all was well, its history says otherwise."""
 
     def whitewash(saved: dict[str, Any]) -> None:
@@ -122,7 +122,7 @@ def test_what_no_history_tells_stays_as_the_run_saw_it(good: Made) -> None:
     assert "no node crashed inside: node2 did" in found.text
 
 
-def test_judgements_that_the_run_never_made_and_those_that_are_gone_are_told(good: Made) -> None:
+def test_judgements_that_the_run_never_made_and_those_that_are_gone_are_reported(good: Made) -> None:
     def other(saved: dict[str, Any]) -> None:
         judged = saved["judgements"]
         judged[0]["name"] = "another"
@@ -220,7 +220,7 @@ def test_a_run_without_anything_to_judge_says_so(tmp_path: Path) -> None:
     assert found.text.startswith("unknown: nothing in this history can be judged again; the run said ok")
 
 
-def test_a_folder_that_is_none_of_a_run_says_so(tmp_path: Path) -> None:
+def test_a_directory_without_a_run_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(BadConfig, match=r"is no folder of a run: it has no history\.jsonl"):
         recheck(tmp_path)
 
@@ -257,7 +257,7 @@ LINE = '"what": "invoke", "node": "a", "key": "k", "end": 2, "outcome": "ok"}'
     ],
     ids=["deep", "a list", "an object", "no number", "no time", "no text"],
 )
-def test_lines_that_no_run_has_written_are_told(
+def test_lines_that_no_run_has_written_are_reported(
     good: Made, line: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with (good.path / "history.jsonl").open("a") as file:

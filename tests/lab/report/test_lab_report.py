@@ -94,7 +94,7 @@ def test_a_node_lives_in_spans() -> None:
     ]
 
 
-def test_a_node_that_is_told_to_be_up_again_goes_on() -> None:
+def test_a_node_that_is_reported_to_be_up_again_goes_on() -> None:
     events = [
         {"t": t, "what": what, "text": "", "node": "a"} for t, what in ((1, "up"), (3, "up"), (5, "kill"))
     ]
@@ -162,11 +162,11 @@ def test_columns_tell_every_operation_exactly() -> None:
     assert [found["rows"][kind] for kind in found["kind"]] == ["register/0"] * 3, (
         "its place is taken by others"
     )
-    told = [
+    reported = [
         (found["texts"][value], found["texts"][answer])
         for value, answer in zip(found["value"], found["answer"], strict=True)
     ]
-    assert told == [("", '["v1",2]'), ("v1", ""), ("v2", "no answer")]
+    assert reported == [("", '["v1",2]'), ("v1", ""), ("v2", "no answer")]
 
 
 def test_a_hundred_thousand_operations_are_a_page_of_a_few_megabytes(tmp_path: Path) -> None:
@@ -198,7 +198,7 @@ FAULT = {
 }
 
 
-def test_faults_are_told_whoever_did_them() -> None:
+def test_faults_are_reported_whoever_did_them() -> None:
     recorded = [{**FAULT, "proof": "it stands", "proof_of_healing": "it goes"}]
     events = [
         {"t": 2.0, "what": "fault", "text": "pause:for=2@b", "node": "b"},
@@ -239,7 +239,7 @@ def judgement(name: str, verdict: str, **more: Any) -> dict[str, Any]:
     return {**plain, "name": name, "verdict": verdict, **more}
 
 
-def test_what_was_shown_is_told_by_check_the_worst_first() -> None:
+def test_what_was_checked_is_reported_by_check_the_worst_first() -> None:
     judged = [
         judgement("a", "ok"),
         judgement("b", "ok"),
@@ -258,7 +258,7 @@ def test_what_was_shown_is_told_by_check_the_worst_first() -> None:
     )
 
 
-def test_what_was_not_shown_has_its_reason_once() -> None:
+def test_what_was_not_checked_has_its_reason_once() -> None:
     faults = {"oom": "no memory controller", "disk-full": "no loop device"}
     skipped = StepResult(
         "coverage", "all faults", "skipped", "; ".join(f"{k}: {v}" for k, v in faults.items()), excused=True
@@ -276,7 +276,7 @@ def test_what_was_not_shown_has_its_reason_once() -> None:
 
 
 @pytest.mark.parametrize(
-    ("fields", "told"),
+    ("fields", "reported"),
     [
         ({"op": "write", "value": 17}, "c writes 17"),
         ({"op": "read", "result": 17}, "c reads 17"),
@@ -289,8 +289,8 @@ def test_what_was_not_shown_has_its_reason_once() -> None:
         ({"op": "push", "value": "x"}, "c pushes x"),
     ],
 )
-def test_operations_are_told_in_a_few_words(fields: dict[str, Any], told: str) -> None:
-    assert evidence_page.describe_operation({"client": "c", "outcome": "ok", **fields}) == told
+def test_operations_are_reported_in_a_few_words(fields: dict[str, Any], reported: str) -> None:
+    assert evidence_page.describe_operation({"client": "c", "outcome": "ok", **fields}) == reported
 
 
 def test_a_page_is_made_again_from_its_folder_alone(tmp_path: Path) -> None:
@@ -300,8 +300,8 @@ def test_a_page_is_made_again_from_its_folder_alone(tmp_path: Path) -> None:
     def data(page: str) -> dict[str, Any]:
         found = re.search(r'<script id="data"[^>]*>(.*?)</script>', page, re.DOTALL)
         assert found is not None
-        told: dict[str, Any] = json.loads(found[1])
-        return told
+        reported: dict[str, Any] = json.loads(found[1])
+        return reported
 
     before, after = data(first), data(again)
     assert set(after["files"]) == {
@@ -332,7 +332,7 @@ def test_an_interrupted_run_still_gives_a_page_that_is_unknown(tmp_path: Path) -
     assert folders.read(made.path).result.nodes == NODES, "known by the events, too"
 
 
-def test_a_folder_that_is_none_of_a_run_says_so(tmp_path: Path) -> None:
+def test_a_directory_without_a_run_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(BadConfig, match=r"is no folder of a run: it has no history\.jsonl"):
         report.from_folder(tmp_path)
     (tmp_path / "history.jsonl").write_text("")

@@ -100,7 +100,7 @@ def variable(window: Window, name: str) -> list[int]:
     return [int(text[at : at + 2], 16) for at in (1, 3, 5)]
 
 
-def test_the_verdict_stands_first_with_what_was_shown(window: Window, good: Made) -> None:
+def test_the_verdict_comes_first_with_what_was_checked(window: Window, good: Made) -> None:
     window.open(good.page)
     assert window.text("h1") == "OK"
     assert window.text("header p") == good.result.sentence
@@ -111,7 +111,7 @@ def test_the_verdict_stands_first_with_what_was_shown(window: Window, good: Made
     assert window.errors() == []
 
 
-def test_what_was_not_shown_is_told_with_its_reason(window: Window, tmp_path: Path) -> None:
+def test_what_was_not_checked_is_reported_with_its_reason(window: Window, tmp_path: Path) -> None:
     skipped = {"oom": "no memory controller"}
     window.open(
         run_folder(

@@ -142,8 +142,8 @@ class World:
                 elif client_id.name in self.owners.values():
                     self._at(self.now + 0.5, lambda: self._died(client_id, ""))
             end = self.now + self.rng.random() * 0.01
-            words = protocol.request(asked)
-            assert "value" not in words or words["value"] == asked.value
+            args = protocol.request(asked)
+            assert "value" not in args or args["value"] == asked.value
             shown = math.inf if outcome == UNKNOWN else end
             op = Op(
                 client_id.name,
@@ -237,10 +237,12 @@ class World:
         }
 
     def _digest(self, asked: Invocation, client_id: ClientId) -> dict[str, Any]:
-        told = {key: hashlib.sha256(repr(value).encode()).hexdigest() for key, value in self.store.items()}
+        reported = {
+            key: hashlib.sha256(repr(value).encode()).hexdigest() for key, value in self.store.items()
+        }
         if self.wrong == "apart" and client_id.node == "node3":
-            told.popitem()
-        return {"digests": told}
+            reported.popitem()
+        return {"digests": reported}
 
     def _breaks(self, wrong: str, share: float = 0.05) -> bool:
         return self.wrong == wrong and not self.closing and self.rng.random() < share
@@ -572,14 +574,14 @@ def test_a_writer_of_a_later_incarnation_goes_on_with_greater_numbers() -> None:
 def test_what_does_not_exist_is_refused_with_what_does() -> None:
     with pytest.raises(BadConfig, match="unknown workload 'lok'; choose from register, cas, lock, set"):
         workloads.make("lok")
-    with pytest.raises(BadConfig, match="lock has no option hodl; it has prefix, keys, wait, hold"):
+    with pytest.raises(BadConfig, match="lock has no option hodl; its options are prefix, keys, wait, hold"):
         workloads.make("lock", hodl=1)
 
 
 def test_options_are_taken_from_text_and_from_json() -> None:
     made = workloads.make("lock", wait="2.5", keys="3", counter="false", lease=4, prefix="p-")
-    told = {"prefix": "p-", "wait": 2.5, "keys": 3, "counter": False, "lease": 4.0}
-    assert made.settings() == workloads.defaults("lock") | told
+    reported = {"prefix": "p-", "wait": 2.5, "keys": 3, "counter": False, "lease": 4.0}
+    assert made.settings() == workloads.defaults("lock") | reported
     for name in workloads.WORKLOADS:
         settings = workloads.make(name).settings()
         assert settings == workloads.defaults(name)
@@ -641,7 +643,7 @@ def test_options_of_the_command_replace_those_of_the_topology() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("args", "message"),
     [
         ("register:keys", "as register:OPTION=VALUE, not 'keys'"),
         ("register:kys=2", "register has no option kys"),
@@ -649,9 +651,9 @@ def test_options_of_the_command_replace_those_of_the_topology() -> None:
         ("register:keys=2,register:keys=3", "register is named twice"),
     ],
 )
-def test_a_wrong_option_is_refused_before_a_node_starts(words: str, said: str) -> None:
-    with pytest.raises(BadConfig, match=said):
-        trials.steps(replicated(), Plan(tuple(words.split(","))))
+def test_a_wrong_option_is_refused_before_a_node_starts(args: str, message: str) -> None:
+    with pytest.raises(BadConfig, match=message):
+        trials.steps(replicated(), Plan(tuple(args.split(","))))
 
 
 def test_a_workload_that_did_nothing_is_unknown() -> None:
@@ -666,7 +668,7 @@ def test_a_workload_that_did_nothing_is_unknown() -> None:
 
 
 @pytest.mark.parametrize(
-    ("invocation", "words"),
+    ("invocation", "args"),
     [
         (Invocation("read", "k"), {"key": "k"}),
         (Invocation("write", "k", [1]), {"key": "k", "value": [1]}),
@@ -683,8 +685,8 @@ def test_a_workload_that_did_nothing_is_unknown() -> None:
         (Invocation("dequeue", "k"), {"key": "k"}),
     ],
 )
-def test_requests_have_the_words_that_are_documented(invocation: Invocation, words: dict[str, Any]) -> None:
-    assert protocol.request(invocation) == words
+def test_requests_have_the_documented_fields(invocation: Invocation, args: dict[str, Any]) -> None:
+    assert protocol.request(invocation) == args
 
 
 @pytest.mark.parametrize(
@@ -734,7 +736,7 @@ def test_answers_are_understood(op: str, answer: dict[str, Any], result: Any) ->
         ("fly", {}),
     ],
 )
-def test_rubbish_is_no_answer(op: str, answer: Any) -> None:
+def test_rubbish_is_not_a_valid_answer(op: str, answer: Any) -> None:
     with pytest.raises(ValueError, match=r"."):
         protocol.result(op, answer)
 
@@ -768,10 +770,10 @@ def test_the_page_names_every_option_with_its_default() -> None:
     page = (Path(__file__).parents[3] / "docs/lab/workloads.md").read_text()
     page = page.partition("options and their defaults")[2].partition("###")[0]
     rows = [line.split("|")[1:3] for line in page.splitlines() if line.startswith("| `")]
-    told = {name: text for names, text in rows for name in re.findall(r"`(\w+)`", names)}
+    reported = {name: text for names, text in rows for name in re.findall(r"`(\w+)`", names)}
     for name, kind in workloads.WORKLOADS.items():
         for option in dataclasses.fields(kind):  # type: ignore[arg-type]  # every workload is a dataclass
             if option.name not in ("prefix", "offered"):
-                shown = re.search(rf"`{option.name}(?:=([\w.-]+))?`", told[name])
+                shown = re.search(rf"`{option.name}(?:=([\w.-]+))?`", reported[name])
                 assert shown is not None, f"{name}: {option.name}"
                 assert shown[1] in (None, option.default) or json.loads(shown[1]) == option.default

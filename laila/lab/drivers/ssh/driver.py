@@ -68,7 +68,7 @@ class SshDriver(HostedDriver):
         record(
             self,
             ports={name: ports for result in results for name, ports in result["ports"].items()},
-            volume_caveats={name: why for result in results for name, why in result["hindrances"].items()},
+            volume_caveats={name: why for result in results for name, why in result["caveats"].items()},
         )
         self._volumes.verify_shared()
         if self.topology.clocks:
