@@ -164,7 +164,7 @@ class Group:
         """The usage and limits of a node that consists of these processes."""
         return Usage(
             memory=sum(_stat_number(pid, _RESIDENT_PAGES) for pid in pids) * os.sysconf("SC_PAGE_SIZE"),
-            pids=self._number(PIDS, "now") or sum(_stat_number(pid, _THREADS) for pid in pids),
+            pids=self._number(PIDS, "current") or sum(_stat_number(pid, _THREADS) for pid in pids),
             memory_limit=self._number(MEMORY, "limit"),
             pids_limit=self._number(PIDS, "limit"),
         )
