@@ -16,6 +16,7 @@ import pytest
 from laila.errors import BadConfig
 from laila.lab import faults
 from laila.lab.drivers.base import Driver
+from laila.lab.drivers.capabilities import Pausing
 from laila.lab.faults import damage, fault_journal, healing
 from laila.lab.faults.base import Fault, FaultHadNoEffect, NotHealed
 from laila.lab.faults.schedule import FaultSpec
