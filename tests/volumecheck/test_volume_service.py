@@ -103,7 +103,7 @@ def test_checks_are_few_at_a_time(volume: Path, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(service, "MAX_CHECKS", 1)
     with offering(volume) as (_, (one, two)):
         one.ask("volume", begin(volume))
-        with pytest.raises(Busy, match="1 checks"):
+        with pytest.raises(Busy, match="1 volume checks"):
             two.ask("volume", begin(volume))
         one.ask("volume", {"do": "remove"})
         two.ask("volume", begin(volume))

@@ -162,8 +162,8 @@ WRONG: list[tuple[dict[str, Any], str]] = [
     ({}, "`do` is one of hello, time, begin"),
     ({"do": "close"}, "`do` is one of"),
     ({"do": "begin", "path": "/tmp", "probe": PROBE}, "in progress here"),  # noqa: S108  nothing is written
-    ({"do": "write", "file": "x"}, "needs `text`, a text"),
-    ({"do": "write", "file": "x", "text": "x" * 70_000}, "needs `text`, a text"),
+    ({"do": "write", "file": "x"}, "needs `text`, a string"),
+    ({"do": "write", "file": "x", "text": "x" * 70_000}, "needs `text`, a string"),
     ({"do": "lock", "file": "x", "how": "hope", "mode": "shared"}, "needs `how`, one of flock, fcntl"),
     (
         {"do": "lock", "file": "x", "how": "flock", "mode": "shared", "wait": 6},

@@ -181,7 +181,7 @@ def test_another_members_forgery(make: Make, nodes: Nodes) -> None:
     forger.publish_result("task-1", {"n": 1})
     make("worker-1", **nodes.options(0)).register()
     reader = make("reader", **nodes.options(2))
-    with pytest.raises(UntrustedSigner, match="registered under a different key"):
+    with pytest.raises(UntrustedSigner, match="registered under another key"):
         reader.get_result("task-1")
     (listed,) = reader.results()
     assert (listed["status"], listed["agent_id"]) == ("untrusted", "worker-1")
