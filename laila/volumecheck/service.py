@@ -25,7 +25,7 @@ from types import FrameType
 from typing import IO, TYPE_CHECKING, Any
 
 from laila.errors import BadValue, Busy, LailaError
-from laila.volumecheck.steps import StepRunner
+from laila.volumecheck.steps import ProbeRunner
 
 if TYPE_CHECKING:
     from laila.peering.services import Caller
@@ -39,12 +39,12 @@ def run() -> int:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the coordinator, which then closes our input
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _exit_on_signal)
-    with contextlib.closing(StepRunner()) as runner:
+    with contextlib.closing(ProbeRunner()) as runner:
         serve(runner, sys.stdin.buffer, sys.stdout.buffer)
     return 0
 
 
-def serve(runner: StepRunner, lines: IO[bytes], out: IO[bytes]) -> None:
+def serve(runner: ProbeRunner, lines: IO[bytes], out: IO[bytes]) -> None:
     """Answer every line."""
     while line := lines.readline(MAX_LINE + 1):
         text = json.dumps(answer(runner, line), separators=(",", ":"))
@@ -54,7 +54,7 @@ def serve(runner: StepRunner, lines: IO[bytes], out: IO[bytes]) -> None:
             return  # the start of the next line is unknown
 
 
-def answer(runner: StepRunner, line: bytes) -> dict[str, Any]:
+def answer(runner: ProbeRunner, line: bytes) -> dict[str, Any]:
     """Return the answer to one line; every failure is an answer too."""
     number: Any = None
     try:
@@ -96,7 +96,7 @@ STEP_LOCK_TIMEOUT = 10.0
 class _Check:
     """One peer's check. Its steps run one at a time."""
 
-    runner: StepRunner
+    runner: ProbeRunner
     last: float
     busy: threading.Lock = field(default_factory=threading.Lock)
 
@@ -114,7 +114,7 @@ class VolumeService:
         """Run one step. Raises Denied, BadValue, Busy, StorageError."""
         peer = (caller.node_id, caller.origin[0] if caller.origin is not None else "")
         if step.get("do") in ("hello", "time", "keep"):  # these need no check
-            return StepRunner(roots=self._roots).run(step)
+            return ProbeRunner(roots=self._roots).run(step)
         check = self._begin(peer) if step.get("do") == "begin" else self._checks.get(peer)
         if check is None:
             if step.get("do") in ("end", "remove"):
@@ -155,7 +155,7 @@ class VolumeService:
                 del self._checks[key]
             if len(self._checks) >= MAX_CHECKS:
                 raise Busy(f"{MAX_CHECKS} volume checks are already in progress here; try again later")
-            check = self._checks[peer] = _Check(StepRunner(roots=self._roots), now)
+            check = self._checks[peer] = _Check(ProbeRunner(roots=self._roots), now)
         for abandoned in stale.values():
             _end(abandoned)
         return check

@@ -95,7 +95,7 @@ ARGUMENTS: Mapping[str, Kind] = {
 """The arguments of steps by name."""
 
 
-class StepRunner:
+class ProbeRunner:
     """Runs the steps of one check at a time, only below `roots` if given. Not thread-safe. Must be closed."""
 
     def __init__(self, *, roots: Sequence[Path] | None = None) -> None:
@@ -407,7 +407,7 @@ class StepRunner:
 
 
 STEPS: Mapping[str, Callable[..., Answer]] = {
-    name: getattr(StepRunner, name)
+    name: getattr(ProbeRunner, name)
     for name in (
         "hello", "time", "begin", "end", "remove", "clock", "write", "read", "lock", "unlock", "hold", "hammer",
         "race", "publish", "observe", "keep",

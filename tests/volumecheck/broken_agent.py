@@ -15,13 +15,13 @@ from typing import Any
 
 from laila.volumecheck import locking, service, steps
 from laila.volumecheck.probe_directory import ProbeDirectory
-from laila.volumecheck.steps import HOLD_TIME, StepRunner
+from laila.volumecheck.steps import HOLD_TIME, ProbeRunner
 
 KEPT = 5
 """Reads that a cache answers with the same bytes. A time could run out between any two reads on a busy machine."""
 
 take, read, open_file = locking.try_lock, ProbeDirectory.read, ProbeDirectory.open
-hammer = StepRunner.hammer
+hammer = ProbeRunner.hammer
 
 
 def no_lock(descriptor: int, how: str, mode: str) -> bool:
@@ -45,7 +45,7 @@ def leaky_lock(descriptor: int, how: str, mode: str) -> bool:
 
 
 @functools.wraps(hammer)
-def leaky_hammer(runner: StepRunner, **arguments: Any) -> dict[str, Any]:
+def leaky_hammer(runner: ProbeRunner, **arguments: Any) -> dict[str, Any]:
     steps.try_lock = leaky_lock
     try:
         return hammer(runner, **arguments)

@@ -17,15 +17,15 @@ import pytest
 from laila.errors import BadValue, Denied, StorageError
 from laila.volumecheck import service, steps
 from laila.volumecheck.probe_directory import version_bytes, version_of
-from laila.volumecheck.steps import STEPS, StepRunner
+from laila.volumecheck.steps import STEPS, ProbeRunner
 
 PROBE = "0123456789abcdef"
 
 
 @pytest.fixture
-def runner(tmp_path: Path) -> Iterator[StepRunner]:
+def runner(tmp_path: Path) -> Iterator[ProbeRunner]:
     """A node with a check that has begun in a directory of the test."""
-    found = StepRunner()
+    found = ProbeRunner()
     found.run({"do": "begin", "path": str(tmp_path), "probe": PROBE})
     yield found
     found.close()
@@ -47,7 +47,7 @@ def place(tmp_path: Path) -> Path:
 
 def test_a_check_has_a_directory_of_its_own(tmp_path: Path) -> None:
     """Made by the first node, found by the others, usable for all users, removed by anybody."""
-    first, second = StepRunner(), StepRunner()
+    first, second = ProbeRunner(), ProbeRunner()
     step = {"do": "begin", "path": str(tmp_path), "probe": PROBE}
     assert first.run(step)["mount"] == second.run(step)["mount"]
     assert stat.S_IMODE(place(tmp_path).stat().st_mode) == 0o777
@@ -59,7 +59,7 @@ def test_a_check_has_a_directory_of_its_own(tmp_path: Path) -> None:
     assert list((tmp_path / ".laila").iterdir()) == []
 
 
-def test_who_it_is(runner: StepRunner) -> None:
+def test_who_it_is(runner: ProbeRunner) -> None:
     found = runner.run({"do": "hello"})
     assert found["pid"] == os.getpid()
     assert found["boot"] == Path("/proc/sys/kernel/random/boot_id").read_text().strip()
@@ -67,14 +67,14 @@ def test_who_it_is(runner: StepRunner) -> None:
 
 @pytest.mark.real
 @pytest.mark.parametrize("how", ["flock", "fcntl"])
-def test_a_lock_is_kept_until_it_is_let_go(how: str, runner: StepRunner, tmp_path: Path) -> None:
+def test_a_lock_is_kept_until_it_is_let_go(how: str, runner: ProbeRunner, tmp_path: Path) -> None:
     """Another process holds it, in flock terms; within one process fcntl locks do not exclude."""
     answer = runner.run({"do": "hold", "file": "x", "how": how})
     assert answer["held"] is True
     assert held(place(tmp_path) / "x", how)
     with pytest.raises(BadValue, match="already locked here"):
         runner.run({"do": "hold", "file": "x", "how": how})
-    other, arguments = StepRunner(), {"do": "lock", "file": "x", "how": how, "mode": "exclusive"}
+    other, arguments = ProbeRunner(), {"do": "lock", "file": "x", "how": how, "mode": "exclusive"}
     other.run({"do": "begin", "path": str(tmp_path), "probe": PROBE})
     refused = other.run({**arguments, "wait": 0.05})
     assert (refused["held"], refused["error"]) == (False, None)
@@ -89,7 +89,7 @@ def test_a_lock_is_kept_until_it_is_let_go(how: str, runner: StepRunner, tmp_pat
 
 @pytest.mark.real
 def test_a_holder_that_does_not_start_in_time_says_nothing_about_the_volume(
-    runner: StepRunner, monkeypatch: pytest.MonkeyPatch
+    runner: ProbeRunner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(steps, "HOLDER_START_TIMEOUT", 0.0)
     with pytest.raises(StorageError, match="did not start within"):
@@ -97,7 +97,7 @@ def test_a_holder_that_does_not_start_in_time_says_nothing_about_the_volume(
 
 
 @pytest.mark.real
-def test_the_end_lets_go_of_everything(runner: StepRunner, tmp_path: Path) -> None:
+def test_the_end_lets_go_of_everything(runner: ProbeRunner, tmp_path: Path) -> None:
     runner.run({"do": "lock", "file": "x", "how": "flock", "mode": "exclusive"})
     pid = runner.run({"do": "hold", "file": "y", "how": "flock"})["pid"]
     assert held(place(tmp_path) / "x")
@@ -107,7 +107,7 @@ def test_the_end_lets_go_of_everything(runner: StepRunner, tmp_path: Path) -> No
     assert not Path("/proc", str(pid)).exists()
 
 
-def test_what_was_stored_is_recalled(runner: StepRunner) -> None:
+def test_what_was_stored_is_recalled(runner: ProbeRunner) -> None:
     """In place and whole, also when it was longer before."""
     arguments = {"how": "flock", "lock": "lock", "file": "x"}
     assert runner.run({"do": "read", **arguments})["text"] is None
@@ -130,7 +130,7 @@ def test_versions_are_whole_or_no_versions() -> None:
             assert version_of(torn) is None
 
 
-def test_observing_reports_what_was_seen_first(runner: StepRunner) -> None:
+def test_observing_reports_what_was_seen_first(runner: ProbeRunner) -> None:
     assert runner.run({"do": "publish", "file": "v", "version": 3})["last"] == 3
     seen = runner.run({"do": "observe", "file": "v", "version": 4, "seconds": 0.02})
     assert (seen["first"], seen["seen"], seen["torn"], seen["gone"]) == (3, 3, 0, 0)
@@ -140,7 +140,7 @@ def test_observing_reports_what_was_seen_first(runner: StepRunner) -> None:
     assert gone["longest_gone"] > 0
 
 
-def test_a_hammer_counts_alone_too(runner: StepRunner) -> None:
+def test_a_hammer_counts_alone_too(runner: ProbeRunner) -> None:
     """Each hold writes one more, and lies within the others' gaps."""
     found = runner.run({"do": "hammer", "how": "flock", "lock": "l", "file": "c", "seconds": 0.1})
     assert [number for _, _, number in found["holds"]] == list(range(1, len(found["holds"]) + 1))
@@ -149,7 +149,7 @@ def test_a_hammer_counts_alone_too(runner: StepRunner) -> None:
 
 
 @pytest.mark.parametrize("kind", ["create", "link"])
-def test_a_race_against_oneself_is_won(kind: str, runner: StepRunner) -> None:
+def test_a_race_against_oneself_is_won(kind: str, runner: ProbeRunner) -> None:
     arguments = {"do": "race", "kind": kind, "file": "r", "gap": 0.001, "seconds": 0.05}
     first, second = runner.run(arguments), runner.run(arguments)
     assert first["won"] == list(range(first["tried"]))
@@ -183,7 +183,7 @@ WRONG: list[tuple[dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("step", "expected_text"), WRONG, ids=[str(step)[:60] for step, _ in WRONG])
-def test_what_is_no_step_is_refused(step: dict[str, Any], expected_text: str, runner: StepRunner) -> None:
+def test_what_is_no_step_is_refused(step: dict[str, Any], expected_text: str, runner: ProbeRunner) -> None:
     with pytest.raises(BadValue, match=expected_text.replace("(", r"\(")):
         runner.run(step)
 
@@ -191,7 +191,7 @@ def test_what_is_no_step_is_refused(step: dict[str, Any], expected_text: str, ru
 @pytest.mark.parametrize("probe", ["", "../../etc", PROBE.upper(), PROBE + "0", "/etc"])
 def test_a_check_is_named_by_digits(probe: str, tmp_path: Path) -> None:
     with pytest.raises(BadValue, match="16 hexadecimal digits"):
-        StepRunner().run({"do": "begin", "path": str(tmp_path), "probe": probe})
+        ProbeRunner().run({"do": "begin", "path": str(tmp_path), "probe": probe})
 
 
 def test_a_step_before_the_beginning_is_refused() -> None:
@@ -206,18 +206,18 @@ def test_a_step_before_the_beginning_is_refused() -> None:
             "text": "",
         }
         with pytest.raises(BadValue, match="`begin`"):
-            StepRunner().run({**step, "seconds": 0, "wait": 0, "gap": 0, "version": 0})
+            ProbeRunner().run({**step, "seconds": 0, "wait": 0, "gap": 0, "version": 0})
 
 
 def test_a_path_is_absolute_and_a_directory(tmp_path: Path) -> None:
     with pytest.raises(BadValue, match="not an absolute path"):
-        StepRunner().run({"do": "begin", "path": "here", "probe": PROBE})
+        ProbeRunner().run({"do": "begin", "path": "here", "probe": PROBE})
     (tmp_path / "file").touch()
     with pytest.raises(StorageError, match="Not a directory"):
-        StepRunner().run({"do": "begin", "path": str(tmp_path / "file"), "probe": PROBE})
+        ProbeRunner().run({"do": "begin", "path": str(tmp_path / "file"), "probe": PROBE})
 
 
-def test_links_in_the_way_are_not_followed(runner: StepRunner, tmp_path: Path) -> None:
+def test_links_in_the_way_are_not_followed(runner: ProbeRunner, tmp_path: Path) -> None:
     """A user who may write on the volume cannot lead a check elsewhere."""
     outside = tmp_path / "outside"
     outside.mkdir()
@@ -230,7 +230,7 @@ def test_links_in_the_way_are_not_followed(runner: StepRunner, tmp_path: Path) -
     volume.mkdir()
     (volume / ".laila").symlink_to(outside)
     with pytest.raises(StorageError, match="cannot write in"):
-        StepRunner().run({"do": "begin", "path": str(volume), "probe": PROBE})
+        ProbeRunner().run({"do": "begin", "path": str(volume), "probe": PROBE})
     runner.close()
     assert (outside / "file").read_text() == "mine"
 
@@ -253,11 +253,11 @@ def test_a_place_outside_the_roots_is_denied(tmp_path: Path) -> None:
         root / "below" / ".." / "..",
     ):
         with pytest.raises(Denied, match="not below a volume that this node offers"):
-            StepRunner(roots=(root,)).run({"do": "begin", "path": str(path), "probe": PROBE})
+            ProbeRunner(roots=(root,)).run({"do": "begin", "path": str(path), "probe": PROBE})
     assert not list(outside.iterdir())
     for path in (root, root / "below", tmp_path / "link-to-root" / "below"):
         for roots in ((root,), (tmp_path / "link-to-root",)):
-            inside = StepRunner(roots=roots)
+            inside = ProbeRunner(roots=roots)
             inside.run({"do": "begin", "path": str(path), "probe": PROBE})
             inside.close()
 
@@ -273,7 +273,7 @@ def test_every_line_gets_an_answer() -> None:
         b"\xff",
     ]
     out = io.BytesIO()
-    runner = StepRunner()
+    runner = ProbeRunner()
     started = time.monotonic()
     service.serve(
         runner, io.BytesIO(b"\n".join([*lines, b"x" * (service.MAX_LINE + 10), b"{}"]) + b"\n"), out

@@ -23,7 +23,7 @@ from laila.common.system.durable_files import replace_durably
 from laila.errors import BadConfig, BadValue
 from laila.selfcheck.clients.base import ClientBase, Request, has_artifact, option, string_field
 from laila.stores.shared import SharedArtifactStore
-from laila.volumecheck.steps import StepRunner
+from laila.volumecheck.steps import ProbeRunner
 
 FILLER = 2048
 """The average size of a version's text, in bytes."""
@@ -43,7 +43,7 @@ class Files(ClientBase):
         if not self.root.is_dir():
             raise BadConfig(f"{self.root} is not a directory")
         self._stores: dict[str, SharedArtifactStore] = {}
-        self._steps = self.resources.enter_context(closing(StepRunner()))
+        self._steps = self.resources.enter_context(closing(ProbeRunner()))
 
     def hello(self, request: Request, timeout: float) -> dict[str, Any]:
         return {**super().hello(request, timeout), "uid": os.getuid(), "device": self.root.stat().st_dev}

@@ -43,7 +43,7 @@ from laila.stores.agents.records import (
 from laila.stores.agents.registry import AgentRegistry
 from laila.stores.agents.results import Results
 from laila.stores.agents.signed_files import AgentFiles
-from laila.stores.agents.summary import Summary
+from laila.stores.agents.summary import AgentSummary
 from laila.stores.shared.store_directory import check_volume
 from laila.stores.shared.store_locks import StoreLocks
 
@@ -92,7 +92,7 @@ class AgentDirectory:
         self._files = files = AgentFiles(shared_path, trust, create=create)
         self._clock = VolumeClock(files.clock, clock, one_clock=files.mount.one_kernel, root=files.root)
         self._registry = AgentRegistry(files, self._clock)
-        self._summary = Summary(files, self._registry, self._clock)
+        self._summary = AgentSummary(files, self._registry, self._clock)
         self._results = Results(files, self._registry)
 
     def _require_open(self) -> None:

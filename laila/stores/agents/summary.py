@@ -88,7 +88,7 @@ class Contents:
         return "" if self.signed is None else self.signed.digest
 
 
-class Summary:
+class AgentSummary:
     """The summary of one directory. Thread-safe."""
 
     def __init__(self, files: AgentFiles, registry: AgentRegistry, clock: VolumeClock) -> None:
