@@ -328,7 +328,7 @@ def test_pods_are_not_replaced_where_their_state_would_go(
         monkeypatch.setattr(Cluster, "allowed", lambda self, verb, group, what, namespace="": True)
         found = fault_selection.select(driver, Plan(faults="all"), ("register",))
         assert "evict" in {spec.kind for turn in found.turns for spec in turn}
-        assert found.idle["drain"].startswith("it drains machines that all users of the cluster share")
+        assert found.inapplicable["drain"].startswith("it drains machines that all users of the cluster share")
 
 
 def test_nodes_of_others_are_no_pods() -> None:

@@ -451,7 +451,7 @@ def test_client_programs_of_all_sorts(tmp_path: Path, wrong: str, said: str) -> 
         assert {one.verdict for one in made.judgements} <= {Verdict.OK, Verdict.UNKNOWN}
     finally:
         program.close(0.1)
-        programs.end_all()
+        programs.kill_all()
 
 
 class Gives:
