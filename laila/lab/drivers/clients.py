@@ -18,11 +18,28 @@ from laila.lab.remote import supervisor
 from laila.lab.topology import HERE, ClientSpec
 
 
-class ProgramClients(Clients):
-    """Starts clients on this machine. A subclass starts those that run on the node itself."""
+class ClientLauncher(abc.ABC):
+    """Starts a client on the node itself, which each kind of driver does differently."""
 
-    def __init__(self, driver: Driver, local: LocalPrograms) -> None:
+    def actual_port(self, name: str, port: int) -> int:
+        """Return the number that a declared port has on the node."""
+        return port
+
+    @abc.abstractmethod
+    def place_files(self, name: str, files: Mapping[str, bytes]) -> str:
+        """Make the client's files available on a node, and return their directory."""
+
+    @abc.abstractmethod
+    def open_on_node(self, name: str, argv: Sequence[str], environment: Mapping[str, str]) -> LineChannel:
+        """Start a program on a node, with additional environment variables."""
+
+
+class ProgramClients(Clients):
+    """Starts a client through `local` if it runs on this machine, and otherwise through `launcher`."""
+
+    def __init__(self, driver: Driver, local: LocalPrograms, launcher: ClientLauncher) -> None:
         self._driver = driver
+        self._launcher = launcher
         self._local = local
 
     def open(self, name: str, number: int = 0) -> LineChannel:
@@ -36,22 +53,10 @@ class ProgramClients(Clients):
         if spec.where == HERE:
             argv, environment = client_command(spec, name, number, driver.reach(name, port), spec.directory)
             return self._local.open(name, argv, environment, spec.directory)
-        address = f"{LOOPBACK}:{self._actual_port(name, port)}"
-        argv, environment = client_command(spec, name, number, address, self._place_files(name, files))
-        return self._open_on_node(name, argv, environment)
-
-    def _actual_port(self, name: str, port: int) -> int:
-        """The number that a declared port has on the node."""
-        return port
-
-    @abc.abstractmethod
-    def _place_files(self, name: str, files: Mapping[str, bytes]) -> str:
-        """Make the client's files available on a node, and return their directory."""
-
-    @abc.abstractmethod
-    def _open_on_node(
-        self, name: str, argv: Sequence[str], environment: Mapping[str, str]
-    ) -> LineChannel: ...
+        address = f"{LOOPBACK}:{self._launcher.actual_port(name, port)}"
+        directory = self._launcher.place_files(name, files)
+        argv, environment = client_command(spec, name, number, address, directory)
+        return self._launcher.open_on_node(name, argv, environment)
 
 
 def read_files(spec: ClientSpec) -> dict[str, bytes]:

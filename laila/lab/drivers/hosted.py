@@ -26,7 +26,7 @@ from laila.lab.drivers.base import (
     starting_node,
 )
 from laila.lab.drivers.capabilities import Clients, Clocks, Pausing
-from laila.lab.drivers.clients import LocalPrograms, ProgramClients, read_files
+from laila.lab.drivers.clients import ClientLauncher, LocalPrograms, ProgramClients, read_files
 from laila.lab.drivers.linux import clock_shift
 from laila.lab.drivers.supervised import Request, SupervisedFiles, SupervisedNodes, read_chunks, with_marks
 from laila.lab.run_registry import Run
@@ -42,7 +42,9 @@ class HostedDriver(Driver):
         self._addresses = AddressCache()
         self._local_clients = LocalPrograms(run.run_id)
         self._capabilities = {
-            Clients: HostedClients(self, self._local_clients, self._root, self._actual_port),
+            Clients: ProgramClients(
+                self, self._local_clients, HostedClientLauncher(self, self._root, self._actual_port)
+            ),
             Pausing: self._nodes,
             Clocks: HostedClocks(self, self._request),
         }
@@ -185,25 +187,21 @@ class HostedDriver(Driver):
         return environment
 
 
-class HostedClients(ProgramClients):
+class HostedClientLauncher(ClientLauncher):
     def __init__(
-        self,
-        driver: Driver,
-        local: LocalPrograms,
-        root: Callable[[str], str],
-        actual_port: Callable[[str, int], int],
+        self, driver: Driver, root: Callable[[str], str], actual_port: Callable[[str, int], int]
     ) -> None:
-        super().__init__(driver, local)
+        self._driver = driver
         self._root = root
         self._port = actual_port
 
-    def _actual_port(self, name: str, port: int) -> int:
+    def actual_port(self, name: str, port: int) -> int:
         return self._port(name, port)
 
-    def _place_files(self, name: str, files: Mapping[str, bytes]) -> str:
+    def place_files(self, name: str, files: Mapping[str, bytes]) -> str:
         return f"{self._root(name)}/nodes/{name}/client"  # `prepare` has put them there
 
-    def _open_on_node(self, name: str, argv: Sequence[str], environment: Mapping[str, str]) -> LineChannel:
+    def open_on_node(self, name: str, argv: Sequence[str], environment: Mapping[str, str]) -> LineChannel:
         return self._driver.open(name, with_marks(environment, argv))
 
 

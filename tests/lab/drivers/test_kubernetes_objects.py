@@ -232,7 +232,7 @@ def waiting(reason: str, message: str = "") -> Any:
 
 def test_a_pod_that_will_never_run_says_why_and_what_to_do() -> None:
     assert objects.start_failure(waiting("ContainerCreating"), "node") == ""
-    assert objects.progress(waiting("ContainerCreating")) == "its container waits: ContainerCreating"
+    assert objects.progress(waiting("ContainerCreating")) == "its container is waiting: ContainerCreating"
     said = objects.start_failure(waiting("ImagePullBackOff", "Back-off  pulling\nimage x"), "node")
     assert said.startswith("ImagePullBackOff (Back-off pulling image x): push the image")
     assert objects.progress(None) == "it has no pod yet"
@@ -328,7 +328,9 @@ def test_pods_are_not_replaced_where_their_state_would_go(
         monkeypatch.setattr(Cluster, "allowed", lambda self, verb, group, what, namespace="": True)
         found = fault_selection.select(driver, Plan(faults="all"), ("register",))
         assert "evict" in {spec.kind for turn in found.turns for spec in turn}
-        assert found.inapplicable["drain"].startswith("it drains machines that all users of the cluster share")
+        assert found.inapplicable["drain"].startswith(
+            "it drains machines that all users of the cluster share"
+        )
 
 
 def test_nodes_of_others_are_no_pods() -> None:

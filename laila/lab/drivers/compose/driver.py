@@ -13,7 +13,7 @@ from laila.common.line_channel import LineChannel, Output
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver, ExitStatus, Files, NodeAddress, NodeState
 from laila.lab.drivers.capabilities import Clients, Clocks, Disks, DiskThrottling, StateDisks
-from laila.lab.drivers.clients import LocalPrograms
+from laila.lab.drivers.clients import LocalPrograms, ProgramClients
 from laila.lab.drivers.compose import attached
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.health import READY_TIMEOUT
@@ -24,7 +24,7 @@ from laila.lab.drivers.compose.services import running_services
 from laila.lab.drivers.compose.source import ContainerSource
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.capabilities import container_capabilities
-from laila.lab.drivers.docker.clients import ContainerClients
+from laila.lab.drivers.docker.clients import ContainerClientLauncher
 from laila.lab.drivers.docker.nodes import ContainerFiles, NodeContainers
 from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, RunEngine
 from laila.lab.drivers.linux import disks
@@ -74,7 +74,9 @@ class ComposeDriver(Driver):
         self._capabilities = container_capabilities(
             self._nodes, self._project.storage, self._source.restart_by_policy
         )
-        self._capabilities[Clients] = ContainerClients(self._nodes, self._local_clients)
+        self._capabilities[Clients] = ProgramClients(
+            self, self._local_clients, ContainerClientLauncher(self._nodes)
+        )
         if self.borrowed:
             for capability in (Disks, StateDisks, DiskThrottling):
                 self._capabilities[capability] = attached.NO_DISKS

@@ -239,9 +239,7 @@ def _subnets(pools: Sequence[Mapping[str, str]] | None, key: str) -> list[Any]:
 def read_services(
     files: Sequence[str], topology: Topology, environment: Mapping[str, str] | None = None
 ) -> Table:
-    """Read compose files that have a service for each node of a topology. Raises BadConfig that lists their active
-    services.
-    """
+    """Read compose files. Raises BadConfig, listing their active services, unless there is one for each node."""
     table = compose_file.read(files, topology.profiles, environment)
     wanted = [node.service or node.name for node in topology.nodes]
     if missing := [service for service in wanted if service not in table["services"]]:
@@ -253,7 +251,7 @@ def read_services(
 
 
 def adapt_to_engine(table: Table, client: Any) -> None:
-    """Adapt health checks and volumes to this engine. Raises LabError when a network would carry nothing."""
+    """Adapt health checks and volumes to this engine. Raises LabError if a network would pass no packets."""
     internal = any((network or {}).get("internal") for network in (table.get("networks") or {}).values())
     if internal and (why := podman.blocked_networks(client)):
         raise LabError(why)

@@ -6,23 +6,22 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from laila.common.line_channel import LineChannel
-from laila.lab.drivers.clients import LocalPrograms, ProgramClients
+from laila.lab.drivers.clients import ClientLauncher
 from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.nodes import NodeContainers
 
 CLIENT_DIR = "/tmp/laila-lab"  # noqa: S108  inside a container
 
 
-class ContainerClients(ProgramClients):
-    def __init__(self, nodes: NodeContainers, local: LocalPrograms) -> None:
-        super().__init__(nodes.driver, local)
+class ContainerClientLauncher(ClientLauncher):
+    def __init__(self, nodes: NodeContainers) -> None:
         self._nodes = nodes
 
-    def _place_files(self, name: str, files: Mapping[str, bytes]) -> str:
+    def place_files(self, name: str, files: Mapping[str, bytes]) -> str:
         engine = self._nodes.engine
         copy = partial(containers.copy_files, engine.client, self._nodes.get(name), CLIENT_DIR, files)
         engine.request(f"copy files into {name}", copy)
         return CLIENT_DIR
 
-    def _open_on_node(self, name: str, argv: Sequence[str], environment: Mapping[str, str]) -> LineChannel:
+    def open_on_node(self, name: str, argv: Sequence[str], environment: Mapping[str, str]) -> LineChannel:
         return LineChannel(self._nodes.spawn(name, argv, stdin=True, environment=environment))

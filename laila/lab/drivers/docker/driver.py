@@ -31,10 +31,10 @@ from laila.lab.drivers.base import (
     topology_storage,
 )
 from laila.lab.drivers.capabilities import Clients
-from laila.lab.drivers.clients import LocalPrograms
+from laila.lab.drivers.clients import LocalPrograms, ProgramClients
 from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.capabilities import container_capabilities
-from laila.lab.drivers.docker.clients import ContainerClients
+from laila.lab.drivers.docker.clients import ContainerClientLauncher
 from laila.lab.drivers.docker.engine import NODE_LABEL, tar_of
 from laila.lab.drivers.docker.nodes import ContainerFiles, NodeContainers
 from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, FILES_DIR, RunEngine, tmpfs_options
@@ -55,7 +55,9 @@ class DockerDriver(Driver):
         self._local_clients = LocalPrograms(run.run_id)
         self._nodes = NodeContainers(self, self._engine, self._find, on_start=self._local_clients.kill)
         self._capabilities = container_capabilities(self._nodes, partial(topology_storage, self))
-        self._capabilities[Clients] = ContainerClients(self._nodes, self._local_clients)
+        self._capabilities[Clients] = ProgramClients(
+            self, self._local_clients, ContainerClientLauncher(self._nodes)
+        )
 
     # -- the run
 

@@ -1,9 +1,9 @@
-"""The objects of a run in a cluster, as plain dictionaries, and the status of its pods as text. The objects are made
-from a topology alone, so that tests need no cluster.
+"""The Kubernetes objects of a run, as plain dictionaries, and descriptions of the status of its pods.
 
-A node's pod agrees with k8s/base/statefulset.yaml in everything that is not specific to the lab; tests compare them.
-Specific to the lab are: the supervisor as first process, which outlives the node; no liveness probe, because a node
-that the lab killed or paused must stay so; one StatefulSet for each node, because each has its own settings.
+The objects are built from the topology alone, so that tests need no cluster. A node's pod matches
+k8s/base/statefulset.yaml, and tests compare the two, except for three things. Its first process is the supervisor,
+which outlives the node. It has no liveness probe, because a node that the lab has killed or paused must stay that way.
+And each node has its own StatefulSet, because each has its own settings.
 """
 
 from __future__ import annotations
@@ -65,8 +65,9 @@ def labels(run: Run, node: str = "") -> dict[str, str]:
 
 
 def namespace(run: Run, home: str) -> Object:
-    """The namespace of a run. It admits only restricted pods until a fault needs more. `home` is the id of the registry
-    that has the run's record.
+    """The namespace of a run, which admits only restricted pods until a fault needs more.
+
+    `home` is the id of the registry that holds the run's record.
     """
     levels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn", "audit")}
     return {
@@ -81,9 +82,7 @@ def namespace(run: Run, home: str) -> Object:
 
 
 def labelled_runs(namespaces: Iterable[Mapping[str, Any]], home: str) -> Iterator[tuple[str, str, str]]:
-    """(run id, mode, controller) of the namespaces that `namespace` made for this registry. `heads` are the metadata of
-    namespaces.
-    """
+    """Yield (run id, mode, controller) for the namespaces of this registry, given the metadata of all namespaces."""
     for one in namespaces:
         labels, annotations = one.get("labels", {}), one.get("annotations", {})
         run_id = labels.get(RUN_LABEL, "")
@@ -108,7 +107,7 @@ def service_account(run: Run) -> Object:
 
 
 def service(run: Run, topology: Topology) -> Object:
-    """The service that gives every pod a name, also when it is not ready: nodes need each other to become ready."""
+    """The service that gives every pod a DNS name even before it is ready, which nodes may need to become ready."""
     ports = {name: port for node in topology.all_nodes for name, port in node.ports.items()}
     return {
         **_head("v1", "Service", run, SERVICE),
@@ -162,9 +161,7 @@ def layout(topology: Topology) -> launch.Layout:
 
 
 def stateful_set(run: Run, topology: Topology, name: str, *, claimed: bool) -> Object:
-    """The StatefulSet of one node. Its state is on a claim when `claimed`, else in a directory that is deleted with its
-    pod.
-    """
+    """The StatefulSet of one node. Its state is on a claim if `claimed`, and is otherwise deleted with the pod."""
     selected = {RUN_LABEL: run.run_id, NODE_LABEL: name}
     return {
         **_head("apps/v1", "StatefulSet", run, name),
@@ -225,9 +222,7 @@ def _pod(run: Run, topology: Topology, name: str, *, claimed: bool) -> Object:
 
 
 def _anti_affinity() -> Object:
-    """Prefer one machine for each node, because two nodes on one machine fail together. With fewer machines, nodes
-    share.
-    """
+    """Prefer a separate machine for each node, because nodes that share a machine fail together."""
     term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {MANAGED: "laila-lab"}}}
     terms = [{"weight": 100, "podAffinityTerm": term}]
     return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": terms}}
@@ -331,9 +326,9 @@ FATAL_REASONS = frozenset(
 )
 """Reasons for which a waiting container will not start."""
 _REMEDIES = {
-    "ErrImageNeverPull": "bring the image to every machine of the cluster",
-    "ErrImagePull": "push the image where the cluster finds it, and name it by --image",
-    "ImagePullBackOff": "push the image where the cluster finds it, and name it by --image",
+    "ErrImageNeverPull": "load the image onto every machine of the cluster",
+    "ErrImagePull": "push the image to a registry that the cluster can reach, and pass its name to --image",
+    "ImagePullBackOff": "push the image to a registry that the cluster can reach, and pass its name to --image",
 }
 
 
@@ -351,7 +346,7 @@ def is_running(pod: Any | None, name: str) -> bool:
 
 
 def start_failure(pod: Any, name: str) -> str:
-    """Why a container will not run, with what to do; empty while it still may."""
+    """Say why a container will never start, and what to do; empty while it still may."""
     status = status_of(pod, name)
     waiting = None if status is None else status.state.waiting
     if waiting is None or waiting.reason not in FATAL_REASONS:
@@ -362,7 +357,7 @@ def start_failure(pod: Any, name: str) -> str:
 
 
 def progress(pod: Any | None) -> str:
-    """The progress of a pod that does not run."""
+    """Describe how far a pod that is not running has come."""
     if pod is None:
         return "it has no pod yet"
     for condition in pod.status.conditions or ():
@@ -370,10 +365,10 @@ def progress(pod: Any | None) -> str:
             return f"it has no machine: {' '.join((condition.message or condition.reason or '').split())}"
     for status in pod.status.container_statuses or ():
         if status.state.waiting is not None:
-            return f"its container waits: {status.state.waiting.reason}"
+            return f"its container is waiting: {status.state.waiting.reason}"
         if status.state.terminated is not None:
             terminated = status.state.terminated
-            return f"its container ended with {terminated.exit_code} ({terminated.reason})"
+            return f"its container exited with code {terminated.exit_code} ({terminated.reason})"
     return f"its pod is {str(pod.status.phase).lower()}"
 
 

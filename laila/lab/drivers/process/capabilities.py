@@ -23,13 +23,23 @@ class ProcessMounts(Mounts):
         return volume_mounts.unavailable_reason()
 
 
-class ProcessDisks(Disks, StateDisks):
+class ProcessStateDisks(StateDisks):
     def __init__(self, driver: Driver) -> None:
         self.devices = disks.LoopDisks(driver.run.path / "disks", driver.topology.state_mib)
         self._driver = driver
 
     def why_unusable(self) -> str:
         return disks.no_disks_reason(self._driver.run, self._driver.topology)
+
+
+class ProcessDisks(Disks):
+    def __init__(self, driver: Driver, state_disks: StateDisks) -> None:
+        self.devices = state_disks.devices
+        self._driver = driver
+        self._state_disks = state_disks
+
+    def why_unusable(self) -> str:
+        return self._state_disks.why_unusable()
 
     def storage(self, names: Collection[str]) -> list[Storage]:
         return topology_storage(self._driver, names)
@@ -41,9 +51,9 @@ class ProcessDisks(Disks, StateDisks):
 class ProcessDiskThrottling(DiskThrottling):
     """Of the programs on a node, only those that start after the limit is set are limited."""
 
-    def __init__(self, driver: Driver, node_disks: Disks) -> None:
+    def __init__(self, driver: Driver, state_disks: StateDisks) -> None:
         self._driver = driver
-        self._disks = node_disks
+        self._disks = state_disks
 
     def why_unusable(self) -> str:
         return self._disks.why_unusable() or cgroups.unavailable_reason(cgroups.IO)

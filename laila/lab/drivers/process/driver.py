@@ -36,6 +36,7 @@ from laila.lab.drivers.process.capabilities import (
     ProcessDiskThrottling,
     ProcessLimits,
     ProcessMounts,
+    ProcessStateDisks,
     control_group,
 )
 from laila.lab.drivers.process.proxy import CONTROL
@@ -73,12 +74,12 @@ class ProcessDriver(HostedDriver):
         self._proxy: subprocess.Popen[bytes] | None = None
         self._link_ports: dict[str, dict[str, int]] = dict(run.facts.get("link_ports", {}))
         self._links = ProxyControlClient(self._supervisor.root / "links" / CONTROL, self._link_ports)
-        self._disks = ProcessDisks(self)
+        self._disks = ProcessStateDisks(self)
         self._capabilities |= {
             Links: self._links,
             Packets: _NO_PACKETS,
             Mounts: ProcessMounts(),
-            Disks: self._disks,
+            Disks: ProcessDisks(self, self._disks),
             StateDisks: self._disks,
             DiskThrottling: ProcessDiskThrottling(self, self._disks),
             Limits: ProcessLimits(self),

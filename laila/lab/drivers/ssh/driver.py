@@ -77,7 +77,7 @@ class SshDriver(HostedDriver):
     def _check_host(self, host: SshHost) -> str:
         """Return the version of the topology's package on a host, if it has one. Raises LabError if it is missing."""
         if (system := host.hello()["system"]) != "Linux":
-            raise LabError(f"{host.where} is {system}; the ssh driver works with Linux")
+            raise LabError(f"{host.where} is {system}; the ssh driver needs Linux hosts")
         if (package := self.topology.package) is None:
             return ""
         arguments = ["-m", package.module, *package.version_arguments]
