@@ -60,11 +60,11 @@ def broken(driver: Driver, text: str) -> Iterator[str]:
         entry = fault_journal.inject(fault)
         try:
             yield fault.prove()
-            context.within = 1.0
+            context.proof_timeout = 1.0
             with pytest.raises(NotHealed):
                 fault.prove_healed()
         finally:
-            context.within = 60.0
+            context.proof_timeout = 60.0
             fault_journal.heal(fault, entry)
         fault.prove_healed()
 

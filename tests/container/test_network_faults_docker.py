@@ -84,7 +84,7 @@ class TestNetworkFaultsOfContainers(FaultConformance):
                 agent.must("detach", seconds=120)
         assert len(self.agents(driver)) >= 1
         with made(driver, "partition@node3") as (again,):
-            assert "timed out" in str(again.wires.dial(("node1", "node3"), 0.8))
+            assert "timed out" in str(again.control.dial(("node1", "node3"), 0.8))
             assert healing.heal_all(driver) == []
             again.prove_healed()
         wait_until(lambda: self.agents(driver) == [], "the agents to see that nothing is left")

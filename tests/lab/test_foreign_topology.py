@@ -70,7 +70,7 @@ def driver(lab: Driver, home: Path, lab_home: Path, monkeypatch: pytest.MonkeyPa
     """The same, and it works."""
     monkeypatch.setenv("LAILA_LAB_HOME", str(home))
     if lab.state(REDIS) is NodeState.PAUSED:
-        lab.resume(REDIS)
+        lab.require(Pausing).resume(REDIS)
     if lab.state(REDIS) is not NodeState.RUNNING:
         lab.start(REDIS)
     lab.wait_ready(REDIS)

@@ -260,4 +260,4 @@ def test_a_single_node_has_no_network_faults(pair: dict[str, Any], tmp_path: Pat
                 raise AssertionError("not here")
         usual = fault_selection.select(lab.driver, Plan(), ["register"])
         assert [str(spec) for (spec,) in usual.turns] == ["pause", "kill"]
-        assert set(usual.idle) == {"isolate", "one-way", "latency", "reset"}
+        assert set(usual.inapplicable) == {"isolate", "one-way", "latency", "reset"}

@@ -51,7 +51,7 @@ def lab_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 def lab(started: Lab) -> Iterator[Lab]:
     started.begin_test("test")
     yield started
-    started.mend()
+    started.begin_test()
 
 
 def restart(lab: Lab, *names: str) -> None:
