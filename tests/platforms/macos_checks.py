@@ -29,7 +29,7 @@ from laila.common.system.mounts import mount_of
 from laila.errors import BadName, Denied, LabError, LailaError, StorageError
 from laila.lab import drivers
 from laila.lab.process_id import ProcessId
-from laila.locks import served
+from laila.locks import leases
 from laila.macros.defaults import DefaultPolicy
 from laila.maif import create_maif
 from laila.pools import FilesystemPool, SqlitePool
@@ -165,7 +165,7 @@ def test_no_write_gives_2_gib() -> None:
     output = FileOutput(Path("unused"))
     with Path(os.devnull).open("wb") as nothing:
         output._descriptor = nothing.fileno()
-        output.place(0, [b"head", buffers.allocate(3 << 30)])
+        output.write_at(0, [b"head", buffers.allocate(3 << 30)])
 
 
 def test_a_forked_child_has_its_own_large_buffers() -> None:
@@ -196,7 +196,7 @@ def test_the_default_limit_of_open_files_is_raised_and_no_other() -> None:
 
 def test_leases_count_the_time_in_which_the_machine_sleeps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "clock_gettime", {time.CLOCK_MONOTONIC: 7.0}.get)
-    assert served.now() == 7.0
+    assert leases.now() == 7.0
 
 
 def test_the_commands_work_with_a_node(daemon: Running) -> None:
@@ -259,7 +259,7 @@ def test_a_shared_store_keeps_a_name_from_one_that_differs_only_in_case(tmp_path
 
 def test_the_versions_seen_of_two_such_names_stay_apart(tmp_path: Path) -> None:
     """The store may be on a volume that has both."""
-    RollbackGuard(tmp_path).note("Model", HighWaterMark(5, "ab" * 4))
+    RollbackGuard(tmp_path).record("Model", HighWaterMark(5, "ab" * 4))
     later = RollbackGuard(tmp_path)
     assert (later.highest("model"), later.highest("Model").sequence, later.names()) == (None, 5, ["Model"])
 
