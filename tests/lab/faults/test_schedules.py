@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from laila import topologies
+from laila.common import concurrency
 from laila.common.line_channel import Output
 from laila.errors import BadConfig, LabError
 from laila.lab import faults, topology_file
@@ -21,7 +22,6 @@ from laila.lab.drivers.capabilities import Restarts
 from laila.lab.faults import roles, turns
 from laila.lab.faults.base import FaultContext, NodeFault, Unrecovered
 from laila.lab.faults.schedule import FaultSpec, Timing, schedule
-from laila.lab.remote import supervisor
 from laila.lab.run.plan import Plan, plan_check
 from laila.lab.topology import Topology
 from laila.selfcheck.topologies import replicated
@@ -141,7 +141,7 @@ class Spoil(Cut, kind="spoil"):
 @pytest.fixture
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     made = Cluster(tmp_path)
-    for module in (turns, supervisor):
+    for module in (turns, concurrency):
         monkeypatch.setattr(
             module, "time", SimpleNamespace(monotonic=made.clock.now, sleep=made.clock.advance)
         )
@@ -243,7 +243,7 @@ def test_a_deposed_leader_that_still_claims_the_role_is_spared_and_can_be_electe
 
 
 @pytest.mark.parametrize(
-    ("text", "foreign", "faults_then"),
+    ("text", "needs_peers", "faults_then"),
     [
         ("cut@node1+stop@node1", False, 0),
         ("cut@node1+stop@node1:for=1", True, 0),
@@ -251,9 +251,10 @@ def test_a_deposed_leader_that_still_claims_the_role_is_spared_and_can_be_electe
     ],
 )
 def test_a_node_that_may_need_a_quorum_is_awaited_when_all_is_healed(
-    cluster: Cluster, text: str, foreign: bool, faults_then: int
+    cluster: Cluster, text: str, needs_peers: bool, faults_then: int
 ) -> None:
-    cluster.topology = replace(cluster.topology, theirs=foreign)
+    nodes = tuple(replace(node, needs_peers=needs_peers) for node in cluster.topology.nodes)
+    cluster.topology = replace(cluster.topology, nodes=nodes)
     cluster.play(text)
     assert cluster.readied == [("node1", faults_then)]
 
@@ -373,7 +374,7 @@ def test_options_stand_before_or_after_the_nodes() -> None:
 
 def test_the_default_duration_fits_the_topology() -> None:
     own = replicated()
-    other = replace(own, theirs=True, dead_after=30.0)
+    other = replace(own, failover=True, dead_after=30.0)
     assert (own.durations, other.durations) == ((1, 3), (31, 33))
     assert replace(other, duration=4).durations == (4, 4)
     context: Any = SimpleNamespace(driver=SimpleNamespace(topology=replace(other, dead_after=100.0)))
@@ -405,8 +406,8 @@ def test_a_topology_has_a_schedule_roles_and_hooks() -> None:
         ("roles = 1\n", "", "roles of Topology is Mapping"),
         ("", '[roles]\na = "x"', "give the role 'a' another name"),
         ("", '[roles]\nnew-boss = "x"', "give the role 'new-boss' another name"),
-        ("", "[roles]\nboss = 1", "a text or a list of words"),
-        ("", "[hooks]\nfix = []", "a text or a list of words"),
+        ("", "[roles]\nboss = 1", "a string or a list of strings"),
+        ("", "[hooks]\nfix = []", "a string or a list of strings"),
         ("", '[hooks]\n"Fix it" = "x"', "must be lower-case"),
     ],
 )
