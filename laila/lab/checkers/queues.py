@@ -119,7 +119,7 @@ def _repeated_errors(ops: Sequence[Op]) -> Iterator[Op]:
     """Yield the operations that followed an error of their client and ended at once, as when a server is down."""
     clients: dict[str, list[Op]] = defaultdict(list)
     for op in sorted(ops, key=attrgetter("start")):
-        clients[op.client.partition("#")[0]].append(op)  # after an unknown outcome, NAME goes on as NAME#1
+        clients[op.client.partition("#")[0]].append(op)  # after an unknown outcome, NAME continues as NAME#1
     for own in clients.values():
         for before, op, after in zip(own, own[1:], own[2:], strict=False):
             if not before.ok and after.start - op.start < IMMEDIATE:

@@ -5,8 +5,8 @@ may be removed at any time. An addition with unknown outcome may take effect at 
 element that was listed once must stay, until a client begins to remove it. Once it is gone, it must not come back.
 So each element by itself is linearizable.
 
-A missing element is a *lost write* if the last list through every node lacks it; else the list is a *stale read*. Each
-wrong element counts once, however many lists show it.
+A missing element is a *lost write* if the last list through every node lacks it; otherwise the list is a *stale read*.
+Each wrong element counts once, however many lists show it.
 """
 
 from __future__ import annotations

@@ -201,23 +201,25 @@ class _Search:
     def _open_branches(self, point: _Point) -> list[tuple[int, Any]]:
         """Return the open calls that make another call possible."""
         step, state, opened = self.step, point.state, self.opened
-        able: list[tuple[int, Any]] = []
-        stuck: list[tuple[Any, ...]] = []
+        possible: list[tuple[int, Any]] = []
+        impossible: list[tuple[Any, ...]] = []
         for number in range(point.first, len(opened)):
             if opened[number].start > point.until:
                 break
             if not point.used >> (number - point.first) & 1:
                 after = step(state, opened[number].what)
                 if after is IMPOSSIBLE:
-                    stuck.append(opened[number].what)
+                    impossible.append(opened[number].what)
                 elif after != state and not self._has_unused_twin(point, number):
-                    able.append((-1 - number, after))
+                    possible.append((-1 - number, after))
         number = point.base
         while number < len(self.starts) and self.starts[number] <= point.until:
             if not point.mask >> (number - point.base) & 1 and step(state, self.whats[number]) is IMPOSSIBLE:
-                stuck.append(self.whats[number])
+                impossible.append(self.whats[number])
             number += 1
-        helpful = [one for one in able if any(step(one[1], what) is not IMPOSSIBLE for what in stuck)]
+        helpful = [
+            one for one in possible if any(step(one[1], what) is not IMPOSSIBLE for what in impossible)
+        ]
         helpful.reverse()
         return helpful
 
@@ -251,8 +253,10 @@ class _Search:
         return None
 
     def _give_up(self, why: str, points: int) -> SearchResult:
-        far = f"{self.ordered} of {len(self.closed)} operations, until {self.farthest:.4f} s"
-        return SearchResult(Verdict.UNKNOWN, points, reason=f"the search gave up {why}: it had ordered {far}")
+        progress = f"{self.ordered} of {len(self.closed)} operations, until {self.farthest:.4f} s"
+        return SearchResult(
+            Verdict.UNKNOWN, points, reason=f"the search gave up {why}: it had ordered {progress}"
+        )
 
 
 def _already_visited(known: list[int], used: int) -> bool:

@@ -2,9 +2,9 @@
  *
  * The file named by LAILA_LAB_CLOCK says by how much: nanoseconds to add, parts per million by which the clock runs fast,
  * and since when it does (the kernel's own wall clock, in nanoseconds); three 64-bit numbers of this machine's byte order.
- * It is read again when 10 ms have passed. Without it, the last shift goes on; without any, there is none.
+ * It is read again when 10 ms have passed. If it is missing, the last shift, if any, stays in effect.
  *
- * Linked with nothing: system calls are made here, and `environ` is the program's. So it loads beside any C library.
+ * Linked with nothing: system calls are made here, and `environ` is the program's. So it works with any C library.
  */
 typedef long long i64;
 struct span { i64 seconds, rest; };

@@ -195,7 +195,7 @@ class Damage(NodeFault):
         return {"fault": self.id}
 
     def _inject_into(self, name: str) -> None:
-        """Choose files and damage them. If they come and go too quickly, pause the node while it has some."""
+        """Choose files and damage them. If they are too short-lived, pause the node while it has some."""
         if self.driver.state(name) is NodeState.EXITED:
             self._not_started.add(name)
         if self._damage_some(name, self._baseline[name]):
@@ -283,7 +283,7 @@ class Damage(NodeFault):
         return ()
 
     def prove_again(self, masked: Mapping[str, str]) -> str:
-        """Report each file. A repair by the system is no error: it shows that the damage was noticed."""
+        """Report each file. A repair by the system is not an error: it shows that the damage was noticed."""
 
         def proof(name: str) -> str:
             if name in masked:

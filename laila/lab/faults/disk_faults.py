@@ -172,7 +172,7 @@ class DiskFull(NodeFault, kind="disk-full"):
                 )
 
     def _require_lab_disk(self) -> None:
-        """Raises BadConfig for a file system that the lab did not make, unless `really=1` is set."""
+        """Raise BadConfig for a file system that the lab did not create, unless `really=1` is set."""
         if self._size or self.really:
             return
         if self.volume:
@@ -209,7 +209,7 @@ def _disk_mib(driver: Driver) -> int:
 
 
 def _volume_mib(driver: Driver, node: str, name: str) -> int:
-    """MiB of a writable volume with a size limit of the lab; else 0."""
+    """MiB of a writable volume whose size the lab limits, otherwise 0."""
     volume = driver.files.volume(node, name)
     return 0 if volume.read_only_of or driver.files.volume_caveat(name) else volume.size_mib
 
@@ -255,7 +255,7 @@ class _MountFault(NodeFault):
         return {"fault": self.id, "places": {name: self._uncovered(name) for name in self.nodes}}
 
     def _uncovered(self, name: str) -> dict[str, Any]:
-        """The directory, and the number of mounts that lie there now."""
+        """The directory, and the current number of mounts on it."""
         path = self._directory.path(name)
         if self.driver.require(Mounts).shared:
             return {"path": path, "depth": volume_mounts.depth(Path(path))}

@@ -139,13 +139,13 @@ def shaped(context: FaultContext, spec: FaultSpec, shape: str) -> LinkSelection:
     )
 
 
-def shown(routes: Sequence[Route], most: int = 4) -> str:
+def shown(routes: Sequence[Route], limit: int = 4) -> str:
     """Format routes for a message: `node1-node2` for both directions, `node1→node2` for one."""
     links = once(routes)
     have = set(routes)
-    texts = [
+    labels = [
         f"{a}-{b}" if {(a, b), (b, a)} <= have else f"{a}→{b}" if (a, b) in have else f"{b}→{a}"
         for a, b in links
     ]
-    rest = len(texts) - most
-    return ", ".join(texts[:most]) + (f" and {rest} more" if rest > 0 else "")
+    rest = len(labels) - limit
+    return ", ".join(labels[:limit]) + (f" and {rest} more" if rest > 0 else "")

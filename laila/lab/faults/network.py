@@ -120,7 +120,7 @@ class PacketControl:
 
     def _expected_addresses(self, ends: Iterable[str]) -> dict[str, Addresses]:
         """The addresses of all nodes. One that is down gets those that nodes have had and none has now, because an
-        engine gives them out again. So the rules usually match its very first packet after a restart.
+        engine reuses them. So the rules usually match its very first packet after a restart.
         """
         names, driver = self._context.names, self._context.driver
         running = {name: Addresses.of(driver, name) for name in {*ends, *self._alive(names)}}
@@ -141,7 +141,7 @@ class PacketControl:
             raise LabError(f"its rules are gone from the network of {', '.join(lost)}")
 
     def clear(self) -> None:
-        """Undo everything of the fault. Not an error when there is nothing to undo."""
+        """Undo the whole fault. Does nothing if there is nothing to undo."""
         self._call_all("clear")
 
     def hits(self) -> int:
@@ -157,9 +157,10 @@ class PacketControl:
     # -- measuring
 
     def dial(self, route: Route, timeout: float, trips: int = 1, nbytes: int = 0) -> Dial:
-        """Open a connection, and measure the mean of `trips` round trips, each with `nbytes` more bytes on the way
-        there. The far end need not run: then what is sent meets a fault, and nothing else. Each address of the far end
-        is tried until one answers.
+        """Open a connection and measure the mean of `trips` round trips, each sending `nbytes` extra bytes.
+
+        The far end need not be running, in which case the packets only meet the fault. Each of its addresses is tried
+        until one answers.
         """
         result = Dial("it has no address")
         for host in self._addresses(route):
@@ -173,7 +174,7 @@ class PacketControl:
         return result
 
     def arrived(self, route: Route, count: int) -> float:
-        """Send `count` messages one way, without answers. Returns the share that arrived, 0 to 1."""
+        """Send `count` messages in one direction. Returns the fraction that arrived, 0 to 1."""
         tag = secrets.token_hex(4)
         self._probe_sink(route, "burst", count / 1000, tag=tag, count=count)
         far, seen, changed = self._context.agent(route[1]), -1, time.monotonic()
@@ -220,7 +221,7 @@ class PacketControl:
         try:
             self._counters[node] |= Counter(self._call_agent(node, "counters")["counted"])
         except LabError:
-            if self._alive([node]):  # else it has just exited, and its last counters stay
+            if self._alive([node]):  # otherwise it has just exited, and its last counters stay
                 raise
 
     def _alive(self, names: Iterable[str]) -> set[str]:

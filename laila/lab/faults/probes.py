@@ -198,15 +198,15 @@ class PeerProbe:
         return None
 
     def silence(self) -> str:
-        """How the port does not answer now; empty when it answers."""
+        """Describe how the port fails to answer; empty if it answers."""
         answer = self._connect(_SILENCE_TIMEOUT)
         if answer is None:
             return "no node is left to probe it"
         return answer[1] and f"now it {answer[1]}"
 
     def __str__(self) -> str:
-        beside = f", probed from {self.source}" if self.source else ""
-        return f"{format_address(self.host, self.port)}{beside}"
+        origin = f", probed from {self.source}" if self.source else ""
+        return f"{format_address(self.host, self.port)}{origin}"
 
     def _connect(self, timeout: float) -> tuple[float, str] | None:
         """Call `connect_probe` here or another node. None when that is not possible."""

@@ -96,7 +96,7 @@ class NodeProcesses:
         return f"{text}, {port} answers in {port.before * 1000:.0f} ms"
 
     def prove_replaced(self, name: str) -> str:
-        """Check that another process runs now, and answers."""
+        """Check that a new process runs now, and answers."""
         text, was = self.prove_running(name), self.previous.get(name, "")
         if was and incarnation(self._driver, name) == was:
             raise NotHealed(f"{self._fault.spec}: {name} still runs as {was}, as before")
@@ -223,7 +223,7 @@ class Restart(NodeFault, kind="restart"):
         self._codes[name] = self.driver.stop(name, self.grace)
 
     def _prove_node(self, name: str) -> str:
-        """Check that the node ended by itself, and that another process runs in its place."""
+        """Check that the node exited by itself, and that another process runs in its place."""
         if name not in self._codes:
             raise FaultHadNoEffect(f"{self.spec}: {name} was not restarted")
         if (code := self._codes[name]) in KILLED:
@@ -245,7 +245,7 @@ class Restart(NodeFault, kind="restart"):
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        """See Fault.undo. A node that was asked to end may still be about to do so: the restart is completed."""
+        """See Fault.undo. A node may still be shutting down, so the restart is completed."""
         for name, was in facts.get("previous", {}).items():
             if was and driver.state(name) is NodeState.RUNNING and incarnation(driver, name) == was:
                 with suppress(LabError):  # it ended meanwhile

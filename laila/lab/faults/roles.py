@@ -62,7 +62,7 @@ class Roles:
         return self._holders[role]
 
     def need(self, role: str, spec: FaultSpec, count: int = 1, but: Collection[str] = ()) -> list[str]:
-        """The same, as soon as `count` nodes have the role, besides those in `but`. Raises Unrecovered."""
+        """Wait until `count` nodes other than those in `but` have the role, and return them. Raises Unrecovered."""
 
         def enough() -> list[str]:
             found = [node for node in self.holders(role) if node not in but]

@@ -239,14 +239,14 @@ class _Turn:
         return {node for record in self.lasting if record.kind != HOOK for node in record.nodes}
 
     def _rank(self, wait: _Wait, taken: Sequence[FaultSpec], node: str) -> tuple[bool, bool, float]:
-        """The order of the nodes that have a role: a deposed leader may still claim it beside its successor."""
+        """The order of the nodes that have a role: a deposed leader may still claim it alongside its successor."""
         busy = node in self._affected or any(node in group for spec in taken for group in spec.groups)
         return node in wait.known, busy, self.context.last_injected.get(node, -math.inf)
 
     def _inject(self, due: Sequence[_Wait]) -> float:
         """Inject faults together, and prove them. Returns the time from which all of them had an effect.
 
-        While a fault is active, a fault whose role is vacant waits for it, and the rest of the turn goes on.
+        While a fault is active, a fault whose role is vacant waits for it, and the rest of the turn continues.
         """
         waits: list[_Wait] = []
         specs: list[FaultSpec] = []

@@ -55,7 +55,7 @@ class ErrorCounts:
         group.ops.add(op.op)
         group.nodes.add(op.node)
 
-    def commonest(self) -> list[dict[str, Any]]:
+    def most_common(self) -> list[dict[str, Any]]:
         """The most common errors as JSON: the `text` of the first one, `count`, `ops` and `nodes`.
 
         The most common error in the client's code comes first: thousands of refusals during a fault must not hide it.

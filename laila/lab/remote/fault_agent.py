@@ -390,12 +390,12 @@ def flow_of(head: bytes) -> tuple[bytes, int]:
 # -- mounts: another process, because a program with threads cannot enter a mount namespace
 
 
-def in_mounts(pid: int, act: str, place: str, depth: int = 0) -> dict[str, Any]:
+def in_mounts(pid: int, action: str, place: str, depth: int = 0) -> dict[str, Any]:
     """Call `mount` for the mounts of a process."""
-    return {"depth": int(run(child("mount", pid, act, place, depth), name=f"{act} {place}"))}
+    return {"depth": int(run(child("mount", pid, action, place, depth), name=f"{action} {place}"))}
 
 
-def mount(pid: int, act: str, place: str, depth: int) -> None:
+def mount(pid: int, action: str, place: str, depth: int) -> None:
     """Cover a directory with an empty one, remount it read-only over itself, or uncover it until `depth` mounts are
     left. Prints the number of mounts there.
     """
@@ -413,9 +413,9 @@ def mount(pid: int, act: str, place: str, depth: int) -> None:
         # One at a time on this host: an agent that ends and one that clears after it would each remove a mount.
         fcntl.flock(lock_file, fcntl.LOCK_EX)
         enter(pid, "mnt", CLONE_NEWNS)  # after this, /proc is another one
-        if act == "cover":  # as if the disk were gone
+        if action == "cover":  # as if the disk were gone
             put(b"laila-lab-gone", b"tmpfs", 1 | 2 | 4 | 8, b"size=4k,mode=0555")
-        elif act == "remount":
+        elif action == "remount":
             flags, options = 0x1000 | 0x20 | 1, "".join(mounts_at(known, place)[-1:])  # BIND REMOUNT RDONLY
             for option, flag in (("nosuid", 2), ("nodev", 4), ("noexec", 8)):
                 flags |= flag if option in options else 0
@@ -430,7 +430,7 @@ def mount(pid: int, act: str, place: str, depth: int) -> None:
                     system("umount2", path, 2)
                     if attempts_left == 1:
                         raise
-        while act == "uncover" and len(mounts_at(known, place)) > depth:
+        while action == "uncover" and len(mounts_at(known, place)) > depth:
             system("umount2", path, 2 | 8)  # DETACH NOFOLLOW
         print(len(mounts_at(known, place)))
 
@@ -583,7 +583,7 @@ class Probes:
         began = time.monotonic()
         with socket.socket(family, socket.SOCK_DGRAM) as sending:
             for number in range(1, count + 1):
-                with contextlib.suppress(OSError):  # its sender is told when a filter here drops it
+                with contextlib.suppress(OSError):  # sendto fails when a local filter drops the packet
                     sending.sendto(tag.encode() + b"x" * 56, (host, port))
                 if (ahead := began + number / BURST_RATE - time.monotonic()) > 0.002:
                     time.sleep(ahead)
@@ -758,10 +758,10 @@ class Agent(Probes):
         """Mount `path` over itself, read-only. Files that are open for writing stay writable."""
         return self._mount(fault, "remount", path)
 
-    def _mount(self, fault: str, act: str, path: str) -> dict[str, Any]:
+    def _mount(self, fault: str, action: str, path: str) -> dict[str, Any]:
         with self._changing(fault):
             self._mounts.append((fault, path, self.mounts(path)["depth"]))
-            return in_mounts(self._inside(), act, path)
+            return in_mounts(self._inside(), action, path)
 
     def uncover(self, path: str, depth: int) -> dict[str, Any]:
         """Unmount what lies over `path` until `depth` mounts are left, including another agent's."""
@@ -919,8 +919,8 @@ def main() -> int:
     parser.add_argument("--clear", action="store_true", help="undo the recorded faults and exit")
     args = parser.parse_args()
     if args.child:
-        act, *rest = json.loads(args.child)
-        (hold if act == "hold" else mount)(*rest)
+        action, *rest = json.loads(args.child)
+        (hold if action == "hold" else mount)(*rest)
         return 0
     if args.probe:
         print(json.dumps(probe_features()))

@@ -8,8 +8,9 @@ environment. `end` ends fault agents, for callers that need root for that.
 In a pod `keep` is the first process. So a killed node stays dead until the lab starts it again, on the same files, in
 the same pod. When the pod gets a signal to end, `keep` ends the node, and the node's exit code becomes the pod's.
 
-Everything that a run starts has marks in its environment: the run's id, the node's name, and a token for a program
-beside a node. So it is found again, including its forks. A process is identified by its pid, start time and boot.
+Everything that a run starts has marks in its environment: the run's id, the node's name, and a token for each extra
+program on a node. That is how it is found again, including its forks. A process is identified by its pid, start time
+and boot.
 """
 
 from __future__ import annotations
@@ -293,8 +294,8 @@ class Supervisor:
         known = any((self.node(name) / file).exists() for file in ("process", "exit"))
         return "exited" if known else "absent"
 
-    def beside(self, name: str) -> list[int]:
-        """The pids of the node and of every program beside it."""
+    def processes_of(self, name: str) -> list[int]:
+        """The pids of the node and of every program on it."""
         return marked((RUN, self.run), (NODE, name))
 
     def op_hello(self) -> dict[str, Any]:
@@ -347,10 +348,10 @@ class Supervisor:
         signal_all([] if pid is None else [pid], signal.SIGTERM)
 
     def op_kill(self, node: str) -> dict[str, Any]:
-        """Kill the node first, then every program beside it."""
+        """Kill the node first, then every program on it."""
         pid = self.pid(node)
         signal_all([] if pid is None else [pid], signal.SIGKILL)
-        return {"left": end(lambda: self.beside(node))}
+        return {"left": end(lambda: self.processes_of(node))}
 
     def op_exit_code(self, node: str) -> dict[str, Any]:
         written = self.node(node) / "exit"
@@ -359,7 +360,7 @@ class Supervisor:
 
     def op_pause(self, node: str) -> dict[str, Any]:
         def still() -> bool:
-            moving = [pid for pid in self.beside(node) if (stat_of(pid) or "T")[0] not in "Tt"]
+            moving = [pid for pid in self.processes_of(node) if (stat_of(pid) or "T")[0] not in "Tt"]
             signal_all(moving, signal.SIGSTOP)
             return not moving
 
@@ -367,11 +368,11 @@ class Supervisor:
         return {"still": until(still, SIGNAL_TIMEOUT)}
 
     def op_resume(self, node: str) -> None:
-        signal_all(self.beside(node), signal.SIGCONT)
+        signal_all(self.processes_of(node), signal.SIGCONT)
         (self.node(node) / "paused").unlink(missing_ok=True)
 
     def op_end(self, token: str, sudo: bool = False) -> dict[str, Any]:
-        """End a program beside a node, or an agent, with all that it started."""
+        """End a program on a node, or an agent, together with everything it started."""
         end_agents(self.run, token)
         self.end_agents_as_root(sudo, token)
         return {"left": end(lambda: marked((RUN, self.run), (TOKEN, token)))}
@@ -383,7 +384,7 @@ class Supervisor:
                 run_program(["sudo", "-n", sys.executable, "-BIS", str(program), "end", token], 60)
 
     def op_run(self, node: str, argv: list[str], seconds: float) -> dict[str, Any]:
-        """Run a program to its end. It does not count as one beside the node, so the node may be paused or down."""
+        """Run a program to completion. It is not marked as the node's, so the node may be paused or down."""
         try:
             done = subprocess.run(
                 argv, stdin=subprocess.DEVNULL, capture_output=True, timeout=seconds, check=False
@@ -403,7 +404,9 @@ class Supervisor:
             file.write(base64.b64decode(data))
 
     def op_put(self, path: str, data: str, node: str = "") -> None:
-        """Replace a file of the run, or one beside a node's state. A program that has the old file open keeps it."""
+        """Replace a file of the run, or one next to a node's state directory. A program that has the old file open
+        keeps it.
+        """
         write_whole((self.node(node) if node else self.root) / path, base64.b64decode(data))
 
     def op_read(self, node: str, path: str, offset: int, limit: int) -> dict[str, Any]:
@@ -632,8 +635,8 @@ def find_program(name: str, environment: dict[str, str]) -> str:
     return found
 
 
-def beside(nodes: Supervisor, node: str, argv: list[str]) -> None:
-    """Become this program beside a node. Before that, print one line: `+`, or `!` with the reason why it cannot
+def exec_on_node(nodes: Supervisor, node: str, argv: list[str]) -> None:
+    """Execute a program in a node's environment. First print one line: `+`, or `!` with the reason why it cannot
     start.
     """
     if (state := nodes.state(node)) not in ("running", "paused"):
@@ -672,7 +675,7 @@ def keep(nodes: Supervisor, node: str, argv: list[str]) -> int:
             pid = launch(directory, argv)
         elif number in (signal.SIGTERM, signal.SIGINT):
             ending = True
-            signal_all(nodes.beside(node), signal.SIGCONT)
+            signal_all(nodes.processes_of(node), signal.SIGCONT)
             signal_all([pid] if pid else [], signal.SIGTERM)
         if not pid and (ending or not POD):
             return code if code >= 0 else 128 - code
@@ -720,10 +723,10 @@ def reap() -> dict[int, int]:
 def main(mode: str, *args: str) -> int:
     if mode == "serve" and not POD:
         try:
-            folder = Path("~", Path(args[0]).expanduser()).expanduser()
+            directory = Path("~", Path(args[0]).expanduser()).expanduser()
         except RuntimeError:
             sys.exit("the user has no home directory; set `home` of this host to an absolute path")
-        serve(Host(folder / FOLDER / os.environ[RUN]))
+        serve(Host(directory / FOLDER / os.environ[RUN]))
         return 0
     nodes = Supervisor(Path(os.environ[PLACE]) if POD else Path(__file__).resolve().parent)
     if mode == "serve":
@@ -733,7 +736,7 @@ def main(mode: str, *args: str) -> int:
             return 0
         return keep(nodes, args[0], list(args[1:]))
     elif mode == "beside":
-        beside(nodes, args[0], list(args[1:]))
+        exec_on_node(nodes, args[0], list(args[1:]))
     else:
         end_agents(nodes.run, args[0])
         if not args[0]:

@@ -41,18 +41,18 @@ class Rechecked:
     """The causes of illegal judgements, as `laila.lab.report.causes.find` gives them."""
 
 
-def recheck(folder: str | Path, *, write: bool = False) -> Rechecked:
+def recheck(directory: str | Path, *, write: bool = False) -> Rechecked:
     """Judge a saved run again.
 
     Args:
-        folder: The run directory.
+        directory: The run directory.
         write: Whether to update the report and junit.xml with the new judgements. result.json never changes.
 
     Raises:
         BadConfig: The directory does not hold a run.
     """
-    with run_folder.trusting(folder):
-        run = run_folder.read(folder, history=write)
+    with run_folder.errors_as_bad_config(directory):
+        run = run_folder.read(directory, history=write)
         judged = saved_history.judge_history(run_folder.lines(run.path))
         found = tuple(one for one in judged if one.operations or one.name or one.check != saved_history.CHECK)
         if run.interrupted:

@@ -53,19 +53,19 @@ def render(run: SavedRun) -> str:
     return page.encode("utf-8", "backslashreplace").decode("utf-8")
 
 
-def from_folder(folder: str | Path) -> str:
+def from_folder(directory: str | Path) -> str:
     """Regenerate the page from a run directory. Raises BadConfig if the directory does not hold a run."""
-    with run_folder.trusting(folder):
-        return render(run_folder.read(folder))
+    with run_folder.errors_as_bad_config(directory):
+        return render(run_folder.read(directory))
 
 
 def _page() -> str:
     """The page's template. `<!-- name -->` is replaced by the file with that name in `page/`."""
-    folder = resources.files("laila.lab.report") / "page"
-    page = folder.joinpath("report.html").read_text(encoding="utf-8")
+    directory = resources.files("laila.lab.report") / "page"
+    page = directory.joinpath("report.html").read_text(encoding="utf-8")
     return re.sub(
         r"<!-- ([a-z-]+\.(?:js|css)) -->",
-        lambda mark: folder.joinpath(mark[1]).read_text(encoding="utf-8").strip(),
+        lambda mark: directory.joinpath(mark[1]).read_text(encoding="utf-8").strip(),
         page,
     )
 

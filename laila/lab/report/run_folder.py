@@ -1,8 +1,8 @@
-"""The folder of a run: report, history, result, environment, and a log for each node.
+"""The run directory: the report, the history, the result, the environment, and a log for each node.
 
-It is filled during the run, and can be read again, also when the run was interrupted: a killed controller may leave no
-`result.json` and no `environment.json`, and half a line at the end of `history.jsonl`. Everything readable is used; the
-verdict is then unknown.
+It is filled during the run and can be read back even if the run was interrupted. A killed controller may leave no
+`result.json`, no `environment.json`, and half a line at the end of `history.jsonl`. Whatever is readable is used, and
+the verdict is unknown.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ _OPERATION = '{"what":"invoke"'
 
 
 def make(out: str | Path, run_id: str) -> Path:
-    """Make the folder `<out>/<run-id>/`, at the start of a run."""
+    """Create the directory `<out>/<run-id>/` at the start of a run."""
     path = Path(out) / run_id
     try:
         (path / "logs").mkdir(parents=True)
     except OSError as error:
         raise BadConfig(
-            f"cannot write the run's folder {path}: {error.strerror}; choose another with --out"
+            f"cannot create the run directory {path}: {error.strerror}; choose another with --out"
         ) from error
     return path
 
@@ -46,15 +46,15 @@ def write_json(path: Path, data: dict[str, Any]) -> None:
     path.write_text(json.dumps(data, indent=1, default=str) + "\n", encoding="utf-8")
 
 
-def save_logs(folder: Path, driver: Driver) -> None:
-    """Save every node's log, also of nodes that failed to start. A missing log is replaced by the reason."""
+def save_logs(directory: Path, driver: Driver) -> None:
+    """Save every node's log, including nodes that failed to start. A missing log is replaced by the reason."""
     topology = driver.topology
     for node in topology.all_nodes:
         try:
             text = driver.logs(node.name, timestamps=True)
         except Exception as error:
             text = f"no log: {error}\n".encode()
-        (folder / "logs" / f"{node.name}.log").write_bytes(text)
+        (directory / "logs" / f"{node.name}.log").write_bytes(text)
 
 
 def environment(driver: Driver, seed: int, command: str) -> dict[str, Any]:
@@ -87,55 +87,55 @@ def _version(name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class SavedRun:
-    """The contents of one run's folder."""
+    """The contents of a run directory."""
 
     path: Path
     result: RunResult
     history: HistorySummary
     environment: Mapping[str, Any]
     interrupted: bool = False
-    """Whether the folder has no result, because the run was killed."""
+    """Whether the directory has no result, because the run was killed."""
 
 
-def read(folder: str | Path, *, history: bool = True) -> SavedRun:
-    """Read a run's folder. `history=False` skips the operations if there is a result.
+def read(directory: str | Path, *, history: bool = True) -> SavedRun:
+    """Read a run directory. `history=False` skips the operations if there is a result.
 
-    Raises BadConfig when it is not the folder of a run, or when its result cannot be read.
+    Raises BadConfig if the directory does not hold a run, or if its result cannot be read.
     """
-    path = Path(folder)
+    path = Path(directory)
     if not (path / HISTORY).is_file():
-        raise BadConfig(f"{path} is no folder of a run: it has no {HISTORY}")
+        raise BadConfig(f"{path} is not a run directory: it has no {HISTORY}")
     environment = _json(path / ENVIRONMENT) or {}
     found = _json(path / RESULT)
-    told = HistorySummary()
+    summary = HistorySummary()
     wanted = (line for line in lines(path) if history or found is None or not line.startswith(_OPERATION))
     for _, record, _ in saved_history.parsed(wanted):
         with contextlib.suppress(KeyError, TypeError, ValueError):  # a damaged line
-            told.add_record(record)
+            summary.add_record(record)
     if found is None:
-        result = _interrupted(path, told, environment)
+        result = _interrupted(path, summary, environment)
     else:
         result = build(RunResult, found, str(path / RESULT), others=True)
-    return SavedRun(path, replace(result, directory=path), told, environment, found is None)
+    return SavedRun(path, replace(result, directory=path), summary, environment, found is None)
 
 
 @contextlib.contextmanager
-def trusting(folder: str | Path) -> Iterator[None]:
-    """Turn errors inside the block into BadConfig: a file cannot be read or written, or no run wrote it."""
+def errors_as_bad_config(directory: str | Path) -> Iterator[None]:
+    """Convert errors in the block to BadConfig: a file is inaccessible, or was not written by a run."""
     try:
         yield
     except BadConfig:
         raise
     except OSError as error:
-        raise BadConfig(f"{error.filename or folder}: {error.strerror}") from error
+        raise BadConfig(f"{error.filename or directory}: {error.strerror}") from error
     except (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
-        said = f"{type(error).__name__}: {error}"
-        raise BadConfig(f"the files in {folder} are not those of a run: {said}") from error
+        detail = f"{type(error).__name__}: {error}"
+        raise BadConfig(f"the files in {directory} were not written by a run: {detail}") from error
 
 
-def lines(folder: Path) -> Iterator[str]:
+def lines(directory: Path) -> Iterator[str]:
     """The history's lines as text."""
-    with (folder / HISTORY).open(encoding="utf-8", errors="replace") as file:
+    with (directory / HISTORY).open(encoding="utf-8", errors="replace") as file:
         yield from file
 
 
@@ -148,17 +148,17 @@ def _json(path: Path) -> dict[str, Any] | None:
     except (OSError, ValueError, RecursionError) as error:
         raise BadConfig(f"{path} cannot be read: {error}") from error
     if not isinstance(found, dict):
-        raise BadConfig(f"{path} is no JSON object")
+        raise BadConfig(f"{path} is not a JSON object")
     return found
 
 
-def _interrupted(path: Path, told: HistorySummary, environment: Mapping[str, Any]) -> RunResult:
+def _interrupted(path: Path, summary: HistorySummary, environment: Mapping[str, Any]) -> RunResult:
     """A result for an interrupted run, made from its history and environment."""
     topology = environment.get("topology") or {}
     nodes = [str(node["name"]) for node in topology.get("nodes", ())]
-    begun = [event["text"] for event in told.events if event["what"] == "step"]
-    ended = max((float(event["t"]) for event in told.events), default=0.0)
-    kept = [*told.succeeded.kept, *told.unsuccessful.kept]
+    begun = [event["text"] for event in summary.events if event["what"] == "step"]
+    ended = max((float(event["t"]) for event in summary.events), default=0.0)
+    kept = [*summary.succeeded.kept, *summary.unsuccessful.kept]
     ended = max([ended, *(op.start for _, op in kept)])
     where = f"during {begun[-1]!r}" if begun else "before its first step"
     detail = f"the run was killed {where}, {ended:.1f} s after it began; it left no result"
@@ -168,12 +168,12 @@ def _interrupted(path: Path, told: HistorySummary, environment: Mapping[str, Any
         topology=str(topology.get("name", "")) or "unknown",
         driver=str(driver.get("name", "unknown")),
         driver_reason="",
-        nodes=tuple(nodes) or tuple(sorted({event["node"] for event in told.events if event.get("node")})),
+        nodes=tuple(nodes) or tuple(sorted({event["node"] for event in summary.events if event.get("node")})),
         seed=int(environment.get("seed", 0)),
         command=str(environment.get("command", "")),
         started=(path / HISTORY).stat().st_mtime - ended,
         seconds=ended,
         steps=(StepResult("interrupted", "reach the end", "error", detail, 0.0, ended),),
-        operations=dict(told.counts),
-        client_errors=tuple(told.errors.commonest()),
+        operations=dict(summary.counts),
+        client_errors=tuple(summary.errors.most_common()),
     )

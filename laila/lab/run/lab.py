@@ -341,7 +341,7 @@ class Lab:
             exits=trial.exits,
             operations=dict(history.counts),
             trial_operations=trial.operations,
-            client_errors=tuple(history.errors.commonest()),
+            client_errors=tuple(history.errors.most_common()),
             summary=context.session.summary(),
             left_behind=tuple(self._left_behind),
             directory=directory,

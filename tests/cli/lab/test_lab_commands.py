@@ -595,7 +595,7 @@ def test_recheck_ends_with_2_where_nothing_can_be_known(folder: Path, tmp_path: 
     assert told(found)["verdict"] == "unknown"
     nothing = lab("recheck", str(tmp_path))
     assert nothing.returncode == 2
-    assert "is no folder of a run: it has no history.jsonl" in nothing.stderr
+    assert "is not a run directory: it has no history.jsonl" in nothing.stderr
 
 
 def test_report_draws_the_page_again(folder: Path, tmp_path: Path) -> None:
@@ -615,7 +615,7 @@ def test_report_draws_the_page_again(folder: Path, tmp_path: Path) -> None:
 
 def test_a_report_that_cannot_be_drawn(folder: Path, tmp_path: Path) -> None:
     for words, message in (
-        ([str(tmp_path)], "is no folder of a run: it has no history.jsonl"),
+        ([str(tmp_path)], "is not a run directory: it has no history.jsonl"),
         ([str(folder), "--out", "/proc/nowhere/page.html"], "choose another with --out"),
     ):
         done = lab("report", *words)

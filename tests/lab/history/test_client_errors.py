@@ -46,7 +46,7 @@ def lines(*ops: Op) -> list[str]:
     counts = ErrorCounts()
     for op in ops:
         counts.add(op)
-    return [client_errors.line(one) for one in counts.commonest()]
+    return [client_errors.line(one) for one in counts.most_common()]
 
 
 def test_errors_that_differ_in_numbers_are_one_and_the_commonest_comes_first() -> None:

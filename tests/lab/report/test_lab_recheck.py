@@ -221,7 +221,7 @@ def test_a_run_without_anything_to_judge_says_so(tmp_path: Path) -> None:
 
 
 def test_a_directory_without_a_run_is_an_error(tmp_path: Path) -> None:
-    with pytest.raises(BadConfig, match=r"is no folder of a run: it has no history\.jsonl"):
+    with pytest.raises(BadConfig, match=r"is not a run directory: it has no history\.jsonl"):
         recheck(tmp_path)
 
 
@@ -238,7 +238,7 @@ def test_files_that_no_run_has_written_are_refused(good: Made, file: str, text: 
     (good.path / "result.json").unlink()
     (good.path / file).write_text(text)
     for ask in (recheck, from_folder):
-        with pytest.raises(BadConfig, match=r"not those of a run|cannot be read|no result of a run"):
+        with pytest.raises(BadConfig, match=r"not written by a run|cannot be read|no result of a run"):
             ask(good.path)
 
 

@@ -333,7 +333,7 @@ def test_an_interrupted_run_still_gives_a_page_that_is_unknown(tmp_path: Path) -
 
 
 def test_a_directory_without_a_run_is_an_error(tmp_path: Path) -> None:
-    with pytest.raises(BadConfig, match=r"is no folder of a run: it has no history\.jsonl"):
+    with pytest.raises(BadConfig, match=r"is not a run directory: it has no history\.jsonl"):
         report.from_folder(tmp_path)
     (tmp_path / "history.jsonl").write_text("")
     for text in ("[]", "{", '{"steps": 3}', '{"steps": [{"key": "a"}]}'):

@@ -292,10 +292,10 @@ def test_the_first_bad_operation_is_explained_and_found_in_the_picture(window: W
     why = next(one.why for one in bad.judgements if one.why is not None)
     assert window.text("h1") == "FAILED"
     rows = window.run(
-        "return [...document.querySelectorAll('#causes .operations .said')].map(one => one.textContent)"
+        "return [...document.querySelectorAll('#causes .operations .description')].map(one => one.textContent)"
     )
     assert len(rows) == len(why.operations)
-    offender = window.text("#causes .operations .bad .said")
+    offender = window.text("#causes .operations .bad .description")
     assert offender.startswith(f"{why.offender.client} reads {why.offender.result[:20]}")
     assert window.text("#causes .card p") == f"{why.text}."
     assert window.text("#causes h3").startswith(f"Stale read ({why.kind})")
@@ -403,7 +403,7 @@ def test_what_is_wrong_among_a_hundred_thousand_operations_stands_first_and_is_f
     assert window.text("#count") == f"{len(big_and_bad.ops):,} operations"
     paints = window.run("return performance.getEntriesByType('paint').map(one => one.startTime)")
     assert paints[0] < 60_000, "milliseconds until there is something to see"
-    rows = window.run("return document.querySelectorAll('#causes .operations .said').length")
+    rows = window.run("return document.querySelectorAll('#causes .operations .description').length")
     assert rows == len(why.operations)
     assert why.offender.client in window.text("#causes .operations .bad")
     places = "return ['#causes', '#plot'].map(one => document.querySelector(one).getBoundingClientRect().top)"

@@ -45,7 +45,7 @@
         el(
           "li",
           {class: row.offender ? "bad" : ""},
-          el("span", {class: "said"}, row.text, row.offender ? "\u00a0✘" : ""),
+          el("span", {class: "description"}, row.text, row.offender ? "\u00a0✘" : ""),
           el("div", {class: "track"}, guide, bar),
           el(
             "span",

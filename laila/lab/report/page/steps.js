@@ -8,7 +8,7 @@ for (const step of result.steps)
       {},
       el("td", {class: "mark s-" + step.state, title: step.state}, MARK[step.state]),
       el("td", {class: "title"}, step.title),
-      el("td", {class: "said"}, step.detail),
+      el("td", {class: "description"}, step.detail),
       el("td", {class: "time"}, step.state === "skipped" ? "" : formatSeconds(step.seconds)),
     ),
   );

@@ -29,7 +29,7 @@
       el("h2", {}, "Volume verdict"),
       el(
         "div",
-        {class: "card promise"},
+        {class: "card volume-verdict"},
         el("span", {class: "chip " + v.answer}, v.answer),
         el("b", {}, `${v.name}: ${v.mount.fstype}${v.one_kernel ? ", one kernel" : ""}`),
         el("p", {}, v.reason),
@@ -66,7 +66,7 @@
           ),
         ),
       );
-    table.classList.add("said");
+    table.classList.add("description");
     place.append(
       el("h2", {}, "Damaged, forged and outdated files"),
       el(
