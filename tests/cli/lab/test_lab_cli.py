@@ -50,7 +50,7 @@ def test_times_that_are_none_are_refused(
 def test_different_values_look_different() -> None:
     long = [f"replica1/register/0#2.2.{turn}:{'x' * 50}" for turn in range(200)]
     values = [*long, *(f"{'x' * 50}{turn}{'x' * 50}" for turn in range(200)), 1, "1", None, "None", "", " "]
-    for show in (short, evidence_page.said):
+    for show in (short, evidence_page.format_value):
         assert len({show(value) for value in values}) == len(values)
         assert max(len(show(value)) for value in values) == 40
     assert short(long[17]).startswith("replica1/register/0#2.2.17:")
