@@ -138,10 +138,10 @@ def open_replica(
         from laila.stores.replicated.storage.pool_replica import PoolReplica
 
         return PoolReplica(policy.memory.pool(config.pool), trust, where=config.where, store=config.name)
-    from laila.stores.replicated.storage.logged_replica import LoggedReplica
+    from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 
     assert config.path is not None  # `_replica` sets either a pool or a path
-    return LoggedReplica(config.path.absolute(), trust, where=config.where, state=state, logs=True)
+    return DirectoryReplica(config.path.absolute(), trust, where=config.where, state=state, logs=True)
 
 
 def trust_of(identity: Identity, secrets: Sequence[str]) -> TrustSet:

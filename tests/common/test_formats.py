@@ -21,8 +21,8 @@ from laila.common.system import format_file
 from laila.errors import LailaError, StorageError
 from laila.maif import create_maif
 from laila.pools import FilesystemPool, MemoryPool
-from laila.stores.replicated.members import member_connections
 from laila.stores.shared import certificate_file
+from tests.stores.replicated.timing import override_timeouts
 
 
 @dataclass(frozen=True)
@@ -167,7 +167,7 @@ def test_commands_refuse_an_unknown_format(tmp_path: Path, capsys: pytest.Captur
 
 
 def test_a_replica_in_a_pool_states_its_format(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(member_connections, "VETTED", 0.0)
+    override_timeouts(monkeypatch, identity_cache=0.0)
     pool, key = MemoryPool(), "replica/store/format"
     with ReplicatedStore([pool], background=False, timeout=5) as store:
         store.save("a", create_maif("writer"))

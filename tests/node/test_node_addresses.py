@@ -11,11 +11,11 @@ import pytest
 
 from laila.artifacts import TrustSet, create_maif
 from laila.errors import BadConfig, LinkError, MixedReplicas, QuorumLost
-from laila.stores.replicated.members import member_connections
 from laila.stores.replicated.members.bootstrap import MembershipDiffers
-from laila.stores.replicated.storage.logged_replica import LoggedReplica
+from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from laila.stores.replicated.store import ReplicatedStore
 from tests.peering.slow_line import slow_line
+from tests.stores.replicated.timing import override_timeouts
 from tests.support.ports import free_port
 from tests.support.running_nodes import Nodes, Running, laila
 from tests.support.waiting import wait_until
@@ -146,7 +146,7 @@ def test_a_node_counts_once_when_the_address_of_another_member_begins_to_lead_to
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As behind a load balancer, or a port that is forwarded to a Service."""
-    monkeypatch.setattr(member_connections, "VETTED", 3600.0)
+    override_timeouts(monkeypatch, identity_cache=3600.0)
     cluster.start()
     first, second, third = cluster.all
     with (
@@ -204,7 +204,7 @@ def test_the_original_of_a_moved_node_does_not_count_at_its_old_address(cluster:
         original, cluster.all[0] = cluster.all[0], cluster.node("n4")
         original.kill()
         shutil.copytree(cluster.nodes.folder / original.name, cluster.nodes.folder / "n4")
-        snapshot = LoggedReplica(cluster.nodes.folder / "n4", TrustSet(secret=cluster.nodes.secret))
+        snapshot = DirectoryReplica(cluster.nodes.folder / "n4", TrustSet(secret=cluster.nodes.secret))
         with contextlib.closing(snapshot):  # unlike a copy of the files, a snapshot is at home
             snapshot.set_identity(snapshot.identity())
         listening(cluster.all[0].start())

@@ -75,8 +75,10 @@ def test_a_node_that_stops_with_versions_only_in_its_log_says_so_and_fails(
     nodes: Nodes, small: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     always_busy = (
-        "from laila.stores.replicated.storage import logged_replica as it\n"
-        "it.BUSY_THRESHOLD = 0; it.QUIET = it.DELAY = 600\n"
+        "from laila.stores.replicated.storage import replica_log\n"
+        "from laila.stores.replicated.model import timeouts\n"
+        "replica_log.BUSY_THRESHOLD = 0\n"
+        "vars(timeouts.DEFAULT_TIMEOUTS).update(log_idle=600, checkpoint_interval=600)\n"
         "from laila.cli.main import program; program()"
     )
     monkeypatch.setattr(running, "LAILA", (sys.executable, "-c", always_busy))

@@ -35,7 +35,7 @@ from laila.maif import create_maif
 from laila.pools import FilesystemPool, SqlitePool
 from laila.selfcheck.topologies import replicated
 from laila.stores.replicated.storage.directory_layout import DirectoryLayout, Stripes
-from laila.stores.replicated.storage.logged_replica import LoggedReplica
+from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from laila.stores.shared.rollback_guard import HighWaterMark, RollbackGuard
 from laila.volumecheck.probe_directory import open_volume
 from tests.peering.support import SECRET, node
@@ -240,12 +240,12 @@ def test_replicas_keep_a_name_from_one_that_differs_only_in_case(tmp_path: Path)
 
 def test_a_replica_never_takes_two_such_names_at_once(tmp_path: Path) -> None:
     layout = DirectoryLayout(tmp_path)
-    layout.make_housekeeping()
+    layout.make_metadata_dirs()
     with closing(Stripes(layout)) as stripes, stripes.name("Model"), ThreadPoolExecutor(1) as other:
         error = other.submit(lambda: stripes.name("MODEL", 0).__enter__()).exception()
     assert isinstance(error, StorageError)
-    with closing(LoggedReplica(tmp_path, TrustSet(secret=SECRET), logs=True)) as replica:
-        assert not replica._logs
+    with closing(DirectoryReplica(tmp_path, TrustSet(secret=SECRET), logs=True)) as replica:
+        assert not replica._log.appends
 
 
 def test_a_shared_store_keeps_a_name_from_one_that_differs_only_in_case(tmp_path: Path) -> None:

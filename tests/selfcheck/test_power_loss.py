@@ -157,7 +157,8 @@ def test_versions_that_are_only_in_the_log_survive_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = (
-        "import laila.stores.replicated.storage.logged_replica as it; it.BUSY_THRESHOLD = 0; it.QUIET = 3600"
+        "from laila.stores.replicated.storage import replica_log; replica_log.BUSY_THRESHOLD = 0; "
+        "from laila.stores.replicated.model import timeouts; vars(timeouts.DEFAULT_TIMEOUTS).update(log_idle=3600)"
     )
     (tmp_path / "sitecustomize.py").write_text(f"import sys\nif 'node' in sys.orig_argv:\n    {settings}\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))

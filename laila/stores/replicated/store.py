@@ -40,7 +40,6 @@ from laila.errors import (
 from laila.locks.callers import in_thread
 from laila.peering.policy import policies
 from laila.stores.replicated.members.bootstrap import Bootstrap
-from laila.stores.replicated.members.member_connections import VETTED
 from laila.stores.replicated.members.reconfiguration import FINISH_OR_UNDO, Reconfiguration
 from laila.stores.replicated.members.replica_addresses import (
     SCHEME,
@@ -52,6 +51,7 @@ from laila.stores.replicated.members.replica_addresses import (
 from laila.stores.replicated.model.configuration import NAME, WRITE, Configuration, Member, Quorums
 from laila.stores.replicated.model.replica import RESTORED, Replica
 from laila.stores.replicated.model.time_limit import TimeLimit
+from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 from laila.stores.replicated.model.upload_order import UploadOrder
 from laila.stores.replicated.model.version_file import SMALL, VersionFile
 from laila.stores.replicated.model.versions import Suspect, follow, tombstone
@@ -80,10 +80,6 @@ P = ParamSpec("P")
 T = TypeVar("T")
 Steps = Callable[[str], None] | None
 log = logging.getLogger("laila.stores.replicated")
-STALLED = 30.0
-"""Seconds without progress after which a call fails, in a store without a `timeout`."""
-SETTLED = 2.0
-"""Seconds that `verify_replicas` waits for this store's own running puts of the name."""
 
 
 def _for_coroutines(method: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
@@ -137,9 +133,11 @@ class ReplicatedStore(Closable):
         background: bool = True,
         maintain: Collection[str] = (),
         create: bool = True,
+        timeouts: Timeouts = DEFAULT_TIMEOUTS,
     ) -> None:
+        self._timeouts = timeouts
         self._fixed_timeout = timeout is not None
-        timeout = STALLED if timeout is None else timeout
+        timeout = timeouts.no_progress if timeout is None else timeout
         if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not 0 < timeout < 1e9:
             raise BadConfig(f"timeout is a number of seconds above 0, not {timeout!r}")
         self._given = _labels(replicas)
@@ -162,12 +160,20 @@ class ReplicatedStore(Closable):
             secret=secret,
             timeout=self._timeout,
             state=self._state,
+            timeouts=timeouts,
         )
         opened: list[Replica] = []
         try:
             opened += [self._locations.open(place) for place in replicas]
             self._members = Bootstrap(
-                opened, self._locations.open, self._signer, self._trust, quorums, self._timeout, create
+                opened,
+                self._locations.open,
+                self._signer,
+                self._trust,
+                quorums,
+                self._timeout,
+                create,
+                timeouts,
             ).run()
         except BaseException:
             close_quietly(opened)
@@ -204,9 +210,9 @@ class ReplicatedStore(Closable):
             except AlreadyPublished:  # a single replica may have reported a wrong version
                 follow(name, artifact, self._register.agreed(name, limit), self._signer)
             copy = VersionFile.encode(name, artifact, self._signer, self._trust)
-            limit.restart(time.monotonic())  # signing a large artifact takes long
+            limit.restart(self._timeouts.clock.now())  # signing a large artifact takes long
             if copy.size > SMALL:
-                copy.order = UploadOrder(self.view.needed(WRITE), limit.end)
+                copy.order = UploadOrder(self.view.needed(WRITE), limit.end, self._timeouts)
             self._register.write(copy, limit)
         version = artifact.version
         assert version is not None  # follow() named it
@@ -237,7 +243,7 @@ class ReplicatedStore(Closable):
         """
         self._check(name)
         number = self.view.number
-        self._register.rounds.wait_for_puts(name, SETTLED)
+        self._register.rounds.wait_for_puts(name, self._timeouts.running_puts)
         answers = self._members.ask(lambda id, replica: replica.check(name, number))
         return compare(answers, {member.id: self._label(member) for member in self.view})
 
@@ -291,7 +297,7 @@ class ReplicatedStore(Closable):
 
     def _watch(self, name: str, timeout: float | None, interval: float) -> Iterator[Artifact]:
         last = None
-        end = None if timeout is None else time.monotonic() + timeout
+        end = None if timeout is None else self._timeouts.clock.now() + timeout
         while True:
             self._check()
             try:
@@ -304,11 +310,11 @@ class ReplicatedStore(Closable):
                         del copy  # its file would stay open until the caller asks for the next version
                         if artifact is not None:
                             yield artifact
-                            end = None if timeout is None else time.monotonic() + timeout
+                            end = None if timeout is None else self._timeouts.clock.now() + timeout
                             continue
             except QuorumLost:
                 pass  # wait until a quorum answers or the time is over
-            left = interval if end is None else min(interval, end - time.monotonic())
+            left = interval if end is None else min(interval, end - self._timeouts.clock.now())
             if left <= 0:
                 return
             time.sleep(left)
@@ -338,7 +344,9 @@ class ReplicatedStore(Closable):
         self._verify_identity(*names)
         if names:
             self._distrust_damaged(names)
-        return self._repair.run(names or None, rate=RateLimit(rate), progress=progress, cancel=cancel)
+        return self._repair.run(
+            names or None, rate=RateLimit(rate, clock=self._timeouts.clock), progress=progress, cancel=cancel
+        )
 
     def compare(self) -> Comparison:
         """Compare all names on all replicas, by digests: no content is read."""
@@ -373,7 +381,8 @@ class ReplicatedStore(Closable):
             reasons = answers.reasons(self.view.where)
             needed = len(self.view.all_members)
             raise QuorumLost(f"not all replicas answer: {reasons}", needed=needed, reasons=reasons)
-        time.sleep(2 * VETTED)  # by now every program has read it, and marks nothing as lost any more
+        # After this wait every process has read the new incarnation, and no longer marks older versions as lost.
+        time.sleep(2 * self._timeouts.identity_cache)
         self._members.expire_identities()
         self._verify_identity()
         names = self.names(settled=False)
@@ -405,7 +414,9 @@ class ReplicatedStore(Closable):
     ) -> ScrubReport:
         """Let every replica read and verify all its bytes at rest, and repair damaged versions."""
         self._verify_identity()
-        return scrub(self._repair, rate=RateLimit(rate), progress=progress, cancel=cancel)
+        return scrub(
+            self._repair, rate=RateLimit(rate, clock=self._timeouts.clock), progress=progress, cancel=cancel
+        )
 
     def status(self, *, timeout: float | None = None, between_nodes: bool = True) -> dict[str, Any]:
         """Return whether there is a quorum, and the state of each replica (reports.py). JSON-ready.
@@ -428,7 +439,11 @@ class ReplicatedStore(Closable):
             self._check()
             if self._anti_entropy is None:
                 self._anti_entropy = AntiEntropyWorker(
-                    self._repair, self._hints, mine=self._maintain, state=self._hints.directory.parent
+                    self._repair,
+                    self._hints,
+                    mine=self._maintain,
+                    timeouts=self._timeouts,
+                    state=self._hints.directory.parent,
                 )
             return self._anti_entropy
 
@@ -584,7 +599,7 @@ class ReplicatedStore(Closable):
     def _call(self, *names: str) -> Iterator[TimeLimit]:
         """Run a read or a write within its time limit, and count it when it has no quorum. Raises Closed, BadName."""
         self._check(*names)
-        limit = TimeLimit(self._timeout, fixed=self._fixed_timeout)
+        limit = TimeLimit(self._timeout, self._timeouts, fixed=self._fixed_timeout)
         try:
             yield limit
         except QuorumLost as error:

@@ -116,6 +116,7 @@ class Members:
     def __init__(self, cluster: Cluster, group: ReplicaGroup, timeout: float) -> None:
         self.replicas = group
         self.timeout = timeout
+        self.timeouts = group.timeouts
         self.trust = cluster.trust
         self._cluster = cluster
 

@@ -19,9 +19,8 @@ from typing import Any
 
 from laila.common.system.durable_files import sweep
 from laila.stores.replicated.model.versions import VersionInfo
-from laila.stores.replicated.storage import logged_replica
+from laila.stores.replicated.storage import directory_replica, replica_log
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
-from laila.stores.replicated.storage.logged_replica import LoggedReplica
 from laila.stores.shared import store_directory
 from tests.stores.replicated.versions import ANOTHER, IDENTITY, ME, Author, clear_suspect, trust_of
 from tests.stores.shared.killing import ROOT, in_child, kill_me_at, killed, read_all
@@ -101,13 +100,13 @@ class Logged(Groups):
 
     def begin(self) -> None:
         super().begin()
-        logged_replica.BUSY_THRESHOLD = 0
-        logged_replica.mount_of = lambda path: SimpleNamespace(one_kernel=True)  # type: ignore[attr-defined, assignment]
-        LoggedReplica._start_checkpoints = lambda self: None  # type: ignore[method-assign]
+        replica_log.BUSY_THRESHOLD = 0
+        directory_replica.mount_of = lambda path: SimpleNamespace(one_kernel=True)  # type: ignore[attr-defined, assignment]
+        replica_log.ReplicaLog._start_checkpoints = lambda self: None  # type: ignore[method-assign]
         self.acknowledged = Path(self.place).with_name("acknowledged")
 
     def open(self) -> DirectoryReplica:
-        return LoggedReplica(self.place, TRUST, logs=True)
+        return DirectoryReplica(self.place, TRUST, logs=True)
 
     def prepare(self, number: int) -> Callable[[DirectoryReplica], object]:
         copies = [AUTHOR.version(name, number) for name in self.NAMES]

@@ -17,6 +17,7 @@ from laila.macros.defaults import DefaultPolicy
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated.model.configuration import Configuration, Member, encode
 from laila.stores.replicated.model.replica import ReplicaIdentity
+from laila.stores.replicated.model.timeouts import Timeouts
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.remote.peer_replica import PeerReplica
 from laila.stores.replicated.remote.replica_service import ReplicaService
@@ -89,7 +90,9 @@ def served(
         replica = DirectoryReplica(path, TRUST, where=WHERE)
         if not blank:
             replica.set_identity(ReplicaIdentity(STORE, "one"))
-        service = ReplicaService(replica, TRUST, idle=idle, alive=server.communication.is_connected)
+        service = ReplicaService(
+            replica, TRUST, timeouts=Timeouts(transfer_idle=idle), alive=server.communication.is_connected
+        )
         client.communication.add_tcpip_peer("127.0.0.1", protocol.port, SECRET)
         peer = PeerReplica(
             WHERE,

@@ -18,6 +18,7 @@ from laila.errors import StorageError, Unreachable
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated.model.quorum_call import ReplicaGroup
 from laila.stores.replicated.model.replica import ReplicaIdentity
+from laila.stores.replicated.model.timeouts import Timeouts
 from laila.stores.replicated.register.quorum_register import QuorumRegister
 from laila.stores.replicated.repair.anti_entropy import AntiEntropyWorker
 from laila.stores.replicated.repair.hinted_handoff import EVERYTHING, Hints
@@ -44,8 +45,16 @@ class House:
         self.groups.append(replicas)
         return Repair(QuorumRegister(self.cluster.members(replicas)), rebuilt=rebuilt)
 
-    def worker(self, rebuilt: Callable[[], None] = lambda: None, **options: Any) -> AntiEntropyWorker:
-        settings: dict[str, Any] = {"interval": NEVER, "scrub_every": 1e12}
+    def worker(
+        self,
+        interval: float = NEVER,
+        scrub_every: float = 1e12,
+        rebuilt: Callable[[], None] = lambda: None,
+        **options: Any,
+    ) -> AntiEntropyWorker:
+        settings: dict[str, Any] = {
+            "timeouts": Timeouts(compare_interval=interval, scrub_interval=scrub_every)
+        }
         repair = self.repair(rebuilt)
         worker = AntiEntropyWorker(repair, options.pop("hints", self.hints), **(settings | options))
         self.workers.append(worker)

@@ -28,12 +28,13 @@ from laila.maif import load_maif
 from laila.stores.replicated.model.replica import RESTORED, Replica, ReplicaIdentity
 from laila.stores.replicated.model.version_file import CHUNK, VersionFile
 from laila.stores.replicated.model.versions import Suspect
-from laila.stores.replicated.storage import directory_layout, directory_replica
+from laila.stores.replicated.storage import directory_layout, directory_storage
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from laila.stores.replicated.storage.index import File, unchanged
 from laila.stores.shared.store_directory import Fingerprint
 from laila.volumecheck.verdict import UNSAFE, VolumeVerdict, keep
 from tests.stores.replicated.replica_conformance import ReplicaConformance, found, held
+from tests.stores.replicated.timing import override_timeouts
 from tests.stores.replicated.versions import (
     ANOTHER,
     IDENTITY,
@@ -453,7 +454,7 @@ def test_an_unsafe_volume_is_refused(path, again) -> None:
 def test_a_lock_that_is_held_for_too_long_is_told(replica, path, author, monkeypatch) -> None:
     """With who holds it; looking and reading go on meanwhile."""
     info = put(replica, author.version("doc", 1))
-    monkeypatch.setattr(directory_layout, "PATIENCE", 0.2)
+    override_timeouts(monkeypatch, lock=0.2)
     (lock,) = {file.name for file in (path / ".laila" / "locks").glob("[0-9]*.lock")}
     with connect(str(path / ".laila" / "locks"), node="the-holder") as locks:
         with locks.lock(lock.removesuffix(".lock")).acquire(5), author.version("doc", 2) as copy:
@@ -494,8 +495,8 @@ def test_changed_content_with_a_matching_footer_is_found_by_every_program(
 def test_a_bit_that_rots_after_a_put_is_found_by_the_digest(replica, author, monkeypatch) -> None:
     """The file's times do not change then."""
     put(replica, author.version("doc", 1, "x" * 500))
-    read = directory_replica.contents
-    monkeypatch.setattr(directory_replica, "contents", lambda path: read(path).replace(b"xxxx", b"xyxx", 1))
+    read = directory_storage.contents
+    monkeypatch.setattr(directory_storage, "contents", lambda path: read(path).replace(b"xxxx", b"xyxx", 1))
     with pytest.raises(ArtifactError):
         replica.fetch("doc", 0)
     assert replica.quarantined() == ["doc"]
@@ -758,7 +759,7 @@ def test_what_is_acknowledged_is_on_disk(replica, author, steps) -> None:
 
 @pytest.mark.parametrize("slow", [0.0, 600.0], ids=["in parallel", "in turn"])
 def test_a_group_is_on_disk_with_one_sync_of_the_directory(replica, author, steps, monkeypatch, slow) -> None:
-    monkeypatch.setattr(directory_replica, "SLOW", slow)
+    override_timeouts(monkeypatch, slow_fsync=slow)
     put(replica, author.version("a", 1))
     steps.clear()
     replica.put_many([author.version(name, 2) for name in "abc"], 0)
@@ -786,7 +787,7 @@ def test_a_large_copy_that_was_received_here_is_not_written_again(replica, path,
 
 
 def test_a_long_put_is_committed_in_several_groups(replica, author, steps, monkeypatch) -> None:
-    monkeypatch.setattr(directory_replica, "GROUP_SIZE", 2)
+    monkeypatch.setattr(directory_storage, "GROUP_SIZE", 2)
     copies = [author.version(name, 1) for name in "abcde"]
     assert replica.put_many(copies, 0) == [copy.info for copy in copies]
     assert steps.count("sync /") == 3
@@ -926,7 +927,7 @@ def test_an_older_version_does_not_count_when_its_mark_is_cleared_during_a_stat(
     assert isinstance(found(replica), Suspect)
     fresh = again()
     fresh.identity()
-    both = fresh._index._both
+    both = fresh._storage._index._both
 
     def late(name, known):
         files = both(name, known)
@@ -934,7 +935,7 @@ def test_an_older_version_does_not_count_when_its_mark_is_cleared_during_a_stat(
         return files
 
     with monkeypatch.context() as patched:
-        patched.setattr(fresh._index, "_both", late)
+        patched.setattr(fresh._storage._index, "_both", late)
         assert isinstance(found(fresh), Suspect)
     assert found(fresh).tag.sequence == 2
 
@@ -964,9 +965,7 @@ def test_a_stat_of_several_names_sees_what_another_process_changed(
     elif change == "removed":
         (path / "doc.maif").unlink()
     elif change == "marked":
-        directory_layout.DirectoryLayout(path).set_identity(
-            "doc", "its writer was killed before it moved the file"
-        )
+        directory_layout.DirectoryLayout(path).mark("doc", "its writer was killed before it moved the file")
     else:
         (path / ".laila/gone/doc.maif").write_bytes(bytes_of(author.version("doc", 2, gone=True)))
     *others, changed = replica.stat(names, 0)

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from laila.errors import ReplicaError
-from laila.stores.replicated.members import member_connections
 from laila.stores.replicated.members.member_connections import MemberConnections
 from laila.stores.replicated.model.configuration import SignedMembership
 from laila.stores.replicated.model.replica import PendingCall
 from laila.stores.replicated.model.versions import Suspect
 from laila.stores.replicated.register.member_calls import MemberCalls
 from tests.stores.replicated.served_replica import TRUST, Served, membership, served, version
+from tests.stores.replicated.timing import override_timeouts
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -36,7 +36,7 @@ def result(pending: PendingCall[Any] | None) -> Any:
 
 
 def test_identity_and_acknowledgements_are_checked(link: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(member_connections, "VETTED", 600.0)
+    override_timeouts(monkeypatch, identity_cache=600.0)
     members = MemberConnections(SignedMembership.read(membership(1), TRUST), lambda _: link.peer, TRUST)
     calls, view, node = MemberCalls(members, lambda id, name: None), members.view, ("one", link.peer)
     copies = [version(name) for name in "ab"]

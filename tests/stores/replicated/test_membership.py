@@ -26,7 +26,7 @@ from laila.errors import (
     Unsigned,
     UntrustedSigner,
 )
-from laila.stores.replicated.members import bootstrap, member_connections
+from laila.stores.replicated.members import bootstrap
 from laila.stores.replicated.members.bootstrap import Bootstrap, MembershipDiffers
 from laila.stores.replicated.members.member_connections import MemberConnections, enrol
 from laila.stores.replicated.model.configuration import (
@@ -42,6 +42,7 @@ from laila.stores.replicated.model.paxos import Acceptor, Ballot, read_vote
 from laila.stores.replicated.model.replica import ReplicaIdentity
 from laila.stores.replicated.store import ReplicatedStore
 from tests.stores.replicated.programs import Links, Program, World
+from tests.stores.replicated.timing import override_timeouts
 from tests.stores.replicated.versions import Author
 
 ABC = ["/a", "/b", "/c"]
@@ -58,8 +59,7 @@ def world(author: Author) -> World:
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Wait for each replica on a busy machine; only tests in which one hangs need a short time."""
-    for module in (bootstrap, member_connections):
-        monkeypatch.setattr(module, "GRACE", 60.0)
+    override_timeouts(monkeypatch, all_members=60.0)
 
 
 # -- the document -----------------------------------------------------------------------------------------
@@ -480,7 +480,7 @@ def lose_two_votes(world: World, program: Program) -> None:
 
 def test_lost_votes_are_restored_on_request(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """A majority that lost its votes can decide nothing; what is said then blames nobody who is well."""
-    monkeypatch.setattr(member_connections, "GRACE", 2.0)
+    override_timeouts(monkeypatch, all_members=2.0)
     with world.program(ABC, timeout=10.0) as program:
         lose_two_votes(world, program)
         slow = threading.Event()
@@ -549,7 +549,7 @@ def test_one_that_hangs_does_not_keep_a_store_from_being_made(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is waited for a moment, and not once per question."""
-    monkeypatch.setattr(member_connections, "GRACE", 2.0)
+    override_timeouts(monkeypatch, all_members=2.0)
     release = threading.Event()
 
     def opened(where: str) -> Any:
@@ -587,7 +587,7 @@ def test_replicas_of_two_stores_are_refused(world: World) -> None:
 
 
 def test_who_is_no_member_is_refused_and_left_as_it_is(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bootstrap, "FOUNDING", 0.2)
+    override_timeouts(monkeypatch, creation=0.2)
     with world.program(ABC):
         with pytest.raises(MixedReplicas, match="/d is no member.*add_replica\\('/d'\\).*members add /d"):
             with world.program([*ABC, "/d"]):

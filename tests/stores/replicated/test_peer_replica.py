@@ -55,6 +55,7 @@ from tests.stores.replicated.served_replica import (
     served,
     version,
 )
+from tests.stores.replicated.timing import override_timeouts
 from tests.stores.replicated.versions import clear_suspect
 from tests.support.waiting import wait_until
 
@@ -281,9 +282,7 @@ def test_long_lists_come_page_by_page(link: Served, monkeypatch: pytest.MonkeyPa
 def test_damage_is_found_set_aside_and_healed_over_the_link(
     link: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        "laila.stores.replicated.remote.replica_service.TURN", 0.0
-    )  # each name is a turn of its own
+    override_timeouts(monkeypatch, served_scrub_turn=0.0)  # each name is a turn of its own
     copies = {name: version(name) for name in "abcde"}
     for copy in copies.values():
         link.replica.put(copy, 0)
@@ -311,7 +310,7 @@ def test_damage_is_found_set_aside_and_healed_over_the_link(
 
 
 def test_a_scrub_that_is_given_up_leaves_nothing(link: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("laila.stores.replicated.remote.replica_service.TURN", 0.0)
+    override_timeouts(monkeypatch, served_scrub_turn=0.0)
     for name in "ab":
         with version(name) as copy:
             link.replica.put(copy, 0)

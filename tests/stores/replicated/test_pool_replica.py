@@ -26,12 +26,12 @@ from laila.errors import ArtifactError, StorageError
 from laila.pools import FilesystemPool, MemoryPool, Pool, RedisPool, SqlitePool
 from laila.stores.replicated.model.replica import Health, Replica, ReplicaIdentity
 from laila.stores.replicated.model.versions import Suspect
-from laila.stores.replicated.storage import pool_replica as pool_module
 from laila.stores.replicated.storage.pool_layout import PART, NameRecord
 from laila.stores.replicated.storage.pool_replica import PoolReplica
 from tests.locks.servers import RedisServer, running, started
 from tests.stores.replicated.hammer import put_versions
 from tests.stores.replicated.replica_conformance import ROOT, TIMEOUT, ReplicaConformance, found, held
+from tests.stores.replicated.timing import override_timeouts
 from tests.stores.replicated.versions import IDENTITY, ME, Author, bytes_of, clear_suspect, put, trust_of
 
 pytestmark = pytest.mark.real
@@ -179,26 +179,24 @@ def test_what_was_replaced_is_removed(pool, replica, author):
 def test_a_reader_whose_bytes_were_removed_gets_the_newer_ones(pool, trust, author):
     """The slot is looked at again; nothing is suspected."""
 
-    class Overtaken(PoolReplica):
-        """Somebody puts a newer version between its look at the slot and its look at the bytes, three times."""
-
-        left = 3
-
-        def _slot(self, name, *, writing=False):
-            slot = super()._slot(name, writing=writing)
-            if self.left:
-                self.left -= 1
-                put(other, author.version(name, slot.info.sequence + 1))
-            return slot
+    def overtaken(name, *, writing=False):
+        """Another process puts a newer version between reading the slot and reading the bytes, `left` times."""
+        nonlocal left
+        slot = read_slot(name, writing=writing)
+        if left:
+            left -= 1
+            put(other, author.version(name, slot.info.sequence + 1))
+        return slot
 
     with contextlib.closing(PoolReplica(pool, trust, where="pool:memory")) as other:
         other.set_identity(IDENTITY)
         put(other, author.version("doc", 1))
-        with contextlib.closing(Overtaken(pool, trust, where="pool:memory")) as replica:
+        with contextlib.closing(PoolReplica(pool, trust, where="pool:memory")) as replica:
+            left, read_slot, replica._versions.slot = 3, replica._versions.slot, overtaken
             copy = replica.fetch("doc", 0)
             with copy:
                 assert copy.info.sequence == 4
-            replica.left = 1
+            left = 1
             assert replica.check("doc", 0) == Health(found(other), True)
             assert found(replica).sequence == 5
     assert len(bodies(pool)) == 1
@@ -293,32 +291,32 @@ def test_bytes_that_nobody_names_are_swept_when_they_are_old(pool, replica, auth
     replica.mark_suspect("bad", "somebody said so")
     kept = bodies(pool)
     with author.version("doc", 2) as copy:
-        on_its_way = replica._layout.store(copy)
+        on_its_way = replica._storage.layout.store(copy)
     assert len(bodies(pool)) == 3
     list(replica.scrub())
     list(replica.scrub())
     assert len(bodies(pool)) == 3
-    monkeypatch.setattr(pool_module, "STRAY", -1.0)
+    override_timeouts(monkeypatch, orphan_age=-1.0)
     list(replica.scrub())
     assert bodies(pool) == kept
-    assert not replica._layout.whole(on_its_way)
+    assert not replica._storage.layout.whole(on_its_way)
     assert replica.quarantined() == ["bad"]
 
 
 def test_a_slow_put_writes_bytes_again_that_were_swept_meanwhile(pool, replica, author, monkeypatch):
     """Its first bytes are old when the last ones come."""
     put(replica, author.version("doc", 1))
-    clock, store, stored = time.time, replica._layout.store, []
+    clock, store, stored = time.time, replica._storage.layout.store, []
 
     def slowly(copy):
         slot = store(copy)
         if not stored:
             pool.delete(f"{slot.body}/0")
-            monkeypatch.setattr(pool_module.time, "time", lambda: clock() + 7200)
+            monkeypatch.setattr(time, "time", lambda: clock() + 7200)
         stored.append(slot)
         return slot
 
-    monkeypatch.setattr(replica._layout, "store", slowly)
+    monkeypatch.setattr(replica._storage.layout, "store", slowly)
     info = put(replica, author.version("doc", 2))
     assert len(stored) == 2
     assert replica.check("doc", 0).valid is False  # marked: a repair compares it with the others

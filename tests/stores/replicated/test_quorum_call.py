@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from types import SimpleNamespace
 
@@ -113,8 +114,8 @@ def test_a_forked_child_does_not_wait_for_the_calls_of_its_parent(monkeypatch: p
         group.ask("a", lambda *_: None, 0, begin=lambda *_: pending(future))
         with monkeypatch.context() as child:
             child.setattr(group._queues["a"], "_pid", 0)
-            child.setattr(quorum_call, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=None))
-            group._queues["a"].settle(60.0)
+            child.setattr(quorum_call, "time", SimpleNamespace(sleep=None))
+            group._queues["a"].settle(math.inf)
         future.resolve("late")
 
 

@@ -35,12 +35,12 @@ from laila.stores.replicated.model import quorum_call
 from laila.stores.replicated.model.configuration import Quorums
 from laila.stores.replicated.model.quorum_call import MAX_QUEUED_BYTES
 from laila.stores.replicated.model.replica import Listing
+from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.model.versions import Suspect, Tag, VersionInfo
-from laila.stores.replicated.register import quorum_register, quorum_rounds, shared_rounds
-from laila.stores.replicated.register.quorum_register import PAUSES
 from laila.stores.replicated.remote.peer_replica import Unavailable
 from tests.stores.replicated.cluster import Client, Cluster, cluster
+from tests.stores.replicated.timing import override_timeouts
 from tests.support.waiting import wait_until
 
 A, B, C = (f"{number:032x}" for number in range(3))
@@ -117,7 +117,7 @@ def test_a_call_in_flight_waits_for_a_node_that_restarts(three: Cluster, call: s
     if call == "put":
         client.save("plan", "plan 1")
     assert client.text("plan") == "plan 1"
-    assert three.replicas[A].calls[call] <= len(PAUSES) + 2
+    assert three.replicas[A].calls[call] <= len(DEFAULT_TIMEOUTS.quorum_backoff) + 2
 
 
 def test_a_call_waits_only_where_that_can_help_and_only_until_its_timeout(three: Cluster) -> None:
@@ -387,7 +387,7 @@ def test_a_newer_membership_that_cannot_be_found_is_told_at_once(three: Cluster)
 def test_the_bytes_come_from_this_machine_when_it_has_them(
     three: Cluster, near: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(quorum_register, "HEDGE", 60.0)  # on a slow machine, another one would be asked too
+    override_timeouts(monkeypatch, hedge_delay=60.0)  # on a slow machine, another one would be asked too
     three.client().save("plan", "one")
     three.close_clients()
     for id, replica in three.replicas.items():
@@ -693,13 +693,8 @@ def calls(three: Cluster, what: str) -> int:
 @pytest.fixture
 def reader(three: Cluster, monkeypatch: pytest.MonkeyPatch) -> Client:
     """It has just loaded version 1 of "plan", and asks only A and B. No time limit passes."""
-    for module, limit in (
-        (quorum_register, "REUSED"),
-        (quorum_register, "HEDGE"),
-        (quorum_rounds, "PREFERRED"),
-    ):
-        monkeypatch.setattr(module, limit, 600.0)
-    monkeypatch.setattr(quorum_rounds, "SOON", 600.0)
+    override_timeouts(monkeypatch, read_cache=600.0, hedge_delay=600.0, preferred_quorum=600.0)
+    override_timeouts(monkeypatch, preferred_quorum_min_wait=600.0)
     three.plant("plan", 1, A, B, C)
     client = three.client(timeout=600)
     three.replicas[C].down(Unavailable("away"))
@@ -740,13 +735,13 @@ def test_a_version_that_was_loaded_just_now_still_needs_a_quorum(three: Cluster,
 
 
 def test_the_bytes_are_fetched_again_after_a_while(three: Cluster, reader: Client, monkeypatch) -> None:
-    monkeypatch.setattr(quorum_register, "REUSED", 0.0)
+    override_timeouts(monkeypatch, read_cache=0.0)
     assert reader.text("plan") == "plan 1"
     assert calls(three, "fetch") == 1
 
 
 def test_all_are_asked_when_one_of_the_last_quorum_hangs(three: Cluster, reader: Client, monkeypatch) -> None:
-    monkeypatch.setattr(quorum_rounds, "SOON", 0.01)
+    override_timeouts(monkeypatch, preferred_quorum_min_wait=0.01)
     reader.register.rounds._answered(three.view, [A, B], 0.0)
     three.replicas[A].hold()
     assert reader.register.newest("plan").sequence == 1  # type: ignore[union-attr]
@@ -755,7 +750,7 @@ def test_all_are_asked_when_one_of_the_last_quorum_hangs(three: Cluster, reader:
 def test_a_signer_that_is_no_longer_trusted_is_refused_in_the_next_load(
     three: Cluster, signer: Signer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(quorum_register, "REUSED", 600.0)
+    override_timeouts(monkeypatch, read_cache=600.0)
     known = {node_id(signer.public_key)}
     three.plant("plan", 1, A, B, C)
     three.trust = TrustSet(node_ids=known)
@@ -767,7 +762,7 @@ def test_a_signer_that_is_no_longer_trusted_is_refused_in_the_next_load(
 
 
 def test_a_name_that_cannot_be_stored_fails_no_other_name_of_its_round(three: Cluster, monkeypatch) -> None:
-    monkeypatch.setattr(shared_rounds, "LINGER", 600.0)
+    override_timeouts(monkeypatch, batch_linger=600.0)
     go = threading.Event()
 
     def put(method: Any, copy: VersionFile, number: int) -> Any:

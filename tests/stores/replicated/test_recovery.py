@@ -15,7 +15,7 @@ from laila.maif import create_maif
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated.repair.repair import Repair
 from laila.stores.replicated.repair.reports import RepairReport
-from laila.stores.replicated.storage.logged_replica import LoggedReplica
+from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from laila.stores.replicated.store import ReplicatedStore
 
 Open = Callable[[], ReplicatedStore]
@@ -85,14 +85,14 @@ def test_it_waits_for_a_member_that_is_not_reachable_yet(
 ) -> None:
     lose_disks(*places[1:])
     store, errors = open_store(), [Unreachable("the name does not resolve") for _ in range(2)]
-    identity = LoggedReplica.identity
+    identity = DirectoryReplica.identity
 
-    def late_identity(replica: LoggedReplica) -> Any:
+    def late_identity(replica: DirectoryReplica) -> Any:
         if replica.where == str(places[2]) and errors:
             raise errors.pop()
         return identity(replica)
 
-    monkeypatch.setattr(LoggedReplica, "identity", late_identity)
+    monkeypatch.setattr(DirectoryReplica, "identity", late_identity)
     assert store.recover() == [str(place) for place in places[1:]]
     assert load(store, "kept") == "first"
 
@@ -152,7 +152,7 @@ def test_an_interrupted_recovery_leaves_no_empty_quorum_and_can_be_repeated(
     lose_disks(*places[1:])
     store = open_store()
     with monkeypatch.context() as patch:
-        patch.setattr(LoggedReplica, "put", fail)
+        patch.setattr(DirectoryReplica, "put", fail)
         with pytest.raises(QuorumLost, match="the disk is full; run the recovery again"):
             store.recover()
     with pytest.raises(QuorumLost):

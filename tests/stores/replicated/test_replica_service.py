@@ -28,12 +28,15 @@ from laila.peering.services import Caller
 from laila.peering.transport.identity import Identity
 from laila.peering.wire.messages import ServiceAnswer
 from laila.stores.replicated.model.replica import Health, ReplicaIdentity
+from laila.stores.replicated.model.timeouts import Timeouts
 from laila.stores.replicated.model.version_file import CHUNK
 from laila.stores.replicated.remote import replica_service as service_module
 from laila.stores.replicated.remote.replica_messages import BUFFERS, MAX_TRANSFER_SIZE, OPERATIONS
 from laila.stores.replicated.remote.replica_service import MAX_PER_PEER, SCRUBS, ReplicaService, Transfers
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from tests.stores.replicated.served_replica import STORE, TRUST, bytes_of, membership, version
+from tests.stores.replicated.timing import override_timeouts
+from tests.support.clock import ManualClock
 from tests.support.waiting import wait_until
 
 PEER = Caller("11111111-1111-5111-8111-111111111111", "one")
@@ -301,7 +304,7 @@ def test_one_peer_has_only_so_many_bytes_under_way(service: ReplicaService) -> N
 
 
 def test_what_nobody_touches_is_dropped_by_itself(replica: DirectoryReplica) -> None:
-    service = ReplicaService(replica, TRUST, idle=0.2)
+    service = ReplicaService(replica, TRUST, timeouts=Timeouts(transfer_idle=0.2))
     with version("a", size=3 * CHUNK) as copy:
         replica.put(copy, 0)
         with version("a", 2, size=3 * CHUNK) as next_:
@@ -321,7 +324,7 @@ def test_what_nobody_touches_is_dropped_by_itself(replica: DirectoryReplica) -> 
 
 def test_what_a_peer_leaves_is_dropped_when_it_is_gone(replica: DirectoryReplica) -> None:
     here = {PEER.node_id, OTHER.node_id}
-    service = ReplicaService(replica, TRUST, idle=60.0, alive=here.__contains__)
+    service = ReplicaService(replica, TRUST, alive=here.__contains__)
     with version("a", size=3 * CHUNK) as copy:
         pending(service, copy)
         token = sent(service, copy, OTHER)
@@ -388,7 +391,7 @@ def test_long_checks_leave_threads_to_others(service: ReplicaService, replica: D
 def test_a_dead_disk_does_not_take_all_threads_of_the_node(
     service: ReplicaService, replica: DirectoryReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service_module, "HUNG", 0.1)
+    override_timeouts(monkeypatch, hung_call=0.1)
     release = threading.Event()
     monkeypatch.setattr(replica, "stat", lambda names, number: release.wait(150) and [None])
     fields = {"names": ["a"], "number": 0}
@@ -429,16 +432,9 @@ def test_counts_tell_what_was_done(service: ReplicaService) -> None:
 # ---- what is under way ----
 
 
-class Clock:
-    now = 0.0
-
-    def __call__(self) -> float:
-        return self.now
-
-
 def test_what_is_used_or_touched_stays() -> None:
-    clock = Clock()
-    things = Transfers(idle=60.0, clock=clock)
+    clock = ManualClock(0.0)
+    things = Transfers(Timeouts(transfer_idle=60.0, clock=clock))
     who = ("peer", "")
     slow, left, used = (things.begin(who, SCRUBS, thing) for thing in ("slow", "left", "used"))
 
@@ -450,11 +446,11 @@ def test_what_is_used_or_touched_stays() -> None:
             return False
 
     with things.use(who, SCRUBS, used):
-        for clock.now in (50.0, 100.0, 150.0):  # a slow reader takes a piece now and then
+        for clock.seconds in (50.0, 100.0, 150.0):  # a slow reader takes a piece now and then
             assert there(slow)
         things.sweep()
         assert [there(token) for token in (slow, left, used)] == [True, False, True]
-    clock.now = 500.0
+    clock.seconds = 500.0
     things.sweep()
     assert len(things._items) == 0
     things.close()

@@ -39,15 +39,15 @@ from laila.macros.defaults import DefaultPolicy
 from laila.peering.wire.messages import Hello
 from laila.pools import SqlitePool
 from laila.stores.replicated.members.bootstrap import MembershipDiffers
-from laila.stores.replicated.members.member_connections import VETTED
 from laila.stores.replicated.model.replica import Listing
+from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS
 from laila.stores.replicated.remote.replica_service import ReplicaService
 from laila.stores.replicated.repair.hinted_handoff import Hints
 from laila.stores.replicated.storage.clones import detach
 from laila.stores.replicated.storage.directory_layout import DirectoryLayout
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
-from laila.stores.replicated.storage.logged_replica import LoggedReplica
 from tests.peering.support import SECRET, node
+from tests.stores.replicated.timing import override_timeouts
 from tests.support.waiting import wait_until
 
 THREE = ("primary", "backup1", "backup2")
@@ -329,7 +329,7 @@ def test_the_list_of_an_exchanged_disk_does_not_count(
     places: list[str], monkeypatch: pytest.MonkeyPatch, rebuilt: bool
 ) -> None:
     """Neither while the program still trusts the old stamp, nor when the rebuild ends just after the listing."""
-    monkeypatch.setattr("laila.stores.replicated.members.member_connections.VETTED", 3600.0)
+    override_timeouts(monkeypatch, identity_cache=3600.0)
     with ReplicatedStore(places, background=False) as store:
         assert store.names() == []
         store.repair()  # it has read all stamps
@@ -339,9 +339,9 @@ def test_the_list_of_an_exchanged_disk_does_not_count(
         away.rename(places[1])
         remove(places[0])
         Path(places[0]).mkdir()
-        honest = LoggedReplica.names
+        honest = DirectoryReplica.names
 
-        def names(replica: LoggedReplica, number: int) -> Listing:
+        def names(replica: DirectoryReplica, number: int) -> Listing:
             if replica.where == places[2]:
                 raise StorageError("it is away")
             listing = honest(replica, number)
@@ -351,7 +351,7 @@ def test_the_list_of_an_exchanged_disk_does_not_count(
                     assert other.repair().rebuilt == [places[0]]
             return listing
 
-        monkeypatch.setattr(LoggedReplica, "names", names)
+        monkeypatch.setattr(DirectoryReplica, "names", names)
         if rebuilt:
             assert store.names() == ["plan"]
         else:
@@ -410,7 +410,7 @@ def test_a_put_does_not_make_a_directory_that_vanished_just_before(
     places: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It would count as an exchanged disk, and the replica would be rebuilt below a missing mount."""
-    make = DirectoryLayout.make_housekeeping
+    make = DirectoryLayout.make_metadata_dirs
 
     def late(layout: DirectoryLayout) -> None:
         if str(layout.root) == places[0] and layout.root.exists():
@@ -418,7 +418,7 @@ def test_a_put_does_not_make_a_directory_that_vanished_just_before(
         make(layout)
 
     with ReplicatedStore(places, background=False) as store:
-        monkeypatch.setattr(DirectoryLayout, "make_housekeeping", late)
+        monkeypatch.setattr(DirectoryLayout, "make_metadata_dirs", late)
         store.save("plan", artifact("one"))
         store._register.rounds.wait_for_puts("plan", 60)
     assert not Path(places[0]).exists()
@@ -459,7 +459,7 @@ def test_what_a_replica_that_is_away_misses_is_owed_to_it(places: list[str], tmp
     with ReplicatedStore(places) as store:
         store.save("plan", artifact("one"))
         shutil.move(places[2], tmp_path / "away")
-        time.sleep(VETTED + 0.2)
+        time.sleep(DEFAULT_TIMEOUTS.identity_cache + 0.2)
         store.save("plan", artifact("two"))
 
         def owed() -> int:

@@ -13,6 +13,7 @@ import pytest
 
 from laila.artifacts import Signer, TrustSet, create_maif
 from laila.peering.transport.identity import Identity
+from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS
 from laila.stores.replicated.model.versions import Found, Suspect
 from laila.stores.replicated.storage import index, saved_index
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
@@ -133,18 +134,18 @@ def test_indexes_that_are_no_longer_needed_are_removed(
         with monkeypatch.context() as patch:
             if name == "elsewhere":
                 patch.setattr(saved_index, "_machine", lambda: b"another machine:")
-            saved_index.save(tmp_path / name, state, [])
+            saved_index.save(tmp_path / name, state, [], DEFAULT_TIMEOUTS)
         files[name] = saved_index._file_of(tmp_path / name, state)
     for name in ("killed.tmp", "foreign"):
         files[name] = state / "replica-indexes" / name
         files[name].touch()
     for name in ("gone", "remote", "elsewhere"):
         (tmp_path / name).rmdir()
-    long_ago = time.time() - saved_index.UNUSED - 60
+    long_ago = time.time() - DEFAULT_TIMEOUTS.unused_index - 60
     for name in ("unused", "loaded", "killed.tmp", "foreign"):
         os.utime(files[name], (long_ago, long_ago))
     saved_index.load(tmp_path / "loaded", state)
-    saved_index.save(tmp_path, state, [])
+    saved_index.save(tmp_path, state, [], DEFAULT_TIMEOUTS)
     left = [name for name, file in files.items() if file.exists()]
     assert left == [
         "kept",

@@ -15,8 +15,10 @@ import pytest
 from laila.stores.replicated.model.configuration import Configuration, Member
 from laila.stores.replicated.model.quorum_call import Responses
 from laila.stores.replicated.model.time_limit import TimeLimit
+from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS
 from laila.stores.replicated.register import shared_rounds
 from laila.stores.replicated.register.shared_rounds import SharedRounds
+from tests.stores.replicated.timing import override_timeouts
 from tests.support.waiting import wait_until
 
 VIEW = Configuration("5" * 32, 1, (Member("a", "/a"),))
@@ -27,7 +29,7 @@ class Asking:
 
     def __init__(self, pool: ThreadPoolExecutor) -> None:
         self.pool = pool
-        self.rounds = SharedRounds(self.run)
+        self.rounds = SharedRounds(self.run, DEFAULT_TIMEOUTS)
         self.pending: queue.Queue[tuple[int, list[str]]] = queue.Queue()
         self.go = threading.Event()
 
@@ -40,7 +42,7 @@ class Asking:
         return Responses({"a": [request.upper() for request in requests]})
 
     def ask(self, request: str, view: Configuration = VIEW, seconds: float = 600) -> Future[Any]:
-        return self.pool.submit(self.rounds.ask, view, request, TimeLimit(seconds))
+        return self.pool.submit(self.rounds.ask, view, request, TimeLimit(seconds, DEFAULT_TIMEOUTS))
 
     def wait(self, request: str, view: Configuration = VIEW) -> Future[Any]:
         """Ask, and return when the question waits for its round."""
@@ -52,7 +54,7 @@ class Asking:
 @pytest.fixture
 def asking(monkeypatch: pytest.MonkeyPatch) -> Iterator[Asking]:
     """A first round runs."""
-    monkeypatch.setattr(shared_rounds, "LINGER", 600.0)
+    override_timeouts(monkeypatch, batch_linger=600.0)
     with ThreadPoolExecutor(8) as pool:
         made = Asking(pool)
         first = made.ask("first")
@@ -82,14 +84,14 @@ def test_a_running_round_takes_no_request(asking: Asking) -> None:
 
 
 def test_a_slow_round_is_not_waited_for(asking: Asking, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared_rounds, "LINGER", 0.0)
+    override_timeouts(monkeypatch, batch_linger=0.0)
     asking.ask("x")
     assert asking.pending.get(timeout=30) == (1, ["x"])
 
 
 def test_requests_that_waited_in_vain_are_not_sent_together(asking: Asking) -> None:
     rounds = asking.rounds
-    round = rounds._open(VIEW, TimeLimit(0.0), time.monotonic())
+    round = rounds._open(VIEW, TimeLimit(0.0, DEFAULT_TIMEOUTS), time.monotonic())
     round.requests += ["x", "y"]
     rounds._lead(round)
     assert (round.answers, asking.pending.empty()) == (Responses(), True)
@@ -98,7 +100,7 @@ def test_requests_that_waited_in_vain_are_not_sent_together(asking: Asking) -> N
 def test_a_round_without_a_leading_thread_stops_no_later_request(asking: Asking) -> None:
     """As after Ctrl-C between two lines, or in a forked child."""
     now = time.monotonic()
-    asking.rounds._open(VIEW, TimeLimit(600.0), now - 601)
+    asking.rounds._open(VIEW, TimeLimit(600.0, DEFAULT_TIMEOUTS), now - 601)
     asking.go.set()
     assert asking.ask("x").result(60) == (Responses({"a": "X"}), True)
 

@@ -18,7 +18,6 @@ import pytest
 from laila.artifacts import Artifact, create_maif
 from laila.errors import PeerLost, QuorumLost
 from laila.macros.defaults import DefaultPolicy
-from laila.stores.replicated import store as store_module
 from laila.stores.replicated.model import version_file
 from laila.stores.replicated.remote.replica_service import ReplicaService
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
@@ -26,6 +25,7 @@ from laila.stores.replicated.store import ReplicatedStore
 from tests.peering.slow_line import SlowLine, slow_line
 from tests.peering.support import FAST, SECRET, node
 from tests.stores.replicated.served_replica import ME, TRUST
+from tests.stores.replicated.timing import override_timeouts
 from tests.support.waiting import wait_until
 
 STALLED = 3.0
@@ -62,7 +62,7 @@ class Nodes:
 
 @pytest.fixture
 def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
-    monkeypatch.setattr(store_module, "STALLED", STALLED, raising=False)
+    override_timeouts(monkeypatch, no_progress=STALLED)
     with ExitStack() as stack:
         made = Nodes(stack.enter_context(DefaultPolicy(limits=FAST)), tmp_path / "state")
         for name in "abc":

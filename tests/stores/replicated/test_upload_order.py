@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -16,10 +18,12 @@ from laila.artifacts import Signer, create_maif
 from laila.common import buffers
 from laila.common.system.mounts import mount_of
 from laila.stores.replicated.model import upload_order, version_file
-from laila.stores.replicated.model.upload_order import FAST_RATE, LONGEST, SILENT, Piece, UploadOrder
+from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
+from laila.stores.replicated.model.upload_order import FAST_RATE, Piece, UploadOrder
 from laila.stores.replicated.model.version_file import SMALL, VersionFile
 from laila.stores.replicated.store import ReplicatedStore
 from tests.stores.replicated.served_replica import ME, TRUST, bytes_of, served, version
+from tests.support.clock import ManualClock
 
 SIZE = 1000
 PIECES = [(at, bytes(SIZE)) for at in range(0, 4 * SIZE, SIZE)]
@@ -28,11 +32,11 @@ PIECES = [(at, bytes(SIZE)) for at in range(0, 4 * SIZE, SIZE)]
 class Uploads(threading.Condition):
     """Three uploads in one thread, of which two are needed. A pause passes on the clock, unless `meanwhile` is set."""
 
-    def __init__(self, stack: ExitStack, deadline: float = 30.0) -> None:
+    def __init__(self, stack: ExitStack, deadline: float = 30.0, **durations: Any) -> None:
         super().__init__()
-        self.now = 0.0
+        self.clock = ManualClock(0.0)
         self.meanwhile: list[Callable[[], object]] = []
-        order = UploadOrder(2, deadline, lambda: self.now)
+        order = UploadOrder(2, deadline, Timeouts(clock=self.clock, **durations))
         order._ended = self
         self.blocks = [stack.enter_context(ExitStack()) for _ in range(3)]
         self.pieces = [block.enter_context(order.upload(PIECES)) for block in self.blocks]
@@ -41,7 +45,7 @@ class Uploads(threading.Condition):
         if self.meanwhile:
             self.meanwhile.pop(0)()
         else:
-            self.now += timeout
+            self.clock.seconds += timeout
 
     def send(self, *numbers: int) -> None:
         for number in numbers:
@@ -64,19 +68,19 @@ def test_the_last_upload_goes_on_when_a_quorum_has_the_copy(uploads: Uploads) ->
     uploads.send(2)
     assert uploads.meanwhile == []
     uploads.send(2, 2, 2)
-    assert uploads.now == 0
+    assert uploads.clock.seconds == 0
 
 
 def test_an_upload_pauses_only_while_the_slowest_of_the_quorum_is_fast(uploads: Uploads) -> None:
     uploads.send(0, 0, 0, 0, 1, 1, 2, 2, 2, 2)
-    assert uploads.now == 2 * SIZE / FAST_RATE
+    assert uploads.clock.seconds == 2 * SIZE / FAST_RATE
 
 
 def test_a_failed_upload_is_not_waited_for(uploads: Uploads) -> None:
     uploads.send(0, 0, 1, 1)
     uploads.meanwhile = [lambda: uploads.fail(1)]
     uploads.send(2, 2, 2)
-    assert (uploads.meanwhile, uploads.now) == ([], 0)
+    assert (uploads.meanwhile, uploads.clock.seconds) == ([], 0)
 
 
 def test_a_quick_start_does_not_excuse_an_upload_that_hangs(
@@ -86,17 +90,18 @@ def test_a_quick_start_does_not_excuse_an_upload_that_hangs(
     uploads.send(0, 0, 0, 0, 1, 1, 1, 1)
     uploads.blocks[0].close()
     uploads.send(2, 2, 2, 2)
-    assert uploads.now == SILENT
+    assert uploads.clock.seconds == DEFAULT_TIMEOUTS.upload_stall
 
 
-@pytest.mark.parametrize(("deadline", "pause"), [(30.0, LONGEST), (2.0, 0.2), (-1.0, 0.0)])
+@pytest.mark.parametrize(
+    ("deadline", "pause"), [(30.0, DEFAULT_TIMEOUTS.upload_max_pause), (2.0, 0.2), (-1.0, 0.0)]
+)
 def test_no_upload_pauses_for_long(deadline: float, pause: float, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upload_order, "FAST_RATE", 1.0)
-    monkeypatch.setattr(upload_order, "SILENT", 1000.0)
     with ExitStack() as stack:
-        uploads = Uploads(stack, deadline)
+        uploads = Uploads(stack, deadline, upload_stall=1000.0)
         uploads.send(0, 0, 0, 1, 1, 1, 2, 2, 2)
-    assert uploads.now == pause
+    assert uploads.clock.seconds == pause
 
 
 def test_a_save_succeeds_while_one_of_the_first_nodes_hangs_at_the_end(tmp_path: Path) -> None:
@@ -115,10 +120,9 @@ def test_a_save_succeeds_while_one_of_the_first_nodes_hangs_at_the_end(tmp_path:
 
 def test_the_end_of_the_quorum_wakes_the_last_upload(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upload_order, "FAST_RATE", 1.0)
-    for limit in ("LONGEST", "SILENT"):
-        monkeypatch.setattr(upload_order, limit, 1000.0)
     asked, sent = threading.Semaphore(0), list[Piece]()
-    order = UploadOrder(1, 1e6, lambda: asked.release() or 0.0)
+    clock: Any = SimpleNamespace(now=lambda: asked.release() or 0.0)
+    order = UploadOrder(1, 1e6, Timeouts(clock=clock, upload_max_pause=1000.0, upload_stall=1000.0))
     with ExitStack() as first, order.upload(PIECES) as second:
         list(first.enter_context(order.upload(PIECES)))
         thread = threading.Thread(target=sent.extend, args=(second,), daemon=True)

@@ -14,13 +14,13 @@ from laila import ReplicatedStore
 from laila.artifacts import TrustSet, create_maif
 from laila.cli.main import main
 from laila.errors import LailaError, QuorumLost
-from laila.stores.replicated.members import member_connections
 from laila.stores.replicated.members.bootstrap import Bootstrap
 from laila.stores.replicated.model.replica import Replica
 from laila.stores.replicated.model.versions import Suspect
 from laila.stores.replicated.storage.clones import is_clone
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from tests.stores.replicated.faulty import Faulty
+from tests.stores.replicated.timing import override_timeouts
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.filterwarnings("ignore::laila.stores.replicated.members.bootstrap.MembershipDiffers")
@@ -125,7 +125,7 @@ def test_a_probe_on_a_slow_disk_is_removed_when_it_ends(
 ) -> None:
     create(a)
     b.symlink_to(a)
-    monkeypatch.setattr(member_connections, "GRACE", 0.2)
+    override_timeouts(monkeypatch, all_members=0.2)
     gave_up, marked, run, open_replica = threading.Event(), threading.Event(), Bootstrap.run, DirectoryReplica
 
     def slowly(mark: object, name: str, reason: str) -> None:

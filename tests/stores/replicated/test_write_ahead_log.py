@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import msgpack
@@ -27,50 +26,53 @@ from laila.errors import ArtifactError, MembershipStale, QuorumLost, StorageErro
 from laila.maif import create_maif, load_maif
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated.model.replica import ANY, MAX_BATCHED_SIZE, RESTORED, Replica
+from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.model.versions import Suspect, VersionInfo
-from laila.stores.replicated.storage import directory_replica, logged_replica, stored_replica, write_ahead_log
+from laila.stores.replicated.storage import directory_storage, replica_log, write_ahead_log
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
-from laila.stores.replicated.storage.logged_replica import LoggedReplica
 from laila.stores.replicated.storage.write_ahead_log import DATA, INDEX
 from tests.stores.replicated import test_directory_replica
 from tests.stores.replicated.replica_conformance import found, held
+from tests.stores.replicated.timing import override_timeouts
 from tests.stores.replicated.versions import IDENTITY, ME, Author, bytes_of, clear_suspect, trust_of
+from tests.support.clock import ManualClock
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
-Opener = Callable[..., LoggedReplica]
+Opener = Callable[..., DirectoryReplica]
 
 
 @pytest.fixture(autouse=True)
 def always_busy(monkeypatch: pytest.MonkeyPatch) -> None:
     """A checkpoint comes only when the test asks for it."""
-    monkeypatch.setattr(logged_replica, "BUSY_THRESHOLD", 0)
-    monkeypatch.setattr(logged_replica, "QUIET", 600.0)
-    monkeypatch.setattr(logged_replica, "_PATIENCE", 120.0)
+    monkeypatch.setattr(replica_log, "BUSY_THRESHOLD", 0)
+    override_timeouts(monkeypatch, log_idle=600.0)
+    override_timeouts(monkeypatch, close=120.0)
 
 
-class Served(LoggedReplica):
+class Served(DirectoryReplica):
     """As on a node, to which each version comes from its writer."""
 
-    def __init__(self, path: str | Path, trust: TrustSet) -> None:
-        super().__init__(path, trust, logs=True)
+    def __init__(self, path: str | Path, trust: TrustSet, timeouts: Timeouts = DEFAULT_TIMEOUTS) -> None:
+        super().__init__(path, trust, logs=True, timeouts=timeouts)
 
     def _remember_mount(self) -> None:
-        DirectoryReplica._remember_mount(self)  # it logs on whatever file system the tests run
+        super()._remember_mount()
+        self._log.appends = True  # on whatever file system the tests run
 
     def put_many(self, copies: Any, number: int) -> list[VersionInfo]:
         for copy in copies:
             with contextlib.suppress(ArtifactError):
-                copy.require(self._trust)
-                copy.require_digest(self._trust)
+                copy.require(self._storage.trust)
+                copy.require_digest(self._storage.trust)
         return super().put_many(copies, number)
 
 
 def opened(place: str, trust: TrustSet) -> Replica:
-    logged_replica.BUSY_THRESHOLD = 0  # in another process
+    replica_log.BUSY_THRESHOLD = 0  # in another process
     return Served(place, trust)
 
 
@@ -116,7 +118,7 @@ def node(path: Path, trust: TrustSet) -> Iterator[Served]:
 def other(path: Path, trust: TrustSet) -> Iterator[Opener]:
     """Opens a directory as another program would."""
     with contextlib.ExitStack() as stack:
-        yield lambda at=path, by=trust: stack.enter_context(contextlib.closing(LoggedReplica(at, by)))
+        yield lambda at=path, by=trust: stack.enter_context(contextlib.closing(DirectoryReplica(at, by)))
 
 
 def segments(path: Path) -> list[Path]:
@@ -173,15 +175,17 @@ def test_threads_that_wait_share_one_write(
     node: Served, author: Author, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.put(author.version("a", 1), 0)
-    records, write, go = [], node._log._write, threading.Event()
+    records, write, go = [], node._storage.wal._write, threading.Event()
     monkeypatch.setattr(
-        node._log, "_write", lambda copies: records.append(len(copies)) or (go.wait(60) and write(copies))
+        node._storage.wal,
+        "_write",
+        lambda copies: records.append(len(copies)) or (go.wait(60) and write(copies)),
     )
     with ThreadPoolExecutor(4) as pool:
         puts = [pool.submit(node.put, author.version("b", 1), 0)]
         wait_until(lambda: records, timeout=60)
         puts += [pool.submit(node.put, author.version(name, 1), 0) for name in "cde"]
-        wait_until(lambda: len(node._log._waiting.copies) == 3, timeout=60)
+        wait_until(lambda: len(node._storage.wal._waiting.copies) == 3, timeout=60)
         go.set()
     assert ([put.result().sequence for put in puts], records) == ([1] * 4, [1, 3])
 
@@ -189,11 +193,11 @@ def test_threads_that_wait_share_one_write(
 def test_files_follow_by_themselves_and_at_the_end(
     node: Served, path: Path, author: Author, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(logged_replica, "QUIET", 0.01)
+    override_timeouts(monkeypatch, log_idle=0.01)
     node.put(author.version("a", 1), 0)
-    wait_until(lambda: node._thread is None, timeout=60)
+    wait_until(lambda: node._log._thread is None, timeout=60)
     assert (files(path), segments(path)) == ({"a": 1}, [])
-    monkeypatch.setattr(logged_replica, "QUIET", 600.0)
+    override_timeouts(monkeypatch, log_idle=600.0)
     node.put(author.version("a", 2), 0)
     node.close()
     assert (files(path), segments(path)) == ({"a": 2}, [])
@@ -202,39 +206,42 @@ def test_files_follow_by_themselves_and_at_the_end(
 def test_only_a_busy_node_logs_and_only_small_versions_from_their_writer(
     node: Served, path: Path, author: Author, other: Opener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(logged_replica, "BUSY_THRESHOLD", 2)
+    monkeypatch.setattr(replica_log, "BUSY_THRESHOLD", 2)
     node.put_many([author.version(name, 1) for name in "ab"], 0)
     node.put_many([author.version(name, 1) for name in "cde"], 0)
     node.put(author.version("large", 1, size=MAX_BATCHED_SIZE), 0)
-    LoggedReplica.put_many(node, [author.version("repaired", 1)], 0)
+    DirectoryReplica.put_many(node, [author.version("repaired", 1)], 0)
     program, direct = other(), [author.version(name, 1) for name in "xyz"]
     for copy in direct:
-        copy.require_digest(program._trust)
+        copy.require_digest(program._storage.trust)
     program.put_many(direct, 0)
     assert sorted(files(path)) == ["a", "b", "large", "repaired", "x", "y", "z"]
 
 
 def test_a_node_with_a_slow_disk_is_busy_too_until_the_saves_pause(
-    node: Served, path: Path, author: Author, monkeypatch: pytest.MonkeyPatch
+    trust: TrustSet, path: Path, author: Author, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    clock, put_together = SimpleNamespace(now=0.0, monotonic=lambda: clock.now), node._put_together
+    clock, idle = ManualClock(0.0), DEFAULT_TIMEOUTS.log_idle
+    node = Served(path, trust, replace(DEFAULT_TIMEOUTS, clock=clock))
+    node.set_identity(IDENTITY)
+    place_group = node._storage._place_group
 
-    def slowly(copies: Any) -> Any:
-        clock.now += 2 * logged_replica.QUIET
-        return put_together(copies)
+    def slowly(*arguments: Any) -> Any:
+        clock.seconds += 2 * idle
+        return place_group(*arguments)
 
-    monkeypatch.setattr(logged_replica, "BUSY_THRESHOLD", 2)
-    monkeypatch.setattr(logged_replica, "time", clock)
-    monkeypatch.setattr(node, "_put_together", slowly)
+    monkeypatch.setattr(replica_log, "BUSY_THRESHOLD", 2)
+    monkeypatch.setattr(node._storage, "_place_group", slowly)
     for name in "abc":
         node.put(author.version(name, 1), 0)
     assert sorted(files(path)) == ["a", "b"]
     node.checkpoint()
-    clock.now = node._last_put
+    clock.seconds = node._log._last_put
     node.put(author.version("d", 1), 0)
-    clock.now += logged_replica.QUIET
+    clock.seconds += idle
     node.put(author.version("e", 1), 0)
     assert sorted(files(path)) == ["a", "b", "c", "e"]
+    node.close()
 
 
 def test_another_program_sees_the_log_and_leaves_it_to_its_writer(
@@ -250,13 +257,13 @@ def test_another_program_sees_the_log_and_leaves_it_to_its_writer(
     node.put(copy := author.version("a", 3), 0)
     node.checkpoint()
     (part,) = program.branches([""])
-    assert (part.entries, program._log.segments) == ((("a", copy.info),), {})
+    assert (part.entries, program._storage.wal.segments) == ((("a", copy.info),), {})
 
 
 def test_a_comparison_does_not_lose_a_name_whose_checkpoint_comes_in_between(
     node: Served, author: Author, other: Opener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stored_replica, "FRESH", 600.0)
+    override_timeouts(monkeypatch, scan_cache=600.0)
     program = other()
     node.put(author.version("a", 1), 0)
     program.branches([""])
@@ -434,7 +441,7 @@ def test_a_program_that_saw_a_logged_version_misses_it(
 ) -> None:
     node.put(author.version("a", 1), 0)
     program = other(left := crashed(path))
-    program._start_checkpoints = lambda: None  # type: ignore[method-assign]
+    program._log._start_checkpoints = lambda: None  # type: ignore[method-assign]
     assert sequences(program, "a") == [1]
     segments(left)[0].unlink()
     if on_purpose:
@@ -448,7 +455,7 @@ def test_a_read_does_not_wait_for_a_checkpoint(
 ) -> None:
     node.put(author.version("a", 1), 0)
     program = other(crashed(path))
-    with ThreadPoolExecutor(1) as pool, program._checkpointing:
+    with ThreadPoolExecutor(1) as pool, program._log._checkpointing:
         assert pool.submit(sequences, program, "a").result(60) == [1]
 
 
@@ -456,7 +463,7 @@ def test_a_damaged_log_that_cannot_be_set_aside_makes_the_replica_suspect(
     logged: Path, other: Opener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     left = damaged_copy(logged, lambda data: flipped(INDEX + 9)(flipped(-99)(data)))
-    full_disk(monkeypatch, directory_replica)
+    full_disk(monkeypatch, directory_storage)
     program = other(left)
     program.checkpoint()
     assert states(program, "ab") == "??"
@@ -470,7 +477,7 @@ def test_a_name_that_cannot_be_marked_is_suspect_all_the_same(
     logged: Path, other: Opener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     left = damaged_copy(logged, flipped(-99))
-    full_disk(monkeypatch, directory_replica)
+    full_disk(monkeypatch, directory_storage)
     program = other(left)
     assert (states(program, "abc"), program.names(0).suspect) == ("22?", ["c"])
     assert "damaged in the write-ahead log" in program.check("c", 0).error
@@ -505,7 +512,7 @@ def store_after_crash(
 @pytest.mark.parametrize("what", ["the file in a record", "empty"])
 def test_a_store_repairs_a_replica_whose_log_was_damaged(tmp_path: Path, what: str) -> None:
     with store_after_crash(tmp_path, DAMAGE[what][0], damaged=1) as store:
-        with contextlib.closing(LoggedReplica(tmp_path / "x", store._trust)) as program:
+        with contextlib.closing(DirectoryReplica(tmp_path / "x", store._trust)) as program:
             program.checkpoint()
         assert store.repair().rebuilt == ([str(tmp_path / "x")] if what == "empty" else [])
         rows = store.status()["replicas"]
@@ -569,7 +576,7 @@ def test_a_forged_version_in_the_log_does_not_count(
     node: Served, path: Path, author: Author, other: Opener
 ) -> None:
     good = author.version("a", 1)
-    assert node._log.append([VersionFile("b", good.info, bytes_of(good))])
+    assert node._storage.wal.append([VersionFile("b", good.info, bytes_of(good))])
     left = crashed(path)
     program = other(left)
     assert isinstance(found(program, "b"), Suspect)
@@ -583,7 +590,7 @@ def test_on_a_full_disk_logged_versions_stay_and_can_be_read(
     node: Served, path: Path, author: Author, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:
-        full_disk(patch, directory_replica)
+        full_disk(patch, directory_storage)
         for sequence in (1, 2):
             node.put(copy := author.version("a", sequence), 0)
             node.checkpoint()
@@ -600,8 +607,8 @@ def test_closing_tries_again_to_write_the_files_of_a_dead_writer(
 ) -> None:
     program = other(left := crashed(logged))
     with monkeypatch.context() as patch:
-        full_disk(patch, directory_replica)
-        patch.setattr(program, "_start_checkpoints", lambda: None)
+        full_disk(patch, directory_storage)
+        patch.setattr(program._log, "_start_checkpoints", lambda: None)
         program.checkpoint()
     assert program.only_in_log() == ["a", "b", "c"]
     program.close()
@@ -654,9 +661,9 @@ def test_the_log_of_an_exchanged_disk_is_not_written_to_the_new_one(
 def test_a_membership_that_comes_while_a_put_is_logged_refuses_it(
     node: Served, author: Author, other: Opener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    append = node._log.append
+    append = node._storage.wal.append
     monkeypatch.setattr(
-        node._log, "append", lambda copies: other().learn(author.membership(1)) or append(copies)
+        node._storage.wal, "append", lambda copies: other().learn(author.membership(1)) or append(copies)
     )
     with pytest.raises(MembershipStale):
         node.put(author.version("a", 1), 0)

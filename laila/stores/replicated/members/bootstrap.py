@@ -35,7 +35,6 @@ from laila.errors import (
     StorageError,
 )
 from laila.stores.replicated.members.member_connections import (
-    GRACE,
     MemberConnections,
     ask_all,
     share_certificates,
@@ -61,10 +60,8 @@ from laila.stores.replicated.model.configuration import (
 from laila.stores.replicated.model.paxos import Acceptor, decide
 from laila.stores.replicated.model.quorum_call import ReplicaGroup, Responses, listed, no_quorum
 from laila.stores.replicated.model.replica import Replica, ReplicaIdentity
+from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 from laila.stores.replicated.storage.clones import is_clone, same_directory
-
-FOUNDING = 5.0
-"""Seconds to wait for the program that creates the store to mark a replica that it lists under another path."""
 
 
 class MembershipDiffers(UserWarning):
@@ -102,6 +99,7 @@ class Bootstrap:
     quorums: Quorums = field(default_factory=Quorums)
     timeout: float = 30.0
     create: bool = True
+    timeouts: Timeouts = DEFAULT_TIMEOUTS
 
     def __post_init__(self) -> None:
         places = [place(replica.where) for replica in self.replicas]
@@ -109,8 +107,8 @@ class Bootstrap:
             if places[number] in places[:number]:
                 raise BadConfig(f"{replica.where} is listed twice; each replica is a place of its own")
         self.listed = {str(number): replica for number, replica in enumerate(self.replicas)}
-        self._group = ReplicaGroup(self.listed)
-        self._deadline = time.monotonic() + self.timeout
+        self._group = ReplicaGroup(self.listed, self.timeouts)
+        self._deadline = self.timeouts.clock.now() + self.timeout
         self._answered: set[int] = set()
         self._where = {key: replica.where for key, replica in self.listed.items()}
 
@@ -125,14 +123,18 @@ class Bootstrap:
             return self._run()
 
     def _run(self) -> MemberConnections:
-        founding_end = min(self._deadline, time.monotonic() + FOUNDING)
+        founding_end = min(self._deadline, self.timeouts.clock.now() + self.timeouts.creation)
         while True:
             answers = self._survey()
             document = self._newest(answers)
             if document is None and not self.create:
                 raise self._unknown(answers)
-            if document is None and self._nodes_are_unreachable(answers) and self._left() > GRACE:
-                time.sleep(0.1)  # the nodes may be starting
+            if (
+                document is None
+                and self._nodes_are_unreachable(answers)
+                and self._left() > self.timeouts.all_members
+            ):
+                time.sleep(self.timeouts.poll_interval)  # the nodes may be starting
                 continue
             if document is None and self._prepare(answers):
                 answers = self._survey()
@@ -144,11 +146,11 @@ class Bootstrap:
             if not non_members:
                 break
             unmarked = any(answers.got[key].blank for key in non_members)
-            if document.view.number > 1 or not unmarked or time.monotonic() >= founding_end:
+            if document.view.number > 1 or not unmarked or self.timeouts.clock.now() >= founding_end:
                 raise self._not_a_member(document.view, non_members[0])
-            time.sleep(0.05)
+            time.sleep(self.timeouts.poll_interval / 2)
         self._refuse_clones(document.view, known, answers)
-        members = MemberConnections(document, self.open, self.trust, self.timeout)
+        members = MemberConnections(document, self.open, self.trust, self.timeout, self.timeouts)
         try:
             self._reach_all(members, known)
             view = members.view
@@ -380,7 +382,7 @@ class Bootstrap:
                 if there is not replica:
                     close_quietly([there])
 
-        with ReplicaGroup({member.id: original}) as group:
+        with ReplicaGroup({member.id: original}, self.timeouts) as group:
             answers = ask_all(group, [member.id], probe, self._left())
         if answers.got.get(member.id, False):
             return "which is there and belongs to"
@@ -438,7 +440,7 @@ class Bootstrap:
             replica.learn(members.document.data)
 
         ask_all(members.replicas, there, learn, self._left())
-        answers = members.replicas.ask(there, members.enrol, min(2 * GRACE, self._left()))
+        answers = members.replicas.ask(there, members.enrol, min(2 * self.timeouts.all_members, self._left()))
         for key, error in answers.failed.items():
             if isinstance(error, MixedReplicas) and replicas[key] in self.replicas:
                 raise MixedReplicas(
@@ -447,7 +449,7 @@ class Bootstrap:
                 ) from error
 
     def _left(self) -> float:
-        return max(0.0, self._deadline - time.monotonic())
+        return max(0.0, self._deadline - self.timeouts.clock.now())
 
 
 def _moved(replica: Replica, member: Member) -> str:

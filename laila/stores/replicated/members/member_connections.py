@@ -25,7 +25,6 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 import uuid
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -46,15 +45,12 @@ from laila.stores.replicated.model.paxos import Acceptor, claim, failure_reasons
 from laila.stores.replicated.model.quorum_call import LOST_MAJORITY, ReplicaGroup, Responses, no_quorum
 from laila.stores.replicated.model.replica import RESTORED, Replica, ReplicaIdentity
 from laila.stores.replicated.model.time_limit import TimeLimit
+from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 from laila.stores.replicated.model.versions import VersionInfo
 from laila.stores.replicated.storage.merkle_tree import every_name
 
 T = TypeVar("T")
 
-GRACE = 2.0
-"""Seconds to wait for all replicas; after that a majority is enough."""
-VETTED = 1.0
-"""Seconds for which a stamp stays valid after it was read."""
 MAX_SAMPLES = 3
 """Maximum versions per signer that are read to verify its key."""
 
@@ -70,9 +66,10 @@ class MemberConnections:
     open: Callable[[ReplicaPlace], Replica]
     trust: TrustSet
     timeout: float = 30.0
+    timeouts: Timeouts = DEFAULT_TIMEOUTS
 
     def __post_init__(self) -> None:
-        self.replicas = ReplicaGroup({})
+        self.replicas = ReplicaGroup({}, self.timeouts)
         self._known_numbers: dict[str, int] = {}
         self._lock = threading.Lock()
         self._verified: dict[str, tuple[float, bool]] = {}
@@ -181,17 +178,17 @@ class MemberConnections:
             self.verify_identity(view, id, replica)
             return call(id, replica)
 
-        return self.replicas.ask(view.where, checked, timeout or TimeLimit(self.timeout))
+        return self.replicas.ask(view.where, checked, timeout or TimeLimit(self.timeout, self.timeouts))
 
     def refresh(self) -> SignedMembership:
         """Find and adopt the newest membership, confirmed by a majority of its own members. Raises QuorumLost."""
-        deadline = time.monotonic() + self.timeout
+        deadline = self.timeouts.clock.now() + self.timeout
         while True:
             with self._lock:
                 document, replicas = self.document, self.replicas.by_id
             # A group of its own, because a call in the threads of the other group may wait for this one.
-            with ReplicaGroup(replicas) as group:
-                newer = self._newest(group, document, deadline - time.monotonic())
+            with ReplicaGroup(replicas, self.timeouts) as group:
+                newer = self._newest(group, document, deadline - self.timeouts.clock.now())
             if newer.view.number == document.view.number:
                 return document
             with contextlib.suppress(LailaError):  # a member that cannot be opened counts as silent
@@ -226,15 +223,15 @@ class MemberConnections:
         return max([document, *known], key=lambda one: one.view.number)
 
     def verified(self, id: str) -> bool:
-        """Return whether the identity of this member was checked within the last `VETTED` seconds."""
+        """Return whether the identity of this member was checked within the last `Timeouts.identity_cache`."""
         known = self._verified.get(id)
-        return known is not None and time.monotonic() - known[0] < VETTED
+        return known is not None and self.timeouts.clock.now() - known[0] < self.timeouts.identity_cache
 
     def verify_identity(self, view: Configuration, id: str, replica: Replica) -> None:
         """Check that the replica is this member. Raises MixedReplicas, and what the replica raises."""
         if self.verified(id):
             return
-        now = time.monotonic()
+        now = self.timeouts.clock.now()
         try:
             identity = verify_identity(view, id, replica, blank=True)
             if not identity.store:
@@ -347,9 +344,12 @@ def ask_all(
     timeout: float,
     need: Callable[[Collection[str]], bool] = lambda ids: True,
 ) -> Responses[T]:
-    """Call all these replicas. Do not wait longer than GRACE seconds once `need` is true of the ids that answered."""
-    soon = time.monotonic() + GRACE
-    return replicas.ask(ids, call, timeout, lambda answers: time.monotonic() >= soon and need(answers.got))
+    """Call all these replicas. Do not wait longer than `Timeouts.all_members` once `need` is true of the ids that
+    answered.
+    """
+    clock = replicas.timeouts.clock
+    soon = clock.now() + replicas.timeouts.all_members
+    return replicas.ask(ids, call, timeout, lambda answers: clock.now() >= soon and need(answers.got))
 
 
 # -- certificates under a new secret --

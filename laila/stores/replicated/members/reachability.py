@@ -15,9 +15,6 @@ from laila.stores.replicated.model.configuration import SignedMembership, verify
 from laila.stores.replicated.model.quorum_call import ReplicaGroup, Responses
 from laila.stores.replicated.model.replica import Replica
 
-PROBE_TIMEOUT = 5.0
-"""Maximum seconds that a node waits for the other nodes."""
-
 
 def probe_members(
     replica: Replica, make_addresses: Callable[[], ReplicaAddresses], timeout: float
@@ -34,9 +31,11 @@ def probe_members(
         view = SignedMembership.read(document, addresses.trust).view
         nodes = {one.id: addresses.open(one.where) for one in view if one.where.startswith(SCHEME)}
         nodes.pop(own, None)
-        with ReplicaGroup(nodes) as group:
+        with ReplicaGroup(nodes, addresses.timeouts) as group:
             answers = group.ask(
-                nodes, partial(verify_identity, view, blank=True), min(timeout, PROBE_TIMEOUT)
+                nodes,
+                partial(verify_identity, view, blank=True),
+                min(timeout, addresses.timeouts.reachability),
             )
     return answers.reasons({})
 
@@ -45,7 +44,7 @@ def ask_nodes(members: MemberConnections, ids: Collection[str], timeout: float) 
     """Let these members run `probe_members`. Each answer has only those of them that the member cannot reach."""
 
     def call(id: str, replica: Replica) -> dict[str, str]:
-        failed = replica.unreachable_members(min(timeout / 2, PROBE_TIMEOUT))
+        failed = replica.unreachable_members(min(timeout / 2, members.timeouts.reachability))
         return {other: reason for other, reason in failed.items() if other in ids}
 
     return members.replicas.ask(ids, call, timeout)

@@ -189,7 +189,7 @@ class Reconfiguration:
         return _find(view, given)
 
     def _votes(self, view: Configuration) -> Responses[Acceptor | None]:
-        """Return the votes of the members that answer within GRACE seconds."""
+        """Return the votes of the members that answer within `Timeouts.all_members`."""
         return ask_all(
             self.members.replicas, view.where, lambda id, replica: read_vote(replica)[1], self.members.timeout
         )
@@ -269,7 +269,7 @@ class Reconfiguration:
         new = self.members.open(place)
         id = ""
         try:
-            with ReplicaGroup({"new": new}) as replicas:
+            with ReplicaGroup({"new": new}, self.members.timeouts) as replicas:
                 answers = replicas.ask(
                     ["new"], lambda id, replica: _admit(view, replica), self.members.timeout
                 )

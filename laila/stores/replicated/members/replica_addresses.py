@@ -35,6 +35,7 @@ from laila.errors import BadConfig, LailaError, UnknownPeer, Unreachable
 from laila.peering.call_future import left_to_parent
 from laila.pools import Pool
 from laila.stores.replicated.model.replica import Replica
+from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 from laila.stores.replicated.remote.peer_replica import OwnNode, PeerReplica, Unavailable
 
 if TYPE_CHECKING:
@@ -48,8 +49,6 @@ SCHEME = "laila://"
 POOL = "pool:"
 STORE = "store"
 """The name of a store in a pool, and of one that a node serves, when none is given."""
-PATIENCE = 3.0
-"""Seconds that a call waits for a connection to a node: the first one, or one that it has asked for."""
 
 
 def where_of(place: ReplicaPlace) -> str:
@@ -121,6 +120,7 @@ class ReplicaAddresses:
     secret: str | None = None
     timeout: float = 30.0
     state: Path | None = None
+    timeouts: Timeouts = DEFAULT_TIMEOUTS
 
     def __post_init__(self) -> None:
         self.secret = self.secret or known_secret()
@@ -144,10 +144,12 @@ class ReplicaAddresses:
 
             if not isinstance(place, Pool):
                 place = self._policy_of(where).memory.pool(where.removeprefix(POOL))
-            return PoolReplica(place, self.trust, where=where, store=STORE)
-        from laila.stores.replicated.storage.logged_replica import LoggedReplica
+            return PoolReplica(place, self.trust, where=where, store=STORE, timeouts=self.timeouts)
+        from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 
-        return LoggedReplica(where, self.trust, where=where, create=False, state=self.state)
+        return DirectoryReplica(
+            where, self.trust, where=where, create=False, state=self.state, timeouts=self.timeouts
+        )
 
     def close(self) -> None:
         """Stop dialing; links of the program's own policy stay."""
@@ -168,15 +170,15 @@ class ReplicaAddresses:
             raise BadConfig(f"{where!r} names no node; write {SCHEME}NODE/{store}")
         address, service = address_of(node), f"replica/{store}"
         if address is None:
-            find = partial(_node_named, self._policy_of(where), node)
-            return PeerReplica(where, find, service, self.trust, self.timeout)
+            find = partial(_node_named, self._policy_of(where), node, self.timeouts)
+            return PeerReplica(where, find, service, self.trust, self.timeout, self.timeouts)
         if self.secret is None:
             raise BadConfig(
                 f"{where} is to be dialed, and the cluster's secret is not known: give `secret`, or set "
                 "LAILA_SECRET_FILE"
             )
         connect = partial(self._connect, where, *address, self.secret)
-        return PeerReplica(where, connect, service, self.trust, self.timeout)
+        return PeerReplica(where, connect, service, self.trust, self.timeout, self.timeouts)
 
     def _connect(self, where: str, host: str, port: int, secret: str) -> Peer | OwnNode:
         """Return the node at an address. A dialer that the program's policy has already is used."""
@@ -192,7 +194,7 @@ class ReplicaAddresses:
                 dialer = communication.maintain(host, port, secret, also_accept=self._also_accept)
                 if self.policy is not None:
                     self._undo.callback(communication.forget_dialer, dialer)
-        _dial([dialer])
+        _dial([dialer], self.timeouts)
         if dialer.state is DialerState.SELF and self.policy is not None:
             return OwnNode(self.policy)
         peer = communication.peers.get(dialer.peer_id) if dialer.peer_id else None
@@ -229,8 +231,8 @@ class ReplicaAddresses:
         return self.policy
 
 
-def _dial(dialers: Iterable[Dialer]) -> None:
-    """Let the dialers without a link dial now, and wait for the outcome, at most `PATIENCE` seconds.
+def _dial(dialers: Iterable[Dialer], timeouts: Timeouts) -> None:
+    """Let the dialers without a link dial now, and wait for the outcome, at most `Timeouts.connect`.
 
     Only the call that begins another attempt waits for it. Otherwise a machine that is off would delay all calls.
     """
@@ -241,17 +243,17 @@ def _dial(dialers: Iterable[Dialer]) -> None:
         before = dialer.last_error
         if (before is None and not dialer.peer_id) or dialer.redial():
             pending.append((dialer, before))
-    end = time.monotonic() + PATIENCE
+    end = timeouts.clock.now() + timeouts.connect
     for dialer, before in pending:
         while (
             dialer.state in (DialerState.CONNECTING, DialerState.WAITING)
             and dialer.last_error is before
-            and time.monotonic() < end
+            and timeouts.clock.now() < end
         ):
             time.sleep(0.002)
 
 
-def _node_named(policy: Policy, node: str) -> Peer | OwnNode:
+def _node_named(policy: Policy, node: str, timeouts: Timeouts) -> Peer | OwnNode:
     """Return the peer with this name or id, else the program's own node if it has it. Raises UnknownPeer."""
     try:
         peer = policy.communication.peers.named(node)
@@ -261,7 +263,7 @@ def _node_named(policy: Policy, node: str) -> Peer | OwnNode:
         raise
     if peer.connected:
         return peer
-    _dial(dialer for dialer in policy.communication.dialers if dialer.peer_id == peer.global_id)
+    _dial([dialer for dialer in policy.communication.dialers if dialer.peer_id == peer.global_id], timeouts)
     return policy.communication.peers.named(node)  # it may have come back with another id
 
 

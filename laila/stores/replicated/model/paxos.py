@@ -44,9 +44,6 @@ TRIES = 64
 """How often one step is restarted because another proposer changed the state in between."""
 ATTEMPTS = 3
 """Maximum ballots while replicas do not answer; ballots lost to other proposers end only with the timeout."""
-PAUSE = 0.02
-"""Maximum seconds of the first pause between ballots; the limit doubles each time, up to `LONGEST`."""
-LONGEST = 1.0
 
 T = TypeVar("T")
 Groups = Collection[Collection[str]]
@@ -286,14 +283,15 @@ def decide(
     voted (a later attempt by any program may still find this document chosen); MembershipStale, without the document,
     when `number` was decided long ago.
     """
-    deadline, phase_timeout = time.monotonic() + timeout, timeout / 4
+    timeouts, clock = replicas.timeouts, replicas.timeouts.clock
+    deadline, phase_timeout = clock.now() + timeout, timeout / 4
     proposer = Proposer(uuid.uuid4().hex, number, document, tuple(frozenset(group) for group in groups))
-    pause, attempts = PAUSE, 0
+    pause, attempts = timeouts.ballot_backoff, 0
     while True:
         event: Request | Chosen | None
         proposer, event = proposer.begin()
         while isinstance(event, Prepare | Accept):
-            end = min(deadline, time.monotonic() + phase_timeout)
+            end = min(deadline, clock.now() + phase_timeout)
             proposer, event, answers = _phase(replicas, proposer, event, end)
         if isinstance(event, Chosen):
             return event.document
@@ -304,10 +302,10 @@ def decide(
         contested = any(isinstance(answer, Rejected) for answer in answers.got.values())
         attempts += not contested
         wait = _random.uniform(0, pause)
-        if attempts >= ATTEMPTS or time.monotonic() + wait >= deadline:
+        if attempts >= ATTEMPTS or clock.now() + wait >= deadline:
             raise _lost(answers, groups, number, where or {})
         time.sleep(wait)
-        pause = min(2 * pause, LONGEST)
+        pause = min(2 * pause, timeouts.ballot_max_backoff)
 
 
 def _phase(
@@ -324,7 +322,7 @@ def _phase(
         useful = {id for id, answer in answers.got.items() if isinstance(answer, wanted)}
         return majority(proposer.groups, useful) or not majority(proposer.groups, useful | answers.silent)
 
-    left = max(0.0, deadline - time.monotonic())
+    left = max(0.0, deadline - replicas.timeouts.clock.now())
     answers = replicas.ask(ids, lambda id, replica: vote(replica, id, request), left, enough)
     event: Accept | Chosen | None = None
     for id, answer in answers.got.items():

@@ -39,6 +39,7 @@ from laila.errors import (
 from laila.peering.call_future import CallFuture
 from laila.stores.replicated.model.replica import PARALLEL, PendingCall, Replica
 from laila.stores.replicated.model.time_limit import TimeLimit
+from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -50,11 +51,6 @@ MAX_QUEUED_BYTES = 64 << 20
 """Maximum bytes that the waiting calls for one replica may keep after their callers have gone on: copies, in memory
 or in files without a name.
 """
-TICK = 0.1
-IDLE = 5.0
-"""Seconds after which a thread without work ends."""
-GRACE = 5.0
-"""Seconds that closing waits for running calls: a dead disk must not keep a program from ending."""
 LOST_MAJORITY = (
     "Bring them back. If their data is lost for good, put an empty replica at the place of each that is gone, "
     "and run `laila replicas recover`"
@@ -129,9 +125,10 @@ def no_quorum(
 class ReplicaGroup(Closable):
     """Replicas by member id. Safe under threads. Close it; the end of a `with` block does so without waiting."""
 
-    def __init__(self, replicas: Mapping[str, Replica]) -> None:
+    def __init__(self, replicas: Mapping[str, Replica], timeouts: Timeouts = DEFAULT_TIMEOUTS) -> None:
+        self.timeouts = timeouts
         self._lock = threading.Lock()
-        self._queues = {id: _ReplicaQueue(id, replica) for id, replica in replicas.items()}
+        self._queues = {id: _ReplicaQueue(id, replica, timeouts) for id, replica in replicas.items()}
         self._closed = False
 
     @property
@@ -145,7 +142,7 @@ class ReplicaGroup(Closable):
         with self._lock:
             if self._closed:
                 raise Closed("this store was closed; open it again")
-            before, self._queues[id] = self._queues.get(id), _ReplicaQueue(id, replica)
+            before, self._queues[id] = self._queues.get(id), _ReplicaQueue(id, replica, self.timeouts)
         if before is not None:
             before.close()
 
@@ -173,7 +170,7 @@ class ReplicaGroup(Closable):
         """
         with self._lock:
             queues = {} if self._closed else dict(self._queues)
-        round = _Round(ids, call, enough, weight)
+        round = _Round(ids, call, enough, weight, self.timeouts)
         for id in list(round.answers.silent):
             if id not in queues:
                 round.end(id, Closed("it is not open here"))
@@ -181,7 +178,10 @@ class ReplicaGroup(Closable):
                 queues[id].take(round)
         kept = False
         try:
-            found = round.wait(timeout if isinstance(timeout, TimeLimit) else TimeLimit(timeout, fixed=True))
+            limit = (
+                timeout if isinstance(timeout, TimeLimit) else TimeLimit(timeout, self.timeouts, fixed=True)
+            )
+            found = round.wait(limit)
             kept = not found.silent or keep(found)
         finally:
             round.activity.abandoned = not kept
@@ -191,18 +191,19 @@ class ReplicaGroup(Closable):
                 found.failed[id] = refusal
         return found
 
-    def close(self, grace: float = GRACE) -> None:
+    def close(self, grace: float | None = None) -> None:
         """Refuse new calls and wait up to `grace` seconds for running ones. Idempotent. Does not close the replicas."""
         with self._lock:
             self._closed = True
             queues = list(self._queues.values())
-        deadline = time.monotonic() + grace
+        clock = self.timeouts.clock
+        deadline = clock.now() + (self.timeouts.close if grace is None else grace)
         for queue in queues:
             queue.settle(deadline)
         threads = [thread for queue in queues for thread in queue.close()]
         for thread in threads:
             if thread is not threading.current_thread():
-                thread.join(max(0.0, deadline - time.monotonic()))
+                thread.join(max(0.0, deadline - clock.now()))
 
     def __exit__(self, *error: object) -> None:
         self.close(grace=0.0)
@@ -217,7 +218,9 @@ class _Round(Generic[T]):
         call: Callable[[str, Replica], T],
         enough: Callable[[Responses[T]], bool],
         weight: int,
+        timeouts: Timeouts,
     ) -> None:
+        self._timeouts = timeouts
         self.answers: Responses[T] = Responses(silent=set(ids))
         self.weight = weight
         self.activity = Activity()
@@ -254,17 +257,18 @@ class _Round(Generic[T]):
 
     def wait(self, limit: TimeLimit) -> Responses[T]:
         """Wait until the answers suffice or time is up. Return a snapshot."""
-        began = time.monotonic()
+        began = self._timeouts.clock.now()
         while True:
             limit.progressed(self.activity.progressed_at)
             with self._mutex:
-                now, answers = time.monotonic(), self.answers
+                now, answers = self._timeouts.clock.now(), self.answers
                 self._waiting = not self._is_done() and now < limit.end
                 if not self._waiting:
                     return Responses(
                         dict(answers.got), dict(answers.failed), set(answers.silent), now - began
                     )
-            if not self._woken.acquire(timeout=min(limit.end - now, TICK)):  # `enough` may depend on the time
+            # Wake up periodically, because `enough` may depend on the time.
+            if not self._woken.acquire(timeout=min(limit.end - now, self._timeouts.poll_interval)):
                 for future in self.futures:
                     limit.progressed(future.progressed_at)
 
@@ -302,8 +306,9 @@ def _without_frames(error: Exception) -> Exception:
 class _ReplicaQueue:
     """The call queue and the threads of one replica."""
 
-    def __init__(self, id: str, replica: Replica) -> None:
+    def __init__(self, id: str, replica: Replica, timeouts: Timeouts) -> None:
         self.replica = replica
+        self._timeouts = timeouts
         self._id = id
         self._pid = os.getpid()
         self._work: deque[tuple[_Round[Any], Exception | None]] = deque()
@@ -350,7 +355,7 @@ class _ReplicaQueue:
 
     def settle(self, deadline: float) -> None:
         """Wait for the calls that were begun without a thread, at most until the monotonic deadline."""
-        while self._pending and os.getpid() == self._pid and time.monotonic() < deadline:
+        while self._pending and os.getpid() == self._pid and self._timeouts.clock.now() < deadline:
             time.sleep(0.002)
 
     def take(self, round: _Round[T], before: Exception | None = None) -> None:
@@ -403,7 +408,7 @@ class _ReplicaQueue:
             with self._ready:
                 if not self._work and not self._closed:
                     self._idle += 1
-                    self._ready.wait_for(lambda: self._work or self._closed, IDLE)
+                    self._ready.wait_for(lambda: self._work or self._closed, self._timeouts.worker_idle)
                     self._idle -= 1
                 if not self._work:
                     self._threads.discard(threading.current_thread())

@@ -19,13 +19,13 @@ Rules
 from __future__ import annotations
 
 import operator
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar, cast
 
 from laila.artifacts.trust import CertifiedKey
+from laila.common.clock import Clock
 from laila.common.concurrency import in_parallel
 from laila.peering.call_future import CallFuture
 from laila.stores.replicated.model.version_file import CHUNK, IncomingVersion, VersionFile
@@ -120,14 +120,14 @@ class PendingCall(Generic[T]):
 
 
 def next_scrub_results(
-    results: Iterator[tuple[str, Health]], limit: int, seconds: float
+    results: Iterator[tuple[str, Health]], limit: int, seconds: float, clock: Clock
 ) -> tuple[list[tuple[str, Health]], bool]:
     """Return the next results of a scrub, and whether those were the last. Stops after `limit`, or after `seconds`."""
-    end = time.monotonic() + seconds
+    end = clock.now() + seconds
     found = []
     for one in results:
         found.append(one)
-        if len(found) == limit or time.monotonic() >= end:
+        if len(found) == limit or clock.now() >= end:
             return found, False
     return found, True
 

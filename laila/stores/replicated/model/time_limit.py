@@ -3,41 +3,41 @@
 from __future__ import annotations
 
 import math
-import time
 
-_RECENTLY = 3.0
-"""Seconds since its last progress within which a transfer counts as under way. Links report twice a second."""
+from laila.stores.replicated.model.timeouts import Timeouts
 
 
 class TimeLimit:
-    """A limit of `seconds` without progress. A `fixed` one is a deadline instead: progress does not move it."""
+    """A limit of `seconds` without progress. A `fixed` limit is a deadline instead: progress does not extend it."""
 
-    __slots__ = ("_progressed_at", "end", "fixed", "seconds")
+    __slots__ = ("_progressed_at", "_timeouts", "end", "fixed", "seconds")
 
-    def __init__(self, seconds: float, *, fixed: bool = False) -> None:
+    def __init__(self, seconds: float, timeouts: Timeouts, *, fixed: bool = False) -> None:
         self.seconds = seconds
         self.fixed = fixed
-        self.end = time.monotonic() + seconds
-        """The monotonic time at which the call gives up, unless it makes progress before."""
+        self.end = timeouts.clock.now() + seconds
+        """The time at which the call gives up, unless it makes progress first."""
+        self._timeouts = timeouts
         self._progressed_at = -math.inf
 
     @property
     def left(self) -> float:
-        """Seconds until the end; 0 after it."""
-        return max(0.0, self.end - time.monotonic())
+        """The seconds that remain; never negative."""
+        return max(0.0, self.end - self._timeouts.clock.now())
 
     @property
     def interrupted_transfer(self) -> bool:
-        """Whether the time ran out although a transfer was making progress."""
-        return self.fixed and not self.left and self._progressed_at > self.end - _RECENTLY
+        """Whether the deadline passed while a transfer was still making progress."""
+        progressed_at = self._timeouts.from_monotonic(self._progressed_at)
+        return self.fixed and not self.left and progressed_at > self.end - self._timeouts.recent_progress
 
     def progressed(self, at: float) -> None:
-        """Record the progress of a transfer at this monotonic time."""
+        """Record that a transfer made progress at this `time.monotonic()` value."""
         if at > self._progressed_at:
             self._progressed_at = at
-            self.restart(at)
+            self.restart(self._timeouts.from_monotonic(at))
 
     def restart(self, at: float) -> None:
-        """Count the seconds from this monotonic time on, unless the limit is fixed."""
+        """Count the seconds from this time of the clock, unless the limit is fixed."""
         if not self.fixed:
             self.end = max(self.end, at + self.seconds)

@@ -8,27 +8,24 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 
 from laila.codec import Buffer
+from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 
 FAST_RATE = 100e6
 """Bytes a second, on average since its beginning, from which an upload is fast."""
-SILENT = 0.1
-"""Seconds without a further piece after which an upload is no longer fast: its replica may hang."""
-LONGEST = 1.0
-"""Maximum seconds in which uploads pause; also at most a tenth of the time that the save has left."""
 Piece = tuple[int, Buffer]
 
 
 class UploadOrder:
     """The uploads of one copy, of which `needed` are a write quorum. `deadline`: of the save. Safe under threads."""
 
-    def __init__(self, needed: int, deadline: float, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, needed: int, deadline: float, timeouts: Timeouts = DEFAULT_TIMEOUTS) -> None:
         self._needed = needed
-        self._clock = clock
-        self._latest = clock() + min(LONGEST, (deadline - clock()) / 10)
+        self._timeouts, self._clock = timeouts, timeouts.clock
+        now = self._clock.now()
+        self._latest = now + min(timeouts.upload_max_pause, (deadline - now) / 10)
         self._ended = threading.Condition()
         self._running: dict[object, tuple[int, float]] = {}
         """The bytes that each upload has sent, and the time until which it is fast."""
@@ -48,17 +45,20 @@ class UploadOrder:
                 self._ended.notify_all()
 
     def _in_turn(self, key: object, pieces: Iterable[Piece]) -> Iterator[Piece]:
-        began = self._clock()
+        began = self._clock.now()
         for at, piece in pieces:
             with self._ended:
                 while (pause := self._pause(at)) > 0:
                     self._ended.wait(pause)
                 sent = at + len(piece)
-                self._running[key] = sent, min(began + sent / FAST_RATE, self._clock() + SILENT)
+                self._running[key] = (
+                    sent,
+                    min(began + sent / FAST_RATE, self._clock.now() + self._timeouts.upload_stall),
+                )
             yield at, piece
 
     def _pause(self, sent: int) -> float:
         """Return the seconds for which a quorum surely stays ahead of an upload, and fast."""
         missing = self._needed - self._stored
         ahead = sorted(until for theirs, until in self._running.values() if theirs > sent)
-        return min(ahead[-missing], self._latest) - self._clock() if 0 < missing <= len(ahead) else 0.0
+        return min(ahead[-missing], self._latest) - self._clock.now() if 0 < missing <= len(ahead) else 0.0

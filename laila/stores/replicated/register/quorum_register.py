@@ -15,8 +15,9 @@ When a replica's answer counts
 - Suspect does not count in a read. A replica that is being rebuilt does not count in a read, but takes versions.
 - A replica that has lost a version which it acknowledged to this process answers Suspect (member_calls.py).
 
-The threads of a program share their rounds (quorum_rounds.py). A small version that was read within the last `REUSED`
-seconds is not fetched again if a quorum reports just that version: its tag has the digest of its bytes.
+The threads of a program share their rounds (quorum_rounds.py). A small version that was read within the last
+`Timeouts.read_cache` seconds is not fetched again if a quorum reports just that version: its tag has the digest of its
+bytes.
 """
 
 from __future__ import annotations
@@ -59,20 +60,10 @@ from laila.stores.replicated.register.quorum_rounds import Quorum, QuorumRounds
 T = TypeVar("T")
 log = logging.getLogger("laila.stores.replicated")
 
-HEDGE = 0.25
-"""Seconds that a read with a quorum of answers waits for the bytes before it asks another replica for them."""
 MAX_LEAD = 16
 """How many versions one replica may be ahead of the others through unfinished writes."""
-PAUSES = (0.05, 0.2)
-"""Seconds between the first attempts to get a quorum."""
-POLL = 0.1
-"""Seconds between two probes of the replicas that a call is waiting for."""
-PROBE = 1.0
-"""Maximum seconds of one such probe."""
 MAX_RESTARTS = 3
 """Maximum repetitions of a call whose transfers broke off. Their progress would otherwise keep it alive for ever."""
-REUSED = 1.0
-"""Seconds after which the bytes of a version are fetched again, so that readers still find damage on the replicas."""
 MAX_RECENT = 512
 """Maximum versions that are kept for that time; each has at most `MAX_BATCHED_SIZE` bytes."""
 
@@ -86,6 +77,8 @@ class QuorumRegister:
         self.members = members
         self.replicas = members.replicas
         self.timeout = members.timeout
+        self.timeouts = members.timeouts
+        self._clock = members.timeouts.clock
         self.calls = MemberCalls(members, record_hint)
         self.rounds = QuorumRounds(members, self.calls)
         self._mutex = threading.Lock()
@@ -171,7 +164,7 @@ class QuorumRegister:
 
     def _names(self, view: Configuration, limit: TimeLimit) -> tuple[set[str], list[str]]:
         """Return the names that a whole read quorum has, and those that only some have or that are suspect."""
-        quorum: Quorum[Listing] = Quorum(view, READ, self.rounds.counts)
+        quorum: Quorum[Listing] = self.rounds.read_quorum(view)
 
         def call(id: str, replica: Replica) -> Listing:
             self.members.verify_identity(view, id, replica)
@@ -193,7 +186,7 @@ class QuorumRegister:
         without `agreed`, only a version far above the others is read.
         """
         floor = self._seen.get(name)
-        quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
+        quorum: Quorum[Found] = self.rounds.read_quorum(view)
         answers = self.rounds.stat(quorum, name, limit)
         counting = self._counting(quorum, answers, name)
         infos = _versions(answers, counting)
@@ -216,9 +209,9 @@ class QuorumRegister:
         """
         floor = self._seen.get(name)
         copy, since = self._recent.get(name, (None, 0.0))
-        if copy is None or time.monotonic() - since >= REUSED or copy.info.tag != floor:
+        if copy is None or self._clock.now() - since >= self.timeouts.read_cache or copy.info.tag != floor:
             return None
-        quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
+        quorum: Quorum[Found] = self.rounds.read_quorum(view)
         answers = self.rounds.stat(quorum, name, limit)
         counting = self._counting(quorum, answers, name)
         same = all(isinstance(one, VersionInfo) and one.tag == floor for one in answers.got.values())
@@ -226,11 +219,14 @@ class QuorumRegister:
 
     def _keep(self, copy: VersionFile) -> None:
         """Keep a verified copy for `_read_again`."""
-        now = time.monotonic()
+        now = self._clock.now()
         with self._mutex:
             self._recent.pop(copy.name, None)
             self._recent[copy.name] = copy, now
-            while len(self._recent) > MAX_RECENT or now - next(iter(self._recent.values()))[1] > REUSED:
+            while (
+                len(self._recent) > MAX_RECENT
+                or now - next(iter(self._recent.values()))[1] > self.timeouts.read_cache
+            ):
                 self._recent.popitem(last=False)
 
     def _read(
@@ -242,7 +238,7 @@ class QuorumRegister:
         holders: Collection[str] = (),
     ) -> VersionFile | None:
         floor = self._seen.get(name)
-        quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
+        quorum: Quorum[Found] = self.rounds.read_quorum(view)
         invalid: dict[str, str] = {}
         while True:
             received: dict[str, VersionFile] = {}
@@ -275,11 +271,11 @@ class QuorumRegister:
         ids = [id for id in view.where if id not in invalid]
         holders = [id for id in ids if id in holders]
         first = self._nearest(holders or ids)
-        hedge_at = math.inf if holders else time.monotonic() + HEDGE
-        quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
+        hedge_at = math.inf if holders else self._clock.now() + self.timeouts.hedge_delay
+        quorum: Quorum[Found] = self.rounds.read_quorum(view)
 
         def fetch(replica: Replica) -> Found:
-            started = time.monotonic()
+            started = self._clock.now()
             try:
                 copy = replica.fetch(name, view.number)
             except ArtifactError:
@@ -288,9 +284,9 @@ class QuorumRegister:
                     raise
                 return marked
             except Abandoned:  # it was too slow, so the next read begins with another replica
-                self._took(first, time.monotonic() - started)
+                self._took(first, self._clock.now() - started)
                 raise
-            self._took(first, time.monotonic() - started)
+            self._took(first, self._clock.now() - started)
             if copy is None:
                 return None
             received[first] = copy
@@ -307,7 +303,7 @@ class QuorumRegister:
         def enough(answers: Responses[Found]) -> bool:
             if (
                 first in answers.silent
-                and time.monotonic() < hedge_at
+                and self._clock.now() < hedge_at
                 and view.enough(READ, quorum.of(answers))
             ):
                 return False
@@ -452,7 +448,7 @@ class QuorumRegister:
         self,
         work: Callable[[Configuration], T],
         limit: TimeLimit | None = None,
-        pauses: Sequence[float] = PAUSES,
+        pauses: Sequence[float] | None = None,
         *,
         wait: bool = True,
     ) -> T:
@@ -460,7 +456,7 @@ class QuorumRegister:
         after each of the `pauses`: a repeated read or put changes nothing. With `wait`, also repeat it whenever a
         replica that was missing for the quorum comes back before the deadline.
         """
-        until, left = self._until(limit), list(pauses)
+        until, left = self._until(limit), list(self.timeouts.quorum_backoff if pauses is None else pauses)
         restarts = 0
         while True:
             view, end = self.members.view, until.end
@@ -494,10 +490,10 @@ class QuorumRegister:
             answered = set(ids) - answers.unreachable
             return answers.outdated is not None or not all(map(self.members.rebuilding, answered))
 
-        while (left := limit.left - POLL) > 0:
-            time.sleep(POLL)
+        while (left := limit.left - self.timeouts.poll_interval) > 0:
+            time.sleep(self.timeouts.poll_interval)
             if (
-                changed(self.replicas.ask(ids, probe, min(left, PROBE), changed))
+                changed(self.replicas.ask(ids, probe, min(left, self.timeouts.replica_probe), changed))
                 or self.members.view is not view
             ):
                 return True
@@ -528,7 +524,7 @@ class QuorumRegister:
         raise no_quorum(f"cannot {action}: {answered}", reasons, view.needed(READ), advice, unreachable)
 
     def _until(self, limit: TimeLimit | None) -> TimeLimit:
-        return TimeLimit(self.timeout) if limit is None else limit
+        return TimeLimit(self.timeout, self.timeouts) if limit is None else limit
 
     def _took(self, id: str, seconds: float) -> None:
         """Record how long a fetch from this replica took."""

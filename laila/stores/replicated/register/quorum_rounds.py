@@ -21,6 +21,7 @@ from laila.stores.replicated.model.configuration import READ, WRITE, Configurati
 from laila.stores.replicated.model.quorum_call import Begin, Responses, not_executed
 from laila.stores.replicated.model.replica import MAX_BATCHED_SIZE, Replica
 from laila.stores.replicated.model.time_limit import TimeLimit
+from laila.stores.replicated.model.timeouts import Timeouts
 from laila.stores.replicated.model.version_file import CHUNK, VersionFile
 from laila.stores.replicated.model.versions import Found, Suspect, Tag
 from laila.stores.replicated.register.member_calls import MemberCalls
@@ -28,22 +29,16 @@ from laila.stores.replicated.register.shared_rounds import SharedRounds
 
 T = TypeVar("T")
 
-LAST_WORDS = 1.0
-"""Seconds that the others have to answer with their reasons once no quorum is possible."""
-PREFERRED = 1.0
-"""Seconds after a round of all members for which only its quorum is asked; also the maximum wait for it."""
-SOON = 0.05
-"""Minimum seconds that this quorum has to answer."""
-
 
 class QuorumRounds:
     """The rounds of one store. Safe under threads."""
 
     def __init__(self, members: MemberConnections, calls: MemberCalls) -> None:
         self._members = members
+        self._timeouts = members.timeouts
         self._calls = calls
-        self._stats = SharedRounds(self._stat_round)
-        self._puts = SharedRounds(self._put_round)
+        self._stats = SharedRounds(self._stat_round, self._timeouts)
+        self._puts = SharedRounds(self._put_round, self._timeouts)
         self._last_quorum: _LastQuorum | None = None
         self._mutex = threading.Lock()
         self._running_puts = WeakKeyDictionary[object, list[str]]()
@@ -73,6 +68,10 @@ class QuorumRounds:
         if answers.outdated is not None:
             raise answers.outdated
         return answers
+
+    def read_quorum(self, view: Configuration) -> Quorum[T]:
+        """Return the condition that ends a read."""
+        return Quorum(view, READ, self._timeouts, self.counts)
 
     def counts(self, id: str, found: object) -> bool:
         """Return whether this answer of a replica counts in a read."""
@@ -108,8 +107,8 @@ class QuorumRounds:
 
     def wait_for_puts(self, name: str, timeout: float) -> None:
         """Wait until the running puts of a name by this process have ended, also those whose callers have gone on."""
-        end = time.monotonic() + timeout
-        while time.monotonic() < end and self.is_putting(name):
+        end = self._timeouts.clock.now() + timeout
+        while self._timeouts.clock.now() < end and self.is_putting(name):
             time.sleep(0.01)
 
     def track(self, call: object, names: list[str]) -> None:
@@ -128,13 +127,19 @@ class QuorumRounds:
         """Ask all replicas, or only the quorum that answered a moment ago, for a short time."""
         # Several names do not wait for a replica that only one of them needs.
         quorum: Quorum[list[Found]] = Quorum(
-            view, READ, lambda id, found: self.counts(id, found[0] if len(names) == 1 else None)
+            view,
+            READ,
+            self._timeouts,
+            lambda id, found: self.counts(id, found[0] if len(names) == 1 else None),
         )
         call, begin = partial(self._calls.stat, view, names), partial(self._calls.begin_stat, view, names)
-        last, now = self._last_quorum, time.monotonic()
-        if not ask_all and last is not None and last.view is view and now - last.at < PREFERRED:
-            timeout = min(max(SOON, 4 * last.seconds), PREFERRED, (limit.end - now) / 2)
-            return self.ask(view, call, quorum, TimeLimit(timeout, fixed=True), last.ids, begin=begin)
+        last, now = self._last_quorum, self._timeouts.clock.now()
+        shortest, longest = self._timeouts.preferred_quorum_min_wait, self._timeouts.preferred_quorum
+        if not ask_all and last is not None and last.view is view and now - last.at < longest:
+            timeout = min(max(shortest, 4 * last.seconds), longest, (limit.end - now) / 2)
+            return self.ask(
+                view, call, quorum, TimeLimit(timeout, self._timeouts, fixed=True), last.ids, begin=begin
+            )
         answers = self.ask(view, call, quorum, limit, begin=begin)
         self._answered(view, answers.got, answers.waited)
         return answers
@@ -147,7 +152,7 @@ class QuorumRounds:
         have: frozenset[str] = frozenset(),
     ) -> Responses[list[Tag]]:
         """Put the copies to all replicas except those in `have`, until a write quorum has them."""
-        quorum: Quorum[list[Tag]] = Quorum(view, WRITE, have=have)
+        quorum: Quorum[list[Tag]] = Quorum(view, WRITE, self._timeouts, have=have)
         call, begin = partial(self._calls.put, view, copies), partial(self._calls.begin_put, view, copies)
         self.track(call, [copy.name for copy in copies])
 
@@ -170,7 +175,7 @@ class QuorumRounds:
             if not self._members.rebuilding(id):
                 first.append(id)
             if len(first) < len(view.where) and view.enough(READ, first) and view.enough(WRITE, first):
-                self._last_quorum = _LastQuorum(view, first, time.monotonic(), seconds)
+                self._last_quorum = _LastQuorum(view, first, self._timeouts.clock.now(), seconds)
                 return
         self._last_quorum = None
 
@@ -188,11 +193,12 @@ class _LastQuorum:
 @dataclass(eq=False, repr=False)
 class Quorum(Generic[T]):
     """When a call has enough answers: a quorum of this kind counts, or none is possible any more, and the silent
-    replicas had LAST_WORDS seconds to answer with their reasons. `have` count without an answer.
+    replicas had `Timeouts.collect_errors` to answer with their reasons. `have` count without an answer.
     """
 
     view: Configuration
     kind: str
+    _timeouts: Timeouts
     counts: Callable[[str, T], bool] = lambda id, answer: True
     have: frozenset[str] = frozenset()
     _impossible_since: float = 0.0
@@ -207,9 +213,9 @@ class Quorum(Generic[T]):
             return True
         if self.view.enough(self.kind, have | answers.silent):
             return False
-        now = time.monotonic()
+        now = self._timeouts.clock.now()
         self._impossible_since = self._impossible_since or now
-        return now - self._impossible_since >= LAST_WORDS
+        return now - self._impossible_since >= self._timeouts.collect_errors
 
 
 def _unknown(answers: Responses[Tag]) -> set[str]:

@@ -6,15 +6,14 @@ load, as in the group commit of PostgreSQL.
 
 - A question joins only a round that has not begun. Otherwise a read might miss a write that ended before it began.
 - A shared round is an attempt. A caller whose answers are no quorum asks again, alone. So a name with a problem, such
-  as a damaged file or a lock that is held, fails no other name, and delays them by `PATIENCE` at most.
-- Sharing saves processor time, not waiting. So after `LINGER` seconds a round counts as slow: the questions that wait
-  for it are asked alone, and later ones do not wait. That also ends a round whose leading thread was interrupted.
+  as a damaged file or a lock that is held, fails no other name, and delays them by `Timeouts.batch` at most.
+- Sharing saves processor time, not waiting. So after `Timeouts.batch_linger` a round counts as slow: the questions that
+  wait for it are asked alone, and later ones do not wait. That also ends a round whose leading thread was interrupted.
 """
 
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
@@ -23,14 +22,10 @@ from laila.stores.replicated.model.configuration import Configuration
 from laila.stores.replicated.model.quorum_call import Responses
 from laila.stores.replicated.model.replica import MAX_BATCH
 from laila.stores.replicated.model.time_limit import TimeLimit
+from laila.stores.replicated.model.timeouts import Timeouts
 
 Q = TypeVar("Q")
 A = TypeVar("A")
-
-LINGER = 0.25
-"""Seconds after which a round is not waited for, and not joined."""
-PATIENCE = 2.0
-"""Maximum seconds of a shared round."""
 
 
 @dataclass(eq=False, repr=False, slots=True)
@@ -51,7 +46,10 @@ class _Shared(Generic[Q, A]):
 class SharedRounds(Generic[Q, A]):
     """Rounds of one kind. `run(view, requests, limit)` asks the replicas; each answers with a list, in order."""
 
-    def __init__(self, run: Callable[[Configuration, Sequence[Q], TimeLimit], Responses[list[A]]]) -> None:
+    def __init__(
+        self, run: Callable[[Configuration, Sequence[Q], TimeLimit], Responses[list[A]]], timeouts: Timeouts
+    ) -> None:
+        self._timeouts = timeouts
         self._run = run
         self._mutex = threading.Lock()
         self._running: _Shared[Q, A] | None = None
@@ -62,9 +60,9 @@ class SharedRounds(Generic[Q, A]):
         """Return the answers to a question, and whether it was asked alone: then `run` was given the caller's
         `limit` itself. Raises what `run` raises.
         """
-        now = time.monotonic()
+        now = self._timeouts.clock.now()
         with self._mutex:
-            round = self._next if _is_recent(self._next, now) else None
+            round = self._next if self._is_recent(self._next, now) else None
             joins = round is not None and round.view is view and len(round.requests) < MAX_BATCH
             if round is None or not joins:
                 round = self._open(view, limit, now)
@@ -74,7 +72,8 @@ class SharedRounds(Generic[Q, A]):
                 round.limit = limit if limit.end < round.limit.end else round.limit
                 round.waiting.append(answered)
         if joins:
-            answered.acquire(timeout=max(0.0, min(LINGER + PATIENCE, 0.75 * (limit.end - now))))
+            longest = self._timeouts.batch_linger + self._timeouts.batch
+            answered.acquire(timeout=max(0.0, min(longest, 0.75 * (limit.end - now))))
         else:
             self._lead(round)
         if round.answers is None:  # the leading thread was interrupted, or its call failed
@@ -84,7 +83,7 @@ class SharedRounds(Generic[Q, A]):
     def _open(self, view: Configuration, limit: TimeLimit, now: float) -> _Shared[Q, A]:
         """Make a round. It takes further questions while it has to wait. The caller holds the mutex."""
         round: _Shared[Q, A] = _Shared(view, limit, now)
-        if _is_recent(self._running, now) or _is_recent(self._next, now):
+        if self._is_recent(self._running, now) or self._is_recent(self._next, now):
             self._release_next()
             self._next, round.turn = round, _held()
         else:
@@ -94,9 +93,11 @@ class SharedRounds(Generic[Q, A]):
     def _lead(self, round: _Shared[Q, A]) -> None:
         try:
             if round.turn is not None:
-                soon = round.turn.acquire(timeout=min(LINGER, _half_time_left(round) / 2))
+                soon = round.turn.acquire(
+                    timeout=min(self._timeouts.batch_linger, _half_time_left(round) / 2)
+                )
                 with self._mutex:
-                    self._running, round.since = round, time.monotonic()
+                    self._running, round.since = round, self._timeouts.clock.now()
                     if self._next is round:
                         self._next = None
                 if not soon and len(round.requests) > 1:
@@ -104,7 +105,9 @@ class SharedRounds(Generic[Q, A]):
                     return
             limit = round.limit
             if len(round.requests) > 1:
-                limit = TimeLimit(min(PATIENCE, _half_time_left(round)), fixed=True)
+                limit = TimeLimit(
+                    min(self._timeouts.batch, _half_time_left(round)), self._timeouts, fixed=True
+                )
             round.answers = self._run(round.view, round.requests, limit)
         finally:
             with self._mutex:
@@ -121,9 +124,8 @@ class SharedRounds(Generic[Q, A]):
         if self._next is not None and self._next.turn is not None and self._next.turn.locked():
             self._next.turn.release()
 
-
-def _is_recent(round: _Shared[Q, A] | None, now: float) -> bool:
-    return round is not None and now - round.since < LINGER
+    def _is_recent(self, round: _Shared[Q, A] | None, now: float) -> bool:
+        return round is not None and now - round.since < self._timeouts.batch_linger
 
 
 def _half_time_left(round: _Shared[Q, A]) -> float:

@@ -56,6 +56,7 @@ from laila.stores.replicated.model.replica import (
     Replica,
     ReplicaIdentity,
 )
+from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 from laila.stores.replicated.model.version_file import CHUNK, IncomingVersion, VersionFile
 from laila.stores.replicated.model.versions import Found, VersionInfo
 from laila.stores.replicated.remote import delegation
@@ -81,10 +82,6 @@ WINDOW = 4
 """Pieces of one copy that are sent at the same time."""
 TRIES = 3
 """Maximum attempts to transfer a copy that was dropped, or changed, during the transfer."""
-_PAUSES = (0.02, 0.05, 0.1, 0.2, 0.5)
-"""Seconds before the next request to a busy node; the last value repeats."""
-_POLL = 0.1
-"""Seconds between two looks at the progress of a question, and at whether its caller still waits."""
 _TRANSFERS = frozenset({"fetch", "read", "begin", "piece", "check", "scrub"})
 """The questions that are given up when their caller has gone. The others are short, or finish a version."""
 
@@ -149,8 +146,10 @@ class PeerReplica(Replica):
     service: str
     trust: TrustSet
     timeout: float = 30.0
+    timeouts: Timeouts = DEFAULT_TIMEOUTS
 
     def __post_init__(self) -> None:
+        self._clock = self.timeouts.clock
         self._certificates: tuple[str, list[CertifiedKey]] = ("", [])
         self._remote_digest: str | None = None
         """The digest of the peer's key certificates, as sent with its identity; None before the first answer."""
@@ -412,14 +411,14 @@ class PeerReplica(Replica):
 
     def _ask(self, op: str, *values: Any) -> Any:
         """Ask one question; while the other node is busy, repeat it until the timeout. Return the decoded answer."""
-        deadline = time.monotonic() + self.timeout
-        pauses = iter(_PAUSES)
+        deadline = self._clock.now() + self.timeout
+        pauses = iter(self.timeouts.busy_backoff)
         while True:
             try:
                 return self._wait(op, self._invoke(op, *values), deadline)
             except Busy as error:
-                pause = next(pauses, _PAUSES[-1])
-                if time.monotonic() + pause > deadline:
+                pause = next(pauses, self.timeouts.busy_backoff[-1])
+                if self._clock.now() + pause > deadline:
                     raise DeadlineExceeded(
                         f"{self.where} was busy for {self.timeout:g} s: {error}"
                     ) from error
@@ -432,9 +431,9 @@ class PeerReplica(Replica):
             for values in requests:
                 window.append(self._invoke(op, *values))
                 if len(window) == WINDOW:
-                    yield self._wait(op, window.popleft(), time.monotonic() + self.timeout)
+                    yield self._wait(op, window.popleft(), self._clock.now() + self.timeout)
             while window:
-                yield self._wait(op, window.popleft(), time.monotonic() + self.timeout)
+                yield self._wait(op, window.popleft(), self._clock.now() + self.timeout)
         finally:
             for future in window:
                 future.abandon()
@@ -468,7 +467,7 @@ class PeerReplica(Replica):
         before, peer = self._peer, self.connect()
         if self.member_id and before is not None and peer.global_id != before.global_id:
             answer = self._wait(
-                "identity", self._invoke("identity", peer=peer), time.monotonic() + self.timeout
+                "identity", self._invoke("identity", peer=peer), self._clock.now() + self.timeout
             )
             if (found := answer["identity"].replica) not in ("", self.member_id):
                 raise MixedReplicas(
@@ -497,10 +496,13 @@ class PeerReplica(Replica):
         try:
             while True:
                 try:
-                    return future.finish(min(_POLL, max(0.0, deadline - time.monotonic())))
+                    return future.finish(
+                        min(self.timeouts.poll_interval, max(0.0, deadline - self._clock.now()))
+                    )
                 except DeadlineExceeded:
-                    deadline = max(deadline, future.progressed_at + self.timeout)
-                    if time.monotonic() >= deadline:
+                    progressed_at = self.timeouts.from_monotonic(future.progressed_at)
+                    deadline = max(deadline, progressed_at + self.timeout)
+                    if self._clock.now() >= deadline:
                         raise
                 report_progress(future.progressed_at)
                 if op in _TRANSFERS:

@@ -17,7 +17,6 @@ import bisect
 import contextlib
 import secrets
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -42,6 +41,7 @@ from laila.peering.services import Caller
 from laila.peering.wire.messages import ServiceAnswer
 from laila.stores.replicated.model.paxos import is_founding_vote
 from laila.stores.replicated.model.replica import Health, MerkleNode, Replica, next_scrub_results
+from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 from laila.stores.replicated.model.version_file import CHUNK, VersionFile
 from laila.stores.replicated.model.versions import VersionInfo
 from laila.stores.replicated.remote.delegation import certificate_in, is_valid
@@ -59,23 +59,17 @@ from laila.stores.replicated.remote.replica_messages import (
     same_file,
 )
 
-HUNG = 10.0
-"""Seconds after which a call counts as hanging on a dead disk."""
 MAX_HUNG_CALLS = 12
 """Maximum hanging calls; further ones are refused at once, so that the node keeps threads for its other services."""
 MAX_CHECKS = 2
 """Maximum checks of bytes at rest that run at the same time."""
 MAX_PROBES = 4
 """Maximum probes of the other members that run at the same time; each keeps a thread while one of them hangs."""
-IDLE = 60.0
-"""Seconds without a call after which an open transfer or scrub is dropped."""
 MAX_PER_PEER = 8
 """Maximum open items of one kind per peer."""
 MAX_TOTAL = 64
-TURN = 0.5
-"""Seconds after which a scrub pauses for other calls; the bytes of one name are read without a pause."""
 _SWEEPS = 12
-"""How often within `IDLE` seconds old items are searched for."""
+"""How often within `Timeouts.transfer_idle` old items are searched for."""
 UPLOADS, DOWNLOADS, SCRUBS = "incoming copies", "outgoing copies", "scrubs"
 
 ClientId = tuple[str, str]
@@ -92,7 +86,7 @@ class ReplicaService:
 
     replica: Replica
     trust: TrustSet
-    idle: float = IDLE
+    timeouts: Timeouts = DEFAULT_TIMEOUTS
     alive: Callable[[str], bool] = lambda peer: True
     probe_members: Callable[[float], Mapping[str, str]] = lambda seconds: {}
 
@@ -104,7 +98,7 @@ class ReplicaService:
         self._running: dict[int, float] = {}
         self._checks = threading.BoundedSemaphore(MAX_CHECKS)
         self._probing = threading.BoundedSemaphore(MAX_PROBES)
-        self.transfers = Transfers(self.idle, self.alive)
+        self.transfers = Transfers(self.timeouts, self.alive)
         self.taken: Callable[[str], None] = lambda name: None
         """Called with the name of each version that was stored."""
         self.peer_with_store: Callable[[], str | None] = lambda: None
@@ -315,7 +309,9 @@ class ReplicaService:
         if run is None:
             return {"run": self.transfers.begin(client, SCRUBS, self.replica.scrub())}
         with self._check_permit(), self.transfers.use(client, SCRUBS, run, alone=True) as found:
-            results, done = next_scrub_results(found, MAX_NAMES, TURN)
+            results, done = next_scrub_results(
+                found, MAX_NAMES, self.timeouts.served_scrub_turn, self.timeouts.clock
+            )
         if done:
             self.transfers.drop(client, run)
         return {"healths": results, "done": done}
@@ -333,13 +329,13 @@ class ReplicaService:
 
     def _enter(self) -> int:
         """Count a call of this thread, and return the thread's id. Raises StorageError if too many others hang."""
-        now, thread = time.monotonic(), threading.get_ident()
+        now, thread = self.timeouts.clock.now(), threading.get_ident()
         if len(self._running) >= MAX_HUNG_CALLS:
-            hanging = sum(now - since > HUNG for since in list(self._running.values()))
+            hanging = sum(now - since > self.timeouts.hung_call for since in list(self._running.values()))
             if hanging >= MAX_HUNG_CALLS:
                 raise StorageError(
                     f"the disk of this replica does not answer: {hanging} calls have been waiting for it for more than "
-                    f"{HUNG:g} s; see to it",
+                    f"{self.timeouts.hung_call:g} s; see to it",
                     reason="ETIMEDOUT",
                 )
         self._running[thread] = now
@@ -410,9 +406,8 @@ class _Item:
 class Transfers:
     """The open transfers and scrubs of all peers. Close it."""
 
-    idle: float = IDLE
+    timeouts: Timeouts = DEFAULT_TIMEOUTS
     alive: Callable[[str], bool] = lambda peer: True
-    clock: Callable[[], float] = time.monotonic
 
     def __post_init__(self) -> None:
         self._items: dict[str, _Item] = {}
@@ -441,7 +436,7 @@ class Transfers:
                 raise Busy(
                     f"{kind} of more than {MAX_TRANSFER_SIZE} bytes of this peer would be under way; try later"
                 )
-            self._items[token] = _Item(kind, value, client, size, self.clock())
+            self._items[token] = _Item(kind, value, client, size, self.timeouts.clock.now())
             if not self._watched:
                 threading.Thread(target=self._watch, name="laila-transfers", daemon=True).start()
                 self._watched = True
@@ -463,7 +458,7 @@ class Transfers:
         finally:
             with self._lock:
                 item.users -= 1
-                item.last = self.clock()
+                item.last = self.timeouts.clock.now()
 
     def drop(self, client: ClientId, token: str) -> None:
         """Remove an item, if it still exists."""
@@ -476,12 +471,13 @@ class Transfers:
         """Drop items that were not used for too long, and those of peers that are gone."""
         peers = {item.client[0] for item in list(self._items.values())}
         gone = {peer for peer in peers if not self.alive(peer)}
-        now = self.clock()
+        now = self.timeouts.clock.now()
         with self._lock:
             self._items = {
                 token: item
                 for token, item in self._items.items()
-                if item.users or (now - item.last <= self.idle and item.client[0] not in gone)
+                if item.users
+                or (now - item.last <= self.timeouts.transfer_idle and item.client[0] not in gone)
             }
 
     def close(self) -> None:
@@ -492,7 +488,7 @@ class Transfers:
 
     def _watch(self) -> None:
         """Sweep from time to time, while there are items."""
-        while not self._closed.wait(self.idle / _SWEEPS):
+        while not self._closed.wait(self.timeouts.transfer_idle / _SWEEPS):
             self.sweep()
             with self._lock:
                 if not self._items:

@@ -20,7 +20,6 @@ import logging
 import os
 import random
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -31,6 +30,7 @@ from laila.common.clock import RateLimit
 from laila.stores.replicated.model.quorum_call import ReplicaGroup, listed, with_location
 from laila.stores.replicated.model.replica import Health, Replica, next_scrub_results
 from laila.stores.replicated.model.time_limit import TimeLimit
+from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 from laila.stores.replicated.model.versions import VersionInfo
 from laila.stores.replicated.repair.hinted_handoff import EVERYTHING, Hints
 from laila.stores.replicated.repair.repair import Repair
@@ -46,23 +46,11 @@ from laila.stores.replicated.repair.reports import (
 log = logging.getLogger("laila.stores.replicated")
 log.addHandler(logging.NullHandler())  # without a handler, logging prints warnings to stderr
 
-INTERVAL = 300.0
-SCRUB_EVERY = 7 * 86400.0
 RATE = 32 << 20
 """Maximum bytes per second for repairs."""
 SCRUB_RATE = 8 << 20
 """Maximum bytes per second that a scrub reads."""
 FULL_REPAIR_EVERY = 4
-SOON = 0.2
-"""Seconds from a new hint to its delivery: usually more hints follow."""
-FIRST_TRY = 0.5
-LONGEST_TRY = 30.0
-"""Longest pause, in seconds, between two attempts to deliver hints to a replica that does not answer."""
-POLL = 5.0
-"""Seconds after which the hints of other processes are noticed and the clock is read again."""
-PING = 5.0
-LONGEST_SCRUB_PAUSE = 3600.0
-"""Seconds until the next scrub, at most, when a replica could not be read: it may answer then."""
 _HINT_BATCH = 256
 _SCRUBBED = "scrubbed"
 _HINTS, _COMPARISON, _SCRUB = "hints", "comparison", "scrub"
@@ -81,13 +69,13 @@ class AntiEntropyWorker:
     repair: Repair
     hints: Hints
     mine: Collection[str] = ()
-    interval: float = INTERVAL
-    scrub_every: float = SCRUB_EVERY
+    timeouts: Timeouts = DEFAULT_TIMEOUTS
     state: str | os.PathLike[str] | None = None
 
     def __post_init__(self) -> None:
-        self._rate = RateLimit(RATE)
-        self._scrub_rate = RateLimit(SCRUB_RATE)
+        self._clock = self.timeouts.clock
+        self._rate = RateLimit(RATE, clock=self._clock)
+        self._scrub_rate = RateLimit(SCRUB_RATE, clock=self._clock)
         self._scrubbed = None if self.state is None else Path(self.state) / _SCRUBBED
         self._stopped = threading.Event()
         self._woken = threading.Event()
@@ -101,10 +89,10 @@ class AntiEntropyWorker:
         """Seconds until a failed comparison is repeated."""
         self._scrub: Iterator[tuple[list[str], str, float]] | None = None
         self._scrubbing = ScrubReport()
-        now = time.monotonic()
+        now = self._clock.now()
         self._due = {
             _HINTS: now,
-            _COMPARISON: now + _random.uniform(0, min(2.0, self.interval / 10)),
+            _COMPARISON: now + _random.uniform(0, min(2.0, self.timeouts.compare_interval / 10)),
             _SCRUB: now + self._scrub_in(),
         }
         self._thread = threading.Thread(target=self._run, name="laila-anti-entropy", daemon=True)
@@ -116,7 +104,7 @@ class AntiEntropyWorker:
         """Record that a replica (member id) missed the newest version of a name. Raises BadName for an invalid name."""
         self.hints.record_hint(replica, name)
         if replica not in self._tries:  # else the next attempt has its time already
-            self._schedule_within(_HINTS, SOON)
+            self._schedule_within(_HINTS, self.timeouts.hint_delay)
             self._woken.set()
 
     def wake(self, replica: str | None = None) -> None:
@@ -126,7 +114,7 @@ class AntiEntropyWorker:
                 self._tries.pop(id, None)
             self._retry_delay = 0.0
         self._schedule_within(_HINTS, 0.0)
-        self._schedule_within(_COMPARISON, _random.uniform(0, min(1.0, self.interval)))
+        self._schedule_within(_COMPARISON, _random.uniform(0, min(1.0, self.timeouts.compare_interval)))
         self._woken.set()
 
     def note_quorum_lost(self) -> None:
@@ -160,16 +148,16 @@ class AntiEntropyWorker:
 
     def _run(self) -> None:
         works: dict[str, tuple[Callable[[], str | None], float]] = {
-            _HINTS: (self._deliver, POLL),
-            _COMPARISON: (self._compare, self.interval),
-            _SCRUB: (self._scrub_some, self.interval),
+            _HINTS: (self._deliver, self.timeouts.anti_entropy_poll),
+            _COMPARISON: (self._compare, self.timeouts.compare_interval),
+            _SCRUB: (self._scrub_some, self.timeouts.compare_interval),
         }
         while not self._stopped.is_set():
             for name, (work, pause) in works.items():
                 with self._mutex:
-                    if self._stopped.is_set() or time.monotonic() < self._due[name]:
+                    if self._stopped.is_set() or self._clock.now() < self._due[name]:
                         continue
-                    self._due[name] = time.monotonic() + _jittered(pause)  # from now on it can be hastened
+                    self._due[name] = self._clock.now() + _jittered(pause)  # from now on it can be hastened
                 try:
                     problem = work()
                 except Exception as error:  # no error may end this thread
@@ -178,7 +166,7 @@ class AntiEntropyWorker:
                 self._record_problem(name, problem)
             with self._mutex:
                 due = min(self._due.values())
-            self._woken.wait(min(POLL, max(0.01, due - time.monotonic())))
+            self._woken.wait(min(self.timeouts.anti_entropy_poll, max(0.01, due - self._clock.now())))
             self._woken.clear()
         self._scrub = None  # while the replicas are open: those on other nodes are told to end it
 
@@ -193,23 +181,23 @@ class AntiEntropyWorker:
             if id not in members:
                 self.hints.drop(id)
                 self._tries.pop(id, None)
-            elif time.monotonic() >= self._tries.get(id, (0.0, 0.0))[1]:
+            elif self._clock.now() >= self._tries.get(id, (0.0, 0.0))[1]:
                 self._try(id, members[id])
         for _, at in list(self._tries.values()):
-            self._schedule_within(_HINTS, at - time.monotonic())
+            self._schedule_within(_HINTS, at - self._clock.now())
         return ""
 
     def _try(self, id: str, where: str) -> None:
-        seconds = min(PING, self.repair.timeout)
+        seconds = min(self.timeouts.hint_ping, self.repair.timeout)
         answers = self.repair.replicas.ask(
             [id], lambda id, replica: replica.identity(), seconds, lambda _: self._stopped.is_set()
         )
         delivered = bool(answers.got) and self._deliver_all(id, where)
         with self._mutex:
-            last, _ = self._tries.pop(id, (FIRST_TRY / 2, 0.0))
+            last, _ = self._tries.pop(id, (self.timeouts.hint_backoff / 2, 0.0))
             if not delivered and not self._stopped.is_set():
-                pause = min(last * 2, LONGEST_TRY, self.interval)
-                self._tries[id] = (pause, time.monotonic() + _jittered(pause))
+                pause = min(last * 2, self.timeouts.hint_max_backoff, self.timeouts.compare_interval)
+                self._tries[id] = (pause, self._clock.now() + _jittered(pause))
 
     def _deliver_all(self, id: str, where: str) -> bool:
         """Deliver all hints of one replica. Return False when some are left."""
@@ -236,7 +224,9 @@ class AntiEntropyWorker:
         if report.ok:
             self._retry_delay = 0.0
             return ""
-        self._retry_delay = min(self.interval, self._retry_delay * 2 or POLL)
+        self._retry_delay = min(
+            self.timeouts.compare_interval, self._retry_delay * 2 or self.timeouts.anti_entropy_poll
+        )
         self._schedule_within(_COMPARISON, _jittered(self._retry_delay))
         details = [with_location(where, reason) for where, reason in report.unreachable.items()]
         details += [f"{one.name!r} on {one.replica or 'none'}: {one.reason}" for one in report.failed[:3]]
@@ -260,13 +250,13 @@ class AntiEntropyWorker:
             return None
         self._count(scrubs=1)
         if unreachable := self._scrubbing.unreachable:
-            self._postpone(_SCRUB, min(LONGEST_SCRUB_PAUSE, self.scrub_every))
+            self._postpone(_SCRUB, min(self.timeouts.scrub_retry, self.timeouts.scrub_interval))
             return f"not everything could be read in a scrub: {listed(unreachable)}"
         if self._scrubbed is not None:
             with contextlib.suppress(OSError):
                 self._scrubbed.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
                 self._scrubbed.touch()
-        self._postpone(_SCRUB, self.scrub_every * _random.uniform(0.9, 1.0))
+        self._postpone(_SCRUB, self.timeouts.scrub_interval * _random.uniform(0.9, 1.0))
         return ""
 
     # -- parts -------------------------------------------------------------------------------------------
@@ -283,10 +273,10 @@ class AntiEntropyWorker:
 
     def _scrub_in(self) -> float:
         """Seconds until the first scrub; random, so that not all nodes read their disks at the same time."""
-        every, past = self.scrub_every, -1.0
+        every, past = self.timeouts.scrub_interval, -1.0
         if self._scrubbed is not None:
             with contextlib.suppress(OSError):
-                past = time.time() - self._scrubbed.stat().st_mtime
+                past = self._clock.wall() - self._scrubbed.stat().st_mtime
         if past < 0:
             return every * _random.uniform(0.0, 0.1)
         return max(0.0, every - past) * _random.uniform(0.9, 1.0)
@@ -294,11 +284,11 @@ class AntiEntropyWorker:
     def _schedule_within(self, work: str, seconds: float) -> None:
         """Do the work in so many seconds at the latest."""
         with self._mutex:
-            self._due[work] = min(self._due[work], time.monotonic() + seconds)
+            self._due[work] = min(self._due[work], self._clock.now() + seconds)
 
     def _postpone(self, work: str, seconds: float) -> None:
         with self._mutex:
-            self._due[work] = time.monotonic() + seconds
+            self._due[work] = self._clock.now() + seconds
 
     def _count(self, **more: int) -> None:
         with self._mutex:
@@ -323,12 +313,8 @@ def _jittered(seconds: float) -> float:
 
 # -- scrubs --
 
-TURN = 1.0
-"""Approximate seconds of a turn; one large file may take longer."""
 MAX_TURN_NAMES = 256
 """Maximum names in a turn."""
-PATIENCE = 600.0
-"""Seconds after which a replica that makes no progress in a turn counts as one that hangs."""
 
 
 def scrubbing(
@@ -342,16 +328,19 @@ def scrubbing(
     the damaged names, the last name, and the seconds until the next turn.
     """
     running: dict[str, Iterator[tuple[str, Health]] | None] = dict.fromkeys(where)
+    timeouts = replicas.timeouts
 
     def some(
         id: str, replica: Replica
     ) -> tuple[list[tuple[str, Health]], Iterator[tuple[str, Health]] | None]:
         names = running[id] or replica.scrub()
-        results, ended = next_scrub_results(names, MAX_TURN_NAMES, TURN)
+        results, ended = next_scrub_results(names, MAX_TURN_NAMES, timeouts.scrub_turn, timeouts.clock)
         return results, None if ended else names
 
     while running and not cancel.is_set():
-        answers = replicas.ask(running, some, TimeLimit(PATIENCE), lambda answers: cancel.is_set())
+        answers = replicas.ask(
+            running, some, TimeLimit(timeouts.scrub_stall, timeouts), lambda answers: cancel.is_set()
+        )
         damaged, last, size = dict[str, None](), "", 0
         for id, (results, names) in answers.got.items():
             running[id] = names
@@ -364,7 +353,7 @@ def scrubbing(
                         report.damaged.append(Problem(last, where[id], health.error))
         if cancel.is_set():
             answers.silent.clear()
-        report.unreachable |= answers.reasons(where, f"it was at one turn for {PATIENCE:g} s")
+        report.unreachable |= answers.reasons(where, f"it was at one turn for {timeouts.scrub_stall:g} s")
         # A turn that still runs uses its iterator, which nothing else may use then.
         running = {id: running[id] for id in answers.got if running[id] is not None}
         report.bytes += size
@@ -380,7 +369,7 @@ def scrub(
 ) -> ScrubReport:
     """Scrub all replicas and repair damaged versions. `rate`: bytes per second, for all replicas together."""
     cancel = cancel or threading.Event()
-    started = time.monotonic()
+    started = repair.timeouts.clock.now()
     where = repair.members.view.where
     report, damaged = ScrubReport(), dict[str, None]()
     counts = repair.replicas.ask(where, lambda id, replica: replica.branches([""])[0].count, repair.timeout)
@@ -394,5 +383,5 @@ def scrub(
     if damaged and not cancel.is_set():
         report.repair = repair.run(damaged, rate=rate, progress=progress, cancel=cancel)
     report.cancelled = cancel.is_set()
-    report.seconds = time.monotonic() - started
+    report.seconds = repair.timeouts.clock.now() - started
     return report

@@ -26,8 +26,6 @@ from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.repair.repair import Repair
 
 T = TypeVar("T")
-_RETRY_PAUSE = 0.25
-"""Seconds."""
 
 
 def recover(members: MemberConnections, reconfiguration: Reconfiguration, repair: Repair) -> list[str]:
@@ -75,10 +73,14 @@ def _ask_every_member(members: MemberConnections, call: Callable[[str, Replica],
     The call is repeated until the timeout while members are unreachable. The name of a new pod resolves only some
     seconds after the pod has started.
     """
-    where, limit = members.view.where, TimeLimit(members.timeout)
+    where, limit = members.view.where, TimeLimit(members.timeout, members.timeouts)
     answers = members.replicas.ask(where, call, limit)
-    while answers.failed and answers.failed.keys() <= answers.unreachable and limit.left > _RETRY_PAUSE:
-        time.sleep(_RETRY_PAUSE)
+    while (
+        answers.failed
+        and answers.failed.keys() <= answers.unreachable
+        and limit.left > members.timeouts.recovery_retry
+    ):
+        time.sleep(members.timeouts.recovery_retry)
         answers = members.replicas.ask(where, call, limit)
     if answers.failed or answers.silent:
         raise no_quorum(

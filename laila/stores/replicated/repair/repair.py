@@ -21,7 +21,6 @@ Rules
 from __future__ import annotations
 
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -71,6 +70,7 @@ class Repair:
         self.members = register.members
         self.replicas = register.replicas
         self.timeout = register.timeout
+        self.timeouts = register.timeouts
         self._rebuilt = rebuilt
 
     def run(
@@ -120,7 +120,8 @@ class _Pass:
     _from_survivors: bool = False
 
     def __post_init__(self) -> None:
-        self._started = time.monotonic()
+        self._clock = self._register.timeouts.clock
+        self._started = self._clock.now()
         self._mutex = threading.Lock()
         self._turn = threading.Lock()  # held while a thread takes the next name
         self._reporting = threading.Lock()
@@ -223,7 +224,7 @@ class _Pass:
         report.left = {where(id): self._left[id] for id in self._answered}
         report.incomplete = frozenset(self._rebuilding)
         report.cancelled = self._cancel.is_set()
-        report.seconds = time.monotonic() - self._started
+        report.seconds = self._clock.now() - self._started
         return report
 
     def accept_loss(self, name: str, view: Configuration) -> VersionInfo | None:
@@ -438,7 +439,10 @@ class _Pass:
         not count. Raises MembershipStale when a replica does.
         """
         answers = self._register.replicas.ask(
-            ids, call, TimeLimit(self._timeout), lambda answers: self._cancel.is_set()
+            ids,
+            call,
+            TimeLimit(self._timeout, self._register.timeouts),
+            lambda answers: self._cancel.is_set(),
         )
         if answers.outdated is not None:
             raise answers.outdated

@@ -86,14 +86,14 @@ def detach(directory: str | os.PathLike[str], *, copy: bool = False) -> None:
     """
     layout = DirectoryLayout(expanded(Path(directory)), create=False)
     layout.open()
-    with reported(f"read {layout.housekeeping}"):
+    with reported(f"read {layout.metadata_dir}"):
         if not layout.identity.exists():
             raise BadConfig(
                 f"{layout.root} belongs to no store, so there is nothing to detach; open it as it is"
             )
         if layout.membership.exists() and not copy:
             view = SignedMembership.read(contents(layout.membership), None).view
-            identity = decode_identity(contents(layout.identity), layout.housekeeping)
+            identity = decode_identity(contents(layout.identity), layout.metadata_dir)
             for member in view:
                 at_home = identity.at_home and member.id == identity.replica
                 if at_home or place(member.where) == place(str(layout.root)):
@@ -104,13 +104,13 @@ def detach(directory: str | os.PathLike[str], *, copy: bool = False) -> None:
                     )
     with reported(f"detach {layout.root}"), contextlib.ExitStack() as held:
         stripes = held.enter_context(contextlib.closing(Stripes(layout)))
-        layout.make_housekeeping()
+        layout.make_metadata_dirs()
         for record in ("stamp", "membership", "ballot"):
             held.enter_context(stripes.record(record))
         # The stamp is the last: until then the replica remains a clone.
         for file in (layout.ballot, layout.membership, layout.identity):
             file.unlink(missing_ok=True)
-        sync_directory(layout.housekeeping)
+        sync_directory(layout.metadata_dir)
 
 
 def detach_pool(pool: Pool, store: str = "store") -> None:

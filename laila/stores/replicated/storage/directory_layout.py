@@ -47,6 +47,7 @@ from laila.common.system.format_file import REPLICA, SHARED, FormatFile
 from laila.common.system.macos import IS_MACOS
 from laila.errors import LockTimeout, LockUnavailable, StorageError
 from laila.locks import LockService, connect
+from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 from laila.stores.replicated.model.versions import Suspect
 from laila.stores.shared.store_directory import FORMAT, METADATA_DIR, SUFFIX, names_in
 
@@ -55,8 +56,6 @@ READING = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
 UNREADABLE = ("EIO", "EILSEQ", "EUCLEAN", "EBADMSG", "ELOOP")
 """Errors of the system for bytes that a disk does not return, or returns damaged."""
 STRIPES = 64
-PATIENCE = 20.0
-"""Seconds that a call waits for a lock."""
 _DISK = re.compile(r"\((EROFS|ENOSPC|EDQUOT|EACCES|EPERM)\)")
 """The system's error in a message that a lock file cannot be written."""
 _MAX_MARK_SIZE = 2000
@@ -72,11 +71,11 @@ class DirectoryLayout:
 
     def __init__(self, root: str | os.PathLike[str], *, create: bool = True) -> None:
         self.root = Path(root).absolute()
-        self.housekeeping = self.root / METADATA_DIR
-        self.identity = self.housekeeping / "replica.json"
-        self.membership = self.housekeeping / f"membership{SUFFIX}"
-        self.ballot = self.housekeeping / "ballot"
-        self.certificates = self.housekeeping / "vouchers"
+        self.metadata_dir = self.root / METADATA_DIR
+        self.identity = self.metadata_dir / "replica.json"
+        self.membership = self.metadata_dir / f"membership{SUFFIX}"
+        self.ballot = self.metadata_dir / "ballot"
+        self.certificates = self.metadata_dir / "vouchers"
         self.records = {
             "stamp": self.identity,
             "membership": self.membership,
@@ -85,7 +84,7 @@ class DirectoryLayout:
         }
         """The file of each record, by the name that its lock file has too."""
         self.gone, self.suspect, self.quarantine, self.incoming, self.log, self.locks = (
-            self.housekeeping / part for part in PARTS
+            self.metadata_dir / part for part in PARTS
         )
         # A replica adopts the artifacts of a shared store. The reverse would overlook the log and the suspect marks.
         self.format = FormatFile(self.root, self.root / FORMAT, REPLICA, adopts=(SHARED,))
@@ -135,7 +134,7 @@ class DirectoryLayout:
 
     def require_real(self) -> None:
         """Raise StorageError when a part of the housekeeping is not a real directory."""
-        for directory in (self.housekeeping, *(self.housekeeping / part for part in PARTS)):
+        for directory in (self.metadata_dir, *(self.metadata_dir / part for part in PARTS)):
             with reported(f"look at {directory}"), contextlib.suppress(FileNotFoundError):
                 if not stat.S_ISDIR(directory.lstat().st_mode):
                     raise StorageError(
@@ -143,14 +142,14 @@ class DirectoryLayout:
                         reason="ENOTDIR",
                     )
 
-    def make_housekeeping(self) -> None:
+    def make_metadata_dirs(self) -> None:
         """Create the housekeeping directories, durably. Raises StorageError."""
         if self._made and self.incoming.is_dir():
             return
         self.require_real()
-        with reported(f"make {self.housekeeping}"):
+        with reported(f"make {self.metadata_dir}"):
             for part in PARTS:
-                make_directory(self.housekeeping / part, below=self.root)  # its volume may have gone
+                make_directory(self.metadata_dir / part, below=self.root)  # its volume may have gone
         self.format.write(self.incoming)
         self._made = True
 
@@ -208,7 +207,8 @@ class Stripes:
     NOT re-entrant.
     """
 
-    def __init__(self, layout: DirectoryLayout) -> None:
+    def __init__(self, layout: DirectoryLayout, timeouts: Timeouts = DEFAULT_TIMEOUTS) -> None:
+        self._timeouts = timeouts
         self._directory, self._root = layout.locks, layout.root
         self._mutex = threading.Lock()
         self._service: LockService | None = None
@@ -226,7 +226,7 @@ class Stripes:
     @contextlib.contextmanager
     def record(self, record: str, timeout: float | None = None) -> Iterator[None]:
         """Hold the lock of a record against all other writers. Raises StorageError after `timeout` seconds."""
-        service, seconds = self._opened(), PATIENCE if timeout is None else timeout
+        service, seconds = self._opened(), self._timeouts.lock if timeout is None else timeout
         try:
             hold = service.lock(record).acquire(seconds)
         except LockTimeout as error:

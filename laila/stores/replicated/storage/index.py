@@ -23,6 +23,7 @@ from laila.artifacts.layout import unpack_file_header
 from laila.common.name_rules import is_name, refuse_case_clash
 from laila.common.system.durable_files import sync_directory, sync_file
 from laila.errors import ArtifactError, BadName, LailaError, StorageError, UntrustedSigner
+from laila.stores.replicated.model.timeouts import Timeouts
 from laila.stores.replicated.model.versions import Suspect, VersionInfo
 from laila.stores.replicated.storage import saved_index
 from laila.stores.replicated.storage.directory_layout import DirectoryLayout
@@ -86,7 +87,8 @@ class Index:
     _layout: DirectoryLayout
     _trust: TrustSet
     _known: KnownNames[IndexEntry]
-    _state: Path | None = None
+    _state: Path | None
+    _timeouts: Timeouts
 
     def __post_init__(self) -> None:
         self._saved: dict[str, saved_index.Entry] | None = None
@@ -110,6 +112,7 @@ class Index:
                 for path, file in files
                 if file is not None and isinstance(file.found, VersionInfo) and not file.fingerprint.unsettled
             ),
+            self._timeouts,
         )
 
     def changed(self) -> list[str]:

@@ -258,7 +258,7 @@ class TreeWalk:
         answers = self.replicas.ask(
             asked,
             lambda id, replica: replica.branches(wanted[id]),
-            TimeLimit(self.timeout),
+            TimeLimit(self.timeout, self.replicas.timeouts),
             lambda answers: self.stop(),
         )
         self.exchanges.update(asked)

@@ -211,7 +211,7 @@ class PoolLayout:
         if slot.body:
             self.pool.delete_many(_parts(slot.body, slot.parts))
 
-    def strays(self) -> dict[str, list[str]]:
+    def orphans(self) -> dict[str, list[str]]:
         """Return bodies that no slot or note names, with their keys: unfinished or left by killed programs."""
         bodies: dict[str, list[str]] = {}
         notes = []

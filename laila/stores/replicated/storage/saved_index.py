@@ -16,7 +16,6 @@ import hashlib
 import os
 import re
 import stat
-import time
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -25,13 +24,12 @@ import msgpack
 from laila.common.system.durable_files import AtomicWrite, cache_home, private_directory, sweep
 from laila.common.system.mounts import mount_of
 from laila.errors import LailaError
+from laila.stores.replicated.model.timeouts import Timeouts
 from laila.stores.replicated.model.versions import Tag, VersionInfo
 from laila.stores.replicated.storage.directory_layout import contents
 
 Entry = tuple[tuple[int, ...], VersionInfo, bytes | None]
 """The facts of a file's fingerprint, its version, and the certificate of its writer."""
-UNUSED = 90 * 86_400
-"""Seconds without a load or a save after which an index is removed."""
 _IO_ERRORS = (OSError, LailaError, OverflowError)
 """OverflowError: a file time exceeds 64 bits."""
 _SCHEME = b"laila replica index, version 2\0"
@@ -60,13 +58,13 @@ def load(root: Path, state: Path | None) -> dict[str, Entry]:
     return {}
 
 
-def save(root: Path, state: Path | None, entries: Iterable[tuple[str, Entry]]) -> None:
+def save(root: Path, state: Path | None, entries: Iterable[tuple[str, Entry]], timeouts: Timeouts) -> None:
     """Replace the saved entries, if that is possible."""
     with contextlib.suppress(*_IO_ERRORS):
         rows = [(path, facts, info.encode(), certificate) for path, (facts, info, certificate) in entries]
         data = msgpack.packb(rows, unicode_errors="surrogateescape")
         target = _file_of(root, state)
-        _remove_unneeded(target.parent)
+        _remove_unneeded(target.parent, timeouts)
         with AtomicWrite(target.parent, private=True) as file:  # no fsync: a torn file has a wrong checksum
             file.write(_place(root) + b"\0" + _checksum(data) + data)
             file.publish(target, durably=False)
@@ -94,7 +92,7 @@ def _is_gone(place: bytes) -> bool:
     return False
 
 
-def _remove_unneeded(directory: Path) -> None:
+def _remove_unneeded(directory: Path, timeouts: Timeouts) -> None:
     """Remove the indexes whose replica is gone or that were not used for long, and the files of killed writers."""
     for path in directory.iterdir():
         with contextlib.suppress(OSError):  # another program was first
@@ -102,7 +100,7 @@ def _remove_unneeded(directory: Path) -> None:
             if _NAME.fullmatch(path.name) and stat.S_ISREG(status.st_mode):
                 with path.open("rb") as file:
                     place = file.read(_MAX_LOCATION).partition(b"\0")[0]
-                if time.time() - status.st_mtime > UNUSED or _is_gone(place):
+                if timeouts.clock.wall() - status.st_mtime > timeouts.unused_index or _is_gone(place):
                     path.unlink()
     with contextlib.suppress(OSError):
         sweep(directory)

@@ -275,7 +275,7 @@ class WriteAheadLog:
     def _begin(self) -> tuple[Segment, AtomicWrite, tuple[int, int]]:
         """Make a segment. It is locked before it has its name, so that no reader takes it for one that has ended."""
         segment = Segment(self._layout.log / secrets.token_hex(16), own=True, size=DATA)
-        self._layout.make_housekeeping()
+        self._layout.make_metadata_dirs()
         with contextlib.ExitStack() as undo:
             file = undo.enter_context(AtomicWrite(self._layout.incoming))
             undo.callback(setattr, segment, "ended", True)

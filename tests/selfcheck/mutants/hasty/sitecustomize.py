@@ -35,7 +35,7 @@ def leaves_files_in_memory(module):
 
 
 @broken.when_imported("laila.stores.replicated.storage.write_ahead_log")
-@broken.when_imported("laila.stores.replicated.storage.directory_replica")
+@broken.when_imported("laila.stores.replicated.storage.directory_storage")
 def puts_into_memory(module):
     class Hasty(module.AtomicWrite):
         sync = sync_data = nothing

@@ -3,6 +3,6 @@
 import broken
 
 
-@broken.when_imported("laila.stores.replicated.storage.stored_records")
+@broken.when_imported("laila.stores.replicated.storage.records")
 def takes_any_number(module):
-    module.StoredRecords._require_member = lambda self, number: self._require()
+    module.Records.require_membership = lambda self, number: self._storage.require()
