@@ -15,11 +15,11 @@ import time
 from collections.abc import Callable
 
 from laila.errors import LailaError
-from laila.stores.replicated.model.version_file import CHUNK
 
 from .laila_replicas import STORE, Laila
 from .processes import Child
 from .replica_contender import SERVERS
+from .replica_internals import CHUNK
 from .replica_quorum import Alone, fill, name_of
 from .replica_works import SIZE, Settings
 from .works import Numbers, check

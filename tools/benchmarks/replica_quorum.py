@@ -25,14 +25,11 @@ from unittest import mock
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from laila.artifacts import Signer, TrustSet, default_identity
-from laila.stores.replicated.members.replica_addresses import ReplicaAddresses
-from laila.stores.replicated.model.replica import MerkleNode
-from laila.stores.replicated.model.version_file import VersionFile
-from laila.stores.replicated.remote.peer_replica import PeerReplica
 
 from . import memory
 from .laila_replicas import POOL, Laila, artifact_of
 from .replica_contender import DIFFERING, SERVERS
+from .replica_internals import MerkleNode, PeerReplica, ReplicaAddresses, VersionFile
 from .replica_works import SIZE, Settings, at_once, in_turns, middle
 from .works import MIB, Numbers, check
 
