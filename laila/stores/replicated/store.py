@@ -1,8 +1,8 @@
-"""The replicated store: signed artifacts by name, on several replicas.
+"""The replicated store: signed artifacts, stored by name on several replicas.
 
 `save`, `load` and `verify_replicas` have the interface of the program in tests/seeds/replication.py. Reads and writes
-of a name are in quorum_register.py, the membership is in configuration.py, the repair of replicas that fell behind is
-in repair.py and anti_entropy.py, and the interface of a replica is in replica.py.
+are in register/, the membership is in members/, the repair of replicas that fell behind is in repair/, and the
+interface of a replica is in model/replica.py.
 """
 
 from __future__ import annotations
@@ -83,9 +83,9 @@ log = logging.getLogger("laila.stores.replicated")
 
 
 def _for_coroutines(method: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
-    """Return a method for coroutines. It runs in its own thread and never blocks the event loop.
+    """Return an async version of a method. It runs in its own thread and never blocks the event loop.
 
-    Cancelling ends only the wait. A save that has started continues, so its outcome is unknown to the caller.
+    Cancellation ends only the wait. A save that has started continues, so the caller does not learn its outcome.
     """
 
     @wraps(method)
@@ -96,25 +96,56 @@ def _for_coroutines(method: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T
 
 
 class ReplicatedStore(Closable):
-    """Artifacts by name on `replicas`: each a directory, `laila://NODE/STORE`, a Pool or `pool:NICKNAME`, mixed.
+    """Stores signed artifacts by name on several replicas, and keeps working while a minority of them is down.
 
-    While a majority of them answers, every name behaves like one register in one place: `load` returns the version
-    that `save` acknowledged, or a newer one, in every program. A replica that was away, lost its disk or was damaged
-    is repaired. A call that cannot reach a majority keeps dialing, and raises `QuorumLost` after `timeout`.
+    While a majority of the replicas answers, every name is a linearizable register: in every process, `load` returns
+    the version that `save` acknowledged, or a newer one. A replica that was offline, lost its disk or was damaged is
+    repaired. A call that cannot reach a majority keeps reconnecting, and raises `QuorumLost` when it times out.
 
-    `write_quorum`, `read_quorum`: other numbers than majorities. Their sum must be above the number of replicas unless
-    `allow_stale_reads` is set, which gives up the guarantee above. `identity` signs (default: this node's or user's).
-    `secret` is the cluster's: with it other programs trust this store's signatures, and this store trusts theirs.
-    `trust` replaces this set of trusted signers. `policy`: its links and pools are used (default: the active one, if
-    any). `timeout`: maximum seconds of a save or a load, also while its bytes flow; without it, a call fails after 30
-    seconds without progress. `state`: a private directory for saved indexes, and for hints about versions that replicas
-    missed. With `background`, a thread of this store repairs the replicas; otherwise `repair`, later reads and their
-    nodes do. `maintain`: ids of the members that this thread repairs first, for example a node's own; empty: all.
-    `create`: whether a store may be created when all listed replicas are new; if not, that raises QuorumLost.
+    The replicas that are listed when the store is first opened become its members; use `add_replica` and
+    `remove_replica` to change them. A node is recorded under the address that it advertises, and can be listed by any
+    address that reaches it. The store is thread-safe.
 
-    The replicas in the list at the first use of the store are its members from then on; see `add_replica`. A node is
-    recorded with the address that it advertises, and may be listed by any address that leads to it. Raises:
-    QuorumLost, MixedReplicas, BadConfig, StorageError.
+    Example:
+        Save an artifact to three directories, and load it again::
+
+            from laila import ReplicatedStore
+            from laila.maif import create_maif
+
+            with ReplicatedStore(["data/primary", "data/backup1", "data/backup2"]) as store:
+                artifact = create_maif("planner")
+                artifact.add_text("Ship on Friday")
+                store.save("plan", artifact)
+                assert store.load("plan").sequence == 1
+
+    Args:
+        replicas: The replicas, in any mix of directories, `laila://NODE/STORE` addresses, `Pool` objects and
+            `pool:NICKNAME` strings.
+        write_quorum: How many replicas must store a version before `save` returns. Defaults to a majority.
+        read_quorum: How many replicas must answer a read. Defaults to a majority.
+        allow_stale_reads: Allow quorums whose sum does not exceed the number of replicas. This gives up
+            linearizability, and acknowledged versions can be lost.
+        identity: The identity that signs saved versions. Defaults to that of this node or user.
+        trust: The signers whose versions are accepted. Defaults to `identity` and everyone who knows `secret`.
+        secret: The cluster's secret. It authenticates connections to nodes, and makes the processes that share it trust
+            each other's signatures. Defaults to the secret that this process already knows, such as the one in
+            `LAILA_SECRET_FILE`.
+        policy: The policy whose links and pools are used. Defaults to the active one, if there is one.
+        timeout: The deadline of a save or a load, in seconds, even while its bytes are flowing. By default there is no
+            deadline, and a call fails after 30 seconds without progress.
+        state: A private directory for saved indexes, and for hints about versions that replicas missed. Defaults to the
+            cache directory of this user or node.
+        background: Whether a thread of this store repairs the replicas. Without it, they are repaired by `repair`, by
+            later reads, and by their nodes.
+        maintain: The ids of the members that this thread repairs first, such as a node's own. Defaults to all.
+        create: Whether to create the store if all listed replicas are new. If false, that case raises `QuorumLost`.
+        timeouts: All other durations, and the clock. The defaults rarely need changing.
+
+    Raises:
+        BadConfig: An argument is invalid.
+        QuorumLost: Too few replicas answer to find or create the store.
+        MixedReplicas: A listed replica belongs to another store, is not a member, or is a copy of one.
+        StorageError: The `state` directory is unusable.
     """
 
     def __init__(
@@ -139,7 +170,7 @@ class ReplicatedStore(Closable):
         self._fixed_timeout = timeout is not None
         timeout = timeouts.no_progress if timeout is None else timeout
         if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not 0 < timeout < 1e9:
-            raise BadConfig(f"timeout is a number of seconds above 0, not {timeout!r}")
+            raise BadConfig(f"timeout must be a positive number of seconds, not {timeout!r}")
         self._given = _labels(replicas)
         quorums = Quorums(write_quorum, read_quorum, allow_stale_reads)
         quorums.check(len(self._given))
@@ -189,18 +220,31 @@ class ReplicatedStore(Closable):
     # -- save, load, verify ------------------------------------------------------------------------------
 
     def save(self, name: str, artifact: Artifact) -> Version:
-        """Save the artifact as the next version of `name`, durably on a write quorum. Return the version.
+        """Save an artifact as the next version of `name`, durably on a write quorum.
 
-        This is not a compare-and-swap. AlreadyPublished is raised for a loaded artifact that is found to be out of
-        date, but that check is not atomic with the write: two saves that overlap in time both succeed, and only one
-        remains. So a loop of load, add and save loses additions of concurrent writers, even if it retries. Give each
-        addition its own name instead ("Several writers" in docs/library/replication.md):
+        This is not a compare-and-swap. A loaded artifact that is found to be out of date is rejected, but that check is
+        not atomic with the write: two overlapping saves both succeed, and only one remains. A loop of load, add and
+        save therefore loses the additions of concurrent writers, even if it retries. Give each addition its own name
+        instead (see "Several writers" in the guide to replication)::
 
             store.save(f"note-{uuid.uuid4().hex}", addition)
 
-        After QuorumLost it is unknown whether later reads will return the version; save the same artifact again when
-        replicas answer. Raises: BadName, BadValue, AlreadyPublished, QuorumLost, UntrustedSigner, ArtifactCorrupt,
-        StorageError.
+        Args:
+            name: The name of the artifact in the store.
+            artifact: A new artifact, or one that was loaded under this name.
+
+        Returns:
+            The version that was saved.
+
+        Raises:
+            QuorumLost: Too few replicas answered, and later reads may or may not return the version. Save the same
+                artifact again when they are back.
+            AlreadyPublished: A newer version was saved after the artifact was loaded.
+            BadName: The name is invalid.
+            BadValue: `artifact` is not an artifact, or is a version of another name.
+            UntrustedSigner: The store's trust set does not include its own identity.
+            ArtifactCorrupt: The artifact is damaged.
+            StorageError: The temporary file of a large artifact cannot be written.
         """
         with self._call(name) as limit:
             require_artifact("save", artifact)
@@ -210,7 +254,7 @@ class ReplicatedStore(Closable):
             except AlreadyPublished:  # a single replica may have reported a wrong version
                 follow(name, artifact, self._register.agreed(name, limit), self._signer)
             copy = VersionFile.encode(name, artifact, self._signer, self._trust)
-            limit.restart(self._timeouts.clock.now())  # signing a large artifact takes long
+            limit.restart(self._timeouts.clock.now())  # signing a large artifact is slow
             if copy.size > SMALL:
                 copy.order = UploadOrder(self.view.needed(WRITE), limit.end, self._timeouts)
             self._register.write(copy, limit)
@@ -219,10 +263,16 @@ class ReplicatedStore(Closable):
         return version
 
     def load(self, name: str) -> Artifact:
-        """Return the newest version, verified, once a write quorum has it.
+        """Return the newest version of an artifact, verified, once a write quorum has it.
 
-        Raises: ArtifactNotFound (a FileNotFoundError) when there never was one or it was forgotten, QuorumLost,
-        RolledBack when this program has seen a newer one, BadName.
+        Args:
+            name: The name of the artifact in the store.
+
+        Raises:
+            ArtifactNotFound: The name was never saved, or was forgotten. This is a `FileNotFoundError`.
+            QuorumLost: Too few replicas answered.
+            RolledBack: This process has already seen a newer version than the replicas have.
+            BadName: The name is invalid.
         """
         with self._call(name) as limit:
             copy = self._register.read(name, limit)
@@ -235,11 +285,16 @@ class ReplicatedStore(Closable):
         return copy.artifact(self._trust)
 
     def verify_replicas(self, name: str) -> dict[str, dict[str, Any]]:
-        """Let each replica read and verify every byte of a name. Return the results by replica, as it was given.
+        """Have each replica read and verify every byte of an artifact. This changes nothing.
 
-        `exists`, `valid` (complete, with a trusted signature), `version`, `digest` (SHA-256, hex), `lag` (versions
-        behind the newest, None when unknown), `error` (words; empty when it has the newest). Changes nothing. Errors
-        of replicas are not raised but returned.
+        Args:
+            name: The name of the artifact in the store.
+
+        Returns:
+            A result for each replica, keyed as the replica was listed. It has the keys `exists`, `valid` (complete,
+            with a trusted signature), `version`, `digest` (SHA-256 in hex), `lag` (the number of versions behind the
+            newest, or None if unknown) and `error` (empty if the replica has the newest version). The failure of a
+            replica is reported there instead of being raised.
         """
         self._check(name)
         number = self.view.number
@@ -250,9 +305,15 @@ class ReplicatedStore(Closable):
     # -- names and history -------------------------------------------------------------------------------
 
     def forget(self, name: str, *, missing_ok: bool = False) -> None:
-        """Forget an artifact. Its versions on replicas that are away now do not come back.
+        """Delete an artifact. It does not reappear when a replica that is offline now comes back.
 
-        Raises: ArtifactNotFound, unless `missing_ok`; QuorumLost, as `save`.
+        Args:
+            name: The name of the artifact in the store.
+            missing_ok: Do nothing if the artifact does not exist.
+
+        Raises:
+            ArtifactNotFound: The artifact does not exist, and `missing_ok` is false.
+            QuorumLost: Too few replicas answered, and the outcome is unknown.
         """
         with self._call(name) as limit:
             newest = self._register.agreed(name, limit)
@@ -264,35 +325,47 @@ class ReplicatedStore(Closable):
             self._register.write(copy, limit)
 
     def names(self, *, settled: bool = True) -> list[str]:
-        """Return the names of all artifacts, sorted. With `settled` false: all names that any replica of a read
-        quorum lists, also forgotten ones; then nothing is written to replicas, as a load might do. Raises QuorumLost.
+        """Return the names of all artifacts, sorted.
+
+        Args:
+            settled: If false, return every name that any replica of a read quorum lists, even a forgotten one. Nothing
+                is written back to the replicas then.
+
+        Raises:
+            QuorumLost: Too few replicas answered.
         """
         with self._call() as limit:
             return self._register.names(limit, settled=settled)
 
     def exists(self, name: str) -> bool:
-        """Return whether `load` would find an artifact. Raises QuorumLost, BadName."""
+        """Return whether `load` would find an artifact. Raises QuorumLost and BadName."""
         with self._call(name) as limit:
             newest = self._register.agreed(name, limit)
         return newest is not None and not newest.gone
 
     def version(self, name: str) -> Version | None:
-        """Return the newest version's number, root and time; None for a file without a lineage. Raises as `load`."""
+        """Return the newest version's number, root and time, or None for a file without a lineage. Raises like `load`.
+        """
         return self.load(name).version
 
     def history(self, name: str) -> tuple[Version, ...]:
-        """Return the versions in the newest one's lineage, oldest first. Raises as `load`."""
+        """Return the versions in the lineage of the newest one, oldest first. Raises like `load`."""
         return self.load(name).history
 
     def watch(self, name: str, *, timeout: float | None = None, interval: float = 0.5) -> Iterator[Artifact]:
-        """Yield the present version and then each new one; end after `timeout` seconds without a new one.
+        """Yield the current version of an artifact, and then each new one.
 
-        Checks every `interval` seconds; of several new versions only the newest is returned. Waits while there is no
-        version, or no quorum answers.
+        If several versions are saved between two polls, only the newest is yielded. The iterator keeps waiting while
+        there is not a version, or no quorum.
+
+        Args:
+            name: The name of the artifact in the store.
+            timeout: Stop after this many seconds without a new version. By default the iterator never stops.
+            interval: The seconds between polls.
         """
         self._check(name)
         if not interval > 0:
-            raise BadValue(f"interval is a number of seconds above 0, not {interval!r}")
+            raise BadValue(f"interval must be a positive number of seconds, not {interval!r}")
         return self._watch(name, timeout, interval)
 
     def _watch(self, name: str, timeout: float | None, interval: float) -> Iterator[Artifact]:
@@ -307,21 +380,22 @@ class ReplicatedStore(Closable):
                     if copy is not None:
                         last = copy.info.tag
                         artifact = None if copy.info.gone else copy.artifact(self._trust)
-                        del copy  # its file would stay open until the caller asks for the next version
+                        del copy  # otherwise its file stays open until the caller asks for the next version
                         if artifact is not None:
                             yield artifact
                             end = None if timeout is None else self._timeouts.clock.now() + timeout
                             continue
             except QuorumLost:
-                pass  # wait until a quorum answers or the time is over
+                pass  # wait for a quorum, or for the timeout
             left = interval if end is None else min(interval, end - self._timeouts.clock.now())
             if left <= 0:
                 return
             time.sleep(left)
 
     def forget_seen(self, *names: str) -> None:
-        """Accept the replicas' versions of these names, or of all, as the newest, after older ones were restored on
-        purpose. Other programs remember newer versions until they end or call this too.
+        """Accept older versions of these names, or of all names, after a deliberate restore.
+
+        Other processes remember the newer versions until they exit or call this too.
         """
         self._check(*names)
         self._register.forget_seen(*names)
@@ -335,11 +409,19 @@ class ReplicatedStore(Closable):
         progress: Callable[[Progress], None] | None = None,
         cancel: threading.Event | None = None,
     ) -> RepairReport:
-        """Bring every replica to the newest version of these names, or of all. `rate`: maximum bytes per second.
+        """Bring every replica up to the newest version of these names, or of all names.
 
-        Without names, only digests are compared, which does not find damage that was never read: `scrub` does. Given
-        names are first read byte by byte on each replica. Damaged files are kept in quarantine. The report lists the
-        failures.
+        Without names, only digests are compared, which misses damage in bytes that were never read; use `scrub` for
+        that. With names, each replica first verifies every byte of them. Damaged files are kept in quarantine.
+
+        Args:
+            *names: The names to repair. Defaults to all.
+            rate: The maximum transfer rate, in bytes per second. Unlimited by default.
+            progress: Called with a `Progress` as the repair advances.
+            cancel: Set this event to stop the repair early.
+
+        Returns:
+            A report. Failures are listed in it instead of being raised.
         """
         self._verify_identity(*names)
         if names:
@@ -349,14 +431,20 @@ class ReplicatedStore(Closable):
         )
 
     def compare(self) -> Comparison:
-        """Compare all names on all replicas, by digests: no content is read."""
+        """Compare all names on all replicas by their digests, without reading any content."""
         self._verify_identity()
         return compare_all(self._members, self._label)
 
     def accept(self, name: str) -> Version | None:
-        """Accept the newest version that is left of a name, after a majority lost it; None: nothing is left.
+        """Continue with the newest surviving version of a name that a majority of the replicas has lost.
 
-        Never needed while a majority has it. Raises QuorumLost when a majority does not answer.
+        This is never needed while a majority still has the name.
+
+        Returns:
+            The accepted version, or None if none is left.
+
+        Raises:
+            QuorumLost: No majority answered.
         """
         self._verify_identity(name)
         info = self._repair.accept_loss(name)
@@ -364,10 +452,16 @@ class ReplicatedStore(Closable):
         return None if info is None or info.gone else self.version(name)
 
     def restored(self) -> list[str]:
-        """Make the versions on the replicas current again, after a backup of all replicas was restored on purpose.
+        """Make the versions on the replicas current again, after all replicas were restored from a backup.
 
-        Every running program and node follows within seconds. Return the names. All members must answer: one that
-        still has newer versions would bring them back. Raises QuorumLost, StorageError.
+        Every running process and node follows within seconds.
+
+        Returns:
+            The names in the store.
+
+        Raises:
+            QuorumLost: A member did not answer. It might still have newer versions, and would bring them back.
+            StorageError: A replica cannot be written.
         """
         self._verify_identity()
         incarnation = f"{RESTORED}{uuid.uuid4().hex[:16]}"
@@ -380,7 +474,7 @@ class ReplicatedStore(Closable):
         if answers.failed or answers.silent:
             reasons = answers.reasons(self.view.where)
             needed = len(self.view.all_members)
-            raise QuorumLost(f"not all replicas answer: {reasons}", needed=needed, reasons=reasons)
+            raise QuorumLost(f"not all replicas answered: {reasons}", needed=needed, reasons=reasons)
         # After this wait every process has read the new incarnation, and no longer marks older versions as lost.
         time.sleep(2 * self._timeouts.identity_cache)
         self._members.expire_identities()
@@ -391,15 +485,17 @@ class ReplicatedStore(Closable):
         return names
 
     def recover(self) -> list[str]:
-        """Continue with the replicas that are left after a majority has lost its data for good.
+        """Continue with the surviving replicas after a majority has permanently lost its data.
 
-        The lost members are rebuilt from the others and count again. **An acknowledged save that only they had is
-        lost**, so first put back any disk that still exists. No program may be changing the members meanwhile.
+        The lost members are rebuilt from the others, and count again. **An acknowledged save that only they had is
+        lost**, so first put back any disk that still exists. No process may be changing the membership meanwhile.
 
-            store.recover()  # ['laila://n2:7400/store', 'laila://n3:7400/store']
+        Returns:
+            The locations of the rebuilt members. If the store still has a quorum, nothing is changed and the list is
+            empty.
 
-        Returns the locations of the rebuilt members. While a quorum counts, nothing is changed and the list is empty.
-        Raises QuorumLost unless every member answers, with its data or empty; the call can then be repeated.
+        Raises:
+            QuorumLost: Not every member answered, with its data or empty. It is safe to repeat the call.
         """
         self._check()
         self._register.forget_seen()
@@ -412,18 +508,28 @@ class ReplicatedStore(Closable):
         progress: Callable[[Progress], None] | None = None,
         cancel: threading.Event | None = None,
     ) -> ScrubReport:
-        """Let every replica read and verify all its bytes at rest, and repair damaged versions."""
+        """Have every replica read and verify all its stored bytes, and repair the damaged versions.
+
+        Args:
+            rate: The maximum read rate of all replicas together, in bytes per second. Unlimited by default.
+            progress: Called with a `Progress` as the scrub advances.
+            cancel: Set this event to stop the scrub early.
+        """
         self._verify_identity()
         return scrub(
             self._repair, rate=RateLimit(rate, clock=self._timeouts.clock), progress=progress, cancel=cancel
         )
 
     def status(self, *, timeout: float | None = None, between_nodes: bool = True) -> dict[str, Any]:
-        """Return whether there is a quorum, and the state of each replica (reports.py). JSON-ready.
+        """Return whether the store has a quorum, and the state of each replica, without reading any content.
 
-        Reads no content. Replicas that do not answer within `timeout` seconds (default: the store's) are reported as
-        unreachable. With `between_nodes`, each node also calls the others, and its row has `cannot_reach`: the reason
-        for each member that answers this program but not that node.
+        Args:
+            timeout: The seconds after which a replica is reported as unreachable. Defaults to the store's timeout.
+            between_nodes: Also have each node call the others. Its row then has `cannot_reach`, with a reason for each
+                member that answers this process but not that node.
+
+        Returns:
+            A JSON-serializable dictionary, as printed by `laila replicas status --json`.
         """
         self._check()
         found = describe(self._members, self._label, timeout)
@@ -433,8 +539,8 @@ class ReplicatedStore(Closable):
 
     @property
     def anti_entropy(self) -> AntiEntropyWorker:
-        """The anti-entropy worker, which repairs replicas in the background; started at the first use."""
-        self._check()  # before the lock, which a forked child may find held for ever
+        """The worker that repairs replicas in the background. It is started on first use."""
+        self._check()  # before taking the lock, which may be held forever in a forked child
         with self._lock:
             self._check()
             if self._anti_entropy is None:
@@ -452,7 +558,7 @@ class ReplicatedStore(Closable):
     async def watch_async(
         self, name: str, *, timeout: float | None = None, interval: float = 0.5
     ) -> AsyncIterator[Artifact]:
-        """Yield the current version and then each new one, as `watch` does."""
+        """Yield the current version and then each new one, like `watch`."""
         watching = self.watch(name, timeout=timeout, interval=interval)
         while (artifact := await in_thread(partial(next, watching, None))) is not None:
             yield artifact
@@ -470,73 +576,104 @@ class ReplicatedStore(Closable):
 
     @property
     def view(self) -> Configuration:
-        """The membership: its number, its members, and the next members during a change."""
+        """The current membership: its number, its members, and during a change the next members."""
         return self._members.view
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """The replicas, with id and location."""
+        """The members, each with its id and location."""
         return self.view.all_members
 
     def add_replica(self, place: ReplicaPlace, *, progress: Steps = None) -> Configuration:
-        """Add a replica: a blank one, or one that was a member before. It counts once it has all versions.
+        """Add a replica to the store. It counts in quorums once it has all versions.
 
-        Like every change of the members, it calls `progress` with a text for each step and returns the new membership.
-        Raises: MembershipBusy when another change came first or is in progress; QuorumLost when too few members
-        answer: a change that has started is then joint, and `resume_change` continues it; MixedReplicas.
+        Args:
+            place: A blank replica, or a former member, in any form that the constructor accepts.
+            progress: Called with a description of each step.
+
+        Returns:
+            The new membership.
+
+        Raises:
+            MembershipBusy: Another change came first, or is in progress.
+            QuorumLost: Too few members answered. If the change had begun, the store works under the joint membership
+                until `resume_change` or `cancel_change` ends it.
+            MixedReplicas: The replica belongs to another store.
         """
         return self._changes(progress).add(place)
 
     def remove_replica(
         self, where: ReplicaPlace, *, lost: bool = False, progress: Steps = None
     ) -> Configuration:
-        """Remove a replica, by location or id. `lost`: it is gone for ever and need not learn of the change."""
+        """Remove a replica from the store, and return the new membership. Raises like `add_replica`.
+
+        Args:
+            where: The member's location or id.
+            lost: The member is gone permanently, and need not learn of the change.
+            progress: Called with a description of each step.
+        """
         return self._changes(progress).remove(where, lost=lost)
 
     def replace_replica(
         self, where: ReplicaPlace, place: ReplicaPlace, *, lost: bool = False, progress: Steps = None
     ) -> Configuration:
-        """Replace a replica by a new one. A member whose disk was exchanged needs no such change: repair rebuilds it.
-        `lost`: as for `remove_replica`.
+        """Replace a member with a new replica, and return the new membership. Raises like `add_replica`.
+
+        A member that only got a new disk needs no replacement: a repair rebuilds it.
+
+        Args:
+            where: The location or id of the member that leaves.
+            place: The new replica.
+            lost: The member that leaves is gone permanently, and need not learn of the change.
+            progress: Called with a description of each step.
         """
         return self._changes(progress).replace(where, place, lost=lost)
 
     def update_addresses(self, *, progress: Steps = None) -> Configuration:
-        """Record the addresses that the nodes advertise now, after they have moved. No data is copied.
+        """Record the addresses that the nodes advertise after they have moved. No data is copied.
 
-            with ReplicatedStore(["laila://new1:7400/store", "laila://new2:7400/store"]) as store:
-                store.update_addresses()
+        A majority must answer. A member that does not answer, or advertises no usable address, keeps its old one.
+        Raises like `add_replica`, and BadConfig if two members would have the same address.
 
-        A majority must answer. A member that does not answer, or advertises no usable address, keeps its address.
-        Raises as `add_replica`, and BadConfig when two members would have the same address.
+        Example:
+            List the nodes at their new addresses::
+
+                with ReplicatedStore(["laila://new1:7400/store", "laila://new2:7400/store"]) as store:
+                    store.update_addresses()
         """
         return self._changes(progress).update_addresses()
 
     def resume_change(self, *, lost: bool = False, progress: Steps = None) -> Configuration:
-        """Finish a change that another program started, also one whose vote did not end. Does nothing when there is
-        none. `lost`: as for `remove_replica`.
+        """Finish an interrupted membership change, even if its vote was not completed. Does nothing if there is none.
+
+        Args:
+            lost: The member that leaves is gone permanently, and need not learn of the change.
+            progress: Called with a description of each step.
         """
         return self._changes(progress).resume(lost=lost)
 
     def cancel_change(self, *, progress: Steps = None) -> Configuration:
-        """Return to the old members during a change. Does nothing when there is none."""
+        """Undo an unfinished membership change, and return to the old members. Does nothing if there is none."""
         return self._changes(progress).cancel()
 
     def renew_members(self, *, lost: bool = False, progress: Steps = None) -> Configuration:
-        """Give a new vote to members that lost theirs with all their data, by one more membership with the same
-        members. Does nothing when all members that answer have a vote. Call it after a replica was rebuilt.
+        """Give a new vote to the members that lost theirs along with their data. Call this after a rebuild.
 
-        `lost` is for the case that so many votes are lost that no decision is possible. With it the caller confirms
-        that no program is changing the members now, and that no program that still runs was changing them when the
-        votes were lost. All members must answer then. If the remaining votes contain a membership that was being
-        decided, it is completed. During a change it only gives the votes back, so that the change can go on.
+        It decides one more membership with the same members, and does nothing if every member that answers has a vote.
+
+        Args:
+            lost: Use this when so many votes are lost that no decision is possible. With it you confirm that no process
+                is changing the membership now, and that no process that is still running was changing it when the votes
+                were lost. All members must answer. If the remaining votes contain a membership that was being decided,
+                it is completed. During a change, the votes are only restored, so that the change can continue.
+            progress: Called with a description of each step.
         """
         return self._changes(progress).renew(lost=lost)
 
     # -- closing -----------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Wait for running calls, then release everything. Idempotent; loaded artifacts stay usable."""
+        """Wait for running calls, then release all resources. Idempotent. Loaded artifacts remain usable."""
         if os.getpid() != self._pid:  # its threads and links are the parent's
             return
         with self._lock:
@@ -554,20 +691,22 @@ class ReplicatedStore(Closable):
         closed = " closed" if self._closed else ""
         return f"<ReplicatedStore {view.store[:8]}… of {len(view.all_members)} replicas{closed}>"
 
-    # -- parts -------------------------------------------------------------------------------------------
+    # -- internals --
 
     def _check(self, *names: str) -> None:
-        """Raise Closed when the store is closed, and BadName for a name that no artifact can have."""
+        """Raise Closed if the store is closed, and BadName for an invalid name."""
         if os.getpid() != self._pid:
             raise Closed(
                 "this process was forked, and the threads and links of this replicated store stay with its parent; "
-                "open the store again here"
+                "open the store again in this process"
             )
         if self._closed:
             raise Closed("this replicated store was closed; open it again")
         for name in names:
             if check_name("artifact", name) == NAME:
-                raise BadName(f"{NAME!r} is the name of the store's own membership document; choose another")
+                raise BadName(
+                    f"{NAME!r} is reserved for the store's membership document; choose another name"
+                )
 
     def _distrust_damaged(self, names: Sequence[str]) -> None:
         """Let the replicas check these names and mark damaged versions as suspect."""
@@ -584,12 +723,12 @@ class ReplicatedStore(Closable):
         self._members.ask(call)
 
     def _verify_identity(self, *names: str) -> None:
-        """Check the identity of all members, which enrols blank ones, before a repair. Raises as `_check`."""
+        """Before a repair, verify the identity of all members, which enrols blank ones. Raises like `_check`."""
         self._check(*names)
         self._members.ask(lambda id, replica: None)
 
     def _label(self, member: Member) -> str:
-        """Return the text by which the caller listed this member, else its location in the membership."""
+        """Return the string by which the caller listed this member, or else its location in the membership."""
         replica = self._members.replicas.by_id.get(member.id)
         if replica is not None and replica.where.startswith(SCHEME) and replica.where in self._given:
             return self._given[replica.where]
@@ -597,7 +736,7 @@ class ReplicatedStore(Closable):
 
     @contextlib.contextmanager
     def _call(self, *names: str) -> Iterator[TimeLimit]:
-        """Run a read or a write within its time limit, and count it when it has no quorum. Raises Closed, BadName."""
+        """Run a read or a write within its time limit, and count quorum failures. Raises Closed and BadName."""
         self._check(*names)
         limit = TimeLimit(self._timeout, self._timeouts, fixed=self._fixed_timeout)
         try:
@@ -605,7 +744,7 @@ class ReplicatedStore(Closable):
         except QuorumLost as error:
             if limit.interrupted_transfer:
                 error.message = (
-                    f"the timeout of {self._timeout:g} s ended this call while a transfer was under way; open the "
+                    f"the timeout of {self._timeout:g} s ended this call while a transfer was in progress; open the "
                     f"store with a larger `timeout`, or without one ({error.message})"
                 )
                 error.args = (error.message,)
@@ -625,13 +764,15 @@ class ReplicatedStore(Closable):
                 self.anti_entropy.wake(id)
 
     def _deliver_hints(self) -> None:
-        """Start the background thread if an earlier program left hints. Without a directory for them there is none."""
+        """Start the background thread if an earlier process left hints. Disable it if there is not a directory for
+        hints.
+        """
         try:
             pending = self._hints.pending()
         except (StorageError, BadConfig) as error:
             if self._state is not None:
                 raise
-            log.warning("no repairs in the background: %s", error)
+            log.warning("background repair is disabled: %s", error)
             self._background = False
         else:
             if pending:
@@ -639,7 +780,7 @@ class ReplicatedStore(Closable):
 
     @cached_property
     def _hints(self) -> Hints:
-        """This program's hints, inside the private directory for its state. Raises StorageError, BadConfig."""
+        """This process's hints, inside the private directory for its state. Raises StorageError, BadConfig."""
         return Hints(private_directory(self._state or cache_home(), f"replicas-{self.view.store}") / "owed")
 
     def _changes(self, progress: Steps) -> Reconfiguration:
@@ -647,7 +788,7 @@ class ReplicatedStore(Closable):
         return Reconfiguration(self._members, self._signer, self._catch_up, progress or (lambda step: None))
 
     def _renew(self) -> None:
-        """After a rebuild, read the stamps again, and give the replica a vote on the next membership again."""
+        """After a rebuild, read the identities again, and restore the replica's vote on the next membership."""
         self._members.expire_identities()
         try:
             self.renew_members()
@@ -655,14 +796,14 @@ class ReplicatedStore(Closable):
             log.info("a rebuilt replica has no vote yet", extra={"reason": str(error)})
 
     def _catch_up(self, view: Configuration) -> None:
-        """Bring every name to a write quorum of the next members before they count."""
+        """Copy every name to a write quorum of the next members, before they count."""
         report = self._repair.run()
         if missing := report.caught_up(view):
             advice = "When they answer,"
             if report.unknown:
                 advice = (
-                    "If a member is lost for good and a name is damaged on another one, `laila replicas accept NAME` "
-                    "takes the newest version that is left; `laila replicas verify` lists such names. Then"
+                    "If a member is permanently lost and a name is damaged on another one, `laila replicas accept "
+                    "NAME` continues with the newest version left; `laila replicas verify` lists such names. Then"
                 )
             raise QuorumLost(
                 f"the next replicas could not be brought up to date: {missing}. {advice} {FINISH_OR_UNDO}",
@@ -671,10 +812,10 @@ class ReplicatedStore(Closable):
 
 
 def _labels(replicas: Sequence[ReplicaPlace]) -> dict[str, str]:
-    """Return the text that the caller gave for each replica, by location. Raises BadConfig."""
+    """Return the string that the caller gave for each replica, by location. Raises BadConfig."""
     if isinstance(replicas, str | bytes | os.PathLike) or not isinstance(replicas, Sequence) or not replicas:
         raise BadConfig(
-            "give a list of replicas, such as ['/data/primary', '/data/backup1', '/data/backup2'], not "
+            "expected a list of replicas, such as ['/data/primary', '/data/backup1', '/data/backup2'], not "
             f"{replicas!r}"
         )
     return {

@@ -32,7 +32,7 @@ def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def trust() -> TrustSet:
-    """Believes `author` and `another`, and whom the cluster vouches for."""
+    """Believes `author` and `another`, and whom the cluster certifies."""
     return TrustSet([signer_of(ME), signer_of(ANOTHER)], secret=NEW_SECRET, also_accept=[OLD_SECRET])
 
 

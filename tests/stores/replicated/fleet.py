@@ -191,7 +191,7 @@ class Fleet:
                 self.start(name)
 
     def wait_for_notes(self) -> None:
-        """Until something has been done since the last time, however busy the machine is; but not for ever."""
+        """Until something has been done since the last time, however busy the machine is; but not forever."""
         end, before = time.monotonic() + TIMEOUT, self.noted
         while self.noted < before + WORK and time.monotonic() < end:
             time.sleep(0.005)

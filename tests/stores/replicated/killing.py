@@ -116,7 +116,7 @@ class Logged(Groups):
 
         def work(replica: Any) -> None:
             replica.put_many(copies, 0)
-            assert replica._log.segments
+            assert replica._storage.wal.segments
             self.acknowledged.touch()
             replica.checkpoint()
 

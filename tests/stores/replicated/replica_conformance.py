@@ -518,7 +518,7 @@ class ReplicaConformance:
         assert replica.quarantined() == ["doc"]
         assert replica.check("doc", 0).valid
 
-    # --- the digest tree
+    # --- the Merkle tree
 
     def test_branches_agree_with_stat(self, replica, author):
         """At every prefix: the digest of what lies there, and the names where they are few."""
@@ -574,7 +574,7 @@ class ReplicaConformance:
         assert replica.membership() is None
 
     def test_the_membership_of_another_store_is_refused(self, replica, open_replica, author):
-        """By its stamp, and by the one that it knows."""
+        """By its identity, and by the one that it knows."""
         with pytest.raises(MixedReplicas):
             replica.learn(author.membership(1, "7" * 32))
         assert replica.membership() is None

@@ -71,7 +71,7 @@ class Served:
     answer: Handler
 
     def before(self, op: str, act: Callable[[int], object]) -> None:
-        """Call `act(n)` before the n-th question of that word, from 1 on, is answered."""
+        """Call `act(n)` before the n-th request of that word, from 1 on, is answered."""
         count = itertools.count(1)
 
         def answer(caller: Any, fields: dict[str, Any], buffers: Sequence[Buffer]) -> Any:

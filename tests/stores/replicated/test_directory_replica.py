@@ -236,7 +236,7 @@ def test_of_two_files_the_greater_tag_counts(replica, path, again, author) -> No
 
 
 def test_what_was_restored_on_purpose_is_no_loss(replica, path, author, again) -> None:
-    """Also for a program whose first call afterwards does not ask for the stamp."""
+    """Also for a program whose first call afterwards does not ask for the identity."""
     old = put(replica, author.version("doc", 1))
     data = (path / "doc.maif").read_bytes()
     put(replica, author.version("doc", 2))
@@ -359,7 +359,7 @@ def test_a_directory_that_is_not_there_is_made_or_missed(tmp_path, trust, author
 
 
 def test_another_disk_is_out_of_reach_and_not_empty(replica, path, again, author) -> None:
-    """Whether nothing is there or another replica; the same one is taken again, also when it was moved."""
+    """Whether nothing is there or another replica; the same one is taken again, even when it was moved."""
     with author.version("doc", 1) as copy, author.version("doc", 2) as next:
         replica.put(copy, 0)
         away = path.with_name("away")

@@ -325,7 +325,7 @@ def test_who_was_there_when_a_store_was_made_counts(world: World, monkeypatch: p
 
 
 def test_who_is_marked_by_somebody_else_just_now_is_not_rebuilt(world: World) -> None:
-    """Its stamp was blank, and its vote has an owner a moment later: that is no loss."""
+    """Its identity was blank, and its vote has an owner a moment later: that is not a loss."""
     document = SignedMembership.read(
         encode(Configuration(STORE, 1, (A, B, C)), world.signer, world.trust), world.trust
     )
@@ -548,7 +548,7 @@ def test_a_majority_must_answer_to_make_a_store(world: World) -> None:
 def test_one_that_hangs_does_not_keep_a_store_from_being_made(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is waited for a moment, and not once per question."""
+    """It is waited for a moment, and not once per request."""
     override_timeouts(monkeypatch, all_members=2.0)
     release = threading.Event()
 

@@ -1,4 +1,4 @@
-"""Comparing replicas by their digest trees: what is found, and how little is asked for."""
+"""Comparing replicas by their Merkle trees: what is found, and how little is asked for."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def info(name: str, sequence: int, *, gone: bool = False) -> VersionInfo:
 
 
 class Wood(MemoryReplica):
-    """Nothing but a digest tree, the real one."""
+    """Nothing but a Merkle tree, the real one."""
 
     def __init__(self, entries: Mapping[str, Found]) -> None:
         super().__init__("memory")

@@ -1,4 +1,4 @@
-"""The digest tree: equal maps have equal digests, differences are found by walking down."""
+"""The Merkle tree: equal maps have equal digests, differences are found by walking down."""
 
 from __future__ import annotations
 
@@ -145,7 +145,7 @@ def test_nothing_has_a_digest_of_its_own() -> None:
 
 
 def test_what_is_unsure_differs_from_everything() -> None:
-    """From each stand, from nothing, and from what is unsure elsewhere for the same reason."""
+    """From each version, from nothing, and from what is unsure elsewhere for the same reason."""
     suspect, map = Suspect("it was damaged"), {f"n{number}": info(number) for number in range(100)}
     trees = [NameTree(map.items()) for _ in range(2)]
     for tree in trees:

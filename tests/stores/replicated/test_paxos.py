@@ -395,7 +395,7 @@ IMPOSSIBLE = [
 
 
 class Table:
-    """Replicas that have a vote from number 2 on, and the crowd that asks them."""
+    """Replicas that have a vote from number 2 on, and the group that asks them."""
 
     def __init__(self, ids: str, hung: str = "") -> None:
         self.replicas = {id: MemoryReplica(f"/{id}") for id in ids}

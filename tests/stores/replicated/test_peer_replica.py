@@ -373,7 +373,7 @@ def test_bytes_that_change_all_the_time_are_no_version(link: Served) -> None:
 
 def test_a_copy_that_was_dropped_there_is_begun_again_but_not_for_ever(link: Served) -> None:
     def forget(op: str, times: int) -> None:
-        """Drop what is under way before every second question of this word."""
+        """Drop what is under way before every second request of this word."""
 
         def act(count: int) -> None:
             if count % 2 == 0 and count <= 2 * times:
@@ -448,7 +448,7 @@ def test_a_node_that_goes_in_the_middle_is_named_and_found_again(tmp_path: Path)
         closers[0].join(120)
         with pytest.raises(LinkError, match=re.escape(WHERE)):
             link.peer.identity()
-        # Another node of that name: the peer is looked up anew at each question.
+        # Another node of that name: the peer is looked up anew at each request.
         with node("server", limits=CALM) as (again, protocol):
             again.services.offer(SERVICE, link.service)
             link.client.communication.add_tcpip_peer("127.0.0.1", protocol.port, SECRET)

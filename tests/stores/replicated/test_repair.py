@@ -548,7 +548,7 @@ def test_one_that_goes_away_in_the_middle_is_given_up(bench: Bench) -> None:
     bench.replicas[C].faults["put"] = gone
     report = bench.repair.run()
     assert report.unreachable == {bench.replicas[C].where: "the disk is gone"}
-    assert fails[0] < 25  # not tried for every name
+    assert fails[0] < 25  # not tried forevery name
     assert report.repairs == 5
     assert not report.ok
 
@@ -763,7 +763,7 @@ def test_a_name_that_is_in_doubt_has_not_caught_up(joint: Bench) -> None:
 
 
 def test_it_works_while_writers_write(bench: Bench) -> None:
-    """Their writes are not lost, and a difference that only they cause is no failure."""
+    """Their writes are not lost, and a difference that only they cause is not a failure."""
     for number in range(60):
         bench.plant(f"name-{number}", 1, A, B)
     over = threading.Event()

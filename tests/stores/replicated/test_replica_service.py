@@ -68,7 +68,7 @@ def ask(
 
 
 def put(service: ReplicaService, copy: Any, data: bytes | None = None, name: str = "") -> dict[str, Any]:
-    """In one question; perhaps with other bytes, or under another name."""
+    """In one request; perhaps with other bytes, or under another name."""
     fields = {"name": name or copy.name, "number": 0, "info": copy.info.encode()}
     return ask(service, "put", bytes_of(copy) if data is None else data, **fields)
 

@@ -328,11 +328,11 @@ def test_a_disk_that_is_exchanged_while_programs_run_is_rebuilt(
 def test_the_list_of_an_exchanged_disk_does_not_count(
     places: list[str], monkeypatch: pytest.MonkeyPatch, rebuilt: bool
 ) -> None:
-    """Neither while the program still trusts the old stamp, nor when the rebuild ends just after the listing."""
+    """Neither while the program still trusts the old identity, nor when the rebuild ends just after the listing."""
     override_timeouts(monkeypatch, identity_cache=3600.0)
     with ReplicatedStore(places, background=False) as store:
         assert store.names() == []
-        store.repair()  # it has read all stamps
+        store.repair()  # it has read all identities
         away = Path(places[1]).rename(f"{places[1]}-away")
         with ReplicatedStore(places, background=False) as writer:
             writer.save("plan", artifact("on the first and the third replica"))

@@ -1,4 +1,4 @@
-"""Threads share rounds: each gets its own answer, from a round that began after its question."""
+"""Threads share rounds: each gets its own answer, from a round that began after its request."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ VIEW = Configuration("5" * 32, 1, (Member("a", "/a"),))
 
 
 class Asking:
-    """Rounds that run until `go` is set. The replica answers each question in capitals."""
+    """Rounds that run until `go` is set. The replica answers each request in capitals."""
 
     def __init__(self, pool: ThreadPoolExecutor) -> None:
         self.pool = pool
@@ -45,7 +45,7 @@ class Asking:
         return self.pool.submit(self.rounds.ask, view, request, TimeLimit(seconds, DEFAULT_TIMEOUTS))
 
     def wait(self, request: str, view: Configuration = VIEW) -> Future[Any]:
-        """Ask, and return when the question waits for its round."""
+        """Ask, and return when the request waits for its round."""
         future = self.ask(request, view)
         wait_until(lambda: request in getattr(self.rounds._next, "requests", ()), timeout=60)
         return future

@@ -1,16 +1,17 @@
-"""Open a store by a list of its replicas: create it if all are new, else find its members.
+"""Open a store from a list of its replicas: create it if all of them are new, and otherwise find its members.
 
-- If no listed replica knows a membership, and most answer, the store is created. The listed replicas decide on
-  membership number 1, so programs that open the same new list at the same time get one store. Then each replica
-  learns the membership and gets its stamp. Listed nodes must all answer: nodes get new, empty disks without anybody's
-  decision, and the silent one may be the last that has the store.
-- If a replica knows a membership, the newest one counts, whatever the list contains. A list with other places, or
-  fewer, gives a `MembershipDiffers` warning. A replica that is no member, or belongs to another store, is refused.
+- If a majority answers and no listed replica knows a membership, the store is created. The listed replicas decide on
+  membership number 1, so processes that open the same new list concurrently get one store. Each replica then learns the
+  membership and gets its identity. All listed nodes must answer: a node can get a new, empty disk without anyone
+  deciding so, and the silent one may be the last that has the store.
+- If a replica knows a membership, the newest one applies, whatever the list contains. A list with different or fewer
+  locations causes a `MembershipDiffers` warning. A replica that is not a member, or belongs to another store, is
+  refused.
 - A replica that does not answer now is still a member, and is enrolled when it answers (`enrol`).
-- The membership records the address that a node advertises. It may be listed by any other address that leads to it.
-- A member may have moved: it is listed at another place than the membership says. A copy of a member that is still at
-  its old place is refused (clones.py): it would get the writes and count in the quorums instead of the member. If the
-  old place does not answer, the stamp tells a copy from the member itself.
+- The membership records the address that a node advertises. The node may be listed by any address that reaches it.
+- A member may have moved, so that it is listed at another location than the membership says. A copy of a member that
+  still exists at its old location is refused (clones.py), because it would take the writes and count in quorums instead
+  of the member. If the old location does not answer, the identity tells a copy from the member itself.
 """
 
 from __future__ import annotations
@@ -65,16 +66,17 @@ from laila.stores.replicated.storage.clones import is_clone, same_directory
 
 
 class MembershipDiffers(UserWarning):
-    """The listed replicas, or the given quorums, differ from the store's membership. The membership counts."""
+    """Warns that the listed replicas or the given quorums differ from the store's membership, which takes precedence.
+    """
 
 
 class NoStore(QuorumLost):
-    """No listed replica that answers belongs to a store, and the caller does not want to create one."""
+    """No listed replica that answers belongs to a store, and the caller does not want one to be created."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaState:
-    """The answer of a replica about itself: its stamp and the membership that it knows."""
+    """What a replica reports about itself: its identity, and the membership that it knows."""
 
     identity: ReplicaIdentity
     document: SignedMembership | None
@@ -86,10 +88,10 @@ class ReplicaState:
 
 @dataclass(eq=False, repr=False)
 class Bootstrap:
-    """One opening of the store of these replicas. A listed replica is identified by its position in the list.
+    """One attempt to open the store of these replicas. A listed replica is keyed by its position in the list.
 
-    `open(where)` opens the members that were not listed. With `create` false no store is created: a listed replica
-    must know one, else QuorumLost. Raises BadConfig for a place that is listed twice.
+    `open(where)` opens the members that are not listed. If `create` is false, a listed replica must already know a
+    store. Raises BadConfig for a location that is listed twice.
     """
 
     replicas: Sequence[Replica]
@@ -105,7 +107,7 @@ class Bootstrap:
         places = [place(replica.where) for replica in self.replicas]
         for number, replica in enumerate(self.replicas):
             if places[number] in places[:number]:
-                raise BadConfig(f"{replica.where} is listed twice; each replica is a place of its own")
+                raise BadConfig(f"{replica.where} is listed twice; each replica needs its own location")
         self.listed = {str(number): replica for number, replica in enumerate(self.replicas)}
         self._group = ReplicaGroup(self.listed, self.timeouts)
         self._deadline = self.timeouts.clock.now() + self.timeout
@@ -115,9 +117,13 @@ class Bootstrap:
     def run(self) -> MemberConnections:
         """Open the store, and close the listed replicas that it does not need.
 
-        When this raises, the listed replicas still belong to the caller. Raises: BadConfig for invalid quorums;
-        QuorumLost when no majority answers for a new store; MixedReplicas; ArtifactError when the signer of the
-        membership is not trusted.
+        If this raises, the listed replicas still belong to the caller.
+
+        Raises:
+            BadConfig: The quorums are invalid.
+            QuorumLost: No majority answers for a new store, or there is no store and `create` is false.
+            MixedReplicas: The replicas do not belong together.
+            ArtifactError: The signer of the membership is not trusted.
         """
         with self._group:
             return self._run()
@@ -156,7 +162,7 @@ class Bootstrap:
             view = members.view
             if lines := differences + self._differences(view):
                 warnings.warn(
-                    f"{'; '.join(lines)}. The membership of the store counts (number {view.number}: "
+                    f"{'; '.join(lines)}. The store's membership takes precedence (number {view.number}: "
                     f"{names(view.all_members)})",
                     MembershipDiffers,
                     stacklevel=4,
@@ -200,8 +206,8 @@ class Bootstrap:
                 f"{', '.join(locations)} of store {store[:8]}…" for store, locations in stores.items()
             )
             raise MixedReplicas(
-                f"these replicas belong to different stores: {which}. List those of one store, and empty a directory "
-                "that is to join another one"
+                f"these replicas belong to different stores: {which}. List only those of one store, and empty a "
+                "directory before it joins another store"
             )
         documents = [state.document for state in answers.got.values() if state.document is not None]
         if documents:
@@ -212,27 +218,27 @@ class Bootstrap:
         if stores:
             store, locations = next(iter(stores.items()))
             raise MixedReplicas(
-                f"{locations[0]} belongs to store {store[:8]}…, and no listed replica that answers knows its members; "
+                f"{locations[0]} belongs to store {store[:8]}…, but no listed replica that answers knows its members; "
                 "list its other replicas as well. If the membership is damaged on all of them, run `laila replicas "
-                "detach --copy DIRECTORY` for each: the next program makes a new store with their artifacts"
+                "detach --copy DIRECTORY` for each: the next process then creates a new store with their artifacts"
             )
         return None
 
     def _unknown(self, answers: Responses[ReplicaState]) -> QuorumLost:
-        """The error when no replica knows a store and none may be created."""
+        """Return the error for the case that no replica knows a store and none may be created."""
         reasons = answers.reasons(self._where)
         if not answers.got:
             return no_quorum("none of these replicas answers", reasons, needed=1)
-        blank = "it is blank: it belongs to no store yet, or its disk was exchanged or is not mounted"
+        blank = "it is blank: it belongs to no store yet, or its disk was replaced or is not mounted"
         reasons = dict(sorted((reasons | {self._where[key]: blank for key in answers.got}).items()))
         return NoStore(
-            "there is no store here yet, and none is made: list a replica that belongs to one; the first save of a "
-            f"program makes a store: {listed(reasons)}",
+            "there is no store here yet, and this call does not create one: list a replica that belongs to a store, "
+            f"or create one by saving from a program: {listed(reasons)}",
             needed=1,
             reasons=reasons,
         )
 
-    # -- making a store --
+    # -- creating a store --
 
     def _missing_nodes(self, answers: Responses[ReplicaState]) -> set[str]:
         return {key for key, where in self._where.items() if where.startswith(SCHEME)} - answers.got.keys()
@@ -248,7 +254,7 @@ class Bootstrap:
         return bool(ask_all(self._group, missing, lambda key, replica: replica.prepare(), self._left()).got)
 
     def _create(self, answers: Responses[ReplicaState]) -> SignedMembership | None:
-        """Decide on membership number 1; None when others changed the store since. Raises QuorumLost."""
+        """Decide on membership number 1. Return None if others have changed the store since. Raises QuorumLost."""
         count = len(self.listed)
         self.quorums.check(count)
         view = Configuration(
@@ -260,8 +266,8 @@ class Bootstrap:
         needed = count // 2 + 1
         if len(answers.got) < needed:
             raise no_quorum(
-                f"{len(answers.got)} of {count} replicas answer and none of them knows a store; to make one, {needed} "
-                "are needed",
+                f"{len(answers.got)} of {count} replicas answer and none of them knows a store; to create one, "
+                f"{needed} are needed",
                 answers.reasons(self._where),
                 needed,
             )
@@ -290,12 +296,12 @@ class Bootstrap:
         return SignedMembership.read(data, self.trust)
 
     def _require_different(self, answers: Responses[ReplicaState]) -> None:
-        """Raise MixedReplicas when two directories are one, by a link or a mount: it would have two votes."""
+        """Raise MixedReplicas if two directories are the same, through a link or a mount: it would get two votes."""
         for one, other in combinations([self.listed[key] for key in sorted(answers.got, key=int)], 2):
             if same_directory(one, other):
                 raise MixedReplicas(
-                    f"{one.where} and {other.where} are two names of one place; each replica has to be a place of its "
-                    "own: list it once"
+                    f"{one.where} and {other.where} are two names for one location; each replica needs its own "
+                    "location, so list it once"
                 )
 
     # -- matching replicas and members --
@@ -303,7 +309,7 @@ class Bootstrap:
     def _match(
         self, document: SignedMembership, answers: Responses[ReplicaState]
     ) -> tuple[dict[str, Replica], list[str], list[str]]:
-        """Return listed members by id, the keys of listed strangers, and the differences in words."""
+        """Return the listed members by id, the keys of the listed non-members, and a description of each difference."""
         places = {place(member.where): member for member in document.view}
         members = {member.id: member for member in document.view}
         known: dict[str, Replica] = {}
@@ -317,8 +323,8 @@ class Bootstrap:
                 non_members.append(key)
             elif member.id in known:
                 raise MixedReplicas(
-                    f"{known[member.id].where} and {replica.where} are the same replica: two names of one place, or "
-                    "one is a copy of the other; list it once, and empty the copy"
+                    f"{known[member.id].where} and {replica.where} are the same replica: they are two names for one "
+                    "location, or one is a copy of the other; list it once, and empty the copy"
                 )
             else:
                 known[member.id] = replica
@@ -337,7 +343,7 @@ class Bootstrap:
                     f"{replica.where} is listed, does not answer, and is not the address of a member"
                 )
             else:
-                differences.append(f"{replica.where} is listed, is no member, and does not answer")
+                differences.append(f"{replica.where} is listed, is not a member, and does not answer")
         missing = [member for member in document.view if member.id not in known]
         if missing:
             differences.append(
@@ -348,17 +354,17 @@ class Bootstrap:
     def _refuse_clones(
         self, view: Configuration, known: Mapping[str, Replica], answers: Responses[ReplicaState]
     ) -> None:
-        """Raise MixedReplicas for a listed clone of a member that still is, or may be, where the membership says."""
+        """Raise MixedReplicas for a listed clone of a member that is, or may still be, at its recorded location."""
         for key, state in answers.got.items():
             replica, identity = self.listed[key], state.identity
             member = next((one for one in view if known.get(one.id) is replica), None)
             if member is None or state.blank:
                 continue
             original, why = member.where, ""
-            if identity.original:  # a nickname may mean another pool than before
-                original, why = identity.original, "which is there and belongs to"
+            if identity.original:  # a nickname may refer to a different pool than before
+                original, why = identity.original, "which still exists and belongs to"
             elif identity.at_home and advertised_place(replica) == member.where:
-                continue  # the member itself, by another address; the one that it advertises may be out of reach
+                continue  # the member itself under another address; the advertised one may be unreachable
             elif place(member.where) != place(replica.where):
                 why = self._is_clone(replica, identity, member, view.number)
             if why:
@@ -368,12 +374,12 @@ class Bootstrap:
                 )
 
     def _is_clone(self, replica: Replica, identity: ReplicaIdentity, member: Member, number: int) -> str:
-        """Return why the replica is taken for a clone, in words; "" for one that moved: its old place is gone."""
+        """Return why the replica is considered a clone, or "" if it has moved and its old location is gone."""
         try:
             original = self.open(member.where)
         except LailaError as error:
             hidden = not identity.at_home and _may_be_there(member.where)
-            return f"which cannot be asked from here ({error}), in" if hidden else ""
+            return f"which cannot be reached from here ({error}), in" if hidden else ""
 
         def probe(id: str, there: Replica) -> bool:
             try:
@@ -385,7 +391,7 @@ class Bootstrap:
         with ReplicaGroup({member.id: original}, self.timeouts) as group:
             answers = ask_all(group, [member.id], probe, self._left())
         if answers.got.get(member.id, False):
-            return "which is there and belongs to"
+            return "which still exists and belongs to"
         failed = answers.failed.get(member.id)
         reason = failed.reason if isinstance(failed, StorageError) else ""
         if reason == "ENODEV":
@@ -397,9 +403,9 @@ class Bootstrap:
     def _not_a_member(self, view: Configuration, key: str) -> MixedReplicas:
         where = self._where[key]
         return MixedReplicas(
-            f"{where} is no member of this store ({view.store[:8]}…, membership {view.number}: "
-            f"{names(view.all_members)}): leave it out, and to have it as a member call add_replica({where!r}), or run "
-            f"`laila replicas members add {where}`"
+            f"{where} is not a member of this store ({view.store[:8]}…, membership {view.number}: "
+            f"{names(view.all_members)}): leave it out, or add it with add_replica({where!r}) or `laila replicas "
+            f"members add {where}`"
         )
 
     def _differences(self, view: Configuration) -> list[str]:
@@ -408,9 +414,9 @@ class Bootstrap:
         lines = []
         for option, kind, given in (("write_quorum", WRITE, mine.write), ("read_quorum", READ, mine.read)):
             if given is not None and given != theirs.of(kind, count):
-                lines.append(f"{option}={given} is given, and the store's is {theirs.of(kind, count)}")
+                lines.append(f"{option}={given} was given, but the store's is {theirs.of(kind, count)}")
         if mine.stale != theirs.stale:
-            lines.append(f"allow_stale_reads={mine.stale} is given, and the store's is {theirs.stale}")
+            lines.append(f"allow_stale_reads={mine.stale} was given, but the store's is {theirs.stale}")
         return lines
 
     def _reach_all(self, members: MemberConnections, known: Mapping[str, Replica]) -> None:
@@ -444,8 +450,8 @@ class Bootstrap:
         for key, error in answers.failed.items():
             if isinstance(error, MixedReplicas) and replicas[key] in self.replicas:
                 raise MixedReplicas(
-                    f"{error}. If it is another name of a place that is listed, list that once, empty it, and begin "
-                    "again: each replica has to be a place of its own"
+                    f"{error}. If it is another name for a listed location, list that location once, empty it, and "
+                    "start over: each replica needs its own location"
                 ) from error
 
     def _left(self) -> float:
@@ -453,7 +459,7 @@ class Bootstrap:
 
 
 def _moved(replica: Replica, member: Member) -> str:
-    """Describe a member that is listed at another place than the membership says."""
+    """Describe a member that is listed at a different location than the membership says."""
     text = f"{replica.where} is listed, which is the member {member.where}"
     if advertised := advertised_place(replica):
         return f"{text} and advertises {advertised} (`laila replicas members update` records that)"
@@ -461,7 +467,7 @@ def _moved(replica: Replica, member: Member) -> str:
 
 
 def _advice(copy: str, original: str) -> str:
-    """The advice for a clone."""
+    """Return the advice for a clone."""
     detach = f"run `laila replicas detach {copy}`"
     change = f"run `laila replicas members replace {original} {copy} --lost`"
     if copy.startswith("pool:"):
@@ -470,15 +476,16 @@ def _advice(copy: str, original: str) -> str:
     elif "://" in copy:
         detach = "run `laila replicas detach DIRECTORY` on its node"
     return (
-        f"To open the copy as a store of its own, {detach} first. To move the replica there, take the original away; "
-        f"if that is lost with its node, detach the copy, then {change}"
+        f"To open the copy as a separate store, {detach} first. To move the replica there, remove the original; if "
+        f"the original was lost with its node, detach the copy, then {change}"
     )
 
 
 def _may_be_there(where: str) -> bool:
-    """Whether a recorded place that cannot be opened here may still exist: a node, or a pool in files that are there.
+    """Return whether a recorded location that cannot be opened here may still exist.
 
-    For a pool on a server False: one server has many addresses.
+    That is true of a node, and of a pool whose files exist. It is false for a pool on a server, because one server has
+    many addresses.
     """
     scheme, kind, path = (*where.split(":", 2), "", "")[:3]
     return scheme == "laila" or (kind in ("filesystem", "sqlite") and path != "" and Path(path).exists())

@@ -1,24 +1,24 @@
-"""The newest membership that this program knows, and its open replicas. The identity of each is checked.
+"""The newest membership that this process knows, and the open replicas of its members.
 
-The stamp of a replica is read at the first call and again after one second, because its disk may have been exchanged,
-or another store's disk mounted in its place. A blank replica is a member that lost everything, or was away when the
-store was created. It gets its identity (`enrol`) and takes versions, but its answers may count only after a rebuild. A
-replica that was away during a change of the membership gets the new one.
+A replica's identity is read at the first call and again every second, because its disk may have been replaced, or
+another store's disk mounted in its place. A blank replica is a member that lost everything, or was offline when the
+store was created. It gets its identity (`enrol`) and accepts versions, but its answers may count only after a rebuild.
+A replica that was offline during a membership change is sent the new membership.
 
-A member is known by its identity, not by the address at which this program reaches it. The program may know further
-addresses of nodes: those in its list that did not answer at first, and those that members had before. When a member
-cannot be reached, it is looked for there.
+A member is recognised by its identity, not by the address at which this process reaches it. The process may know
+alternate addresses: listed ones that did not answer at first, and the former addresses of members. A member that cannot
+be reached is searched for there.
 
-When a blank replica counts at once. A blank replica was never used, or lost all its data. It was never used if its
-vote on the first membership still exists and has no owner yet, because a loss of data would have removed the vote
-too. The same holds for a replica that got its vote in order to be added, before it was a member. Any other blank
-replica is marked as rebuilding: its answers about names count only after it was given everything again. So a replica
-that was away while its store was created is rebuilt once without need. The opposite mistake would lose acknowledged
-versions. Only a disk that is exchanged at the very moment in which the store is created can go unnoticed.
+When a blank replica counts immediately. A blank replica was either never used or has lost all its data. It was never
+used if its vote on the first membership still exists and has no owner yet, because a data loss would have removed the
+vote too. The same holds for a replica that got its vote in order to be added, before it was a member. Any other blank
+replica is marked as rebuilding: its answers about names count only after it has received everything again. A replica
+that was offline while its store was created is therefore rebuilt once unnecessarily; the opposite mistake would lose
+acknowledged versions. Only a disk that is replaced at the very moment the store is created can go unnoticed.
 
-A replica that lost its vote gets one that is silent for the number that is being decided (paxos.py). Before that, and
-after the replica was seen to be blank, a majority of the others must confirm which membership is the newest. These are
-the members of the newest membership, not only of the last one that this program knows.
+A replica that lost its vote gets one that abstains on the number being decided (paxos.py). Before that, and after the
+replica was seen to be blank, a majority of the others must confirm which membership is the newest. These are the
+members of the newest membership, not merely of the last one that this process knows.
 """
 
 from __future__ import annotations
@@ -52,14 +52,14 @@ from laila.stores.replicated.storage.merkle_tree import every_name
 T = TypeVar("T")
 
 MAX_SAMPLES = 3
-"""Maximum versions per signer that are read to verify its key."""
+"""The maximum number of versions per signer that are read to verify its key."""
 
 
 @dataclass(eq=False, repr=False)
 class MemberConnections:
-    """The membership, and its replicas in `replicas`, by member id. `open(where)` opens a replica. Thread-safe.
+    """The membership of a store and the connections to its members. Thread-safe.
 
-    A program that knows a newer membership never returns to an older one.
+    `open(where)` opens a replica. A process that has learned a newer membership never returns to an older one.
     """
 
     document: SignedMembership
@@ -74,14 +74,14 @@ class MemberConnections:
         self._lock = threading.Lock()
         self._verified: dict[str, tuple[float, bool]] = {}
         self._shared: dict[str, tuple[str, int]] = {}
-        """By member id: the store in its stamp and the number of key certificates at the last exchange."""
+        """By member id: the store in its identity, and the number of key certificates, at the last exchange."""
         self._incarnations: dict[str, str] = {}
         self.alternates: list[Replica] = []
-        """Nodes that are not in use as a member now, and may turn out to be one. They are closed with the members."""
+        """Nodes that are not in use now, but may turn out to be a member. They are closed along with the members."""
         self._former: set[tuple[str, str]] = set()
         """The id and the earlier location of each member whose address has changed."""
         self.on_restored: Callable[[], None] = lambda: None
-        """Called when older versions were put back on purpose."""
+        """Called after older versions were deliberately restored."""
         self.on_rebuilding: Callable[[str], None] = lambda id: None
         """Called with the id of a member that is being rebuilt."""
 
@@ -90,10 +90,10 @@ class MemberConnections:
         return self.document.view
 
     def take(self, document: SignedMembership, known: Mapping[str, Replica] | None = None) -> bool:
-        """Adopt a membership if it is newer; return whether it was. Open new members, or use those in `known`, and
-        close the replicas that are no longer members. A node whose address has changed is opened at the new one.
+        """Adopt a membership if it is newer, and return whether it was.
 
-        Raises: MixedReplicas for the membership of another store, what `open` raises.
+        New members are taken from `known` or opened, and former members are closed. A node whose address has changed is
+        opened at the new one. Raises MixedReplicas for the membership of another store, and whatever `open` raises.
         """
         failure = None
         with self._lock:
@@ -101,7 +101,7 @@ class MemberConnections:
             if other.store != mine.store:
                 raise MixedReplicas(
                     f"this is the membership of another store ({other.store[:8]}…; this one is {mine.store[:8]}…): "
-                    "replicas were mixed up; nothing of it was taken over"
+                    "replicas were mixed up; the membership was rejected"
                 )
             if other.number > mine.number:
                 self.document = document
@@ -115,7 +115,7 @@ class MemberConnections:
                     elif where != mine.where.get(id, where):
                         self._former.add((id, mine.where[id]))
                         self._follow(id, present[id], where)
-                except LailaError as error:  # the others are opened all the same
+                except LailaError as error:  # the others are still opened
                     failure = error
             for id in [id for id in self._verified if id not in wanted]:
                 del self._verified[id]
@@ -129,7 +129,8 @@ class MemberConnections:
         self.replicas.admit(id, replica)
 
     def _follow(self, id: str, replica: Replica, where: str) -> None:
-        """Open the new address of a member. It is only an alternate if the present one is known to lead there too."""
+        """Open a member's new address. It becomes only an alternate if the current one is known to reach the same node.
+        """
         if not replica.where.startswith(SCHEME) or replica.where == where:
             return
         if advertised_place(replica) == where:
@@ -157,11 +158,11 @@ class MemberConnections:
                 return
 
     def _is_member(self, view: Configuration, id: str, other: Replica, identity: ReplicaIdentity) -> bool:
-        """Return whether an alternate, which has this member's stamp or none, is the member itself."""
+        """Return whether an alternate, which is blank or has this member's identity, is the member itself."""
         if identity.store and identity.at_home is False:  # a copy of its directory
             return False
         advertised = advertised_place(other)
-        # After a move by a snapshot of the disk, the outdated original may start again at the old address.
+        # After a move by disk snapshot, the outdated original may start up again at the old address.
         return advertised == view.where[id] or bool(identity.store and (id, advertised) not in self._former)
 
     def stale(self, error: MembershipStale) -> None:
@@ -169,8 +170,9 @@ class MemberConnections:
         self.take(SignedMembership.read(error.document, self.trust))
 
     def ask(self, call: Callable[[str, Replica], T], timeout: float | None = None) -> Responses[T]:
-        """Call all members, each after its identity was checked, and wait for all of them: at most `timeout` seconds,
-        or else as long as they make progress.
+        """Call every member after verifying its identity, and wait for all of them.
+
+        The wait ends after `timeout` seconds or, without a timeout, when they stop making progress.
         """
         view = self.view
 
@@ -186,7 +188,7 @@ class MemberConnections:
         while True:
             with self._lock:
                 document, replicas = self.document, self.replicas.by_id
-            # A group of its own, because a call in the threads of the other group may wait for this one.
+            # A separate group, because a call in a thread of the main group may be waiting for this one.
             with ReplicaGroup(replicas, self.timeouts) as group:
                 newer = self._newest(group, document, deadline - self.timeouts.clock.now())
             if newer.view.number == document.view.number:
@@ -195,8 +197,10 @@ class MemberConnections:
                 self.take(newer)
 
     def _newest(self, replicas: ReplicaGroup, document: SignedMembership, timeout: float) -> SignedMembership:
-        """Return the newest membership that the members of this one know; a majority must answer, each with its own
-        identity. If it is newer than `document`, its members may know a still newer one.
+        """Return the newest membership that the members of this one know.
+
+        A majority must answer, each with the right identity. If the result is newer than `document`, its members may
+        know an even newer one.
         """
         view = document.view
         groups = view.acceptors
@@ -214,7 +218,7 @@ class MemberConnections:
             reasons = failure_reasons(answers, groups, view.where)
             needed = max(len(group) // 2 + 1 for group in groups)
             raise no_quorum(
-                "the newest membership is not known: most replicas have to answer",
+                "the newest membership is not known: a majority of the replicas must answer",
                 reasons,
                 needed,
                 f". {LOST_MAJORITY}",
@@ -223,12 +227,12 @@ class MemberConnections:
         return max([document, *known], key=lambda one: one.view.number)
 
     def verified(self, id: str) -> bool:
-        """Return whether the identity of this member was checked within the last `Timeouts.identity_cache`."""
+        """Return whether this member's identity was verified within `Timeouts.identity_cache`."""
         known = self._verified.get(id)
         return known is not None and self.timeouts.clock.now() - known[0] < self.timeouts.identity_cache
 
     def verify_identity(self, view: Configuration, id: str, replica: Replica) -> None:
-        """Check that the replica is this member. Raises MixedReplicas, and what the replica raises."""
+        """Check that the replica is this member. Raises MixedReplicas, and whatever the replica raises."""
         if self.verified(id):
             return
         now = self.timeouts.clock.now()
@@ -269,7 +273,7 @@ class MemberConnections:
         return known is not None and known[1]
 
     def expire_identities(self) -> None:
-        """Forget all checked stamps, so that each is read again."""
+        """Forget all verified identities, so that each is read again."""
         self._verified.clear()
 
     def close(self) -> None:
@@ -279,42 +283,44 @@ class MemberConnections:
 
 
 def _refuse_other_blank_member(view: Configuration, id: str, replica: Replica) -> None:
-    """Raise MixedReplicas for a blank node that another member's address names, and that of member `id` does not."""
+    """Raise MixedReplicas for a blank node that advertises the address of another member than `id`."""
     advertised = advertised_place(replica)
     if view.where[id] not in (replica.where, advertised) and advertised in view.where.values():
         raise MixedReplicas(
             f"{replica.where} is blank and advertises the address of another member ({advertised}), so it is not "
-            f"rebuilt as {view.where[id]}. List each node by an address of its own, not by that of a load balancer"
+            f"rebuilt as {view.where[id]}. List each node by its own address, not by that of a load balancer"
         )
 
 
 def enrol(
     replica: Replica, id: str, document: SignedMembership, confirm: Callable[[], SignedMembership]
 ) -> ReplicaIdentity:
-    """Make a replica member `id`: check its identity, give it the membership and a vote, and mark it if it is blank.
+    """Make a replica member `id`: verify it, and give it the membership, a vote and, if it is blank, an identity.
 
-    `confirm` returns the newest membership that a majority of the others has. The top of this module explains when a
-    blank replica counts at once. Raises: MixedReplicas for another replica, MembershipStale when it is no longer a
-    member, QuorumLost, and what the replica raises.
+    A blank replica counts immediately only if its unused vote proves that it has lost nothing. `confirm` returns the
+    newest membership that a majority of the others has.
+
+    Raises MixedReplicas for a different replica, MembershipStale if it is no longer a member, QuorumLost, and whatever
+    the replica raises.
     """
     view = document.view
     identity = verify_identity(view, id, replica, blank=True)
     raw, state = read_vote(replica)
-    if not identity.store:  # a concurrent `enrol` marks it before it claims the vote
+    if not identity.store:  # a concurrent `enrol` sets the identity before it claims the vote
         identity = verify_identity(view, id, replica, blank=True)
     unused = state is not None and (state.replica, state.number) in {("", 1), (id, 0)}
     if state is None or (state.replica != id and not unused):
         document = max(confirm(), document, key=lambda one: one.view.number)
         number = document.view.number
         if all(member.id != id for member in document.view):
-            message = f"{replica.where} is no member any more, under membership {number}"
+            message = f"{replica.where} is no longer a member under membership {number}"
             raise MembershipStale(message, number=number, document=document.data)
         reset(replica, raw, Acceptor(number + 1, id, silent=True))
     if not identity.store:
         incarnation = "" if unused else uuid.uuid4().hex[:16]
         fresh = ReplicaIdentity(view.store, id, rebuilding=not unused, incarnation=incarnation)
         identity = fresh if replica.set_identity(fresh, identity) else verify_identity(view, id, replica)
-    elif not identity.at_home:  # it moved, or an older version wrote the stamp: from now on its home is here
+    elif not identity.at_home:  # it has moved, or its identity records no home: record this one
         with contextlib.suppress(StorageError):  # a read-only or full replica can still be read
             replica.set_identity(identity, identity)
     if unused:
@@ -328,8 +334,9 @@ def enrol(
 
 
 def share_certificates(replica: Replica, trust: TrustSet) -> None:
-    """Exchange key certificates with a replica, in both directions. Without them, each side would not trust the
-    signers that the other side trusts. A replica that cannot store them (full, read-only) is still used.
+    """Exchange key certificates with a replica in both directions, so that both sides trust the same signers.
+
+    A replica that cannot store them, because it is full or read-only, is still used.
     """
     replica.certificates()
     if trust.learned:
@@ -344,25 +351,22 @@ def ask_all(
     timeout: float,
     need: Callable[[Collection[str]], bool] = lambda ids: True,
 ) -> Responses[T]:
-    """Call all these replicas. Do not wait longer than `Timeouts.all_members` once `need` is true of the ids that
-    answered.
-    """
+    """Call all these replicas. Once `need` is true of those that answered, wait at most `Timeouts.all_members`."""
     clock = replicas.timeouts.clock
     soon = clock.now() + replicas.timeouts.all_members
     return replicas.ask(ids, call, timeout, lambda answers: clock.now() >= soon and need(answers.got))
 
 
-# -- certificates under a new secret --
-#
-# While the cluster changes its secret, a node that accepts both certifies from time to time the keys that signed the
-# versions of its replicas. So all versions stay trusted under either secret when the old one is removed. A key is
-# certified only after a document or version that it signed was verified. The replica's own report about its names is no
-# proof: a program that can write to its pool, but knows no secret, may have written it.
+# While the cluster's secret is being rotated, a node that accepts both secrets periodically certifies the keys that
+# signed the versions in its replicas. All versions then remain trusted under either secret when the old one is removed.
+# A key is certified only after a document or version that it signed has been verified. The replica's own listing is not
+# proof: a process that can write to its pool, but knows no secret, may have written it.
 
 
 def renew(replica: Replica, trust: TrustSet, secrets: Sequence[str], number: int) -> int:
-    """Certify, under each of the secrets, the trusted keys that signed something here and lack a certificate.
-    Return how many keys. `number`: of the membership. Raises what the replica raises.
+    """Certify, under each secret, the trusted keys that signed something in the replica and have no certificate yet.
+
+    `number` is the membership number. Returns the number of keys, and raises whatever the replica raises.
     """
     certificates = Counter(key for key, _ in replica.certificates())
     certified = {key.hex() for key, count in certificates.items() if count >= len(secrets)}

@@ -1,6 +1,7 @@
-"""Whether the nodes of a store reach each other at the addresses in its membership.
+"""Check whether the nodes of a store can reach each other at the addresses in its membership.
 
-A program may reach every node by addresses of its own, while the nodes cannot repair each other. Only they can tell.
+A client may reach every node through addresses of its own while the nodes cannot repair each other. Only the nodes can
+tell.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from laila.stores.replicated.model.replica import Replica
 def probe_members(
     replica: Replica, make_addresses: Callable[[], ReplicaAddresses], timeout: float
 ) -> dict[str, str]:
-    """On the node that serves `replica`: ask the other nodes of its store for their identity now.
+    """Ask the other nodes of the store for their identity. This runs on the node that serves `replica`.
 
-    Returns the reason for each member that does not answer within `timeout` seconds, or is another replica, by id.
+    Returns a reason, by id, for each member that does not answer within `timeout` seconds or is a different replica.
     """
     document = replica.membership()
     if document is None:
@@ -41,7 +42,7 @@ def probe_members(
 
 
 def ask_nodes(members: MemberConnections, ids: Collection[str], timeout: float) -> Responses[dict[str, str]]:
-    """Let these members run `probe_members`. Each answer has only those of them that the member cannot reach."""
+    """Have these members run `probe_members`. Each answer lists those among them that the member cannot reach."""
 
     def call(id: str, replica: Replica) -> dict[str, str]:
         failed = replica.unreachable_members(min(timeout / 2, members.timeouts.reachability))

@@ -1,22 +1,22 @@
-"""Change the members of a store while it is in use: old members, both groups jointly, new members.
+"""Change the members of a store while it is in use: from the old members, through both jointly, to the new ones.
 
     stable, number k      the old members
     joint, k+1            decided by a majority of the old members. Every read and write needs quorums of both groups
     stable, k+2           decided by majorities of both groups, after every name was copied to a quorum of the new one
 
-(Joint majorities as in Lamport's reconfigurable state machines and Raft's membership changes; here for registers.)
+These are the joint majorities of Lamport's reconfigurable state machines and of Raft, applied to registers.
 
 Why no version is lost
-- Before the copying starts, so many old members have learned number k+1 that the others contain no read or write
-  quorum. A replica refuses calls with an older number, also after the work was done. So all versions that were
-  acknowledged under k are there when the copying starts, and later writes go to both groups.
-- Under k+1 both groups are read and written. So it may last for any time, and programs may still use it when k+2 is
-  decided: they also ask a quorum of the new group.
-- Before number n+1 is proposed, a majority of every group of n has learned n. So a program with an old membership
-  finds the newest.
+- Before the copying starts, so many old members have learned number k+1 that the rest contain no read or write quorum.
+  A replica refuses calls with an older number, even after it has done the work. All versions that were acknowledged
+  under k are therefore present when the copying starts, and later writes go to both groups.
+- Under k+1 both groups are read and written. That phase may last indefinitely, and processes may still be using it when
+  k+2 is decided, because they also ask a quorum of the new group.
+- Before number n+1 is proposed, a majority of every group of n has learned n. A process with an old membership can
+  therefore find the newest one.
 
-If a program dies during the change, the joint membership stays, and the store works under it. Any program may finish
-the change (`resume`) or undo it (`cancel`). The result is number k+2, which is decided like all others.
+If a process dies during the change, the joint membership remains, and the store works under it. Any process may finish
+the change (`resume`) or undo it (`cancel`). The result is number k+2, which is decided like any other.
 """
 
 from __future__ import annotations
@@ -61,25 +61,26 @@ from laila.stores.replicated.model.replica import Replica, ReplicaIdentity
 
 Ids = Collection[str]
 Opened = dict[str, Replica] | None
-"""The new member of a change, which is open already, by its id."""
+"""The already opened new member of a change, by its id."""
 FINISH_OR_UNDO = (
     "finish the change with `laila replicas members resume` or undo it with `laila replicas members cancel` (in a "
     "program: resume_change(), cancel_change())"
 )
 _MIN_ID_PREFIX = 8
-"""Minimum digits of an id that name a member."""
+"""The minimum number of digits of an id that select a member."""
 _MAX_DESCRIPTION = 1000
-"""Maximum characters that describe a change of addresses."""
+"""The maximum length of the description of an address change."""
 
 
 @dataclass(eq=False, repr=False)
 class Reconfiguration:
-    """Changes the members of one store. Safe under threads; of two changes at the same time, one fails.
+    """Changes the members of one store. Thread-safe; of two concurrent changes, one fails.
 
-    The methods are those of `ReplicatedStore` (`add_replica`, …), which describes them.
+    The methods are documented at their counterparts in `ReplicatedStore`, such as `add_replica`.
 
-    `catch_up(view)` copies every name to a write quorum of `view.next`, by reading and writing under the given joint
-    view, and raises when it fails. `by` names this program, for people. `progress` gets a text for each step.
+    `catch_up(view)` copies every name to a write quorum of `view.next` by reading and writing under the given joint
+    view, and raises if it fails. `by` names this process in the document. `progress` receives a description of each
+    step.
     """
 
     members: MemberConnections
@@ -88,7 +89,7 @@ class Reconfiguration:
     progress: Callable[[str], None] = lambda step: None
     by: str = ""
 
-    # -- what can be changed --
+    # -- changes --
 
     def add(self, place: ReplicaPlace) -> Configuration:
         text = where_of(place)
@@ -102,7 +103,7 @@ class Reconfiguration:
         left = tuple(member for member in view.members if member != old)
         if not left:
             raise BadConfig(
-                f"{old.where} is the last replica; add another one before, or remove the store's files"
+                f"{old.where} is the last replica; add another one first, or delete the store's files"
             )
         return self._run_change(view, left, f"remove {old.where}", lost=lost)
 
@@ -128,8 +129,8 @@ class Reconfiguration:
             return view
         if len({place(one.where) for one in updated}) < len(updated):
             raise BadConfig(
-                f"two members would have the same address ({names(updated)}): give each node its own `advertise`, "
-                "and list all of them"
+                f"two members would have the same address ({names(updated)}): give each node its own `advertise` "
+                "address, and list all of them"
             )
         # The members stay the same, and so do their quorums: no joint membership is needed.
         change = f"move {', '.join(moves)}"[:_MAX_DESCRIPTION]
@@ -148,7 +149,7 @@ class Reconfiguration:
         view = document.view
         if not view.next:
             return view
-        self.progress("every name is on a quorum of the old members; going back to them")
+        self.progress("every name is on a quorum of the old members; returning to them")
         return self._settle(document, view.members, f"cancel: {document.change}")
 
     def renew(self, *, lost: bool = False) -> Configuration:
@@ -171,16 +172,16 @@ class Reconfiguration:
         return self.members.view
 
     def restore_votes(self) -> None:
-        """Give lost votes back, on the same conditions as `renew(lost=True)`, but also during a change."""
+        """Restore lost votes, under the same conditions as `renew(lost=True)`, but even during a change."""
         view = self._refresh().view
         answers = self._votes(view)
         silent = {id for id, state in answers.got.items() if _cannot_vote(state, id, view.number + 1)}
         self._restore_votes(view, answers, silent)
 
-    # -- how --
+    # -- internals --
 
     def _find(self, view: Configuration, given: ReplicaPlace) -> Member:
-        """Return the member that this program reaches at this address, else the one with this location or id."""
+        """Return the member that this process reaches at this address, or else the one with this location or id."""
         replicas = self.members.replicas.by_id
         if isinstance(given, str) and given.startswith(SCHEME):
             for member in view:
@@ -195,7 +196,7 @@ class Reconfiguration:
         )
 
     def _restore_votes(self, view: Configuration, answers: Responses[Acceptor | None], silent: Ids) -> None:
-        """On the caller's word, give lost votes back, with the content of the other votes for that number."""
+        """Restore lost votes from the other votes on that number. The caller guarantees that this is safe."""
         number = view.number + 1
         kept = [
             state
@@ -206,7 +207,7 @@ class Reconfiguration:
         accepted = max(
             ((one.accepted, one.document) for one in kept if one.accepted is not None), default=None
         )
-        self.progress(f"giving votes on membership {number} to those that lost theirs")
+        self.progress(f"restoring the lost votes on membership {number}")
 
         def call(id: str, replica: Replica) -> None:
             verify_identity(view, id, replica)
@@ -220,14 +221,14 @@ class Reconfiguration:
         if answers.failed or answers.silent:
             reasons = answers.reasons(view.where)
             raise no_quorum(
-                "lost votes are given again only when all members answer",
+                "lost votes can be restored only when all members answer",
                 reasons,
                 len(view.members),
-                ". If one is lost for good, put an empty replica at its place",
+                ". If one is permanently lost, put an empty replica in its place",
             )
 
     def _refresh(self) -> SignedMembership:
-        self.progress("asking the members which membership is the newest")
+        self.progress("asking the members for the newest membership")
         return self.members.refresh()
 
     def _complete_vote(self) -> SignedMembership:
@@ -244,7 +245,7 @@ class Reconfiguration:
         ]
         if not accepted:
             return document
-        self.progress(f"bringing a vote on membership {view.number + 1} to its end")
+        self.progress(f"completing the vote on membership {view.number + 1}")
         data = max(accepted)[1]
         self._vote(document, data, SignedMembership.read(data, self.members.trust).change)
         document = self.members.document
@@ -256,8 +257,8 @@ class Reconfiguration:
         document = self._refresh()
         if document.view.next:
             raise MembershipBusy(
-                f"a change is under way: {document.change} (membership {document.view.number}, by {document.by}). If "
-                f"that program is gone, {FINISH_OR_UNDO}"
+                f"a change is in progress: {document.change} (membership {document.view.number}, by {document.by}). "
+                f"If that process is gone, {FINISH_OR_UNDO}"
             )
         self._broadcast(document)
         return document.view
@@ -302,7 +303,7 @@ class Reconfiguration:
         joint = replace(view, number=view.number + 1, next=following)
         document, mine = self._decide(joint, change, opened)
         if not mine:
-            # The program that made it may be dead, and the members would not learn of it.
+            # The process that proposed it may be dead, and then the members would never learn of it.
             with contextlib.suppress(QuorumLost):
                 self._broadcast(document)
             raise self._conflict(document, change)
@@ -312,7 +313,7 @@ class Reconfiguration:
         """Go from the joint membership to the new members."""
         view = document.view
         self._broadcast(document, partial(_old_quorums_ended, view, lost))
-        self.progress(f"bringing every name to a quorum of {names(view.next)}")
+        self.progress(f"copying every name to a quorum of {names(view.next)}")
         self.catch_up(view)
         return self._settle(document, view.next, document.change)
 
@@ -330,7 +331,8 @@ class Reconfiguration:
     def _decide(
         self, view: Configuration, change: str, opened: Opened = None
     ) -> tuple[SignedMembership, bool]:
-        """Decide on this number and adopt the document. Return it, and whether it is this program's."""
+        """Decide on this number and adopt the result. Return the document, and whether it is this process's proposal.
+        """
         before = self.members.document
         if before.view.number == view.number:  # another thread learned it meanwhile
             return before, False
@@ -344,8 +346,9 @@ class Reconfiguration:
     def _vote(
         self, before: SignedMembership, data: bytes, change: str, opened: Opened = None
     ) -> SignedMembership:
-        """Decide on the successor of `before` and adopt it: this document, unless another one is chosen. The members
-        that leave learn it before they are closed.
+        """Decide on the successor of `before` and adopt it. That is this document, unless another one is chosen.
+
+        The members that leave learn it before they are closed.
         """
         view, timeout = before.view, self.members.timeout
         try:
@@ -366,58 +369,59 @@ class Reconfiguration:
         return document
 
     def _broadcast(self, document: SignedMembership, need: Callable[[Ids], bool] | None = None) -> None:
-        """Send a membership to all members that answer soon, and at least the needed ones, by default a majority.
-        Raises QuorumLost.
+        """Send a membership to all members that answer promptly.
+
+        Raises QuorumLost unless `need` is true of those that learned it. The default is a majority.
         """
         view = document.view
         need = need or partial(majority, view.acceptors)
-        self.progress(f"telling membership {view.number} to {names(view.all_members)}")
+        self.progress(f"sending membership {view.number} to {names(view.all_members)}")
         answers = ask_all(self.members.replicas, view.where, self.members.enrol, self.members.timeout, need)
         if not need(answers.got):
             raise no_quorum(
-                f"membership {view.number} ({document.change}) holds, and too few members have learned it",
+                f"membership {view.number} ({document.change}) is in effect, but too few members have learned it",
                 answers.reasons(view.where),
                 max(len(group) // 2 + 1 for group in view.groups),
-                f". The store goes on under it. When they answer, {FINISH_OR_UNDO}. If the member that leaves is lost "
-                "for good, run `laila replicas members resume --lost`"
+                f". The store keeps working under it. When they answer, {FINISH_OR_UNDO}. If the member that leaves "
+                "is permanently lost, run `laila replicas members resume --lost`"
                 if view.next
                 else "; try again",
             )
 
     def _conflict(self, document: SignedMembership, change: str) -> MembershipBusy:
-        in_progress = "is under way (`laila replicas members resume` finishes it if its program is gone)"
-        state = in_progress if document.view.next else "holds now"
+        in_progress = "is in progress (`laila replicas members resume` finishes it if its process is gone)"
+        state = in_progress if document.view.next else "is now in effect"
         return MembershipBusy(
             f"cannot {change}: another change came first: {document.change} (membership {document.view.number}, by "
-            f"{document.by}), which {state}. The members are {names(document.view.all_members)}; look at them, and try "
-            "again if it is still to be done"
+            f"{document.by}), which {state}. The members are {names(document.view.all_members)}; check them, and try "
+            "again if the change is still needed"
         )
 
 
 def _admit(view: Configuration, replica: Replica) -> str:
-    """Give a replica a vote and a stamp, if it has none. Return the id under which it can become a member.
+    """Give a replica a vote and an identity, unless it has them. Return the id under which it can become a member.
 
-    It is marked before it becomes a member. It has lost nothing, because it was never used under this id. So it does
-    not look later like a member that lost its data. Raises MixedReplicas, BadConfig.
+    It gets the identity before it becomes a member, so that it is not later mistaken for a member that lost its data:
+    it was never used under this id. Raises MixedReplicas and BadConfig.
     """
     replica.prepare()
     identity = replica.identity()
     if identity.store and identity.store != view.store:
         raise MixedReplicas(
-            f"{replica.where} belongs to another store ({identity.store[:8]}…; this one is {view.store[:8]}…): "
-            "give an empty one, or remove its files if they are not needed"
+            f"{replica.where} belongs to another store ({identity.store[:8]}…; this one is {view.store[:8]}…): use an "
+            "empty replica, or delete its files if they are not needed"
         )
     if any(member.id == identity.replica for member in view):
         raise BadConfig(
-            f"{replica.where} is replica {identity.replica[:8]}…, which is a member already: another name of its "
-            "place, or a copy; run `laila replicas detach` on a copy, or empty it, before it can be added"
+            f"{replica.where} is replica {identity.replica[:8]}…, which is already a member: it is another name for "
+            "that member's location, or a copy; run `laila replicas detach` on a copy, or empty it, before adding it"
         )
     _refuse_member(view, advertised_place(replica) or replica.where)
     raw, state = read_vote(replica)
     if not identity.store and state is not None and not state.replica:
         raise MixedReplicas(
-            f"{replica.where} is being made part of another store just now, or was left over when that failed; empty "
-            "it first"
+            f"{replica.where} is joining another store right now, or is left over from a failed attempt to do so; "
+            "empty it first"
         )
     id = identity.replica or uuid.uuid4().hex
     if state is None or state.replica != id:
@@ -431,14 +435,15 @@ def _refuse_member(view: Configuration, where: str) -> None:
     """Raise BadConfig if a member has this location."""
     if known := _at(view, where):
         raise BadConfig(
-            f"{where} is a member already (replica {known.id[:8]}…). If it has a new, empty disk, it needs no change "
-            "of the members: `laila replicas repair` rebuilds it"
+            f"{where} is already a member (replica {known.id[:8]}…). If it has a new, empty disk, no membership "
+            "change is needed: `laila replicas repair` rebuilds it"
         )
 
 
 def _old_quorums_ended(view: Configuration, lost: bool, informed: Ids) -> bool:
-    """Return whether a majority was told the joint view, and the other old members contain no quorum. `lost`: the
-    members that leave count as told.
+    """Return whether a majority has learned the joint view, and the remaining old members contain no quorum.
+
+    With `lost`, the members that leave count as informed.
     """
     count = len(view.members)
     smallest = min(view.quorums.of(READ, count), view.quorums.of(WRITE, count))
@@ -458,7 +463,7 @@ def _find(view: Configuration, given: ReplicaPlace) -> Member:
         return found
     fitting = [member for member in view if len(which) >= _MIN_ID_PREFIX and member.id.startswith(which)]
     if len(fitting) != 1:
-        raise BadValue(f"{which!r} is no member; the members are {names(view.all_members)}")
+        raise BadValue(f"{which!r} is not a member; the members are {names(view.all_members)}")
     return fitting[0]
 
 

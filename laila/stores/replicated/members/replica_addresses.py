@@ -1,14 +1,14 @@
-"""Replica addresses: open a replica from its text or object.
+"""Open a replica from its address or object.
 
     /data/backup1, a Path              a directory
     laila://NODE/STORE                 a replica that a node serves: NODE is a peer's name or id, or HOST:PORT
-    pool:NICKNAME, a Pool              a pool of this program's memory; a Pool is named by its kind and place
+    pool:NICKNAME, a Pool              a pool of this process's policy; a Pool is named by its kind and location
 
-Nodes given as HOST:PORT are dialed with the cluster's secret. A program with a policy dials through it, so that one
-link serves everything. A program without one gets an endpoint for its replicas only, which ends with the store.
+Nodes given as HOST:PORT are dialed with the cluster's secret. A process with a policy dials through it, so that one
+link serves everything. A process without one gets an endpoint just for its replicas, which is closed with the store.
 
-The membership records the address that a node advertises, because the other nodes dial that. A program may know the
-node by another one, such as a forwarded port.
+The membership records the address that a node advertises, because that is what the other nodes dial. A process may know
+the node by another address, such as a forwarded port.
 """
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ ReplicaPlace = str | os.PathLike[str] | Pool | Replica
 SCHEME = "laila://"
 POOL = "pool:"
 STORE = "store"
-"""The name of a store in a pool, and of one that a node serves, when none is given."""
+"""The default name of a store in a pool or on a node."""
 
 
 def where_of(place: ReplicaPlace) -> str:
-    """Return the text that names a place in the membership. Raises BadConfig for an invalid place."""
+    """Return the string that names a location in the membership. Raises BadConfig for an invalid location."""
     if isinstance(place, Replica):
         return place.where
     if isinstance(place, Pool):
@@ -60,24 +60,24 @@ def where_of(place: ReplicaPlace) -> str:
     text = os.fspath(place) if isinstance(place, str | os.PathLike) else ""
     if not isinstance(text, str) or not text or "\0" in text:
         raise BadConfig(
-            f"{place!r} is no place of a replica; give a directory, {SCHEME}NODE/STORE or {POOL}NAME"
+            f"{place!r} is not the location of a replica; use a directory, {SCHEME}NODE/STORE or {POOL}NAME"
         )
     if text.startswith((SCHEME, POOL)):
         return text.rstrip("/")
     if "://" in text:
         scheme = text.partition("://")[0]
         raise BadConfig(
-            f"no replica is reached by {scheme}://; give a directory, {SCHEME}NODE/STORE, or {POOL}NICKNAME for a pool "
-            "that this program has (Redis, PostgreSQL and S3 are pools)"
+            f"replicas do not support {scheme}://; use a directory, {SCHEME}NODE/STORE, or {POOL}NICKNAME for one of "
+            "this process's pools (Redis, PostgreSQL and S3 are pools)"
         )
     return str(expanded(text).absolute())
 
 
 def advertised_place(replica: Replica) -> str:
-    """Return `laila://HOST:PORT/STORE` with the address that the replica's node advertises, after it has answered.
+    """Return `laila://HOST:PORT/STORE` with the address that the replica's node advertised when it last answered.
 
-    Returns "" for a replica that was not given by HOST:PORT, and for an address that leads nobody to this node: a
-    wildcard, or a loopback address of a node that is reached on another machine.
+    Returns "" for a replica that was not given as HOST:PORT, and for an address at which others cannot reach the node:
+    a wildcard, or the loopback address of a node on another machine.
     """
     if not replica.where.startswith(SCHEME):
         return ""
@@ -94,7 +94,7 @@ def advertised_place(replica: Replica) -> str:
 
 
 def places_to_record(replicas: Sequence[Replica]) -> list[str]:
-    """Return the location of each replica for a new membership: the advertised one, unless others have it too."""
+    """Return the location of each replica for a new membership: the advertised ones, unless two of them are equal."""
     wanted = [advertised_place(replica) or replica.where for replica in replicas]
     return wanted if len(set(wanted)) == len(wanted) else [replica.where for replica in replicas]
 
@@ -131,7 +131,7 @@ class ReplicaAddresses:
         forks.connected.add(self)
 
     def open(self, place: ReplicaPlace) -> Replica:
-        """Open the replica at a place; it is not called yet. Raises BadConfig, StorageError."""
+        """Open the replica at a location, without calling it yet. Raises BadConfig and StorageError."""
         if isinstance(place, Replica):
             return place
         where = where_of(place)
@@ -139,7 +139,7 @@ class ReplicaAddresses:
             return self._peer(where)
         if where.startswith(POOL):
             from laila.stores.replicated.storage.pool_replica import (
-                PoolReplica,  # a command that only asks nodes needs neither kind
+                PoolReplica,  # imported late: a command that only calls nodes needs no storage
             )
 
             if not isinstance(place, Pool):
@@ -152,13 +152,13 @@ class ReplicaAddresses:
         )
 
     def close(self) -> None:
-        """Stop dialing; links of the program's own policy stay."""
+        """Stop dialing. The links of the process's own policy stay open."""
         with self._lock:
             self._own, undo = None, self._undo.pop_all()
         undo.close()
 
     def leave_to_parent(self) -> None:
-        """Close a forked child's copies of the sockets, so that the nodes notice when the parent ends."""
+        """Close a forked child's copies of the sockets, so that the nodes notice when the parent exits."""
         if self._own is not None:
             with left_to_parent():
                 self._own.abandon()
@@ -167,21 +167,20 @@ class ReplicaAddresses:
         node, _, store = where.removeprefix(SCHEME).partition("/")
         node, store = unquote(node), check_name("store", unquote(store) or STORE)
         if not node:
-            raise BadConfig(f"{where!r} names no node; write {SCHEME}NODE/{store}")
+            raise BadConfig(f"{where!r} names no node; use {SCHEME}NODE/{store}")
         address, service = address_of(node), f"replica/{store}"
         if address is None:
             find = partial(_node_named, self._policy_of(where), node, self.timeouts)
             return PeerReplica(where, find, service, self.trust, self.timeout, self.timeouts)
         if self.secret is None:
             raise BadConfig(
-                f"{where} is to be dialed, and the cluster's secret is not known: give `secret`, or set "
-                "LAILA_SECRET_FILE"
+                f"cannot connect to {where} without the cluster's secret: pass `secret`, or set LAILA_SECRET_FILE"
             )
         connect = partial(self._connect, where, *address, self.secret)
         return PeerReplica(where, connect, service, self.trust, self.timeout, self.timeouts)
 
     def _connect(self, where: str, host: str, port: int, secret: str) -> Peer | OwnNode:
-        """Return the node at an address. A dialer that the program's policy has already is used."""
+        """Return the node at an address, reusing a dialer of the process's policy if there is one."""
         from laila.peering.dialer import DialerState
 
         address = format_address(host, port)
@@ -225,16 +224,16 @@ class ReplicaAddresses:
     def _policy_of(self, where: str) -> Policy:
         if self.policy is None:
             raise BadConfig(
-                f"{where} is a peer or a pool of a policy, and this program has none: make one "
-                f"(laila.Policy), give `policy`, or write {SCHEME}HOST:PORT/STORE"
+                f"{where} is a peer or a pool of a policy, but this process has no policy: create one (laila.Policy), "
+                f"pass `policy`, or use {SCHEME}HOST:PORT/STORE"
             )
         return self.policy
 
 
 def _dial(dialers: Iterable[Dialer], timeouts: Timeouts) -> None:
-    """Let the dialers without a link dial now, and wait for the outcome, at most `Timeouts.connect`.
+    """Make the dialers without a link dial now, and wait up to `Timeouts.connect` for the outcome.
 
-    Only the call that begins another attempt waits for it. Otherwise a machine that is off would delay all calls.
+    Only the call that triggers a new attempt waits for it. Otherwise a machine that is off would delay every call.
     """
     from laila.peering.dialer import DialerState
 
@@ -254,7 +253,7 @@ def _dial(dialers: Iterable[Dialer], timeouts: Timeouts) -> None:
 
 
 def _node_named(policy: Policy, node: str, timeouts: Timeouts) -> Peer | OwnNode:
-    """Return the peer with this name or id, else the program's own node if it has it. Raises UnknownPeer."""
+    """Return the peer with this name or id, or else the process's own node if it matches. Raises UnknownPeer."""
     try:
         peer = policy.communication.peers.named(node)
     except UnknownPeer:
@@ -268,15 +267,15 @@ def _node_named(policy: Policy, node: str, timeouts: Timeouts) -> Peer | OwnNode
 
 
 def address_of(node: str) -> tuple[str, int] | None:
-    """Split HOST:PORT, with IPv6 in brackets; None for a peer's name or id. Raises BadConfig."""
+    """Split HOST:PORT, with an IPv6 address in brackets. Return None for a peer's name or id. Raises BadConfig."""
     try:
         return split_address(node) if ":" in node else None
     except BadConfig as error:
-        raise BadConfig(f"{node!r} is no HOST:PORT; write it like node2:7400, or [::1]:7400") from error
+        raise BadConfig(f"{node!r} is not HOST:PORT; use the form node2:7400, or [::1]:7400") from error
 
 
 def close_quietly(replicas: Iterable[Replica]) -> None:
-    """Close each replica, also when closing one fails."""
+    """Close every replica, even if closing one of them fails."""
     for replica in replicas:
         with contextlib.suppress(LailaError):
             replica.close()

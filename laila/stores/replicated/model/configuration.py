@@ -1,10 +1,10 @@
-"""The membership of a store: its replicas and the size of their quorums, and the signed document that lists them.
+"""The membership of a store: its replicas, the size of their quorums, and the signed document that lists them.
 
-While the membership changes, there are two groups, the old and the next one, and every operation needs a quorum of
-both. So a version that was acknowledged under either membership is visible under both.
+During a change there are two groups of members, the old and the next one, and every operation needs a quorum of both. A
+version that was acknowledged under either membership is therefore visible under both.
 
-Each document is a version of the artifact `laila-membership`; its sequence is the membership's number. Number 1 is
-made when the store is first opened (bootstrap.py), each further one by a change (reconfiguration.py). A majority
+Each document is a version of the artifact `laila-membership`, and its sequence is the membership number. Number 1 is
+created when the store is first opened (bootstrap.py), and each later one by a change (reconfiguration.py). A majority
 decides which document gets a number (paxos.py), so no two documents have the same number.
 """
 
@@ -37,7 +37,7 @@ _MAX_STRING = 4096
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One replica of a store: its identity, as in its stamp, and its location."""
+    """One replica of a store: its id and its location."""
 
     id: str
     where: str
@@ -45,25 +45,25 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class Quorums:
-    """How many replicas must answer; None is a majority. `stale` allows the loss of acknowledged versions."""
+    """The quorum sizes; None means a majority. `stale` allows quorums that can lose acknowledged versions."""
 
     write: int | None = None
     read: int | None = None
     stale: bool = False
 
     def check(self, count: int) -> None:
-        """Raise BadConfig unless every read quorum has a member in common with every write quorum."""
+        """Raise BadConfig unless every read quorum overlaps every write quorum."""
         for what, number in (("write_quorum", self.write), ("read_quorum", self.read)):
             if number is not None and (type(number) is not int or not 1 <= number <= count):
                 raise BadConfig(
-                    f"{what} is a number from 1 to {count}, as many as there are replicas, not {number!r}"
+                    f"{what} must be an integer from 1 to {count}, the number of replicas, not {number!r}"
                 )
         reads, writes = self.of(READ, count), self.of(WRITE, count)
         if reads + writes <= count and not self.stale:
             raise BadConfig(
-                f"read_quorum {reads} and write_quorum {writes} of {count} replicas need not meet: a read may miss an "
-                f"acknowledged write. Their sum must be above {count}; or say allow_stale_reads=True, and accept "
-                "that reads may be stale and that acknowledged versions are lost with the replicas that have them"
+                f"read_quorum {reads} and write_quorum {writes} of {count} replicas need not overlap, so a read may "
+                f"miss an acknowledged write. Make their sum greater than {count}, or pass allow_stale_reads=True to "
+                "accept stale reads and the loss of acknowledged versions along with the replicas that have them"
             )
 
     def of(self, kind: str, count: int) -> int:
@@ -73,7 +73,7 @@ class Quorums:
 
 @dataclass(frozen=True)
 class Configuration:
-    """One membership of a store. `next` is empty except during a change. `number` rises with each membership."""
+    """One membership of a store. `next` is empty except during a change. `number` increases with each membership."""
 
     store: str
     number: int
@@ -109,9 +109,9 @@ class Configuration:
         return True
 
     def beyond_repair(self, lost: Collection[str]) -> bool:
-        """Return whether the other replicas cannot tell what these have lost, even if all of them answer.
+        """Return whether the other replicas cannot determine what these have lost, even if all of them answer.
 
-        They can if they are a read quorum, or if no write was acknowledged without one of them.
+        They can if they form a read quorum, or if no write can have been acknowledged without one of them.
         """
         if self.enough(READ, self.where.keys() - lost):
             return False
@@ -126,16 +126,16 @@ class Configuration:
         }
 
     def needed(self, kind: str) -> int:
-        """The minimum number of replicas of a quorum."""
+        """Return the minimum size of a quorum."""
         return max(self.quorums.of(kind, len(group)) for group in self.groups)
 
     def quorum_text(self, kind: str) -> str:
-        """The size of a quorum in words, for error messages."""
+        """Describe the size of a quorum, for error messages."""
         sizes = [self.quorums.of(kind, len(group)) for group in self.groups]
         if not self.next:
             return f"{sizes[0]} are needed"
         old, new = f"{sizes[0]} of the {len(self.members)} old", f"{sizes[1]} of the {len(self.next)} new"
-        return f"{old} members and {new} members are needed during their change"
+        return f"{old} members and {new} members are needed during the change"
 
     def __iter__(self) -> Iterator[Member]:
         return iter(self.all_members)
@@ -143,7 +143,7 @@ class Configuration:
 
 @dataclass(frozen=True, slots=True)
 class SignedMembership:
-    """A signed membership. `by` names the program that made it, and `change` what changed, in words for people."""
+    """A signed membership. `by` names the process that created it, and `change` describes what changed."""
 
     view: Configuration
     by: str
@@ -153,9 +153,9 @@ class SignedMembership:
 
     @classmethod
     def read(cls, data: bytes, trust: TrustSet | None) -> Self:
-        """Read a signed document. Without `trust` the signer is shown but not checked.
+        """Read a signed document. Without `trust`, the signer is not checked.
 
-        Raises ArtifactError when the signer is not trusted, ArtifactCorrupt also when it is no membership.
+        Raises ArtifactError if the signer is not trusted, and ArtifactCorrupt if the data is not a membership.
         """
         if len(data) > MAX_DOCUMENT_SIZE:
             raise _corrupt(f"it has {len(data)} bytes; a membership has at most {MAX_DOCUMENT_SIZE}")
@@ -163,13 +163,13 @@ class SignedMembership:
         version = artifact.version
         items = artifact.get_content_list()
         if version is None or version.name != NAME or version.tombstone or len(items) != 1:
-            raise _corrupt(f"it is no version of {NAME!r} with one block")
+            raise _corrupt(f"it is not a version of {NAME!r} with one block")
         try:
             view, by, change = _CONTENT.decode(load_json(str(items[0]["text"]).encode()))
         except (LailaError, ValueError, TypeError, KeyError) as error:
             raise _corrupt(f"its content is not valid: {error}") from error
         if view.number != version.sequence:
-            raise _corrupt(f"it is version {version.sequence} and says that it is number {view.number}")
+            raise _corrupt(f"it is version {version.sequence} but claims to be number {view.number}")
         return cls(view, by, change, artifact.root, bytes(data))
 
 
@@ -178,7 +178,7 @@ def encode(
 ) -> bytes:
     """Return the signed document of a view. `parent` is the Merkle root of the previous document.
 
-    Raises: UntrustedSigner when `trust` does not trust `signer`, BadValue, BadConfig for an invalid view.
+    Raises UntrustedSigner if `trust` does not include `signer`, and BadValue or BadConfig for an invalid view.
     """
     fields = {
         "store": view.store,
@@ -208,27 +208,28 @@ def encode(
 def verify_identity(
     view: Configuration, id: str, replica: Replica, *, blank: bool = False
 ) -> ReplicaIdentity:
-    """Return the replica's stamp if it is this member; with `blank`, also that of a blank replica.
+    """Return the replica's identity if it is this member. With `blank`, a blank replica is accepted too.
 
-    Raises MixedReplicas, and what the replica raises.
+    Raises MixedReplicas, and whatever the replica raises.
     """
     identity = replica.identity()
     if not identity.store and not blank:
         raise MixedReplicas(
-            f"{replica.where} is blank: new, or its disk was exchanged or is not mounted; let it be rebuilt, or "
+            f"{replica.where} is blank: it is new, or its disk was replaced or is not mounted; let it be rebuilt, or "
             "replace it"
         )
     if identity.store and (identity.store, identity.replica) != (view.store, id):
         raise MixedReplicas(
-            f"{replica.where} is replica {identity.replica[:8]}… of store {identity.store[:8]}…, "
-            f"where replica {id[:8]}… of store {view.store[:8]}… should be: disks or addresses were mixed up; nothing "
-            "was read from it or written to it. Put the right one there, or replace_replica() the one that is gone"
+            f"{replica.where} is replica {identity.replica[:8]}… of store {identity.store[:8]}…, but replica "
+            f"{id[:8]}… of store {view.store[:8]}… was expected: disks or addresses were mixed up; nothing was read "
+            "from it or written to it. Put the right replica there, or call replace_replica() for the one that is "
+            "gone"
         )
     return identity
 
 
 def place(where: str) -> str:
-    """Normalise a location for comparison: paths lose `.`, `..` and doubled slashes, others only a slash at the end."""
+    """Normalise a location for comparison. Paths lose `.`, `..` and doubled slashes; URLs only a trailing slash."""
     if "://" in where or where.startswith("pool:"):
         return where.rstrip("/")
     return os.path.normpath(where)
@@ -249,25 +250,25 @@ def _checked(
     change: str,
     **more: Any,
 ) -> tuple[Configuration, str, str]:
-    """Raises ValueError and BadConfig for values that cannot be a membership."""
+    """Build the content of a document. Raises ValueError or BadConfig if the values are not a valid membership."""
     if not members:
         raise ValueError("it has no members")
     quorums = Quorums(write_quorum, read_quorum, allow_stale_reads)
     for group in filter(None, (members, next)):
         if len({member.id for member in group}) + len({place(one.where) for one in group}) < 2 * len(group):
-            raise ValueError("a member or a place stands in it twice")
+            raise ValueError("a member or a location appears twice")
         quorums.check(len(group))
     return Configuration(members=tuple(members), next=tuple(next), quorums=quorums, **more), by, change
 
 
-_ID = exact(str, "id of 32 hex digits", re.compile(r"[0-9a-f]{32}", re.ASCII).fullmatch)
-_PLACE = exact(str, "place", lambda where: 0 < len(where) <= _MAX_STRING and where.isprintable())
+_ID = exact(str, "an id of 32 hex digits", re.compile(r"[0-9a-f]{32}", re.ASCII).fullmatch)
+_PLACE = exact(str, "a location", lambda where: 0 < len(where) <= _MAX_STRING and where.isprintable())
 _MEMBERS = list_of(record(Member, id=_ID, where=_PLACE), MAX_MEMBERS)
-_COUNT = optional(exact(int, "number"))
+_COUNT = optional(exact(int, "an integer"))
 _CONTENT = record(
     _checked,
     store=_ID,
-    number=exact(int, "number of a membership", lambda number: 1 <= number < 1 << 62),
+    number=exact(int, "a membership number", lambda number: 1 <= number < 1 << 62),
     members=_MEMBERS,
     next=_MEMBERS,
     write_quorum=_COUNT,
@@ -279,4 +280,4 @@ _CONTENT = record(
 
 
 def _corrupt(why: str) -> ArtifactCorrupt:
-    return ArtifactCorrupt(f"this is no membership of a store: {why}", path=NAME)
+    return ArtifactCorrupt(f"this is not the membership of a store: {why}", path=NAME)

@@ -1,4 +1,4 @@
-"""Kinds of values in messages and records: how each is checked, decoded and encoded."""
+"""The types of the fields in messages and records: how each is validated, decoded and encoded."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class FieldType:
-    """How a kind of value is decoded and encoded. `decode` raises ValueError or LailaError for an invalid one."""
+    """The codec of one type of field. `decode` raises ValueError or LailaError for an invalid value."""
 
     decode: Callable[[Any], Any]
     encode: Callable[[Any], Any] = lambda value: value
@@ -22,14 +22,14 @@ def exact(type_: type, what: str, fits: Callable[[Any], object] = lambda value: 
 
     def decode(value: Any) -> Any:
         if type(value) is not type_ or not fits(value):
-            raise ValueError(f"it is no {what}")
+            raise ValueError(f"expected {what}")
         return value
 
     return FieldType(decode)
 
 
 def text(limit: int) -> FieldType:
-    return exact(str, f"text of at most {limit} characters", lambda value: len(value) <= limit)
+    return exact(str, f"a string of at most {limit} characters", lambda value: len(value) <= limit)
 
 
 def optional(kind: FieldType) -> FieldType:
@@ -40,7 +40,7 @@ def optional(kind: FieldType) -> FieldType:
 
 
 def list_of(kind: FieldType, limit: int) -> FieldType:
-    whole = exact(list, f"list of at most {limit} values", lambda value: len(value) <= limit)
+    whole = exact(list, f"a list of at most {limit} values", lambda value: len(value) <= limit)
     return FieldType(
         lambda values: [kind.decode(one) for one in whole.decode(values)],
         lambda values: [kind.encode(one) for one in values],
@@ -48,12 +48,12 @@ def list_of(kind: FieldType, limit: int) -> FieldType:
 
 
 def row(make: Any, *kinds: FieldType, parts: Callable[[Any], Sequence[Any]] | None = None) -> FieldType:
-    """A list with one value of each kind; `make` makes the object from the values, and `parts` returns them.
+    """A list with one value of each kind. `make` builds the object from the values, and `parts` takes it apart.
 
     Without `parts`, `make` is a dataclass, and the values are its first fields.
     """
     values_of = parts or attrgetter(*(field.name for field in fields(make)[: len(kinds)]))
-    whole = exact(list, f"list of {len(kinds)} values", lambda value: len(value) == len(kinds))
+    whole = exact(list, f"a list of {len(kinds)} values", lambda value: len(value) == len(kinds))
     return FieldType(
         lambda values: make(
             *(kind.decode(one) for kind, one in zip(kinds, whole.decode(values), strict=True))
@@ -63,16 +63,16 @@ def row(make: Any, *kinds: FieldType, parts: Callable[[Any], Sequence[Any]] | No
 
 
 def record(make: Callable[..., Any], **kinds: FieldType) -> FieldType:
-    """A map with exactly these keys, for the attributes of the object that `make` makes of them."""
-    whole = exact(dict, f"map of {', '.join(kinds)}", lambda value: value.keys() == kinds.keys())
+    """A map with exactly these keys, which are the attributes of the object that `make` builds from them."""
+    whole = exact(dict, f"a map of {', '.join(kinds)}", lambda value: value.keys() == kinds.keys())
     return FieldType(
         lambda values: make(**{key: kinds[key].decode(one) for key, one in whole.decode(values).items()}),
         lambda instance: {key: kind.encode(getattr(instance, key)) for key, kind in kinds.items()},
     )
 
 
-FLAG = exact(bool, "truth value")
-STRING = exact(str, "text")
-NUMBER = exact(int, "number from 0 on", lambda value: 0 <= value < 1 << 63)
-TIME = exact(float, "time", lambda value: value == value)
-HASH = exact(str, "hash", re.compile(r"[0-9a-f]{64}", re.ASCII).fullmatch)
+FLAG = exact(bool, "a boolean")
+STRING = exact(str, "a string")
+NUMBER = exact(int, "a non-negative integer", lambda value: 0 <= value < 1 << 63)
+TIME = exact(float, "a time", lambda value: value == value)
+HASH = exact(str, "a hash", re.compile(r"[0-9a-f]{64}", re.ASCII).fullmatch)

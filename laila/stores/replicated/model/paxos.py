@@ -1,23 +1,23 @@
-"""Paxos for one question: which document is membership number n+1. Nothing else is decided like this.
+"""Paxos for a single decision: which document becomes membership number n+1. Nothing else is decided this way.
 
-This is the single-decree Synod, as in the textbook (Lamport, "The Part-Time Parliament", 1998; "Paxos Made Simple",
-2001). The acceptors are the members under number n. A document is chosen permanently when a majority of each of their
-groups accepted it in one ballot. A register cannot do this: of two changes the later one would win, but both would
-have started.
+This is the textbook single-decree Synod (Lamport, "The Part-Time Parliament", 1998; "Paxos Made Simple", 2001). The
+acceptors are the members under number n. A document is chosen, permanently, once a majority of each of their groups has
+accepted it in one ballot. A register cannot do this: of two changes the later one would win, but both would have
+started.
 
-Acceptors run no program of their own. The proposer reads an acceptor's state from the replica, computes the step of
-the textbook's acceptor, and writes the new state only if the old one is unchanged (`ballot`, `cast`); otherwise it
-starts again. This is equivalent: an acceptor's step is a function of its state and the request, and the
-compare-and-swap makes it atomic and durable before the answer is used. A request whose answer was lost may be
-repeated: a ballot belongs to one proposer, and the same step twice changes nothing.
+Acceptors run no code of their own. The proposer reads an acceptor's state from the replica, computes the step of the
+textbook acceptor, and writes the new state only if the old one is unchanged (`ballot`, `swap_ballot`); otherwise it
+starts over. This is equivalent: an acceptor's step is a function of its state and the request, and the compare-and-swap
+makes it atomic and durable before the answer is used. A request whose answer was lost may be repeated, because a ballot
+belongs to one proposer and a step is idempotent.
 
 The state of an acceptor
-- It covers one number only, the highest that was proposed. A proposer for n+1 knows the document with number n, so n
-  is decided. A majority of its members has learned that document by then. So a proposer that is told that n is over
-  can find the document there.
+- It covers only the highest number that was proposed. A proposer for n+1 knows document n, so n is decided, and a
+  majority of its members has learned that document by then. A proposer that is told that n is already decided can
+  therefore find the document there.
 - It names its replica. A replica that lost its disk has no state, or a new one, and must not vote as if it had never
-  voted. It abstains until a number comes up in which it cannot have voted before (`silent`). Replicas without a state
-  vote only on number 1, with which a store begins.
+  voted. It abstains (`silent`) until a number comes up on which it cannot have voted before. Replicas without a state
+  vote only on number 1, which creates a store.
 
 The core uses no clock and no replica: it maps states and requests to states and answers. `decide` runs it.
 """
@@ -39,11 +39,11 @@ from laila.stores.replicated.model.quorum_call import ReplicaGroup, Responses, n
 from laila.stores.replicated.model.replica import Replica
 
 MAX_DOCUMENT_SIZE = 1 << 20
-"""Bytes of a document."""
+"""The maximum size of a document, in bytes."""
 TRIES = 64
-"""How often one step is restarted because another proposer changed the state in between."""
+"""How often one step is retried because another proposer changed the state in the meantime."""
 ATTEMPTS = 3
-"""Maximum ballots while replicas do not answer; ballots lost to other proposers end only with the timeout."""
+"""The maximum number of ballots while replicas do not answer. Contested ballots are retried until the timeout."""
 
 T = TypeVar("T")
 Groups = Collection[Collection[str]]
@@ -55,7 +55,7 @@ _random = random.SystemRandom()
 
 @dataclass(frozen=True, slots=True, order=True)
 class Ballot:
-    """Ballots are ordered by round; no two proposers have the same."""
+    """A ballot number. Ballots are ordered by round, and no two proposers share one."""
 
     round: int
     proposer: str
@@ -63,7 +63,7 @@ class Ballot:
 
 @dataclass(frozen=True, slots=True)
 class Prepare:
-    """Ask an acceptor to join this ballot, to refuse lower ones, and for its accepted document."""
+    """Asks an acceptor to join this ballot, to reject lower ones, and to report the document that it has accepted."""
 
     number: int
     ballot: Ballot
@@ -71,7 +71,7 @@ class Prepare:
 
 @dataclass(frozen=True, slots=True)
 class Accept:
-    """Ask an acceptor to accept this document in this ballot."""
+    """Asks an acceptor to accept this document in this ballot."""
 
     number: int
     ballot: Ballot
@@ -80,7 +80,7 @@ class Accept:
 
 @dataclass(frozen=True, slots=True)
 class Promise:
-    """The acceptor joins. It accepted `document` in ballot `accepted` (None: nothing)."""
+    """The acceptor joins the ballot. It has accepted `document` in ballot `accepted`, or nothing if that is None."""
 
     ballot: Ballot
     accepted: Ballot | None = None
@@ -103,7 +103,7 @@ class Rejected:
 
 @dataclass(frozen=True, slots=True)
 class Superseded:
-    """The requested number is decided: the acceptor is at this higher number."""
+    """The requested number is already decided: the acceptor has moved on to this higher number."""
 
     number: int
 
@@ -117,7 +117,7 @@ class Abstains:
 
 @dataclass(frozen=True, slots=True)
 class Chosen:
-    """The document has this number permanently."""
+    """The document is permanently chosen for this number."""
 
     document: bytes
 
@@ -132,7 +132,7 @@ class Acceptor:
 
     number: int
     replica: str = ""
-    """The id of the replica that has this vote; empty before the store's first membership gave it an id."""
+    """The id of the replica that owns this vote. It is empty until the store's first membership assigns an id."""
     silent: bool = False
     """The replica may have voted on this number before it lost its state."""
     promised: Ballot | None = None
@@ -150,9 +150,9 @@ class Acceptor:
             fields = msgpack.unpackb(raw, max_bin_len=MAX_DOCUMENT_SIZE, max_str_len=256, max_array_len=8)
             state: Acceptor = _STATE.decode(fields)
             if (state.accepted is None) != (not state.document):
-                raise ValueError("it accepted a document without a ballot, or nothing in one")
+                raise ValueError("it has a document without a ballot, or a ballot without a document")
             if state.accepted is not None and (state.promised is None or state.promised < state.accepted):
-                raise ValueError("it accepted in a ballot that it was not in")
+                raise ValueError("it accepted in a ballot that it had not promised")
             if state.encode() != raw:
                 raise ValueError("it is not in the canonical encoding")
         except Exception as error:  # msgpack raises many kinds of errors for invalid bytes
@@ -160,13 +160,13 @@ class Acceptor:
         return state
 
 
-_NUMBER = exact(int, "number of a membership", lambda number: 0 <= number < _MAX_NUMBER)
-_ROUND = exact(int, "round", lambda round: 0 < round < _MAX_NUMBER)
+_NUMBER = exact(int, "a membership number", lambda number: 0 <= number < _MAX_NUMBER)
+_ROUND = exact(int, "a round", lambda round: 0 < round < _MAX_NUMBER)
 _BALLOT = optional(row(Ballot, _ROUND, STRING))
 _STATE = row(
     lambda scheme, *fields: Acceptor(*fields),
-    exact(int, "known scheme", lambda scheme: scheme == _SCHEME),
-    *(_NUMBER, STRING, FLAG, _BALLOT, _BALLOT, exact(bytes, "document")),
+    exact(int, "a known format version", lambda scheme: scheme == _SCHEME),
+    *(_NUMBER, STRING, FLAG, _BALLOT, _BALLOT, exact(bytes, "a document")),
     parts=lambda v: (_SCHEME, v.number, v.replica, v.silent, v.promised, v.accepted, v.document),
 )
 
@@ -183,7 +183,7 @@ def respond(state: Acceptor | None, id: str, request: Request) -> tuple[Acceptor
     if state.silent and state.number == number:
         return state, Abstains("it lost its data, and may have voted on this membership before")
     if state.replica != id and not (number == state.number == 1):
-        return state, Abstains("its vote is that of another replica")
+        return state, Abstains("its vote belongs to another replica")
     if state.number < number:
         state = Acceptor(number, state.replica)
     ballot = request.ballot
@@ -200,7 +200,7 @@ def majority(groups: Groups, ids: Collection[str]) -> bool:
 
 
 def failure_reasons(answers: Responses[T], groups: Groups, where: Mapping[str, str]) -> dict[str, str]:
-    """Why there was no majority, by location; without replicas that were still silent when others had failed."""
+    """Return why there was no majority, by location. Silent replicas are omitted if the failures alone explain it."""
     possible = majority(groups, set(answers.got) | answers.silent)
     return (answers if possible else replace(answers, silent=set())).reasons(where)
 
@@ -228,7 +228,7 @@ class Proposer:
         return started, Prepare(self.number, ballot)
 
     def hear(self, id: str, answer: Answer) -> tuple[Self, Accept | Chosen | None]:
-        """Process an answer. Return the new state and the next step. Ignores earlier ballots and phases."""
+        """Process an answer, and return the new state and the next step. Earlier ballots and phases are ignored."""
         if isinstance(answer, Rejected):
             return replace(self, highest=max(self.highest, answer.promised.round)), None
         if isinstance(answer, Promise) and answer.ballot == self.ballot and self.value is None:
@@ -244,7 +244,7 @@ class Proposer:
         return self, None
 
     def _value_to_propose(self, promises: Collection[tuple[str, Ballot | None, bytes]]) -> bytes:
-        """The document accepted in the highest ballot, because it may be chosen already; else its own."""
+        """Return the document accepted in the highest ballot, because it may already be chosen, or else our own."""
         accepted = [(ballot, document) for _, ballot, document in promises if ballot is not None]
         return max(accepted)[1] if accepted else self.document
 
@@ -253,19 +253,19 @@ class Proposer:
 
 
 def vote(replica: Replica, id: str, request: Request) -> Answer:
-    """Run one step of a replica's acceptor. Raises Corrupt, Busy, and what the replica raises."""
+    """Run one step of a replica's acceptor. Raises Corrupt, Busy, and whatever the replica raises."""
     return _change(replica, lambda state: respond(state, id, request))
 
 
 def _change(replica: Replica, step: Callable[[Acceptor | None], tuple[Acceptor | None, T]]) -> T:
-    """Replace a replica's state by that which `step` returns for the present one; return its other result."""
+    """Apply `step` to a replica's state by compare-and-swap, and return the step's answer."""
     for _ in range(TRIES):
         before = replica.ballot()
         state = None if before is None else Acceptor.decode(before)
         after, answer = step(state)
         if after == state or after is None or replica.swap_ballot(before, after.encode()):
             return answer
-    raise Busy("too many others vote on its membership just now; try again")
+    raise Busy("too many other processes are voting on its membership; try again")
 
 
 def decide(
@@ -277,11 +277,13 @@ def decide(
     timeout: float,
     where: Mapping[str, str] | None = None,
 ) -> bytes:
-    """Return the document that has `number`: the given one, or another one that was chosen first.
+    """Return the document that is chosen for `number`: the given one, or another that was chosen first.
 
-    `groups` are those of the number before. `where` names the replicas in messages. Raises: QuorumLost when too few
-    voted (a later attempt by any program may still find this document chosen); MembershipStale, without the document,
-    when `number` was decided long ago.
+    `groups` are those of the previous membership. `where` names the replicas in messages.
+
+    Raises:
+        QuorumLost: Too few members voted. A later attempt by any process may still find this document chosen.
+        MembershipStale: `number` was decided long ago. The error does not carry the document.
     """
     timeouts, clock = replicas.timeouts, replicas.timeouts.clock
     deadline, phase_timeout = clock.now() + timeout, timeout / 4
@@ -297,7 +299,9 @@ def decide(
             return event.document
         for answer in answers.got.values():
             if isinstance(answer, Superseded):
-                message = f"membership {number} was decided before, {answer.number} is being decided now"
+                message = (
+                    f"membership {number} has already been decided, and {answer.number} is being decided now"
+                )
                 raise MembershipStale(message, number=answer.number - 1)
         contested = any(isinstance(answer, Rejected) for answer in answers.got.values())
         attempts += not contested
@@ -334,23 +338,23 @@ def _phase(
 def _lost(answers: Responses[Answer], groups: Groups, number: int, where: Mapping[str, str]) -> QuorumLost:
     abstaining = {id: one.reason for id, one in answers.got.items() if isinstance(one, Abstains)}
     outbid = [id for id, one in answers.got.items() if isinstance(one, Rejected)]
-    refusing = abstaining | dict.fromkeys(outbid, "it takes part in another program's ballot")
+    refusing = abstaining | dict.fromkeys(outbid, "it has joined another process's ballot")
     helpful = {id: one for id, one in answers.got.items() if id not in refusing}
     reasons = failure_reasons(replace(answers, got=helpful), groups, where)
     reasons |= {where.get(id, id): reason for id, reason in refusing.items()}
     needed = max(len(group) // 2 + 1 for group in groups)
     all_members = {id for group in groups for id in group}
-    advice = "Try again when they answer: it may be found decided then"
+    advice = "Try again when they answer: it may turn out to be decided"
     renew = "give them new votes with `laila replicas members renew --lost`, or renew_members(lost=True)"
     if not majority(groups, all_members - abstaining.keys()):
         advice = (
-            "So many lost their votes that trying again does not help: when all members answer, and no program is "
-            f"changing the members, {renew}"
+            "So many members lost their votes that retrying does not help: when all members answer, and no process "
+            f"is changing the membership, {renew}"
         )
     elif abstaining:
-        advice += f". If a member is lost for good, put an empty replica at its place; then {renew}"
+        advice += f". If a member is permanently lost, put an empty replica in its place; then {renew}"
     return no_quorum(
-        f"membership {number} could not be decided: a majority ({needed}) of the members has to vote",
+        f"membership {number} could not be decided: a majority ({needed}) of the members must vote",
         dict(sorted(reasons.items())),
         needed,
         f". {advice}",
@@ -361,7 +365,7 @@ def _lost(answers: Responses[Answer], groups: Groups, number: int, where: Mappin
 
 
 def read_vote(replica: Replica) -> tuple[bytes | None, Acceptor | None]:
-    """Return the stored bytes and the decoded state; None for a state that is missing or damaged."""
+    """Return the stored bytes and the decoded state. The state is None if it is missing or damaged."""
     raw = replica.ballot()
     try:
         return raw, None if raw is None else Acceptor.decode(raw)
@@ -370,7 +374,7 @@ def read_vote(replica: Replica) -> tuple[bytes | None, Acceptor | None]:
 
 
 def is_founding_vote(raw: bytes) -> bool:
-    """Return whether this state is a vote on the first membership of a new store: only that has no owner."""
+    """Return whether this is a vote on the first membership of a new store. Only such a vote has no owner."""
     try:
         return not Acceptor.decode(raw).replica
     except Corrupt:
@@ -387,6 +391,6 @@ def claim(replica: Replica, id: str) -> None:
 
 
 def reset(replica: Replica, before: bytes | None, state: Acceptor) -> None:
-    """Replace a replica's state that is lost or had no owner. Raises Busy when it changed meanwhile."""
+    """Replace a replica's lost or ownerless state. Raises Busy if it has changed in the meantime."""
     if not replica.swap_ballot(before, state.encode()) and replica.ballot() != state.encode():
-        raise Busy("another program is giving it a vote just now; try again")
+        raise Busy("another process is giving it a vote right now; try again")

@@ -1,12 +1,13 @@
-"""Call many replicas at once, each in its own threads, so that a replica that hangs does not block the others.
+"""Call many replicas at once, each in its own threads, so that a hung replica does not block the others.
 
-The caller continues as soon as the answers suffice. The other calls continue in the background: a late put still
-updates its replica. Threads are started on demand and end after some time without work. When too many calls wait for a
-replica, those whose callers have gone on are cancelled. So are the transfers of large versions, at their next piece,
-unless the caller asks to keep them.
+The caller continues as soon as it has enough answers. The remaining calls continue in the background, so a late put
+still updates its replica. Threads start on demand and exit when idle. When too many calls are queued for a replica,
+those whose callers have moved on are cancelled. So are transfers of large versions, at their next piece, unless the
+caller asks to keep them.
 
-A call to a node can also be begun by the calling thread, and ended by the thread that reads its link, which saves two
-changes of thread. If it fails in any way, it is repeated in a thread of the replica, which may wait and handle errors.
+A call to a node has a fast path: the calling thread sends it, and the thread that reads the link completes it, which
+saves two thread switches. If it fails in any way, it is repeated in a thread of the replica, which can block and handle
+errors.
 """
 
 from __future__ import annotations
@@ -46,27 +47,25 @@ U = TypeVar("U")
 Begin = Callable[[str, Replica], PendingCall[T] | None]
 
 MAX_QUEUED_CALLS = 256
-"""Maximum calls that wait for one replica after their callers have gone on."""
+"""The maximum number of calls that stay queued for one replica after their callers have moved on."""
 MAX_QUEUED_BYTES = 64 << 20
-"""Maximum bytes that the waiting calls for one replica may keep after their callers have gone on: copies, in memory
-or in files without a name.
-"""
+"""The maximum total size of the copies that those calls keep alive, in memory or in anonymous files."""
 LOST_MAJORITY = (
-    "Bring them back. If their data is lost for good, put an empty replica at the place of each that is gone, "
-    "and run `laila replicas recover`"
+    "Bring them back. If their data is permanently lost, put an empty replica in the place of each missing one, and "
+    "run `laila replicas recover`"
 )
-"""The advice when so many members are missing that neither a repair nor a change of the members is possible."""
+"""The advice when so many members are missing that neither a repair nor a membership change is possible."""
 
 
 @dataclass(slots=True)
 class Responses(Generic[T]):
-    """The answers and errors, by member id. `silent` have not answered yet."""
+    """The answers and errors of one call, by member id. The members in `silent` have not answered yet."""
 
     got: dict[str, T] = field(default_factory=dict)
     failed: dict[str, Exception] = field(default_factory=dict)
     silent: set[str] = field(default_factory=set)
     waited: float = 0.0
-    """Seconds."""
+    """The seconds that the caller waited."""
 
     @property
     def outdated(self) -> MembershipStale | None:
@@ -83,31 +82,31 @@ class Responses(Generic[T]):
         return self.silent.union(down)
 
     def at(self: Responses[list[U]], position: int) -> Responses[U]:
-        """Return the answers to one of several questions that were asked together."""
+        """Return the answers to one of several requests that were sent together."""
         got = {id: answers[position] for id, answers in self.got.items()}
         return Responses(got, dict(self.failed), set(self.silent), self.waited)
 
     def reasons(self, where: Mapping[str, str], late: str = "") -> dict[str, str]:
-        """Why the failed and silent replicas do not count, in words, by location. `late`: the words for the silent."""
+        """Return why the failed and silent replicas do not count, by location. `late` is the reason for silent ones."""
         messages = {id: str(error) for id, error in self.failed.items()}
         messages |= dict.fromkeys(self.silent, late or f"no answer within {self.waited:.1f} s")
         return {where.get(id, id): text for id, text in sorted(messages.items())}
 
 
 def with_location(where: str, message: str) -> str:
-    """Put the location before a message about a replica, without repeating it."""
+    """Prefix a message about a replica with its location, without repeating the location."""
     return f"{where}: {message.removeprefix(f'{where} ')}"
 
 
 def listed(reasons: Mapping[str, str]) -> str:
-    """The reasons by location, in words."""
+    """Join the reasons of several replicas into one message."""
     return (
         "; ".join(with_location(where, reason) for where, reason in reasons.items()) or "they did not answer"
     )
 
 
 def accept_advice(name: str) -> str:
-    """The way out when too many replicas have lost a name."""
+    """Return the advice for a name that too many replicas have lost."""
     return (
         "Too many replicas have lost it, so its newest version is unknown. Bring back every replica that still "
         f"exists, then run `laila replicas accept {shlex.quote(name)}` to continue with the newest version left"
@@ -117,13 +116,16 @@ def accept_advice(name: str) -> str:
 def no_quorum(
     problem: str, reasons: Mapping[str, str], needed: int, advice: str = "", unreachable: Sequence[str] = ()
 ) -> QuorumLost:
-    """The error for too few answers."""
+    """Return the error for a missing quorum."""
     message = f"{problem}: {listed(reasons)}{advice}"
     return QuorumLost(message, needed=needed, reasons=reasons, unreachable=unreachable)
 
 
 class ReplicaGroup(Closable):
-    """Replicas by member id. Safe under threads. Close it; the end of a `with` block does so without waiting."""
+    """Replicas by member id, each with its own call queue. Thread-safe.
+
+    Close it after use. Leaving a `with` block closes it without waiting for running calls.
+    """
 
     def __init__(self, replicas: Mapping[str, Replica], timeouts: Timeouts = DEFAULT_TIMEOUTS) -> None:
         self.timeouts = timeouts
@@ -138,7 +140,7 @@ class ReplicaGroup(Closable):
             return {id: queue.replica for id, queue in self._queues.items()}
 
     def admit(self, id: str, replica: Replica) -> None:
-        """Add a replica, or put it in the place of another one, whose running calls continue."""
+        """Add a replica, or replace the one with this id, whose running calls continue."""
         with self._lock:
             if self._closed:
                 raise Closed("this store was closed; open it again")
@@ -163,10 +165,10 @@ class ReplicaGroup(Closable):
         begin: Begin[T] | None = None,
         keep: Callable[[Responses[T]], bool] = lambda answers: False,
     ) -> Responses[T]:
-        """Run `call(id, replica)` for each id, until `enough` is true, all have ended, or `timeout` is over.
+        """Run `call(id, replica)` for each id, until `enough` is true, all calls have ended, or `timeout` has passed.
 
-        `weight`: bytes that each call keeps until it has ended. `begin(id, replica)` begins the same call without
-        waiting, or returns None. `keep(answers)`: whether the transfers that have not ended go on in the background.
+        `weight` is the number of bytes that each call keeps alive. `begin(id, replica)` starts the same call without
+        blocking, or returns None. `keep(answers)` decides whether unfinished transfers continue in the background.
         """
         with self._lock:
             queues = {} if self._closed else dict(self._queues)
@@ -224,9 +226,9 @@ class _Round(Generic[T]):
         self.answers: Responses[T] = Responses(silent=set(ids))
         self.weight = weight
         self.activity = Activity()
-        """That of the calls in the replicas' threads."""
+        """Shared by the calls in the replicas' threads."""
         self.futures: list[CallFuture] = []
-        """Those of the calls that were begun without a thread."""
+        """The futures of the calls that took the fast path."""
         self._call = call
         self._enough = enough
         self._mutex = threading.Lock()
@@ -236,11 +238,11 @@ class _Round(Generic[T]):
         self._woken.acquire()
 
     def run(self, id: str, replica: Replica, before: Exception | None) -> None:
-        """Make the call. `before`: the error of an earlier attempt."""
+        """Make the call. `before` is the error of an earlier attempt."""
         try:
             self.end(id, self.activity.run(self._call, id, replica))
         except Abandoned:
-            self.end(id, DeadlineExceeded("its caller no longer waits"))
+            self.end(id, DeadlineExceeded("its caller is no longer waiting"))
         except Exception as error:
             self.end(id, _error_to_report(before, error))
 
@@ -277,14 +279,14 @@ class _Round(Generic[T]):
 
 
 def not_executed(error: Exception) -> bool:
-    """Return whether a put that failed with this error has certainly not taken place."""
+    """Return whether a put that failed with this error certainly had no effect."""
     if isinstance(error, PeerLost):
         return error.executed == "no"
     return isinstance(error, ArtifactError | Busy | Denied | ReplicaError | Unreachable)
 
 
 def _error_to_report(before: Exception | None, error: Exception) -> Exception:
-    """Return the error of a call that was repeated: that of the first attempt, if only this one may have run."""
+    """Choose the error of a repeated call. It is that of the first attempt if only that attempt may have run."""
     if before is None or isinstance(before, MembershipStale) or not_executed(before):
         return error
     return before if not_executed(error) and not isinstance(error, MembershipStale) else error
@@ -315,12 +317,12 @@ class _ReplicaQueue:
         self._ready = threading.Condition()
         self._threads: set[threading.Thread] = set()
         self._pending: set[_Round[Any]] = set()
-        """The rounds whose call is on its way without a thread."""
+        """The rounds whose call took the fast path and has not ended."""
         self._idle = 0
         self._closed = False
 
     def begin(self, round: _Round[T], begin: Begin[T]) -> bool:
-        """Begin a call in this thread, unless the replica is behind with others. Return whether it was begun."""
+        """Try the fast path, unless the replica has a backlog. Return whether the call was sent."""
         if self._closed or self._work or len(self._pending) >= PARALLEL:
             return False
         try:
@@ -333,7 +335,7 @@ class _ReplicaQueue:
             self._pending.add(round)
             round.futures.append(pending.future)
             pending.future.add_done_callback(lambda _: self._answered(round, pending))
-        except BaseException:  # after Ctrl-C, no callback may come to free its place
+        except BaseException:  # after Ctrl-C, the callback that frees its slot may never run
             self._pending.discard(round)
             raise
         pending.future.detach()
@@ -347,19 +349,19 @@ class _ReplicaQueue:
         except Exception as error:
             self.take(round, _without_frames(error))
         except BaseException:
-            # Ctrl-C in the thread that reads the link, which may be another than the caller's.
+            # Ctrl-C in the thread that reads the link, which need not be the caller's.
             self.take(round, PeerLost("the thread that read the answer was interrupted", executed="maybe"))
             raise
         finally:
             self._pending.discard(round)
 
     def settle(self, deadline: float) -> None:
-        """Wait for the calls that were begun without a thread, at most until the monotonic deadline."""
+        """Wait for the calls that took the fast path, at most until the deadline."""
         while self._pending and os.getpid() == self._pid and self._timeouts.clock.now() < deadline:
             time.sleep(0.002)
 
     def take(self, round: _Round[T], before: Exception | None = None) -> None:
-        """Add a call, or end it with an error when no thread can run it. `before`: as for `_Round.run`."""
+        """Queue a call, or fail it if no thread can run it. `before` is the error of an earlier attempt."""
         with self._ready:
             refusal = Closed("it was closed") if self._closed else self._start_thread()
             if refusal is None:
@@ -369,20 +371,20 @@ class _ReplicaQueue:
         round.end(self._id, _error_to_report(before, refusal))
 
     def _start_thread(self) -> Exception | None:
-        """Start a thread if none is free. Return an error when there is none at all."""
+        """Start a thread if none is idle. Return an error if the replica has no thread at all."""
         if self._idle <= len(self._work) and len(self._threads) < PARALLEL:
-            # Daemons: a call that hangs on a dead disk must not keep the interpreter from ending.
+            # A daemon, because a call that hangs on a dead disk must not keep the interpreter from exiting.
             thread = threading.Thread(target=self._serve, name=f"laila-replica-{self._id[:8]}", daemon=True)
             try:
                 thread.start()
                 self._threads.add(thread)
-            except RuntimeError as error:  # the system has no further thread now
+            except RuntimeError as error:  # the system is out of threads
                 if not self._threads:
-                    return Busy(f"no thread can be started to ask it ({error}); try again in a moment")
+                    return Busy(f"no thread can be started to call it ({error}); try again in a moment")
         return None
 
     def shed_load(self, round: _Round[T]) -> Exception | None:
-        """Cancel a call without a waiting caller if the queue keeps too many calls or bytes. Return its error."""
+        """Cancel a call whose caller has moved on, if the queue is too long or too large. Return the call's error."""
         with self._ready:
             if (
                 len(self._work) <= MAX_QUEUED_CALLS
@@ -394,7 +396,7 @@ class _ReplicaQueue:
             if len(left) == len(self._work):
                 return None
             self._work = left
-        return Busy(f"{len(left)} calls wait for it already; it does not answer, or not fast enough")
+        return Busy(f"{len(left)} calls are already waiting for it; it is not answering, or is too slow")
 
     def close(self) -> list[threading.Thread]:
         """Refuse new calls. Return the threads, which end after the waiting calls."""

@@ -1,19 +1,19 @@
-"""The interface of a replica: it keeps the newest version of each name, durably, and takes only newer ones.
+"""The interface of a replica: it durably keeps the newest version of each name, and accepts only newer ones.
 
-There are three kinds: a directory, a pool, and a replica of either kind that a peer serves. The first two share
-stored_replica.py. One conformance suite (tests/stores/replicated/replica_conformance.py) tests all of them.
+There are three kinds: a directory, a pool, and a replica of either kind that a peer serves. One conformance suite
+(tests/stores/replicated/replica_conformance.py) tests all of them.
 
 Rules
-- A version is taken only when its tag is greater than that of the present version, live or tombstone. This is atomic,
-  also with other writers to the same replica. An acknowledged version is on disk.
-- A version is taken only when it is complete, has a trusted signature, and belongs to that name.
-- A replica that lost its version of a name (damaged, replaced by an older one, deleted by accident) answers Suspect
-  until it gets the newest version again. It never answers that it had none. Each loss has its own mark.
-- A blank replica (no stamp) and one that is being rebuilt answer Suspect for every name in `stat`, whatever they
-  have, because their versions do not count yet. Both take versions, so that they can be filled. `branches` returns
-  the versions that they have.
+- A version is accepted only if its tag is greater than that of the current version, live or tombstone. This is atomic,
+  even with other writers to the same replica. An acknowledged version is on disk.
+- A version is accepted only if it is complete, has a trusted signature, and belongs to that name.
+- A replica that lost its version of a name (damaged, replaced with an older one, accidentally deleted) answers Suspect
+  until it gets the newest version again. It never claims that it had none. Each loss has its own mark.
+- A blank replica (one without an identity) and one that is being rebuilt answer Suspect forevery name in `stat`,
+  because their versions do not count yet. Both accept versions, so that they can be filled. `branches` returns the
+  versions that they have.
 - Calls carry the number of the membership under which they are made. A call with an older number than the replica's
-  raises MembershipStale, also when the number became outdated during the call.
+  raises MembershipStale, even if the number became outdated during the call.
 """
 
 from __future__ import annotations
@@ -35,41 +35,44 @@ T = TypeVar("T")
 U = TypeVar("U")
 
 MAX_BATCH = 64
-"""Maximum copies in one `put_many`."""
+"""The maximum number of copies in one `put_many`."""
 MAX_BATCHED_SIZE = CHUNK // MAX_BATCH
-"""Maximum bytes of a copy that is put together with others."""
+"""The maximum size of a copy that is put in a batch with others."""
 PARALLEL = 8
-"""Maximum parallel calls of one program to one replica, and parallel puts in one `put_many`."""
+"""The maximum number of parallel calls from one process to one replica, and of parallel puts in one `put_many`."""
 ANY = 1 << 62
 """A membership number that is never too old."""
 RESTORED = "restored-"
-"""The beginning of an incarnation that says: older versions were put back on purpose (`ReplicatedStore.restored`)."""
+"""The prefix of an incarnation which says that older versions were deliberately restored (`ReplicatedStore.restored`).
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaIdentity:
-    """The stamp: the store to which a replica belongs, and its id there. Empty texts: it is blank."""
+    """The store to which a replica belongs, and its id there. Both are empty strings for a blank replica."""
 
     store: str = ""
     replica: str = ""
     rebuilding: bool = False
-    """It lost everything, or is new: it takes versions, but its answers about names do not count yet."""
+    """Whether it is new or has lost everything: it accepts versions, but its answers about names do not count yet."""
     incarnation: str = ""
-    """A random text, new for each rebuild: the rebuild of one disk never counts for another one."""
+    """A random string that is new for each rebuild, so that the rebuild of one disk never counts for another."""
     at_home: bool | None = field(default=None, compare=False)
-    """Whether it was written where it is now (clones.py). False: the replica was copied, or moved to another
-    disk. None: not known.
+    """Whether the identity was written where it is now (clones.py).
+
+    False means that the replica was copied, or moved to another disk. None means that it is unknown.
     """
     original: str = field(default="", compare=False)
-    """For a pool that was copied: the path where the stamp was written, if a file or directory is there."""
+    """For a copied pool, the path where the identity was written, if something still exists there."""
 
 
 @dataclass(frozen=True, slots=True)
 class MerkleNode:
-    """A part of the digest tree: all names whose SHA-256 begins with a prefix of hex digits.
+    """A part of the Merkle tree: all names whose SHA-256 begins with a prefix of hex digits.
 
-    `digest` (16 bytes) covers names and tags; equal parts have equal digests. A small part has its `entries` instead
-    of the digests of its 256 `branches` (16 bytes each, joined; ordered by the next two digits).
+    `digest` (16 bytes) covers the names and tags, so equal parts have equal digests. A large part has the digests of
+    its 256 `branches` (16 bytes each, concatenated in the order of the next two digits). A small part has `entries`
+    instead.
     """
 
     prefix: str
@@ -81,7 +84,7 @@ class MerkleNode:
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """All names that a replica has, sorted; no name is in both lists. Names with a tombstone are in neither."""
+    """The names in a replica, sorted. No name is in both lists, and names with a tombstone are in neither."""
 
     live: list[str]
     suspect: list[str]
@@ -96,33 +99,33 @@ class Listing:
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """The result of a replica's own check of the bytes of one name."""
+    """The result of a replica verifying its own bytes of one name."""
 
     found: Found
     valid: bool
-    """Every byte was read, and the signature is trusted."""
+    """Whether every byte was read, and the signature is trusted."""
     error: str = ""
 
 
 @dataclass(slots=True)
 class PendingCall(Generic[T]):
-    """A call that is on its way to a node. When `future` is done, `result` returns the answer or raises, at once.
+    """A call that has been sent to a node. Once `future` is done, `result` returns or raises without blocking.
 
-    The caller waits for the future, or detaches it.
+    The caller must wait for the future, or detach it.
     """
 
     future: CallFuture
     result: Callable[[], T]
 
     def then(self, step: Callable[[T], U]) -> PendingCall[U]:
-        """Return the same call, whose answer goes through `step`."""
+        """Return the same call, with `step` applied to its answer."""
         return PendingCall(self.future, lambda: step(self.result()))
 
 
 def next_scrub_results(
     results: Iterator[tuple[str, Health]], limit: int, seconds: float, clock: Clock
 ) -> tuple[list[tuple[str, Health]], bool]:
-    """Return the next results of a scrub, and whether those were the last. Stops after `limit`, or after `seconds`."""
+    """Return the next results of a scrub, and whether they were the last. Stops after `limit` results or `seconds`."""
     end = clock.now() + seconds
     found = []
     for one in results:
@@ -133,62 +136,67 @@ def next_scrub_results(
 
 
 class Replica(ABC):
-    """One replica. Safe under threads. `where` names it: a path, `laila://NODE/STORE`, `pool:NICKNAME`.
+    """One replica. Thread-safe. `where` is its location: a path, `laila://NODE/STORE` or `pool:NICKNAME`.
 
-    Every operation raises StorageError, LinkError, DeadlineExceeded or Denied when it cannot be done, and those that
-    take `number` (of the membership) MembershipStale.
+    An operation that cannot be carried out raises StorageError, LinkError, DeadlineExceeded or Denied. Those that take
+    a membership `number` also raise MembershipStale.
     """
 
     where: str
     remote: bool = False
     """Whether its bytes travel over a network."""
     member_id = ""
-    """The member that it is in use as; "" before that. A node refuses to let another member answer in its place."""
+    """The member that it is being used as, or "". A remote replica refuses answers from any other member."""
     _closed = False
 
     # -- identity and membership --
 
     @abstractmethod
     def identity(self) -> ReplicaIdentity:
-        """Return its identity; a blank one for a new replica, or one whose disk was exchanged."""
+        """Return the replica's identity. It is blank if the replica is new, or its disk was replaced."""
 
     def prepare(self) -> None:  # noqa: B027  most places are there
-        """Create what is missing, such as the directory, for a new store or a new member. Raises StorageError.
+        """Create whatever is missing, such as the directory, for a new store or a new member. Raises StorageError.
 
-        No other method creates it: in an existing store, a missing directory may be a disk that is not mounted.
+        No other method does this, because in an existing store a missing directory may be an unmounted disk.
         """
 
     @abstractmethod
     def set_identity(self, identity: ReplicaIdentity, before: ReplicaIdentity | None = None) -> bool:
-        """Write the stamp: the identity of a blank replica, or the end of a rebuild. With `before`, only if that is
-        exactly the present stamp. Return whether it was written. Raises MixedReplicas when it is another replica.
+        """Write the identity of a blank replica, or update it at the end of a rebuild. Return whether it was written.
+
+        With `before`, it is written only if that is exactly the current identity. Raises MixedReplicas if this is a
+        different replica.
         """
 
     @abstractmethod
     def membership(self) -> bytes | None:
-        """Return the newest membership document that it learned: a signed artifact."""
+        """Return the newest membership document that the replica has learned. It is a signed artifact."""
 
     @abstractmethod
     def learn(self, document: bytes) -> None:
-        """Store a membership document if it is newer and its signature is trusted. Raises MixedReplicas when the
-        document belongs to another store than the stamp or the known document.
+        """Store a membership document if it is newer and its signature is trusted.
+
+        Raises MixedReplicas if it belongs to a different store than the identity or the known document.
         """
 
     @abstractmethod
     def ballot(self) -> bytes | None:
-        """Return the acceptor's state for paxos.py: any bytes."""
+        """Return the state of the Paxos acceptor, as opaque bytes."""
 
     @abstractmethod
     def swap_ballot(self, before: bytes | None, after: bytes) -> bool:
-        """Replace the acceptor's state, durably, if it still is `before`. Return whether it was."""
+        """Durably replace the acceptor's state if it is still `before`. Return whether it was replaced."""
 
     def advertised_address(self) -> str:
-        """Return the HOST:PORT that its node advertised when it was last called; "" if there is none. Does not wait."""
+        """Return the HOST:PORT that its node advertised when it was last called, or "". Does not block."""
         return ""
 
     def unreachable_members(self, timeout: float) -> dict[str, str]:
-        """Let its node call the other nodes of the store. Return why those that it cannot reach within `timeout`
-        seconds failed, by member id. Empty for a replica that no node serves.
+        """Have its node call the other nodes of the store.
+
+        Returns a reason, by member id, for each one that it cannot reach within `timeout` seconds. The result is empty
+        for a replica that no node serves.
         """
         return {}
 
@@ -196,11 +204,11 @@ class Replica(ABC):
 
     @abstractmethod
     def certificates(self) -> list[CertifiedKey]:
-        """Return the stored key certificates that its trust set accepts, sorted. The trust set learns them."""
+        """Return the stored key certificates that its trust set accepts, sorted, and add them to the trust set."""
 
     @abstractmethod
     def certify(self, certificates: Collection[CertifiedKey]) -> None:
-        """Add these key certificates, durably; those that its trust set does not accept are left out."""
+        """Durably add these key certificates, except for those that its trust set does not accept."""
 
     # -- versions --
 
@@ -210,26 +218,27 @@ class Replica(ABC):
 
     @abstractmethod
     def fetch(self, name: str, number: int) -> VersionFile | None:
-        """Return its newest version, or tombstone; None when it never had one. Close it.
+        """Return the newest version or tombstone, or None if there never was one. The caller closes it.
 
-        Its digest at least was verified: a reader calls `require`.
-        Raises ArtifactError when the version is damaged; it is moved to quarantine then.
+        Only its digest is certain to have been verified, so a reader calls `require`. Raises ArtifactError if the
+        version is damaged, and moves it to quarantine.
         """
 
     def receive(self, name: str, size: int) -> IncomingVersion:
-        """Return the place for a large copy that is received in pieces and then put here."""
+        """Return a buffer for a large copy that will be received in pieces and then put here."""
         return IncomingVersion(name, size)
 
     @abstractmethod
     def put(self, copy: VersionFile, number: int) -> VersionInfo:
-        """Store a version if it is newer than the present one. Return the version that is there afterwards, durably.
+        """Store a version if it is newer than the current one. Return the version that is durably stored afterwards.
 
         Raises ArtifactError for an invalid version.
         """
 
     def put_many(self, copies: Sequence[VersionFile], number: int) -> list[VersionInfo]:
-        """As `put`, for one copy, or up to `MAX_BATCH` of `MAX_BATCHED_SIZE` bytes. After an error, any may have been
-        stored.
+        """Like `put`, for one copy of any size, or up to `MAX_BATCH` copies of at most `MAX_BATCHED_SIZE` bytes.
+
+        After an error, any of them may have been stored.
         """
         found: dict[VersionFile, VersionInfo] = {}
         jobs = [lambda copy=copy: found.setdefault(copy, self.put(copy, number)) for copy in copies]
@@ -237,22 +246,25 @@ class Replica(ABC):
         return [found[copy] for copy in copies]
 
     def begin_stat(self, names: Sequence[str], number: int) -> PendingCall[list[Found]] | None:
-        """Begin `stat`, if that is possible without any waiting; else return None."""
+        """Send a `stat` if that is possible without blocking, and return None otherwise.
+
+        This fast path saves two thread switches per call. docs/internals/decisions.md has the measurement.
+        """
         return None
 
     def begin_put(self, copies: Sequence[VersionFile], number: int) -> PendingCall[list[VersionInfo]] | None:
-        """Begin `put_many`, if that is possible without any waiting; else return None."""
+        """Send a `put_many` if that is possible without blocking, and return None otherwise."""
         return None
 
     # -- repair and verification --
 
     @abstractmethod
     def branches(self, prefixes: Sequence[str]) -> list[MerkleNode]:
-        """Return parts of the digest tree. `""` is all of it."""
+        """Return parts of the Merkle tree. The prefix `""` is the root."""
 
     @abstractmethod
     def names(self, number: int) -> Listing:
-        """Return all names, also of a blank or rebuilding replica: the caller must ignore those."""
+        """Return all names. A blank or rebuilding replica lists them too, and the caller must ignore its answer."""
 
     @abstractmethod
     def check(self, name: str, number: int) -> Health:
@@ -264,22 +276,24 @@ class Replica(ABC):
 
     @abstractmethod
     def clear_suspect(self, name: str, tag: Tag | None, mark: str) -> None:
-        """Clear this suspect mark if the version here is at least `tag`: the newest on a quorum of the others, read
-        after this replica answered Suspect (None: they have nothing). The mark of a later loss stays.
+        """Clear this suspect mark if the stored version is at least `tag`. The mark of a later loss is kept.
+
+        `tag` is the newest version on a quorum of the other replicas, read after this one answered Suspect, or None if
+        they have nothing.
         """
 
     @abstractmethod
     def scrub(self) -> Iterator[tuple[str, Health]]:
-        """Run `check` for each name; damaged versions are moved to quarantine."""
+        """Run `check` for each name, and move damaged versions to quarantine."""
 
     def quarantined(self) -> list[str]:
         """Return the names with files in quarantine, and the file names of the log segments there, sorted."""
         return []
 
     def only_in_log(self) -> list[str]:
-        """Return the names whose newest version is in the write-ahead log and not in their file, sorted.
+        """Return the names whose newest version is in the write-ahead log and not yet in their file, sorted.
 
-        Does not wait for a disk, and works after `close`. Versions that another running process logged are left out.
+        This does not wait for a disk, and works after `close`. Versions logged by another running process are omitted.
         """
         return []
 
@@ -291,7 +305,7 @@ class Replica(ABC):
         return f"<{type(self).__name__} {self.where!r}{' closed' if self._closed else ''}>"
 
     def borrowed(self) -> Replica:
-        """Return this replica for a second user, whose `close` does nothing."""
+        """Return a proxy of this replica for a second user. Closing the proxy does nothing."""
         return cast(Replica, _Borrowed(self))
 
 

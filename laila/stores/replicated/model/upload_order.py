@@ -1,7 +1,7 @@
-"""The uploads of a write quorum go first: all uploads of a copy share the writer's processors and its network link.
+"""Prioritise the uploads of a write quorum, because all uploads of a copy share the writer's processors and network.
 
-With three replicas a save then waits for two transfers instead of three. An upload pauses only behind uploads that are
-fast. So a replica that is slow, hangs or fails delays the others by a bounded time, and never stops them.
+With three replicas, a save then waits for two transfers instead of three. An upload yields only to fast uploads, so a
+replica that is slow, hangs or fails delays the others by a bounded time, and never stops them.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from laila.codec import Buffer
 from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 
 FAST_RATE = 100e6
-"""Bytes a second, on average since its beginning, from which an upload is fast."""
+"""The average rate, in bytes per second, at which an upload counts as fast."""
 Piece = tuple[int, Buffer]
 
 
 class UploadOrder:
-    """The uploads of one copy, of which `needed` are a write quorum. `deadline`: of the save. Safe under threads."""
+    """The uploads of one copy, of which `needed` form a write quorum. `deadline` is that of the save. Thread-safe."""
 
     def __init__(self, needed: int, deadline: float, timeouts: Timeouts = DEFAULT_TIMEOUTS) -> None:
         self._needed = needed
@@ -33,7 +33,7 @@ class UploadOrder:
 
     @contextlib.contextmanager
     def upload(self, pieces: Iterable[Piece]) -> Iterator[Iterator[Piece]]:
-        """Yield the pieces of one upload, each in its turn. A block without an error means that the copy is stored."""
+        """Yield the pieces of one upload, each in its turn. Leaving the block without an error counts it as stored."""
         key, stored = object(), False
         try:
             yield self._in_turn(key, pieces)
@@ -58,7 +58,7 @@ class UploadOrder:
             yield at, piece
 
     def _pause(self, sent: int) -> float:
-        """Return the seconds for which a quorum surely stays ahead of an upload, and fast."""
+        """Return the seconds for which a quorum of fast uploads is certain to stay ahead of this one."""
         missing = self._needed - self._stored
         ahead = sorted(until for theirs, until in self._running.values() if theirs > sent)
         return min(ahead[-missing], self._latest) - self._clock.now() if 0 < missing <= len(ahead) else 0.0

@@ -1,7 +1,7 @@
-"""A copy: the file of one version of one name. Its bytes are the same on every replica.
+"""The file of one version of one name, called a copy. Its bytes are the same on every replica.
 
-Small copies are kept in memory. Large ones are in a file without a name, from which every replica is served at its
-own speed. So sending to many replicas takes no more memory than sending to one.
+Small copies are kept in memory. Large ones are kept in an anonymous file, from which each replica is served at its own
+speed, so sending to many replicas takes no more memory than sending to one.
 """
 
 from __future__ import annotations
@@ -29,19 +29,20 @@ from laila.stores.replicated.model.upload_order import UploadOrder
 from laila.stores.replicated.model.versions import VersionInfo
 
 CHUNK = 2 << 20
-"""Bytes per piece of a large copy."""
+"""The size of the pieces in which a large copy is sent."""
 SMALL = 4 << 20
-"""Maximum bytes of a copy that is kept in memory."""
+"""The maximum size of a copy that is kept in memory."""
 READ_BACK = 16 << 20
-"""Maximum bytes of a saved artifact that keeps its version in memory. A larger one maps the file of the copy."""
+"""The maximum size of a saved artifact that keeps its bytes in memory. A larger one maps the copy's file."""
 _DESCRIPTORS = "/dev/fd" if IS_MACOS else "/proc/self/fd"
 
 
 @dataclass(eq=False, repr=False)
 class VersionFile(Closable):
-    """The bytes of one version. Its file is closed when nothing refers to it any more, or by `close`.
+    """The bytes of one version.
 
-    So calls to replicas that continue in the background still have it.
+    The file is closed by `close`, or when the last reference disappears, so background calls to replicas can outlive
+    the caller.
     """
 
     name: str
@@ -51,13 +52,13 @@ class VersionFile(Closable):
     """The descriptor of its file; -1 when it is in memory."""
     _verified_by: TrustSet | None = None
     _parsed: Artifact | None = None
-    """Its artifact. That of a file is given to the first caller, because it may take much memory."""
+    """The parsed artifact. For a file it is handed over to the first caller, because it may be large."""
     home: Path | None = None
-    """The directory of its file, if that has no name yet and may be given one there."""
+    """The directory of its file, if the file is still anonymous and may be linked there."""
     order: UploadOrder | None = None
     """The order of its uploads, if a save waits for them."""
     certificate: bytes | None = None
-    """The certificate of its writer's key, as the file has it."""
+    """The certificate of the writer's key, as stored in the file."""
     intact_for: TrustSet | None = None
     """The trust set with which it passed `require_digest`."""
     signer: Signer | None = None
@@ -69,14 +70,15 @@ class VersionFile(Closable):
 
     @classmethod
     def of_bytes(cls, name: str, data: Buffer, trust: TrustSet | None) -> Self:
-        """Make a copy. Raises ArtifactError unless the bytes are a version of `name`; with `trust`, a verified one."""
+        """Create a copy, verified if `trust` is given. Raises ArtifactError unless the bytes are a version of `name`.
+        """
         view = memoryview(data).cast("B").toreadonly()
         artifact = Artifact.from_bytes(view, trust=trust, path=name)
         return cls._of(name, artifact, len(view), _data=view, _verified_by=trust, _parsed=artifact)
 
     @classmethod
     def of_descriptor(cls, name: str, descriptor: int, trust: TrustSet | None) -> Self:
-        """As `of_bytes`, from an open file. The copy owns the descriptor, and closes it also when this raises."""
+        """Like `of_bytes`, for an open file. The copy owns the descriptor, which is closed even if this raises."""
         try:
             artifact = _load(descriptor, trust)
             size = os.fstat(descriptor).st_size
@@ -92,14 +94,15 @@ class VersionFile(Closable):
 
     @classmethod
     def encode(cls, name: str, artifact: Artifact, signer: Signer, trust: TrustSet) -> Self:
-        """Sign an artifact, which was named as its new version already. All replicas get the same bytes.
+        """Sign an artifact that has already been named as its new version. All replicas get the same bytes.
 
-        Raises: UntrustedSigner when `trust` does not trust `signer`, StorageError, ArtifactCorrupt, BadValue.
+        Raises UntrustedSigner if `trust` does not include `signer`. Also raises StorageError, ArtifactCorrupt and
+        BadValue.
         """
         if trust.trusts(signer.public_key, signer.certificate) is None:
             raise UntrustedSigner(
-                f"this program signs with key {signer.public_key.hex()[:16]}…, which its own trust set does not hold, "
-                "so it would not trust its own versions: add the key to the trust set, or give `identity`",
+                f"this process signs with key {signer.public_key.hex()[:16]}…, which is not in its own trust set, so "
+                "it would not trust its own versions: add the key to the trust set, or pass `identity`",
                 path=name,
                 signer=signer.public_key.hex(),
             )
@@ -117,7 +120,7 @@ class VersionFile(Closable):
 
     @property
     def private(self) -> bool:
-        """Whether no other process can change its bytes: they are in memory, or in a file without a name."""
+        """Whether its bytes are safe from other processes: they are in memory, or in an anonymous file."""
         return self._data is not None or os.fstat(self.descriptor).st_nlink == 0
 
     def read(self, at: int, count: int) -> Buffer:
@@ -127,7 +130,7 @@ class VersionFile(Closable):
         return os.pread(self.descriptor, count, at)
 
     def chunks(self, size: int = CHUNK) -> Iterator[tuple[int, Buffer]]:
-        """Yield offset and bytes, in order."""
+        """Yield the offset and the bytes of each piece, in order."""
         at = 0
         while at < self.size:
             if at:
@@ -135,7 +138,7 @@ class VersionFile(Closable):
             piece = self.read(at, size)
             if not len(piece):
                 raise ArtifactCorrupt(
-                    f"the copy of {self.name!r} became shorter while it was read", path=self.name
+                    f"the copy of {self.name!r} was truncated while it was being read", path=self.name
                 )
             yield at, piece
             at += len(piece)
@@ -147,9 +150,10 @@ class VersionFile(Closable):
             self._verified_by = trust
 
     def require_digest(self, trust: TrustSet) -> None:
-        """Verify that the bytes have the digest of the tag, and that the writer is trusted. Raises ArtifactError.
+        """Verify that the bytes match the tag's digest, and that the writer is trusted. Raises ArtifactError.
 
-        That is enough to store or send a copy whose digest is known to be its writer's (delegation.py), not to read it.
+        This is enough to store or send a copy whose digest is known to come from its writer (delegation.py), but not to
+        read it.
         """
         tag, covered = self.info.tag, self.size - FOOTER
         hash = hashlib.sha256()
@@ -160,11 +164,9 @@ class VersionFile(Closable):
         if hash.hexdigest() != tag.digest or self.read(covered, FOOTER) != pack_footer(
             self.size, hash.digest()
         ):
-            raise ArtifactCorrupt(
-                f"the bytes of {self.name!r} are not those of version {tag}", path=self.name
-            )
+            raise ArtifactCorrupt(f"the bytes of {self.name!r} do not match version {tag}", path=self.name)
         if trust.trusts(bytes.fromhex(tag.writer), self.certificate) is None:
-            self.require(trust)  # it says why the writer is not trusted
+            self.require(trust)  # raises the reason why the writer is not trusted
         self.intact_for = trust
 
     def artifact(self, trust: TrustSet | None = None) -> Artifact:
@@ -201,9 +203,10 @@ class VersionFile(Closable):
 
 
 class IncomingVersion:
-    """A copy that is received in pieces, in any order; in memory when it is small, else in a file without a name.
+    """A copy that is being received in pieces, in any order. Thread-safe.
 
-    `home`: the directory for the file, if it is to stay there. Safe under threads.
+    A small one is kept in memory, a large one in an anonymous file. `home` is the directory for that file, if it is
+    going to stay there.
     """
 
     _descriptor = -1
@@ -220,11 +223,11 @@ class IncomingVersion:
         self._mutex = threading.Lock()
 
     def write(self, at: int, piece: Buffer) -> None:
-        """Write a piece. Raises ArtifactCorrupt for a piece outside of the copy's size."""
+        """Write a piece. Raises ArtifactCorrupt if it is out of bounds."""
         view = memoryview(piece).cast("B")
         if at < 0 or at + len(view) > self.size:
             raise ArtifactCorrupt(
-                f"a piece of {self.name!r} lies outside of its {self.size} bytes", path=self.name
+                f"a piece of {self.name!r} lies outside its {self.size} bytes", path=self.name
             )
         with self._mutex:
             if self._memory is not None:
@@ -238,10 +241,10 @@ class IncomingVersion:
             self._received_bytes += len(view)
 
     def seal(self, trust: TrustSet | None) -> VersionFile:
-        """Return the complete copy; with `trust`, verified. Raises ArtifactError."""
+        """Return the complete copy, verified if `trust` is given. Raises ArtifactError."""
         if self._received_bytes != self.size:
             raise ArtifactCorrupt(
-                f"{self._received_bytes} of {self.size} bytes of {self.name!r} came; ask for it again",
+                f"only {self._received_bytes} of the {self.size} bytes of {self.name!r} arrived; request it again",
                 path=self.name,
             )
         if self._memory is not None:
@@ -257,14 +260,14 @@ class IncomingVersion:
 
 
 def info_of(artifact: Artifact, size: int, name: str) -> VersionInfo:
-    """Describe an artifact as a version of `name`. Raises ArtifactError when it is none."""
+    """Describe an artifact as a version of `name`. Raises ArtifactError if it is not one."""
     version = artifact.version
     if artifact.signer is None:
         raise Unsigned(f"{name!r}: it is not signed, so it cannot be a version", path=name)
     if version is not None and version.name != name:
         raise RolledBack(
-            f"this is version {version.sequence} of {version.name!r}, not one of {name!r}: files were moved; put it "
-            "back where it belongs",
+            f"this is version {version.sequence} of {version.name!r}, not a version of {name!r}: files were moved; "
+            "put it back where it belongs",
             path=name,
         )
     return VersionInfo.of(artifact, size, artifact.modified)
@@ -278,14 +281,14 @@ def _spool(artifact: Artifact, signer: Signer) -> int:
 
 
 def _load(descriptor: int, trust: TrustSet | None = None) -> Artifact:
-    """Map a large file if no other process can shorten it: verifying it then needs little memory."""
+    """Load an artifact. A large file is mapped if no other process can truncate it, which saves memory."""
     private = os.fstat(descriptor).st_nlink == 0
     limit = SMALL if private else READ_UP_TO
     return Artifact.load(f"{_DESCRIPTORS}/{descriptor}", trust=trust, read_up_to=limit)
 
 
 def _unnamed(home: Path | None) -> int:
-    """Open a new file without a name. Unlike a `TemporaryFile` it can get one later, where O_TMPFILE is supported."""
+    """Open a new anonymous file. Unlike a `TemporaryFile`, it can be linked later where O_TMPFILE is supported."""
     try:
         return os.open(home or tempfile.gettempdir(), os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o666)
     except (OSError, AttributeError):  # only Linux has O_TMPFILE, and not on every file system

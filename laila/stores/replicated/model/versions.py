@@ -1,8 +1,8 @@
 """The versions of a name: their order, the state of a name on a replica, and the next version of an artifact.
 
-The file of a version contains its history, so a loaded artifact is refused when a newer version is found. A new
-artifact follows the present version, whatever it is. The check is not atomic: two programs whose saves overlap may
-still make two versions with one number. Then the greater tag is the newest, as in any multi-writer register.
+The file of a version contains its history, so saving a loaded artifact is refused if a newer version is found. A new
+artifact follows the current version, whatever that is. The check is not atomic: two overlapping saves may still create
+two versions with the same number. The greater tag then wins, as in any multi-writer register.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from laila.stores.replicated.model.field_types import FLAG, HASH, NUMBER, TIME, 
 
 
 class Tag(NamedTuple):
-    """The order of versions: by number, writer, digest. So two different files never have the same tag."""
+    """Orders versions by number, then writer, then digest. Two different files never have the same tag."""
 
     sequence: int
     writer: str
@@ -41,16 +41,16 @@ class VersionInfo:
     """The Merkle root, 64 hex digits."""
     gone: bool
     size: int
-    """Bytes of the file."""
+    """The size of the file, in bytes."""
     at: float
-    """Seconds of the epoch by its writer's clock: for people, no decision depends on it."""
+    """Seconds since the epoch, by the writer's clock. This is informational: no decision depends on it."""
 
     @property
     def sequence(self) -> int:
         return self.tag.sequence
 
     def encode(self) -> list[Any]:
-        """Return plain values, for the wire."""
+        """Return the fields as a list, for messages, logs and indexes."""
         return [*self.tag, self.root, self.gone, self.size, self.at]
 
     @classmethod
@@ -63,7 +63,7 @@ class VersionInfo:
         return cls(Tag(found.sequence, writer, found.digest), found.root, gone, size, at)
 
 
-_FIELDS = exact(list, "list of 7 values", lambda value: len(value) == 7)
+_FIELDS = exact(list, "a list of 7 values", lambda value: len(value) == 7)
 _KINDS = NUMBER, HASH, HASH, HASH, FLAG, NUMBER, TIME
 
 
@@ -76,8 +76,8 @@ def _version(*fields: Any) -> VersionInfo:
 def _decode_version(value: Any) -> VersionInfo:
     try:
         return _version(*_FIELDS.decode(value))
-    except TypeError:  # a list or a map cannot be a key of the cache
-        raise ValueError("it is no version") from None
+    except TypeError:  # a list or a map cannot be a cache key
+        raise ValueError("expected a version") from None
 
 
 VERSION = FieldType(_decode_version, VersionInfo.encode)
@@ -86,15 +86,15 @@ VERSION = FieldType(_decode_version, VersionInfo.encode)
 
 @dataclass(frozen=True, slots=True)
 class Suspect:
-    """A replica's version was damaged, or replaced by an older one. This answer does not count."""
+    """The answer of a replica whose version was damaged, or replaced with an older one. It does not count."""
 
     reason: str
     mark: str = ""
-    """The random id of the mark on that replica, for `clear_suspect`; empty when there is no mark."""
+    """The random id of the mark on that replica, for `clear_suspect`. It is empty if there is no mark."""
 
 
 Found = VersionInfo | Suspect | None
-"""The state of a name on a replica. None: it never had one."""
+"""The state of a name on a replica. None means that the replica never had it."""
 
 
 def suspect_marks(found: Mapping[str, object]) -> dict[str, str]:
@@ -105,9 +105,12 @@ def suspect_marks(found: Mapping[str, object]) -> dict[str, str]:
 def follow(name: str, artifact: Artifact, newest: VersionInfo | None, signer: Signer) -> None:
     """Name the artifact as the version after `newest`.
 
-    An artifact that already is the newest version, or whose save failed before, keeps its version. Raises:
-    AlreadyPublished when there are newer versions than the one it was loaded at, BadValue when it is a version of
-    another name, ArtifactCorrupt.
+    An artifact that is already the newest version, or whose earlier save failed, keeps its version.
+
+    Raises:
+        AlreadyPublished: There are newer versions than the one that was loaded.
+        BadValue: The artifact is a version of another name, or a tombstone.
+        ArtifactCorrupt: The artifact is damaged.
     """
     version = artifact.version
     sequence, root = (0, "") if newest is None else (newest.sequence, newest.root)
@@ -116,11 +119,11 @@ def follow(name: str, artifact: Artifact, newest: VersionInfo | None, signer: Si
         return
     if version.name != name:
         raise BadValue(
-            f"this artifact is version {version.sequence} of {version.name!r}, and cannot be one of {name!r}: "
-            "save a copy() of it"
+            f"this artifact is version {version.sequence} of {version.name!r}, and cannot be saved as {name!r}: save "
+            "a copy() of it"
         )
     if version.tombstone:
-        raise BadValue(f"this is the note that {name!r} was forgotten; make a new artifact, or use forget()")
+        raise BadValue(f"this is the tombstone of {name!r}; create a new artifact, or use forget()")
     if newest is not None and not _comes_from(artifact, newest):
         what = "it was forgotten" if newest.gone else f"version {newest.sequence} was saved"
         raise AlreadyPublished(
@@ -132,7 +135,7 @@ def follow(name: str, artifact: Artifact, newest: VersionInfo | None, signer: Si
 
 
 def tombstone(name: str, newest: VersionInfo) -> Artifact:
-    """Make the version that marks a name as forgotten."""
+    """Create the version that marks a name as forgotten."""
     artifact = create_maif(agent_id_of(name))
     artifact.name_as(name, sequence=newest.sequence + 1, parent=newest.root, tombstone=True)
     return artifact

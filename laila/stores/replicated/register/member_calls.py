@@ -1,11 +1,11 @@
-"""The register's calls to one member: its identity is checked before, and its answer afterwards.
+"""The register's calls to one member: its identity is verified before each call, and its answer afterwards.
 
-- A replica that acknowledged a version to this process and has an older one now has lost it. It gets a suspect mark,
+- A replica that acknowledged a version to this process and now has an older one has lost it. It gets a suspect mark,
   and answers Suspect from then on.
 - A replica that missed a version gets a hint.
-- The mark of a search for clones (clones.py) is not a loss: the replica never had anything of that name.
-- The methods that begin with `begin` never wait, and neither do their results (quorum_call.py). They leave every
-  case that needs another call to the method without that word.
+- The mark of a clone probe (clones.py) is not a loss: the replica never had anything under that name.
+- `begin_stat` and `begin_put` are the fast path of quorum_call.py. Neither they nor their results ever block. They
+  leave every case that needs a further call to `stat` and `put`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _MAX_TAGS = 100_000
 
 
 class NewestTags(Generic[K]):
-    """The greatest tag of each key. Beyond `_MAX_TAGS` keys the oldest is dropped. Safe under threads."""
+    """The greatest tag for each key. Beyond `_MAX_TAGS` keys, the oldest is dropped. Thread-safe."""
 
     def __init__(self) -> None:
         self._mutex = threading.Lock()
@@ -47,7 +47,7 @@ class NewestTags(Generic[K]):
                 self._tags.popitem(last=False)
 
     def forget(self, key: K, tag: Tag | None = None) -> None:
-        """Forget a key; with `tag`, unless it has another one by now."""
+        """Forget a key. With `tag`, only if that is still its tag."""
         with self._mutex:
             if tag is None or self._tags.get(key) == tag:
                 self._tags.pop(key, None)
@@ -74,7 +74,7 @@ class MemberCalls:
         replica: Replica,
         ask: Callable[[], list[Found]] | None = None,
     ) -> list[Found]:
-        """Return a replica's answer for each name; `ask` asks it in another way."""
+        """Return a replica's answer for each name. `ask` replaces the call to `replica.stat`."""
         self._members.verify_identity(view, id, replica)
         tags = [self.acknowledged.get((id, name)) for name in names]
         answers = _without_probes(names, replica.stat(names, view.number) if ask is None else ask())
@@ -99,7 +99,7 @@ class MemberCalls:
         return pending and pending.then(checked)
 
     def put(self, view: Configuration, copies: Sequence[VersionFile], id: str, replica: Replica) -> list[Tag]:
-        """Put the copies. Return the tags that the replica has then."""
+        """Put the copies, and return the tags that the replica has afterwards."""
         try:
             self._members.verify_identity(view, id, replica)
             return self._stored(id, copies, replica.put_many(copies, view.number))
@@ -125,7 +125,7 @@ class MemberCalls:
         for copy, there in zip(copies, tags, strict=True):
             name, tag = copy.name, copy.info.tag
             if there < tag:
-                raise ArtifactError(f"it acknowledged version {tag} of {name!r} and says that it has {there}")
+                raise ArtifactError(f"it acknowledged version {tag} of {name!r} but says that it has {there}")
             self.acknowledged.remember((id, name), there)
         return tags
 
@@ -135,7 +135,7 @@ class MemberCalls:
             self.acknowledged.forget((id, name), tag)  # the mark replaces this record
             return found
         now = "nothing" if found is None else f"version {found.tag}"
-        reason = f"it acknowledged version {tag} of {name!r} and has {now} now: an older state was put back"
+        reason = f"it acknowledged version {tag} of {name!r} but now has {now}: an older state was put back"
         replica.mark_suspect(name, reason)
         return Suspect(reason)
 

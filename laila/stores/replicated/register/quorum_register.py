@@ -1,23 +1,23 @@
 """The multi-writer register of Attiya, Bar-Noy and Dolev (1995; Lynch and Shvartsman 1997), one per name.
 
-- Write: ask a read quorum for the newest version; make a newer one; put it to all replicas; done at a write quorum.
-- Read: ask all replicas for their version, and one for its bytes. The newest version of a read quorum is verified and
-  put to the replicas that lack it, until a write quorum has it. Then it is returned. So no later read returns an
-  older one.
+- Write: ask a read quorum for the newest version, create a newer one, put it to all replicas, and return once a write
+  quorum has it.
+- Read: ask all replicas for their version, and one for the bytes. The newest version on a read quorum is verified, and
+  written back to the replicas that lack it until a write quorum has it. Only then is it returned, so no later read
+  returns an older one.
 
-Every read quorum has a member in common with every write quorum, and a replica takes only newer versions. So each
-name behaves like one register in one place, while quorums answer (linearizability). There is no leader, and no clock
-is used.
+Every read quorum overlaps every write quorum, and a replica accepts only newer versions. Each name is therefore
+linearizable for as long as quorums answer. There is no leader, and no clock orders the versions.
 
 When a replica's answer counts
-- Bytes are always verified here. A version that replicas only report counts while all reports are equal. When they
-  differ, the bytes of the newest version decide, and a replica that cannot send the bytes it reports does not count.
-- Suspect does not count in a read. A replica that is being rebuilt does not count in a read, but takes versions.
+- Bytes are always verified here. A version that is merely reported counts as long as all reports agree. When they
+  differ, the bytes of the newest version decide, and a replica that cannot send the bytes it reported does not count.
+- Suspect does not count in a read. A replica that is being rebuilt does not count in a read, but accepts versions.
 - A replica that has lost a version which it acknowledged to this process answers Suspect (member_calls.py).
 
-The threads of a program share their rounds (quorum_rounds.py). A small version that was read within the last
-`Timeouts.read_cache` seconds is not fetched again if a quorum reports just that version: its tag has the digest of its
-bytes.
+The threads of a process share their rounds (quorum_rounds.py). A small version that was read within
+`Timeouts.read_cache` is not fetched again if a quorum reports exactly that version, because its tag contains the digest
+of its bytes.
 """
 
 from __future__ import annotations
@@ -61,11 +61,11 @@ T = TypeVar("T")
 log = logging.getLogger("laila.stores.replicated")
 
 MAX_LEAD = 16
-"""How many versions one replica may be ahead of the others through unfinished writes."""
+"""How many versions one replica may be ahead of the others because of unfinished writes."""
 MAX_RESTARTS = 3
-"""Maximum repetitions of a call whose transfers broke off. Their progress would otherwise keep it alive for ever."""
+"""The maximum number of retries of a call whose transfers broke off. Their progress would otherwise keep it alive."""
 MAX_RECENT = 512
-"""Maximum versions that are kept for that time; each has at most `MAX_BATCHED_SIZE` bytes."""
+"""The maximum number of versions in the read cache. Each has at most `MAX_BATCHED_SIZE` bytes."""
 
 
 class QuorumRegister:
@@ -84,21 +84,23 @@ class QuorumRegister:
         self._mutex = threading.Lock()
         self._seen = NewestTags[str]()
         self._recent: OrderedDict[str, tuple[VersionFile, float]] = OrderedDict()
-        """Verified copies that were read, with the monotonic time."""
+        """The read cache: verified copies, with the time at which they were read."""
         self._speed: dict[str, float] = {}
 
     # -- the register ------------------------------------------------------------------------------------
 
     def newest(self, name: str, limit: TimeLimit | None = None, *, wait: bool = True) -> VersionInfo | None:
-        """Return the newest version on a read quorum, live or tombstone, for a write that follows.
+        """Return the newest version on a read quorum, live or tombstone, in preparation for a write.
 
-        Without a `limit`, it is `timeout` without progress. `wait`: as for `with_retries`. Raises QuorumLost.
+        The default `limit` is `timeout` seconds without progress. `wait` is passed to `with_retries`. Raises
+        QuorumLost.
         """
         until = self._until(limit)
         return self.with_retries(lambda view: self._newest(view, name, until, agreed=False), until, wait=wait)
 
     def agreed(self, name: str, limit: TimeLimit | None = None) -> VersionInfo | None:
-        """Return the version that `read` returns, without its bytes if all replicas agree. Raises as `read`."""
+        """Return the version that `read` would return, without fetching it if all replicas agree. Raises like `read`.
+        """
         until = self._until(limit)
         return self.with_retries(lambda view: self._newest(view, name, until, agreed=True), until)
 
@@ -111,14 +113,23 @@ class QuorumRegister:
         holders: Collection[str] = (),
         among: Configuration | None = None,
     ) -> VersionFile | None:
-        """Return the newest version, verified, once a write quorum has it; None when there never was one.
+        """Return the newest version, verified, once a write quorum has it.
 
-        With `write_back` false the version is not put to other replicas: a repair does that itself. Such a read is not
-        linearizable, and does not wait for replicas to come back. A forgotten name returns its tombstone. Raises
-        QuorumLost; RolledBack when this process saw a newer version before.
+        Args:
+            name: The name to read.
+            limit: The time that the read has. Defaults to `timeout` seconds without progress.
+            write_back: If false, the version is not put to other replicas, because a repair does that itself. Such a
+                read is not linearizable, and does not wait for replicas to come back.
+            holders: The ids of replicas that reported the newest version. The read waits for one of them, so that it
+                also finds a write that was never acknowledged.
+            among: Read under this view instead of the current one.
 
-        `holders`: replicas (ids) that reported the newest version: one of them is waited for, so that a write that
-        was never acknowledged is found, too. `among`: read under this view instead of the present one.
+        Returns:
+            The version, the tombstone of a forgotten name, or None if the name never existed.
+
+        Raises:
+            QuorumLost: Too few replicas answered.
+            RolledBack: This process has already seen a newer version.
         """
         until = self._until(limit)
 
@@ -129,9 +140,9 @@ class QuorumRegister:
         return self.with_retries(work, until, wait=write_back)
 
     def write(self, copy: VersionFile, limit: TimeLimit | None = None) -> None:
-        """Put a copy to the replicas until a write quorum has it, or a newer version.
+        """Put a copy to the replicas until a write quorum has it, or has a newer version.
 
-        Raises QuorumLost: then it is unknown whether later reads will return it.
+        Raises QuorumLost, after which later reads may or may not return it.
         """
         until = self._until(limit)
         reached = set[str]()
@@ -139,7 +150,7 @@ class QuorumRegister:
         self._seen.remember(copy.name, copy.info.tag)
 
     def names(self, limit: TimeLimit | None = None, *, settled: bool = True) -> list[str]:
-        """Return live names, sorted; with `settled` false, all that any replica lists. Raises QuorumLost."""
+        """Return the live names, sorted; if `settled` is false, all that any replica lists. Raises QuorumLost."""
         until = self._until(limit)
         everything, uncertain = self.with_retries(lambda view: self._names(view, until), until)
         if not settled:
@@ -151,7 +162,7 @@ class QuorumRegister:
         return sorted(everything)
 
     def forget_seen(self, *names: str) -> None:
-        """Accept the replicas' versions of these names, or of all, after older ones were restored on purpose."""
+        """Accept the replicas' versions of these names, or of all names, after a deliberate restore."""
         for name in names:
             self._seen.forget(name)
             for id in self.members.view.where:
@@ -168,7 +179,7 @@ class QuorumRegister:
 
         def call(id: str, replica: Replica) -> Listing:
             self.members.verify_identity(view, id, replica)
-            # Unlike `stat`, a blank replica lists what it has, and the stamp that was checked may be a second old.
+            # Unlike in `stat`, a blank replica lists what it has, and the verified identity may be a second old.
             identity, listing = replica.identity(), replica.names(view.number)
             if not identity.store or identity.rebuilding or replica.identity() != identity:
                 raise ReplicaError("it is blank or being rebuilt, and its list does not count yet")
@@ -182,8 +193,10 @@ class QuorumRegister:
         return everywhere, sorted((set.union(*lists) | suspect) - everywhere)
 
     def _newest(self, view: Configuration, name: str, limit: TimeLimit, agreed: bool) -> VersionInfo | None:
-        """Return the newest reported version. If replicas differ, `agreed` reads its bytes and writes them back;
-        without `agreed`, only a version far above the others is read.
+        """Return the newest reported version.
+
+        If the replicas differ and `agreed` is set, the version is read and written back. Without `agreed`, it is read
+        only if it is far ahead of the others.
         """
         floor = self._seen.get(name)
         quorum: Quorum[Found] = self.rounds.read_quorum(view)
@@ -204,8 +217,7 @@ class QuorumRegister:
         return newest
 
     def _read_again(self, view: Configuration, name: str, limit: TimeLimit) -> VersionFile | None:
-        """Return the copy that was read a moment ago, if a read and a write quorum report it, and no replica reports
-        anything else.
+        """Return the cached copy, if a read quorum and a write quorum report it and no replica reports anything else.
         """
         floor = self._seen.get(name)
         copy, since = self._recent.get(name, (None, 0.0))
@@ -267,7 +279,7 @@ class QuorumRegister:
         limit: TimeLimit,
         holders: Collection[str],
     ) -> Responses[Found]:
-        """Ask each replica for its version, and one of them for the bytes: a holder, if any."""
+        """Ask each replica for its version, and one of them for the bytes, preferably one of the `holders`."""
         ids = [id for id in view.where if id not in invalid]
         holders = [id for id in ids if id in holders]
         first = self._nearest(holders or ids)
@@ -321,7 +333,7 @@ class QuorumRegister:
         invalid: dict[str, str],
         limit: TimeLimit,
     ) -> VersionFile | None:
-        """Return the verified bytes of this version or a newer one; None when no replica sends them."""
+        """Return the verified bytes of this version or a newer one, or None if no replica sends them."""
         holders = [id for id, one in claims.items() if one.tag == tag]
         while holders:
             id = self._nearest(holders, received)
@@ -331,7 +343,7 @@ class QuorumRegister:
                 if copy is not None and copy.info.tag >= tag:
                     copy.require(self.members.trust)
                     return copy
-                invalid[id] = f"it reported version {tag} and did not send it"
+                invalid[id] = f"it reported version {tag} but did not send it"
             except MembershipStale:
                 raise
             except LailaError as error:
@@ -341,7 +353,7 @@ class QuorumRegister:
     def _fetch(self, view: Configuration, id: str, name: str, limit: TimeLimit) -> VersionFile | None:
         answers = self.replicas.ask([id], lambda id, replica: replica.fetch(name, view.number), limit)
         if id in answers.silent:
-            raise DeadlineExceeded(f"its bytes did not come within {answers.waited:.1f} s")
+            raise DeadlineExceeded(f"its bytes did not arrive within {answers.waited:.1f} s")
         if id in answers.failed:
             raise answers.failed[id]
         return answers.got[id]
@@ -379,10 +391,11 @@ class QuorumRegister:
         reached: set[str],
         reading: bool = False,
     ) -> None:
-        """Put the copy to all replicas except those in `have`. Return when a write quorum has it.
+        """Put the copy to all replicas except those in `have`, and return once a write quorum has it.
 
-        `reached`: the replicas that may have it from earlier attempts; those of this attempt are added.
-        `reading`: a read completes an unfinished write. It fails when it cannot: the version might disappear again.
+        `reached` holds the replicas that may have it from earlier attempts, and gains those of this attempt. With
+        `reading`, a read is completing an unfinished write. It must fail if it cannot, because the version might
+        disappear again.
         """
         name, tag = copy.name, copy.info.tag
         stored, unknown, answers = self.rounds.put(view, copy, have, limit)
@@ -396,15 +409,15 @@ class QuorumRegister:
         reasons = answers.reasons(where)
         if reading:
             message = (
-                f"cannot read {name!r}: its version {tag.sequence} is on too few replicas, as of a save that was not "
-                f"finished, and more do not take it now: {listed(reasons)}. Nothing acknowledged is lost; load again "
-                "when they do"
+                f"cannot read {name!r}: its version {tag.sequence} is on too few replicas, as after an unfinished "
+                f"save, and no others accept it now: {listed(reasons)}. No acknowledged version is lost; load again "
+                "when they are back"
             )
         else:
             message = (
                 f"version {tag.sequence} of {name!r} was stored on {len(kept)} of {len(where)} replicas, and "
-                f"{view.quorum_text(WRITE)}: {listed(reasons)}. It is not known yet if it will be seen: it may be on "
-                f"{', '.join(kept + maybe) or 'none of them'}. Save it again when they answer"
+                f"{view.quorum_text(WRITE)}: {listed(reasons)}. The outcome of this save is unknown: the version may "
+                f"be on {', '.join(kept + maybe) or 'none of them'}. Save it again when they answer"
             )
         unreachable = _unreachable(view, WRITE, stored, answers)
         raise QuorumLost(
@@ -419,8 +432,9 @@ class QuorumRegister:
         missing: Collection[str],
         marks: Mapping[str, str],
     ) -> None:
-        """In the background, put the copy to replicas that lack it. Replicas that answered Suspect, with these marks,
-        need the result of a quorum read that begins after that.
+        """Put the copy to the replicas that lack it, in the background.
+
+        The replicas that answered Suspect, with these `marks`, need the result of a quorum read that begins afterwards.
         """
 
         def call(id: str, replica: Replica) -> None:
@@ -433,16 +447,18 @@ class QuorumRegister:
                 if id in marks:
                     replica.clear_suspect(name, None if newest is None else newest.info.tag, marks[id])
             except LailaError as error:  # a later read or repair does it
-                log.info("a replica could not be healed", extra={"replica": id, "reason": str(error)})
+                log.info("a read could not repair a replica", extra={"replica": id, "reason": str(error)})
 
         size = 0 if copy is None else copy.size
         if size > CHUNK:
-            if self.rounds.is_putting(name):  # each load would begin another upload of the same version
+            if self.rounds.is_putting(
+                name
+            ):  # otherwise each load would start another upload of the same version
                 return
             self.rounds.track(call, [name])
         self.replicas.ask([*missing, *marks], call, 0.0, weight=size, keep=lambda answers: True)
 
-    # -- parts -------------------------------------------------------------------------------------------
+    # -- retries and errors --
 
     def with_retries(
         self,
@@ -452,9 +468,11 @@ class QuorumRegister:
         *,
         wait: bool = True,
     ) -> T:
-        """Run `work`, and repeat it under a newer membership when a replica knows one. Without a quorum, repeat it
-        after each of the `pauses`: a repeated read or put changes nothing. With `wait`, also repeat it whenever a
-        replica that was missing for the quorum comes back before the deadline.
+        """Run `work`, and repeat it under a newer membership if a replica knows one.
+
+        Without a quorum, it is repeated after each of the `pauses`, which is safe because reads and puts are
+        idempotent. With `wait`, it is also repeated whenever a replica that the quorum needs comes back before the
+        deadline.
         """
         until, left = self._until(limit), list(self.timeouts.quorum_backoff if pauses is None else pauses)
         restarts = 0
@@ -476,10 +494,10 @@ class QuorumRegister:
                     raise
 
     def _await_replica(self, view: Configuration, unreachable: Collection[str], limit: TimeLimit) -> bool:
-        """Wait until one of the replicas at these locations answers, one that is being rebuilt counts again, or the
-        membership changes. Return False when the time is up.
+        """Wait for a reason to retry. Return False when the time is up.
 
-        The probes are cheap, while each repetition of the call itself might begin another transfer of a large version.
+        The reasons: a replica at one of these locations answers, a rebuilt one counts again, or the membership changes.
+        Probes are cheap, whereas each retry of the call itself might start another transfer of a large version.
         """
         ids = [one.id for one in view if one.where in unreachable or self.members.rebuilding(one.id)]
 
@@ -500,7 +518,7 @@ class QuorumRegister:
         return False
 
     def _counting(self, quorum: Quorum[T], answers: Responses[T], name: str = "") -> frozenset[str]:
-        """Return the replicas that count for a name, or a listing. Raises QuorumLost unless they are a read quorum."""
+        """Return the replicas that count for a name or a listing. Raises QuorumLost unless they form a read quorum."""
         view, have = quorum.view, quorum.of(answers)
         if view.enough(READ, have):
             return have
@@ -531,18 +549,19 @@ class QuorumRegister:
         self._speed[id] = 0.8 * self._speed.get(id, seconds) + 0.2 * seconds
 
     def _refuse_older(self, name: str, floor: Tag | None, newest: VersionInfo | None) -> None:
-        """Raise RolledBack for an older version than `floor`, which this process had seen before this call."""
+        """Raise RolledBack for a version older than `floor`, which this process had seen before this call."""
         if floor is None or (newest is not None and newest.tag >= floor) or self._seen.get(name) is None:
             return  # not in `_seen`: `forget_seen` was called meanwhile
         found = "nothing" if newest is None else f"version {newest.tag}"
         raise RolledBack(
-            f"a quorum of replicas has {found} of {name!r}, but this program saw version {floor} before: older states "
-            "were put back on several replicas; restore the newest one, or call forget_seen() if that was meant",
+            f"a quorum of replicas has {found} of {name!r}, but this process has already seen version {floor}: older "
+            "states were put back on several replicas; restore the newest one, or call forget_seen() if that was "
+            "intended",
             path=name,
         )
 
     def _nearest(self, ids: Iterable[str], received: Collection[str] = ()) -> str:
-        """Choose a replica for the bytes: one that sent them, then one on this machine, then the fastest."""
+        """Choose the replica to fetch from: one that has already sent the bytes, then a local one, then the fastest."""
         replicas = self.replicas.by_id
 
         def distance(id: str) -> tuple[bool, bool, float]:
@@ -553,7 +572,7 @@ class QuorumRegister:
 
 
 def _unreachable(view: Configuration, kind: str, have: Collection[str], answers: Responses[T]) -> list[str]:
-    """Return the locations of the unreachable replicas, if they are a quorum together with those in `have`."""
+    """Return the locations of the unreachable replicas, if they form a quorum together with those in `have`."""
     ids = answers.unreachable
     return [one.where for one in view if one.id in ids] if view.enough(kind, ids.union(have)) else []
 

@@ -1,8 +1,8 @@
-"""The rounds of the register: a question to the members, and the wait for a quorum of answers.
+"""The rounds of the register: a request to the members, and the wait for a quorum of answers.
 
-Questions for a version and puts of small versions are shared between threads (shared_rounds.py). A put goes to all
-members. A question goes only to the quorum that answered first a moment ago, which spares a third of the work with
-three replicas. If their answers are no quorum, or are late, all members are asked.
+Stats, and puts of small versions, are batched across threads (shared_rounds.py). A put goes to all members. A stat goes
+only to the quorum that answered first a moment ago, which saves a third of the work with three replicas. If their
+answers are late or do not form a quorum, all members are asked.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 
 class QuorumRounds:
-    """The rounds of one store. Safe under threads."""
+    """The rounds of one store. Thread-safe."""
 
     def __init__(self, members: MemberConnections, calls: MemberCalls) -> None:
         self._members = members
@@ -78,7 +78,8 @@ class QuorumRounds:
         return not isinstance(found, Suspect) and not self._members.rebuilding(id)
 
     def stat(self, quorum: Quorum[Found], name: str, limit: TimeLimit) -> Responses[Found]:
-        """Ask for the version of a name: first together with other threads; without a quorum, all replicas alone."""
+        """Ask for the version of a name: first in a shared round and, if that has no quorum, alone and of all replicas.
+        """
         view = quorum.view
         answers, alone = self._stats.ask(view, name, limit)
         ask_all = len(answers.got) + len(answers.failed) + len(answers.silent) == len(view.where)
@@ -89,8 +90,9 @@ class QuorumRounds:
     def put(
         self, view: Configuration, copy: VersionFile, have: Collection[str], limit: TimeLimit
     ) -> tuple[set[str], set[str], Responses[Tag]]:
-        """Put a copy to all replicas except those that `have` it, until a write quorum has it. Return the replicas that
-        have it, those that may have it, and the last answers.
+        """Put a copy to all replicas except those that `have` it, until a write quorum has it.
+
+        Returns the replicas that have it, those that may have it, and the last answers.
         """
         stored, unknown = set(have), set[str]()
         if not have and copy.size <= MAX_BATCHED_SIZE:
@@ -106,7 +108,7 @@ class QuorumRounds:
         return stored, (unknown | _unknown(answers)) - stored, answers
 
     def wait_for_puts(self, name: str, timeout: float) -> None:
-        """Wait until the running puts of a name by this process have ended, also those whose callers have gone on."""
+        """Wait until this process's running puts of a name have ended, including those whose callers have moved on."""
         end = self._timeouts.clock.now() + timeout
         while self._timeouts.clock.now() < end and self.is_putting(name):
             time.sleep(0.01)
@@ -117,15 +119,15 @@ class QuorumRounds:
             self._running_puts[call] = names
 
     def is_putting(self, name: str) -> bool:
-        """Return whether a put of this name by this process has not ended on all replicas."""
+        """Return whether a put of this name by this process is still running on some replica."""
         with self._mutex:
             return any(name in names for names in self._running_puts.values())
 
     def _stat_round(
         self, view: Configuration, names: Sequence[str], limit: TimeLimit, ask_all: bool = False
     ) -> Responses[list[Found]]:
-        """Ask all replicas, or only the quorum that answered a moment ago, for a short time."""
-        # Several names do not wait for a replica that only one of them needs.
+        """Ask all replicas or, with a short timeout, only the quorum that answered a moment ago."""
+        # A batch does not wait for a replica that only one of its names needs.
         quorum: Quorum[list[Found]] = Quorum(
             view,
             READ,
@@ -162,14 +164,14 @@ class QuorumRounds:
         weight = sum(copy.size for copy in copies)
         answers = self.ask(view, call, quorum, limit, view.where.keys() - have, weight, begin, keep=stored)
         for id, error in answers.failed.items():
-            if isinstance(error, Busy | Closed):  # it was not even asked
+            if isinstance(error, Busy | Closed):  # the call was never made
                 self._calls.missed(id, copies)
-        if weight <= CHUNK:  # the time of a long transfer says nothing about that of a question
+        if weight <= CHUNK:  # the duration of a long transfer says nothing about that of a stat
             self._answered(view, answers.got, answers.waited)
         return answers
 
     def _answered(self, view: Configuration, ids: Iterable[str], seconds: float) -> None:
-        """Remember the first of these replicas that are a quorum of both kinds, unless that needs all members."""
+        """Remember the first of these replicas that form a read and a write quorum, unless that takes all members."""
         first: list[str] = []
         for id in ids:
             if not self._members.rebuilding(id):
@@ -182,7 +184,7 @@ class QuorumRounds:
 
 @dataclass(frozen=True, slots=True)
 class _LastQuorum:
-    """The replicas that answered a round first, when (monotonic), and within how many seconds."""
+    """The replicas that answered a round first, when they did, and within how many seconds."""
 
     view: Configuration
     ids: list[str]
@@ -192,8 +194,10 @@ class _LastQuorum:
 
 @dataclass(eq=False, repr=False)
 class Quorum(Generic[T]):
-    """When a call has enough answers: a quorum of this kind counts, or none is possible any more, and the silent
-    replicas had `Timeouts.collect_errors` to answer with their reasons. `have` count without an answer.
+    """The condition that ends a round. The replicas in `have` count without answering.
+
+    It is true when a quorum of this kind counts. It is also true when no quorum is possible any more, once the silent
+    replicas have had `Timeouts.collect_errors` to report their errors.
     """
 
     view: Configuration

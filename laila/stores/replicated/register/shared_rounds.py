@@ -1,14 +1,14 @@
-"""Threads of one program share their rounds: one message to each replica carries the questions of all that wait.
+"""The threads of a process share their rounds: one message to each replica carries all waiting requests.
 
-A question that finds no round running is asked at once, alone. The others wait until that round has its quorum, and
-then are asked together by the thread that came first. So a single caller never waits, and the rounds grow with the
-load, as in the group commit of PostgreSQL.
+A request that finds no round running is sent immediately, alone. The others wait until that round has its quorum, and
+are then sent together by the thread that came first. A single caller therefore never waits, and the rounds grow with
+the load, as in PostgreSQL's group commit.
 
-- A question joins only a round that has not begun. Otherwise a read might miss a write that ended before it began.
-- A shared round is an attempt. A caller whose answers are no quorum asks again, alone. So a name with a problem, such
-  as a damaged file or a lock that is held, fails no other name, and delays them by `Timeouts.batch` at most.
-- Sharing saves processor time, not waiting. So after `Timeouts.batch_linger` a round counts as slow: the questions that
-  wait for it are asked alone, and later ones do not wait. That also ends a round whose leading thread was interrupted.
+- A request joins only a round that has not begun. Otherwise a read might miss a write that ended before it began.
+- A shared round is only an attempt. A caller whose answers are not a quorum asks again, alone. A name with a problem,
+  such as a damaged file or a held lock, therefore fails no other name, and delays them by at most `Timeouts.batch`.
+- Sharing saves processor time, not latency. After `Timeouts.batch_linger` a round counts as slow: the requests that are
+  waiting for it are sent alone, and later ones do not wait. That also ends a round whose leader was interrupted.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ A = TypeVar("A")
 
 @dataclass(eq=False, repr=False, slots=True)
 class _Shared(Generic[Q, A]):
-    """One round: its questions, and a held lock for each thread that waits for its answers."""
+    """One round: its requests, and a held lock for each thread that waits for its answers."""
 
     view: Configuration
     limit: TimeLimit
     since: float
-    """When it was opened, or when it began; monotonic."""
+    """When the round was opened, or when it began."""
     requests: list[Q] = field(default_factory=list)
     waiting: list[threading.Lock] = field(default_factory=list)
     turn: threading.Lock | None = None
@@ -57,8 +57,9 @@ class SharedRounds(Generic[Q, A]):
         self._next: _Shared[Q, A] | None = None
 
     def ask(self, view: Configuration, request: Q, limit: TimeLimit) -> tuple[Responses[A], bool]:
-        """Return the answers to a question, and whether it was asked alone: then `run` was given the caller's
-        `limit` itself. Raises what `run` raises.
+        """Return the answers to a request, and whether it was sent alone, with the caller's own `limit`.
+
+        Raises whatever `run` raises.
         """
         now = self._timeouts.clock.now()
         with self._mutex:
@@ -81,7 +82,7 @@ class SharedRounds(Generic[Q, A]):
         return round.answers.at(position), len(round.requests) == 1
 
     def _open(self, view: Configuration, limit: TimeLimit, now: float) -> _Shared[Q, A]:
-        """Make a round. It takes further questions while it has to wait. The caller holds the mutex."""
+        """Create a round. It accepts further requests while it has to wait. The caller holds the mutex."""
         round: _Shared[Q, A] = _Shared(view, limit, now)
         if self._is_recent(self._running, now) or self._is_recent(self._next, now):
             self._release_next()
@@ -113,7 +114,7 @@ class SharedRounds(Generic[Q, A]):
             with self._mutex:
                 if self._next is round:
                     self._next = None
-                for answered in round.waiting:  # first, so that their next questions can join the next round
+                for answered in round.waiting:  # first, so that their next requests can join the next round
                     answered.release()
                 if self._running is round:
                     self._running = None
@@ -129,7 +130,7 @@ class SharedRounds(Generic[Q, A]):
 
 
 def _half_time_left(round: _Shared[Q, A]) -> float:
-    """Seconds; the other half is left for the questions that must be asked again."""
+    """Return the seconds for a shared round. The other half is left for the requests that must be repeated."""
     return round.limit.left / 2
 
 

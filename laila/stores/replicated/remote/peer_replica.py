@@ -1,12 +1,12 @@
 """A replica on another node, reached over a link: `laila://NODE/STORE`.
 
 Rules
-- This side checks everything that the other side sends: values (replica_messages.py), and versions against its
+- This side checks everything that the other side sends: values against replica_messages.py, and versions against its
   own trust set. An acknowledgement must be for the version that was sent, or for a newer one.
-- Errors from the replica are raised here with their class. Errors of the connection (no such peer, a lost link, no
-  such service) name the replica and give advice.
-- Large copies are sent in pieces, several at the same time, so that the link is never idle and memory is bounded. A
-  copy that changes while it is read is read again from the start.
+- Errors of the replica are raised here with their original class. Errors of the connection (no such peer, a lost link,
+  no such service) name the replica and give advice.
+- Large copies are sent in pieces, several at a time, so that the link is never idle and memory use is bounded. A copy
+  that changes while it is being read is read again from the start.
 """
 
 from __future__ import annotations
@@ -79,11 +79,11 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 WINDOW = 4
-"""Pieces of one copy that are sent at the same time."""
+"""The number of pieces of one copy that are in flight at a time."""
 TRIES = 3
-"""Maximum attempts to transfer a copy that was dropped, or changed, during the transfer."""
+"""The maximum number of attempts to transfer a copy that is dropped or changed during the transfer."""
 _TRANSFERS = frozenset({"fetch", "read", "begin", "piece", "check", "scrub"})
-"""The questions that are given up when their caller has gone. The others are short, or finish a version."""
+"""The requests that are abandoned when their caller has gone. The others are short, or complete a version."""
 
 
 class _Dropped(PeerLost):
@@ -91,7 +91,7 @@ class _Dropped(PeerLost):
 
 
 class Unavailable(Unreachable):
-    """The node cannot be reached, and waiting does not help: it is unknown, or has another secret or version."""
+    """The node cannot be reached, and waiting will not help: it is unknown, or has a different secret or version."""
 
     retryable = False
 
@@ -105,7 +105,7 @@ class _InvalidTransfer(Exception):
 
 
 class OwnNode:
-    """This program's own node, when a replica's address names it: its services are called without a link."""
+    """This process's own node, when a replica's address names it. Its services are called without a link."""
 
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
@@ -113,7 +113,7 @@ class OwnNode:
         self.communication = policy.communication
 
     def invoke(self, service: str, request: dict[str, Any], buffers: Sequence[Buffer] = ()) -> CallFuture:
-        """Call a service, as a peer would; it runs in the caller's thread."""
+        """Call a service as a peer would, in the caller's thread."""
         future = CallFuture(Opcode.INVOKE, (), True)
         try:
             handler = self._policy.services.find(service)
@@ -126,17 +126,16 @@ class OwnNode:
 
 
 def _request(op: str) -> Any:
-    """Return the method of a replica that is one question."""
+    """Return a replica method that consists of a single request."""
     return lambda self, *values: self._ask(op, *values)
 
 
 @dataclass(eq=False, repr=False)
 class PeerReplica(Replica):
-    """The replica that a node serves as `service`. Safe under threads. Closing it does not close the link.
+    """The replica that a node serves as `service`. Thread-safe. Closing it does not close the link.
 
-    `connect` returns the peer and is called for each request, so a restarted node is found again. `timeout`: maximum
-    seconds that a question may make no progress. `trust`: the trusted signers of fetched
-    versions.
+    `connect` returns the peer. It is called for each request, so that a restarted node is found again. `trust` has the
+    trusted signers of fetched versions. `timeout` is how many seconds a request may make no progress.
     """
 
     remote = True
@@ -155,7 +154,7 @@ class PeerReplica(Replica):
         """The digest of the peer's key certificates, as sent with its identity; None before the first answer."""
         self._peer: Peer | OwnNode | None = None
         self._sender = ""
-        """The node id of this side of the link; empty before the first question."""
+        """The node id of this side of the link; empty before the first request."""
 
     # -- identity and membership --
 
@@ -197,7 +196,7 @@ class PeerReplica(Replica):
             while more:
                 page, more = self._ask("certificates", len(found)).values()
                 if more and not page:
-                    raise ProtocolError(f"{self.where} announced more key certificates, and sent none")
+                    raise ProtocolError(f"{self.where} announced more key certificates, but sent none")
                 found += page
                 if len(found) > MAX_CERTIFICATES:
                     raise ProtocolError(f"{self.where} sent more than {MAX_CERTIFICATES} key certificates")
@@ -286,7 +285,7 @@ class PeerReplica(Replica):
                 done = self._require_key(answer, "done")
                 yield from self._require_key(answer, "healths")
 
-    # ---- copies ----
+    # -- transfers --
 
     def _fetch(self, name: str, number: int) -> VersionFile | None:
         answer = self._ask("fetch", name, number)
@@ -298,7 +297,7 @@ class PeerReplica(Replica):
         if info.size <= CHUNK:
             return self._verified(lambda: VersionFile.of_bytes(name, first, self.trust), info)
         token = self._require_key(answer, "download")
-        with self._dropped(token), reported_unless_missing(f"keep a copy of {name!r}"):
+        with self._dropped(token), reported_unless_missing(f"buffer a copy of {name!r}"):
             incoming = IncomingVersion(name, info.size)
             incoming.write(0, first)
             pieces = [(at, min(CHUNK, info.size - at)) for at in range(CHUNK, info.size, CHUNK)]
@@ -333,18 +332,18 @@ class PeerReplica(Replica):
 
     def _one_per_name(self, names: Sequence[str], found: list[Found]) -> list[Found]:
         if len(found) != len(names):
-            raise ProtocolError(f"{self.where} reports on {len(found)} names, instead of {len(names)}")
+            raise ProtocolError(f"{self.where} reported on {len(found)} names instead of {len(names)}")
         return found
 
     def _acknowledged(self, copies: Sequence[VersionFile], infos: list[VersionInfo]) -> list[VersionInfo]:
         """Return the answers to a put. Raises ProtocolError unless each is the copy's version, or a newer one."""
         if len(infos) != len(copies):
-            raise ProtocolError(f"{self.where} acknowledged {len(infos)} versions, instead of {len(copies)}")
+            raise ProtocolError(f"{self.where} acknowledged {len(infos)} versions instead of {len(copies)}")
         for copy, info in zip(copies, infos, strict=True):
             if not same_file(info, copy.info) and info.tag <= copy.info.tag:
                 raise ProtocolError(
-                    f"{self.where} was given version {copy.info.tag} of {copy.name!r} and acknowledged "
-                    f"{info.tag}; see to that node"
+                    f"{self.where} was given version {copy.info.tag} of {copy.name!r} but acknowledged {info.tag}; "
+                    "check that node"
                 )
         return infos
 
@@ -356,14 +355,12 @@ class PeerReplica(Replica):
         if same_file(copy.info, info):
             return copy
         raise ProtocolError(
-            f"{self.where} announced version {info.tag} of {copy.name!r} and sent {copy.info.tag}"
+            f"{self.where} announced version {info.tag} of {copy.name!r} but sent {copy.info.tag}"
         )
 
     def _piece(self, piece: Buffer | None, count: int) -> Buffer:
         if piece is None or memoryview(piece).nbytes != count:
-            raise ProtocolError(
-                f"{self.where} sent something else than the {count} bytes that it was asked for"
-            )
+            raise ProtocolError(f"{self.where} did not send the {count} bytes that were requested")
         return piece
 
     def _again(self, attempt: Callable[[], T]) -> T:
@@ -385,7 +382,7 @@ class PeerReplica(Replica):
 
     @contextlib.contextmanager
     def _dropped(self, token: str) -> Iterator[None]:
-        """After an error, drop the transfer on the other node too, so that it does not keep it until it is idle."""
+        """After an error, drop the transfer on the other node too, instead of leaving it there until it expires."""
         try:
             yield
         except BaseException:
@@ -393,10 +390,10 @@ class PeerReplica(Replica):
                 self._invoke("drop", token)
             raise
 
-    # ---- questions ----
+    # -- requests --
 
     def _names(self, op: str, *values: Any) -> list[list[str]]:
-        """Return the lists of an answer in pages. Each page contains the names of all lists up to some name."""
+        """Collect the lists of a paged answer. Each page has the names of all lists up to some name."""
         found: list[list[list[str]]] = []
         after, more = "", True
         while more:
@@ -404,13 +401,13 @@ class PeerReplica(Replica):
             page = sorted(chain(*lists))
             ordered = all(names == sorted(names) for names in lists)
             if not ordered or any(map(ge, [after, *page], page)) or (more and not page):
-                raise ProtocolError(f"{self.where} lists names that are not in order")
+                raise ProtocolError(f"{self.where} listed names out of order")
             found.append(lists)
             after = page[-1] if page else after
         return [list(chain(*pages)) for pages in zip(*found, strict=True)]
 
     def _ask(self, op: str, *values: Any) -> Any:
-        """Ask one question; while the other node is busy, repeat it until the timeout. Return the decoded answer."""
+        """Send one request and return the decoded answer. While the other node is busy, retry until the timeout."""
         deadline = self._clock.now() + self.timeout
         pauses = iter(self.timeouts.busy_backoff)
         while True:
@@ -425,7 +422,7 @@ class PeerReplica(Replica):
             time.sleep(pause)
 
     def _stream(self, op: str, requests: Iterable[Sequence[Any]]) -> Iterator[Any]:
-        """Yield the answers in the order of the questions. Up to `WINDOW` questions are open at the same time."""
+        """Yield the answers in the order of the requests. Up to `WINDOW` requests are in flight at a time."""
         window: deque[CallFuture] = deque()
         try:
             for values in requests:
@@ -439,7 +436,7 @@ class PeerReplica(Replica):
                 future.abandon()
 
     def _begin(self, op: str, *values: Any) -> PendingCall[Any] | None:
-        """Send a question over the link that was used last, if that takes it at once."""
+        """Send a request over the link that was used last, if that is possible without blocking."""
         peer = self._peer
         link = peer.link if isinstance(peer, Peer) and peer.connected else None
         if link is None or not link.has_room:
@@ -449,7 +446,7 @@ class PeerReplica(Replica):
 
     def _invoke(self, op: str, *values: Any, peer: Peer | OwnNode | None = None) -> CallFuture:
         if self._closed:
-            raise Closed(f"{self.where} was closed here; open it again")
+            raise Closed(f"{self.where} is closed in this process; open it again")
         if op in _TRANSFERS:
             stop_if_abandoned()
         request = OPERATIONS[op].request
@@ -472,13 +469,13 @@ class PeerReplica(Replica):
             if (found := answer["identity"].replica) not in ("", self.member_id):
                 raise MixedReplicas(
                     f"{self.where} now leads to replica {found[:8]}… instead of {self.member_id[:8]}…; nothing was "
-                    "read from it or written to it. List each node by an address of its own, not by that of a load "
+                    "read from it or written to it. List each node by its own address, not by that of a load "
                     "balancer; if the nodes have moved, run `laila replicas members update`"
                 )
         return peer
 
     def _wait(self, op: str, future: CallFuture, deadline: float) -> Any:
-        """Return the value of an answer that has one, else a dict with its values."""
+        """Return the value of an answer that has one field, and a dict otherwise."""
         try:
             if not future.done:
                 self._finish(op, future, deadline)
@@ -490,8 +487,9 @@ class PeerReplica(Replica):
         return values if len(values) > 1 else next(iter(values.values()), None)
 
     def _finish(self, op: str, future: CallFuture, deadline: float) -> None:
-        """Wait for the end of a question, beyond the deadline while it makes progress. Raises DeadlineExceeded,
-        Abandoned; then the other node is told to stop.
+        """Wait for a request to finish, extending the deadline while it makes progress.
+
+        Raises DeadlineExceeded or Abandoned, and then tells the other node to stop.
         """
         try:
             while True:
@@ -517,7 +515,7 @@ class PeerReplica(Replica):
         return answer[key]
 
     def _raise_with_advice(self, error: LailaError) -> NoReturn:
-        """Raise an error; one of the connection with the replica's name and advice."""
+        """Raise an error. A connection error gets the replica's name and advice."""
         match error:
             case UnknownService():
                 raise StorageError(
@@ -532,9 +530,9 @@ class PeerReplica(Replica):
             case PeerLost():
                 raise PeerLost(f"{self.where}: {error}", executed=error.executed) from error
             case DeadlineExceeded():
-                raise DeadlineExceeded(f"{self.where} gave no answer within {self.timeout:g} s") from error
+                raise DeadlineExceeded(f"{self.where} did not answer within {self.timeout:g} s") from error
             case RemoteError():
                 raise StorageError(f"{self.where} failed: {error}", reason=error.kind) from error
             case MembershipStale() if type(error.number) is not int or type(error.document) is not bytes:
-                raise ProtocolError(f"{self.where} sent a membership that is not valid") from error
+                raise ProtocolError(f"{self.where} sent an invalid membership") from error
         raise error

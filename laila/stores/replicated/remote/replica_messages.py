@@ -1,7 +1,7 @@
-"""The messages between replicas on a link: one table, by which both sides encode and decode them.
+"""The messages of the replica service: one table, from which both sides encode and decode them.
 
-docs/reference/replica-service.md lists the questions and their answers. Each side checks type, size and meaning of
-every value that it decodes. This module limits the size of every question and answer.
+docs/reference/replica-service.md lists the requests and their answers. Each side checks the type, size and meaning of
+every value that it decodes. This module limits the size of every request and answer.
 """
 
 from __future__ import annotations
@@ -31,35 +31,35 @@ from laila.stores.replicated.model.replica import MAX_BATCH, Health, MerkleNode,
 from laila.stores.replicated.model.versions import VERSION, Found, Suspect, Tag, VersionInfo
 
 MAX_NAMES = 4096
-"""Maximum names in one question, and reports in one answer; longer lists are sent in pages."""
+"""The maximum number of names in one request, and of results in one answer. Longer lists are sent in pages."""
 MAX_LISTED = 65536
-"""Names in one page of a list."""
+"""The number of names in one page of a listing."""
 MAX_PREFIXES = 256
-"""Parts of the digest tree in one question."""
+"""The maximum number of Merkle tree prefixes in one request."""
 MAX_ANSWER_SIZE = 4 << 20
-"""Bytes after which an answer about the tree ends; the client asks again for the rest."""
+"""The size at which an answer about the tree is cut off. The client asks again for the rest."""
 MAX_DOCUMENT_SIZE = 1 << 20
-"""Maximum bytes of a membership document, or of an acceptor's state."""
+"""The maximum size of a membership document, or of an acceptor's state."""
 MAX_TRANSFER_SIZE = 16 << 30
-"""Maximum bytes of a copy, and of all copies of one peer that are under way."""
+"""The maximum size of a copy, and of all open transfers of one peer together."""
 PAGE = 8192
-"""Key certificates in one answer or question; 96 bytes each."""
+"""The number of key certificates in one message. Each has 96 bytes."""
 _MAX_LENGTH = 1000
-"""Characters of a text."""
+"""The maximum length of a string."""
 BUFFERS = "buffers"
-"""Stands in the table for the one buffer that a message has beside its map."""
+"""The key in the table for the one buffer that accompanies a message's map."""
 
 
-# ---- kinds of values ----
+# -- field types --
 
 TEXT = text(_MAX_LENGTH)
 REASON = FieldType(TEXT.decode, lambda value: value[:_MAX_LENGTH])
 MARK = text(100)
-PREFIX = exact(str, "text of up to 64 hex digits", re.compile(r"[0-9a-f]{0,64}", re.ASCII).fullmatch)
-DATA = exact(bytes, f"bytes, at most {MAX_DOCUMENT_SIZE}", lambda value: len(value) <= MAX_DOCUMENT_SIZE)
-DIGEST = exact(bytes, "digest", lambda value: len(value) == 16)
+PREFIX = exact(str, "a string of up to 64 hex digits", re.compile(r"[0-9a-f]{0,64}", re.ASCII).fullmatch)
+DATA = exact(bytes, f"at most {MAX_DOCUMENT_SIZE} bytes", lambda value: len(value) <= MAX_DOCUMENT_SIZE)
+DIGEST = exact(bytes, "a digest", lambda value: len(value) == 16)
 DIGESTS = exact(bytes, "256 digests", lambda value: len(value) in (0, 256 * 16))
-DELEGATION = optional(exact(bytes, "delegation", lambda value: len(value) in (64, 128)))
+DELEGATION = optional(exact(bytes, "a delegation", lambda value: len(value) in (64, 128)))
 CERTIFICATES = FieldType(lambda value: unpack_certificates(DATA.decode(value)), pack_certificates)
 NAME = FieldType(lambda value: check_name("artifact", value), lambda value: check_name("artifact", value))
 IDENTITY = row(ReplicaIdentity, TEXT, TEXT, FLAG, TEXT)
@@ -85,20 +85,22 @@ _ENTRIES = list_of(row(lambda *entry: entry, NAME, FOUND, parts=tuple), MAX_LIST
 ENTRIES = FieldType(lambda value: tuple(_ENTRIES.decode(value)), _ENTRIES.encode)
 BRANCH = row(MerkleNode, PREFIX, DIGEST, NUMBER, DIGESTS, ENTRIES)
 ONE_BUFFER = FieldType(
-    lambda value: exact(list, "single one", lambda value: len(value) == 1).decode(value)[0],
+    lambda value: exact(list, "exactly one buffer", lambda value: len(value) == 1).decode(value)[0],
     lambda buffer: [buffer],
 )
 
 
-# ---- questions and answers ----
+# -- requests and answers --
 
 Fields = Mapping[str, FieldType]
 
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One kind of question. `method` answers it: a replica's, or with `_` one of `ReplicaService`. It gets the values
-    of the question in this order. It returns the value of an answer that has one, else a dict with its values.
+    """One kind of request, and the method that answers it.
+
+    `method` is a method of the replica or, with a leading `_`, of `ReplicaService`. It receives the request's values in
+    this order. It returns the value itself if the answer has one field, and a dict otherwise.
     """
 
     method: str
@@ -200,11 +202,12 @@ def decode(
     source: str,
     refuse: type[LailaError],
 ) -> dict[str, Any]:
-    """Return the checked values of a message, None for missing ones that may be. Raises `refuse`; `source` is its
-    subject.
+    """Return the validated values of a message, with None for missing optional ones.
+
+    Raises `refuse`, with `source` as the subject of the error message.
     """
     if buffers and BUFFERS not in fields:
-        raise refuse(f"{source} has buffers, which do not belong to it")
+        raise refuse(f"{source} has unexpected buffers")
     values = {}
     for key, kind in fields.items():
         try:
@@ -223,7 +226,7 @@ def check_size(size: int) -> None:
     """Raise LimitExceeded for a copy that is too large to be sent."""
     if size > MAX_TRANSFER_SIZE:
         raise LimitExceeded(
-            f"a copy of {size} bytes is larger than the {MAX_TRANSFER_SIZE} that travel between replicas",
+            f"a copy of {size} bytes exceeds the limit of {MAX_TRANSFER_SIZE} bytes for transfers between replicas",
             limit="MAX_TRANSFER_SIZE",
             allowed=MAX_TRANSFER_SIZE,
             got=size,

@@ -1,14 +1,14 @@
-"""The service `replica/NAME`: a node's answers to peers about a replica that it serves.
+"""The service `replica/NAME`, through which a node serves a replica to its peers.
 
 Rules
-- Every value from a peer is checked. An invalid question is refused with a reason and has no effect.
-- Every version is verified here before it is put into the replica: by its digest if its writer sent it
-  (delegation.py), else in full.
-- Answers are bounded: long lists are sent in pages, large copies in pieces. Scrubs run in short turns, so that they
-  do not keep threads from other calls.
-- An open transfer or scrub belongs to the peer that started it, and has a random token. Their number and bytes are
-  limited. One that was not used for some time, or whose peer is gone, is dropped; its file is closed when no call uses
-  it any more. So a peer that is killed in the middle leaves nothing behind.
+- Every value from a peer is validated. An invalid request is refused with a reason, and has no effect.
+- Every version is verified here before it is put into the replica: by its digest if it comes from its writer
+  (delegation.py), and in full otherwise.
+- Answers are bounded: long lists are sent in pages, and large copies in pieces. Scrubs run in short turns, so that they
+  do not starve other calls of threads.
+- An open transfer or scrub belongs to the peer that started it, and has a random token. Their number and size are
+  limited. One that has been idle for some time, or whose peer is gone, is dropped, and its file is closed once no call
+  uses it. A peer that is killed midway therefore leaves nothing behind.
 """
 
 from __future__ import annotations
@@ -60,28 +60,28 @@ from laila.stores.replicated.remote.replica_messages import (
 )
 
 MAX_HUNG_CALLS = 12
-"""Maximum hanging calls; further ones are refused at once, so that the node keeps threads for its other services."""
+"""The maximum number of hung calls. Further ones are refused, so that the node keeps threads for its other services."""
 MAX_CHECKS = 2
-"""Maximum checks of bytes at rest that run at the same time."""
+"""The maximum number of concurrent checks of stored bytes."""
 MAX_PROBES = 4
-"""Maximum probes of the other members that run at the same time; each keeps a thread while one of them hangs."""
+"""The maximum number of concurrent probes of the other members. Each occupies a thread while a member hangs."""
 MAX_PER_PEER = 8
-"""Maximum open items of one kind per peer."""
+"""The maximum number of open uploads, downloads or scrubs of one peer."""
 MAX_TOTAL = 64
 _SWEEPS = 12
-"""How often within `Timeouts.transfer_idle` old items are searched for."""
-UPLOADS, DOWNLOADS, SCRUBS = "incoming copies", "outgoing copies", "scrubs"
+"""How many times per `Timeouts.transfer_idle` expired items are swept."""
+UPLOADS, DOWNLOADS, SCRUBS = "uploads", "downloads", "scrubs"
 
 ClientId = tuple[str, str]
-"""The peer that asks, and the origin behind it if it relays, or an empty text."""
+"""The id of the calling peer, and that of the origin if the peer is relaying, or ""."""
 
 
 @dataclass(eq=False, repr=False)
 class ReplicaService:
     """The handler of the service `replica/NAME`. Close it before the replica, which its owner closes.
 
-    `trust`: the trusted signers. `alive`: whether a peer is connected, so that the transfers of a lost peer are
-    dropped early. `probe_members(seconds)`: see the function of this name in reachability.py.
+    `trust` has the trusted signers. `alive` tells whether a peer is connected, so that the transfers of a lost peer are
+    dropped early. `probe_members(seconds)` runs the function of that name in reachability.py.
     """
 
     replica: Replica
@@ -92,7 +92,7 @@ class ReplicaService:
 
     def __post_init__(self) -> None:
         self.counts = Counter[str]()
-        """Since the start: `puts` (verified versions, newer or not), `fetches`, `bytes_in`, `bytes_out`."""
+        """Counters since the start: `puts` (verified versions, newer or not), `fetches`, `bytes_in` and `bytes_out`."""
         self._certificate_digest: tuple[list[CertifiedKey] | None, str] = (None, "")
         self._counting = threading.Lock()
         self._running: dict[int, float] = {}
@@ -107,7 +107,7 @@ class ReplicaService:
     def __call__(
         self, caller: Caller, request: Mapping[str, Any], buffers: Sequence[Buffer] = ()
     ) -> ServiceAnswer:
-        """Answer one question. Raises BadValue for an invalid one, and what the replica raises."""
+        """Answer one request. Raises BadValue for an invalid one, and whatever the replica raises."""
         thread = self._enter()
         try:
             return self._answer(caller, request, buffers)
@@ -123,7 +123,7 @@ class ReplicaService:
         operation = OPERATIONS.get(op) if type(op) is str else None
         if operation is None:
             raise BadValue(f"a replica has no operation {str(op)[:32]!r}; it has {', '.join(OPERATIONS)}")
-        values = decode(operation.request, request, buffers, f"the question {op!r}", BadValue).values()
+        values = decode(operation.request, request, buffers, f"the request {op!r}", BadValue).values()
         if operation.method.startswith("_"):
             client = caller.node_id, caller.origin[0] if caller.origin is not None else ""
             answer = getattr(self, operation.method)(client, *values)
@@ -137,7 +137,7 @@ class ReplicaService:
         """Drop all transfers and scrubs. Idempotent."""
         self.transfers.close()
 
-    # ---- identity and key certificates ----
+    # -- identity and key certificates --
 
     def _identity(self, client: ClientId) -> dict[str, Any]:
         identity = self.replica.identity()
@@ -150,7 +150,9 @@ class ReplicaService:
 
     def _reach(self, client: ClientId, milliseconds: int) -> list[tuple[str, str]]:
         if not self._probing.acquire(blocking=False):
-            raise Busy(f"{MAX_PROBES} probes of the other members are under way here; ask again in a moment")
+            raise Busy(
+                f"{MAX_PROBES} probes of the other members are already running here; try again in a moment"
+            )
         try:
             return list(self.probe_members(milliseconds / 1000).items())
         finally:
@@ -160,7 +162,7 @@ class ReplicaService:
         if before is None and is_founding_vote(after) and (peer := self.peer_with_store()):
             raise MixedReplicas(
                 f"this replica is blank, and its peer {peer} has a store of this name, so no second store is created "
-                "here; list that peer too, or give the replicas of another store another name"
+                "here; list that peer too, or use a different name for the replicas of another store"
             )
         return self.replica.swap_ballot(before, after)
 
@@ -168,7 +170,7 @@ class ReplicaService:
         found = self.replica.certificates()
         return {"certificates": found[at : at + PAGE], "more": at + PAGE < len(found)}
 
-    # ---- versions ----
+    # -- versions --
 
     def _fetch(self, client: ClientId, name: str, number: int) -> dict[str, Any]:
         copy = self.replica.fetch(name, number)
@@ -184,12 +186,14 @@ class ReplicaService:
         _require_piece(count)
         with self.transfers.use(client, DOWNLOADS, download) as copy:
             if at + count > copy.size:
-                raise BadValue(f"a piece of {count} bytes from {at} on lies outside of {copy.size} bytes")
+                raise BadValue(
+                    f"a piece of {count} bytes at offset {at} lies outside the {copy.size} bytes of the copy"
+                )
             return self._sent(copy, at, count)
 
     def _release(self, client: ClientId, download: str, number: int) -> None:
         with self.transfers.use(client, DOWNLOADS, download) as copy:
-            # The membership may have changed during the transfer: then this raises MembershipStale.
+            # This raises MembershipStale if the membership has changed during the transfer.
             self.replica.stat([copy.name], number)
         self.transfers.drop(client, download)
 
@@ -222,7 +226,7 @@ class ReplicaService:
         if not len(names) == len(infos) == len(delegations) or ends[-1:] != [size]:
             raise BadValue(
                 f"{len(names)} names, {len(infos)} versions, {len(delegations)} delegations and {size} bytes do not "
-                "belong together"
+                "match"
             )
         copies = [
             self._received(client, name, info, view[end - info.size : end], delegation)
@@ -266,7 +270,7 @@ class ReplicaService:
         return copy
 
     def _store(self, copies: Sequence[VersionFile], number: int, size: int = 0) -> list[VersionInfo]:
-        """Store verified copies. `size`: their bytes, unless they were counted before."""
+        """Store verified copies. `size` is their total size, unless it was already counted."""
         found = self.replica.put_many(copies, number)
         self._note(puts=len(copies), bytes_in=size)
         for copy, there in zip(copies, found, strict=True):
@@ -274,10 +278,10 @@ class ReplicaService:
                 self.taken(copy.name)
         return found
 
-    # ---- repair and verification ----
+    # -- repair and verification --
 
     def _branches(self, client: ClientId, prefixes: list[str]) -> list[MerkleNode]:
-        """Return the first parts, at least one, up to about WEIGHT bytes."""
+        """Return the first parts: at least one, and up to about `MAX_ANSWER_SIZE` bytes."""
         found: list[MerkleNode] = []
         weight = 0
         for branch in self.replica.branches(prefixes):
@@ -316,12 +320,12 @@ class ReplicaService:
             self.transfers.drop(client, run)
         return {"healths": results, "done": done}
 
-    # ---- inside ----
+    # -- limits and counters --
 
     @contextlib.contextmanager
     def _check_permit(self) -> Iterator[None]:
         if not self._checks.acquire(blocking=False):
-            raise Busy(f"{MAX_CHECKS} checks of stored bytes are under way here; ask again in a moment")
+            raise Busy(f"{MAX_CHECKS} checks of stored bytes are already running here; try again in a moment")
         try:
             yield
         finally:
@@ -334,8 +338,8 @@ class ReplicaService:
             hanging = sum(now - since > self.timeouts.hung_call for since in list(self._running.values()))
             if hanging >= MAX_HUNG_CALLS:
                 raise StorageError(
-                    f"the disk of this replica does not answer: {hanging} calls have been waiting for it for more than "
-                    f"{self.timeouts.hung_call:g} s; see to it",
+                    f"the disk of this replica does not answer: {hanging} calls have been waiting for it for more "
+                    f"than {self.timeouts.hung_call:g} s; check the disk",
                     reason="ETIMEDOUT",
                 )
         self._running[thread] = now
@@ -348,13 +352,13 @@ class ReplicaService:
     def _sent(self, copy: VersionFile, at: int, count: int) -> Buffer:
         data = copy.read(at, count)
         if len(data) != count:
-            raise Closed(f"the file of {copy.name!r} was cut while it was read; begin again")
+            raise Closed(f"the file of {copy.name!r} was truncated while it was being read; start over")
         self._note(bytes_out=count)
         return data
 
 
 def _delegated(client: ClientId, info: VersionInfo, delegation: bytes | None) -> bool:
-    """Return whether the writer of a version has sent it, and no relay could change it."""
+    """Return whether a version comes directly from its writer, with no relay that could have changed it."""
     return delegation is not None and not client[1] and is_valid(delegation, info.tag.writer, client[0])
 
 
@@ -362,7 +366,7 @@ def _announced(copy: VersionFile, info: VersionInfo) -> VersionFile:
     """Return the copy. Raises ArtifactCorrupt unless it is this version."""
     if not same_file(copy.info, info):
         raise ArtifactCorrupt(
-            f"version {info.tag} of {copy.name!r} was announced, and {copy.info.tag} came", path=copy.name
+            f"version {info.tag} of {copy.name!r} was announced, but {copy.info.tag} arrived", path=copy.name
         )
     return copy
 
@@ -377,7 +381,7 @@ def _size_of_put(data: Buffer) -> int:
     size = memoryview(data).nbytes
     if size > CHUNK:
         raise LimitExceeded(
-            f"{size} bytes in one put; above {CHUNK} they come in pieces, after `begin`",
+            f"{size} bytes in one put; a copy larger than {CHUNK} bytes must be sent in pieces, after `begin`",
             limit="CHUNK",
             allowed=CHUNK,
             got=size,
@@ -387,7 +391,7 @@ def _size_of_put(data: Buffer) -> int:
 
 def _require_piece(count: int) -> None:
     if not 0 < count <= CHUNK:
-        raise BadValue(f"a piece has from 1 to {CHUNK} bytes, not {count}")
+        raise BadValue(f"a piece must have from 1 to {CHUNK} bytes, not {count}")
 
 
 @dataclass(slots=True)
@@ -399,12 +403,12 @@ class _Item:
     last: float
     users: int = 0
     alone: bool = False
-    """Whether its user lets no other call use it."""
+    """Whether its current user needs exclusive access."""
 
 
 @dataclass(eq=False, repr=False)
 class Transfers:
-    """The open transfers and scrubs of all peers. Close it."""
+    """The open transfers and scrubs of all peers. Close it after use."""
 
     timeouts: Timeouts = DEFAULT_TIMEOUTS
     alive: Callable[[str], bool] = lambda peer: True
@@ -418,24 +422,22 @@ class Transfers:
     def begin(self, client: ClientId, kind: str, value: Any, size: int = 0) -> str:
         """Add an item and return its token.
 
-        Raises: Busy when there are too many, LimitExceeded for one that is too large, Closed.
+        Raises Busy if there are too many, LimitExceeded if it is too large, and Closed.
         """
         check_size(size)
         token = secrets.token_hex(16)
         with self._lock:
             if self._closed.is_set():
-                raise Closed("this node is stopping; ask another")
+                raise Closed("this node is stopping; use another one")
             items = [item for item in self._items.values() if item.kind == kind]
             own = [item for item in items if item.client == client]
             if len(own) >= MAX_PER_PEER or len(items) >= MAX_TOTAL:
                 raise Busy(
-                    f"{len(own)} {kind} of this peer are under way, {len(items)} in all; "
-                    f"{MAX_PER_PEER} and {MAX_TOTAL} may be: try again when one has ended"
+                    f"{len(own)} {kind} of this peer are in progress, and {len(items)} in all; the limits are "
+                    f"{MAX_PER_PEER} and {MAX_TOTAL}: try again when one has ended"
                 )
             if sum(item.size for item in own) + size > MAX_TRANSFER_SIZE:
-                raise Busy(
-                    f"{kind} of more than {MAX_TRANSFER_SIZE} bytes of this peer would be under way; try later"
-                )
+                raise Busy(f"the {kind} of this peer would exceed {MAX_TRANSFER_SIZE} bytes; try again later")
             self._items[token] = _Item(kind, value, client, size, self.timeouts.clock.now())
             if not self._watched:
                 threading.Thread(target=self._watch, name="laila-transfers", daemon=True).start()
@@ -444,13 +446,15 @@ class Transfers:
 
     @contextlib.contextmanager
     def use(self, client: ClientId, kind: str, token: str, *, alone: bool = False) -> Iterator[Any]:
-        """The item. Raises Closed when there is none; Busy while another call uses it, if one of them is `alone`."""
+        """Yield an item. Raises Closed if it does not exist, and Busy if it is in use and either call is `alone`."""
         with self._lock:
             item = self._items.get(token)
             if item is None or (item.client, item.kind) != (client, kind):
-                raise Closed(f"this is none of the {kind} under way here, or is no longer; begin again")
+                raise Closed(
+                    f"this token belongs to none of the {kind} in progress here, or has expired; start over"
+                )
             if item.users and (alone or item.alone):
-                raise Busy("another call uses it; wait for all answers, then ask again")
+                raise Busy("another call is using it; wait for all answers, then try again")
             item.users += 1
             item.alone = alone
         try:
@@ -468,7 +472,7 @@ class Transfers:
                 del self._items[token]
 
     def sweep(self) -> None:
-        """Drop items that were not used for too long, and those of peers that are gone."""
+        """Drop the items that have been idle for too long, and those of peers that are gone."""
         peers = {item.client[0] for item in list(self._items.values())}
         gone = {peer for peer in peers if not self.alive(peer)}
         now = self.timeouts.clock.now()
@@ -487,7 +491,7 @@ class Transfers:
             self._items = {}
 
     def _watch(self) -> None:
-        """Sweep from time to time, while there are items."""
+        """Sweep periodically, for as long as there are items."""
         while not self._closed.wait(self.timeouts.transfer_idle / _SWEEPS):
             self.sweep()
             with self._lock:

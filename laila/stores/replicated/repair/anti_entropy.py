@@ -1,16 +1,16 @@
-"""The anti-entropy worker: one thread that brings the replicas of a store into agreement and reports their state.
+"""The anti-entropy worker: one thread that keeps the replicas of a store in agreement, and reports their state.
 
-It delivers hints (hinted_handoff.py) as soon as a replica answers again. It compares digest trees every `interval`
-seconds. It reads all bytes at rest once every `scrub_every` seconds, a little at a time.
+It delivers hints (hinted_handoff.py) as soon as a replica answers again. It compares Merkle trees once per
+`Timeouts.compare_interval`, and reads all stored bytes once per `Timeouts.scrub_interval`, a little at a time.
 
 When several nodes maintain the same store
 - Each worker delivers the hints of its own process. Other processes do not know them.
-- Each worker is responsible for the replicas in `mine`: those that its node serves. It copies missing versions to
-  them and scrubs them, so that a scrub sends no bytes over the network. Every `FULL_REPAIR_EVERY`-th comparison it
-  repairs all other replicas too, because the worker of such a replica may be dead.
-- A worker without own replicas (a program with a store on plain directories) is responsible for all.
-- All times have jitter, a comparison of equal replicas costs one exchange, and a replica takes only newer versions.
-  So two workers that do the same work at the same time waste a little and do no harm.
+- Each worker is responsible for the replicas in `mine`: those that its node serves. It copies missing versions to them
+  and scrubs them, so that a scrub sends no bytes over the network. In one of every `FULL_REPAIR_EVERY` comparisons it
+  repairs all other replicas too, because their workers may be dead.
+- A worker without replicas of its own, as in a process with a store on plain directories, is responsible for all.
+- All intervals have jitter, comparing equal replicas costs one exchange, and a replica accepts only newer versions. Two
+  workers that do the same work at the same time therefore waste a little, and do no harm.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ log = logging.getLogger("laila.stores.replicated")
 log.addHandler(logging.NullHandler())  # without a handler, logging prints warnings to stderr
 
 RATE = 32 << 20
-"""Maximum bytes per second for repairs."""
+"""The maximum rate of repairs, in bytes per second."""
 SCRUB_RATE = 8 << 20
-"""Maximum bytes per second that a scrub reads."""
+"""The maximum rate at which a scrub reads, in bytes per second."""
 FULL_REPAIR_EVERY = 4
 _HINT_BATCH = 256
 _SCRUBBED = "scrubbed"
@@ -60,10 +60,10 @@ _random = random.SystemRandom()
 
 @dataclass(eq=False, repr=False)
 class AntiEntropyWorker:
-    """Repairs the replicas of one store; starts at once. Close it.
+    """Repairs the replicas of one store in the background. It starts immediately; close it after use.
 
-    `mine`: member ids for which this worker is responsible; empty: all. `interval` and `scrub_every` are in seconds.
-    `state`: a directory that keeps the time of the last scrub over restarts.
+    `mine` has the ids of the members that this worker is responsible for; empty means all. `state` is a directory that
+    keeps the time of the last scrub across restarts.
     """
 
     repair: Repair
@@ -81,10 +81,10 @@ class AntiEntropyWorker:
         self._woken = threading.Event()
         self._mutex = threading.Lock()
         self._problems: dict[str, str] = {}
-        """By work, why the replicas do not agree."""
+        """Why the replicas do not agree, by task."""
         self._counts = Counter[str]()
         self._tries: dict[str, tuple[float, float]] = {}
-        """For each replica that does not take its hints: the last pause, and the time of the next attempt."""
+        """For each replica that does not accept its hints: the last delay, and the time of the next attempt."""
         self._retry_delay = 0.0
         """Seconds until a failed comparison is repeated."""
         self._scrub: Iterator[tuple[list[str], str, float]] | None = None
@@ -101,14 +101,14 @@ class AntiEntropyWorker:
     # -- called by the store -----------------------------------------------------------------------------
 
     def record_hint(self, replica: str, name: str) -> None:
-        """Record that a replica (member id) missed the newest version of a name. Raises BadName for an invalid name."""
+        """Record that a member missed the newest version of a name. Raises BadName for an invalid name."""
         self.hints.record_hint(replica, name)
-        if replica not in self._tries:  # else the next attempt has its time already
+        if replica not in self._tries:  # otherwise the next attempt is already scheduled
             self._schedule_within(_HINTS, self.timeouts.hint_delay)
             self._woken.set()
 
     def wake(self, replica: str | None = None) -> None:
-        """Try now: this replica (member id) may answer again; None: any replica may."""
+        """Retry now, because this member may be answering again. None means any member."""
         with self._mutex:
             for id in [*self._tries] if replica is None else [replica]:
                 self._tries.pop(id, None)
@@ -122,8 +122,10 @@ class AntiEntropyWorker:
         self._count(quorum_failures=1)
 
     def status(self) -> dict[str, Any]:
-        """Return the state, for JSON: counters since the start; `problem`, why the replicas do not agree, or None; and
-        for each replica `pending`, the number of its hints, or "everything".
+        """Return the worker's state as a JSON-serializable dictionary.
+
+        It has counters since the start; `problem`, which is why the replicas do not agree, or None; and for each
+        replica `owed`, which is the number of its hints, or "everything".
         """
         pending: dict[str, list[str]] = {}
         with contextlib.suppress(OSError):
@@ -138,7 +140,7 @@ class AntiEntropyWorker:
             }
 
     def close(self, timeout: float = 10.0) -> None:
-        """Stop within seconds and give up the current work. Idempotent."""
+        """Abandon the current task, and wait up to `timeout` seconds for the thread. Idempotent."""
         self._stopped.set()
         self._woken.set()
         if self._thread is not threading.current_thread():
@@ -157,20 +159,22 @@ class AntiEntropyWorker:
                 with self._mutex:
                     if self._stopped.is_set() or self._clock.now() < self._due[name]:
                         continue
-                    self._due[name] = self._clock.now() + _jittered(pause)  # from now on it can be hastened
+                    self._due[name] = self._clock.now() + _jittered(
+                        pause
+                    )  # it may be brought forward while it runs
                 try:
                     problem = work()
                 except Exception as error:  # no error may end this thread
                     problem = f"{type(error).__name__}: {error}"
-                    log.debug("the work of the anti-entropy worker failed", exc_info=True)
+                    log.debug("a task of the anti-entropy worker failed", exc_info=True)
                 self._record_problem(name, problem)
             with self._mutex:
                 due = min(self._due.values())
             self._woken.wait(min(self.timeouts.anti_entropy_poll, max(0.01, due - self._clock.now())))
             self._woken.clear()
-        self._scrub = None  # while the replicas are open: those on other nodes are told to end it
+        self._scrub = None  # while the replicas are still open, so that remote ones are told to end it
 
-    # Each work returns why the replicas do not agree after it, "" if they do, and None if that is not known yet.
+    # Each task returns why the replicas still disagree, "" if they agree, or None if that is not known yet.
 
     def _deliver(self) -> str | None:
         """Deliver the hints of each replica whose next attempt is due."""
@@ -251,7 +255,7 @@ class AntiEntropyWorker:
         self._count(scrubs=1)
         if unreachable := self._scrubbing.unreachable:
             self._postpone(_SCRUB, min(self.timeouts.scrub_retry, self.timeouts.scrub_interval))
-            return f"not everything could be read in a scrub: {listed(unreachable)}"
+            return f"a scrub could not read everything: {listed(unreachable)}"
         if self._scrubbed is not None:
             with contextlib.suppress(OSError):
                 self._scrubbed.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -259,7 +263,7 @@ class AntiEntropyWorker:
         self._postpone(_SCRUB, self.timeouts.scrub_interval * _random.uniform(0.9, 1.0))
         return ""
 
-    # -- parts -------------------------------------------------------------------------------------------
+    # -- scheduling and counters --
 
     def _repair(self, names: Iterable[str] | None, targets: Collection[str] | None) -> RepairReport:
         report = self.repair.run(names, targets, rate=self._rate, cancel=self._stopped)
@@ -272,7 +276,7 @@ class AntiEntropyWorker:
         return report
 
     def _scrub_in(self) -> float:
-        """Seconds until the first scrub; random, so that not all nodes read their disks at the same time."""
+        """Return the seconds until the first scrub. They are random, so that the nodes do not all scrub at once."""
         every, past = self.timeouts.scrub_interval, -1.0
         if self._scrubbed is not None:
             with contextlib.suppress(OSError):
@@ -282,7 +286,7 @@ class AntiEntropyWorker:
         return max(0.0, every - past) * _random.uniform(0.9, 1.0)
 
     def _schedule_within(self, work: str, seconds: float) -> None:
-        """Do the work in so many seconds at the latest."""
+        """Make a task due within this many seconds."""
         with self._mutex:
             self._due[work] = min(self._due[work], self._clock.now() + seconds)
 
@@ -295,7 +299,7 @@ class AntiEntropyWorker:
             self._counts.update(more)
 
     def _record_problem(self, work: str, problem: str | None) -> None:
-        """Keep why the replicas do not agree, and log it when it is new."""
+        """Record why the replicas do not agree, and log the reason if it is new."""
         if problem is None:
             return
         with self._mutex:
@@ -303,18 +307,18 @@ class AntiEntropyWorker:
             if problem:
                 self._problems[work] = problem
         if new and problem:
-            log.warning("replicas could not be brought to agree", extra={"reason": problem})
+            log.warning("replicas could not be brought into agreement", extra={"reason": problem})
 
 
 def _jittered(seconds: float) -> float:
-    """With jitter."""
+    """Return about this many seconds, with jitter."""
     return seconds * _random.uniform(0.75, 1.25)
 
 
 # -- scrubs --
 
 MAX_TURN_NAMES = 256
-"""Maximum names in a turn."""
+"""The maximum number of names in a turn."""
 
 
 def scrubbing(
@@ -324,8 +328,9 @@ def scrubbing(
     report: ScrubReport,
     cancel: threading.Event,
 ) -> Iterator[tuple[list[str], str, float]]:
-    """Scrub the replicas with these member ids (`where`: id and location), and fill in `report`. Yield after each turn
-    the damaged names, the last name, and the seconds until the next turn.
+    """Scrub the replicas in `where`, which maps member ids to locations, and fill in `report`.
+
+    After each turn, yields the damaged names, the last name, and the seconds until the next turn.
     """
     running: dict[str, Iterator[tuple[str, Health]] | None] = dict.fromkeys(where)
     timeouts = replicas.timeouts
@@ -353,8 +358,8 @@ def scrubbing(
                         report.damaged.append(Problem(last, where[id], health.error))
         if cancel.is_set():
             answers.silent.clear()
-        report.unreachable |= answers.reasons(where, f"it was at one turn for {timeouts.scrub_stall:g} s")
-        # A turn that still runs uses its iterator, which nothing else may use then.
+        report.unreachable |= answers.reasons(where, f"it made no progress for {timeouts.scrub_stall:g} s")
+        # A turn that is still running owns its iterator, so nothing else may use it.
         running = {id: running[id] for id in answers.got if running[id] is not None}
         report.bytes += size
         yield list(damaged), last, rate.delay(size)
@@ -367,7 +372,7 @@ def scrub(
     progress: Callable[[Progress], None] | None = None,
     cancel: threading.Event | None = None,
 ) -> ScrubReport:
-    """Scrub all replicas and repair damaged versions. `rate`: bytes per second, for all replicas together."""
+    """Scrub all replicas, and repair the damaged versions. `rate` applies to all replicas together."""
     cancel = cancel or threading.Event()
     started = repair.timeouts.clock.now()
     where = repair.members.view.where

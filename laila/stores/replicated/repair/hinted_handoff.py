@@ -1,15 +1,15 @@
-"""Hinted handoff: names whose newest version a replica missed.
+"""Hinted handoff: the names whose newest version a replica missed.
 
-Each replica has a directory with one empty file per name, and the file has that name. So no lock is needed, no write
-can be partial, several processes may share the directory, and it survives them. Beyond `MAX_HINTS` names, one file
-stands for all names: comparing the digest trees is cheaper then.
+Each replica has a directory with one empty file per name. This needs no lock, no write can be partial, several
+processes may share the directory, and it outlives them. Beyond `MAX_HINTS` names, one file stands for all names,
+because comparing the Merkle trees is cheaper then.
 
-- A hint is taken before it is delivered, by renaming its file. A hint that is recorded meanwhile is a new file, and
-  stays when the first one is delivered. A hint that a killed process had taken still exists, under its new name.
-- The files are not fsynced: a power failure may lose the hints of the last seconds. Comparing replicas finds these
-  names.
-- Recording never fails, because the write beside it succeeded. When a hint cannot be stored on disk, this process
-  keeps in memory that the whole replica needs a comparison.
+- A hint is claimed before it is delivered, by renaming its file. A hint that is recorded in the meantime is a new file,
+  and remains when the first one is delivered. A hint that a killed process had claimed still exists under its new name.
+- The files are not fsynced, so a power failure may lose the hints of the last few seconds. Comparing the replicas finds
+  those names.
+- Recording never fails, because the write that it belongs to has succeeded. If a hint cannot be stored on disk, this
+  process remembers that the whole replica needs a comparison.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from laila.errors import StorageError
 from laila.stores.shared.store_directory import names_in
 
 MAX_HINTS = 100_000
-"""Maximum hints for one replica; beyond it one hint stands for all names."""
+"""The maximum number of hints for one replica. Beyond it, one hint stands for all names."""
 EVERYTHING = ".all"
 """The name in a hint for all names; no artifact name begins with a dot."""
 _TAKEN = re.compile(r"\.([0-9a-f]{8})\.(.+)", re.ASCII | re.DOTALL)
@@ -35,12 +35,12 @@ _TAKEN = re.compile(r"\.([0-9a-f]{8})\.(.+)", re.ASCII | re.DOTALL)
 
 @dataclass(frozen=True, slots=True)
 class Hint:
-    """One name that was taken for delivery; `name` is EVERYTHING for a whole comparison."""
+    """One name that was claimed for delivery. `name` is EVERYTHING for a full comparison."""
 
     replica: str
     name: str
     file: str
-    """Its file until it is delivered; empty when it is in memory only."""
+    """Its file until it is delivered, or "" if it exists only in memory."""
 
 
 class Hints:
@@ -57,13 +57,14 @@ class Hints:
         check_name("replica", replica)
         check_name("artifact", name)
         try:
-            with reported(f"keep a hint in {self.directory}"):
+            with reported(f"store a hint in {self.directory}"):
                 self._record_hint(replica, name)
         except StorageError:
             self._unsaved.add(replica)
 
     def pending(self) -> dict[str, list[str]]:
-        """Names by replica, sorted; `[EVERYTHING]` where a whole comparison is due. Raises StorageError."""
+        """Return the names by replica, sorted, or `[EVERYTHING]` where a full comparison is due. Raises StorageError.
+        """
         pending = {
             replica: sorted({name for name, _ in self._files(replica)})
             for replica in names_in(self.directory)
@@ -76,7 +77,7 @@ class Hints:
         }
 
     def take(self, replica: str, count: int = 256) -> list[Hint]:
-        """Take up to `count` hints for delivery; only the hint for all names if there is one. Raises StorageError."""
+        """Claim up to `count` hints for delivery, or all of them if a full comparison is due. Raises StorageError."""
         try:
             self._unsaved.remove(replica)  # in one step: another thread may add it at any time
             unsaved = True
@@ -84,12 +85,12 @@ class Hints:
             unsaved = False
         files = sorted(self._files(replica))
         if unsaved or any(name == EVERYTHING for name, _ in files):
-            # The names are part of it: a comparison that begins after they were taken finds them, too.
+            # This covers the single names too: a comparison that begins after they were claimed finds them.
             count = len(files)
         batch = [Hint(replica, EVERYTHING, "")] if unsaved else []
         for name, file in files[:count]:
             taken = f".{secrets.token_hex(4)}.{name}"
-            with reported(f"take {name!r} from the hints in {self.directory}"):
+            with reported(f"claim {name!r} from the hints in {self.directory}"):
                 try:
                     (self.directory / replica / file).rename(self.directory / replica / taken)
                 except FileNotFoundError:  # another process delivers it
@@ -99,7 +100,7 @@ class Hints:
         return batch
 
     def hint_delivered(self, hint: Hint) -> None:
-        """Remove a hint: the replica got this version or a newer one after the hint was taken. Raises StorageError."""
+        """Remove a hint, because the replica got the newest version after the hint was claimed. Raises StorageError."""
         if hint.file:
             with reported(f"remove the hint {hint.name!r} from {self.directory}"):
                 (self.directory / hint.replica / hint.file).unlink(missing_ok=True)
@@ -117,7 +118,7 @@ class Hints:
 
     def _record_hint(self, replica: str, name: str) -> None:
         if any(os.access(f"{self.directory}/{replica}/{file}", os.F_OK) for file in (name, EVERYTHING)):
-            # If it is taken in between, its delivery begins after now, and brings this version too.
+            # If it is claimed in the meantime, its delivery begins later than now, and includes this version.
             return
         directory, count = self.directory / replica, self._counts.get(replica)
         if count is None:
@@ -133,7 +134,7 @@ class Hints:
         self._counts[replica] = 1 if name == EVERYTHING else count + 1
 
     def _files(self, replica: str) -> list[tuple[str, str]]:
-        """Name and file of each hint of a replica."""
+        """Return the name and the file of each hint of a replica."""
         files = names_in(self.directory / replica, checked=False)
         taken = ((_TAKEN.fullmatch(file), file) for file in files)
         return [(match[2] if match else file, file) for match, file in taken]

@@ -1,11 +1,11 @@
-"""Recovery from a lost majority: so many members lost their data that the others cannot rebuild them.
+"""Recovery from a lost majority: so many members have lost their data that the others cannot rebuild them.
 
-The members that are left may lack acknowledged versions, so a store never does this by itself.
+The surviving members may be missing acknowledged versions, so a store never does this automatically.
 
-The order of the steps makes a recovery safe to interrupt and to repeat. Lost members get their stamps and votes first,
-but do not count yet. Then they are filled one after the other, each from all members that count. So no quorum ever
+The order of the steps makes a recovery safe to interrupt and to repeat. Lost members first get their identities and
+votes, but do not count yet. They are then filled one at a time, each from all members that count, so no quorum ever
 consists of empty replicas. The fullest member comes first: it may have newer versions than the survivors, and those
-would overrule the saves of a quorum that was formed without it.
+would override the saves of a quorum that was formed without it.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 def recover(members: MemberConnections, reconfiguration: Reconfiguration, repair: Repair) -> list[str]:
-    """Rebuild the lost members from those that are left, and return their locations. See `ReplicatedStore.recover`."""
+    """Rebuild the lost members from the survivors, and return their locations. See `ReplicatedStore.recover`."""
     document = members.document
     view = document.view
     identities = _ask_every_member(
@@ -44,7 +44,7 @@ def recover(members: MemberConnections, reconfiguration: Reconfiguration, repair
         if id in lost:
             share_certificates(replica, members.trust)
             identity = enrol(replica, id, document, confirm=lambda: document)
-            # This tells running programs to accept versions that are older than those they have seen.
+            # This tells running processes to accept versions that are older than those they have seen.
             replica.set_identity(
                 replace(identity, incarnation=f"{RESTORED}{uuid.uuid4().hex[:16]}"), identity
             )
@@ -87,6 +87,6 @@ def _ask_every_member(members: MemberConnections, call: Callable[[str, Replica],
             "a recovery needs every member to answer",
             answers.reasons(where),
             len(where),
-            "; bring them back, or put an empty replica at the place of one that is gone",
+            "; bring them back, or put an empty replica in the place of each one that is gone",
         )
     return answers.got

@@ -1,21 +1,21 @@
-"""Repair: every replica gets the newest version of each name that it lacks.
+"""Repair: every replica gets the newest version of each name that it is missing.
 
-The names that differ are found by digest trees (merkle_tree.py), or given by the caller. The newest version of a name
-is the result of a quorum read, or a newer one that some replica has: a write that was never acknowledged is
-completed, as a read would do. The version is fetched once and put to all replicas that lack it, in parallel.
-Tombstones are versions too, so no forgotten name comes back.
+The names that differ are found by comparing Merkle trees (merkle_tree.py), or given by the caller. The newest version
+of a name is the result of a quorum read, or a newer one that some replica has: a write that was never acknowledged is
+completed, as a read would do. The version is fetched once, and put in parallel to all replicas that lack it. Tombstones
+are versions too, so no forgotten name comes back.
 
 Rules
-- A replica takes only newer versions, so a repair does no harm to concurrent writes. A replica that has a newer
-  version than the repair offers is no failure.
+- A replica accepts only newer versions, so a repair cannot harm concurrent writes. It is not a failure if a replica has
+  a newer version than the repair offers.
 - A name that a replica marked as suspect counts again (`clear_suspect`) only after a quorum read that began after the
-  mark. So the quorum consists of other replicas. Where no such quorum is possible, as with two replicas, it is
-  sufficient that no write was acknowledged without one of the other replicas (`_covered`).
+  mark, so that the quorum consists of other replicas. Where no such quorum is possible, as with two replicas, it is
+  enough that no write can have been acknowledged without one of the other replicas (`_covered`).
 - A replica that is being rebuilt is marked as complete only after a pass over all names. Enough other replicas must
-  have answered during the whole pass, and no repair of this replica may have failed. All identities are checked again
-  at the end: a replica whose disk was exchanged during the pass does not count, and is not complete.
-- An error of one name or replica does not stop the others. A replica that hangs, or fails several times in a row with
-  one kind of call, is left out of the rest of the pass and reported. Without a read quorum the pass ends.
+  have answered throughout the pass, and no repair of this replica may have failed. All identities are read again at the
+  end: a replica whose disk was replaced during the pass does not count, and is not complete.
+- An error in one name or replica does not stop the others. A replica that hangs, or fails one kind of call several
+  times in a row, is excluded from the rest of the pass and reported. Without a read quorum the pass ends.
 """
 
 from __future__ import annotations
@@ -50,19 +50,19 @@ from laila.stores.replicated.storage.merkle_tree import TreeDifference, TreeWalk
 T = TypeVar("T")
 
 PARALLEL = 4
-"""Names that are repaired at the same time."""
+"""The number of names that are repaired in parallel."""
 MAX_FAILURES = 8
-"""Failures in a row after which a replica is left out."""
+"""The number of consecutive failures after which a replica is excluded."""
 _ATTEMPTS = 3
 _PAGE = 256
-_CANCELLED = "it was given up"
+_CANCELLED = "it was cancelled"
 
 
 class Repair:
-    """Repairs of one store. Safe under threads; each call is a separate pass.
+    """Runs the repairs of one store. Thread-safe; each call is a separate pass.
 
-    `rebuilt` is called after a pass that completed the rebuild of a replica. `timeout`, that of the register: maximum
-    seconds that a call to a replica may make no progress.
+    `rebuilt` is called after a pass that completed the rebuild of a replica. A call to a replica fails after the
+    register's `timeout` without progress.
     """
 
     def __init__(self, register: QuorumRegister, *, rebuilt: Callable[[], None] = lambda: None) -> None:
@@ -83,10 +83,10 @@ class Repair:
         cancel: threading.Event | None = None,
         from_survivors: bool = False,
     ) -> RepairReport:
-        """Compare these names, or all, and repair the differences; with `targets`, only on these member ids.
+        """Compare these names, or all names, and repair the differences. `targets` limits repairs to these member ids.
 
-        `rate` in bytes per second. Failures are not raised but listed in the report. `from_survivors`: rebuild from the
-        replicas that count, even if they are no quorum and may lack acknowledged versions (recovery.py).
+        Failures are listed in the report instead of being raised. With `from_survivors`, replicas are rebuilt from
+        those that count, even if they are not a quorum and may be missing acknowledged versions (recovery.py).
         """
         rate, cancel = rate or RateLimit(), cancel or threading.Event()
         run = _Pass(self.register, self.timeout, targets, rate, progress, cancel, from_survivors)
@@ -96,12 +96,12 @@ class Repair:
         return report
 
     def accept_loss(self, name: str) -> VersionInfo | None:
-        """Make the newest version that is left of a name its newest version. Return it; None when there is none.
+        """Make the newest surviving version of a name its current version. Return it, or None if there is none.
 
-        When so many replicas lost a name that no read quorum can find its newest version, every load and save of the
-        name raises QuorumLost, permanently. The store never guesses. An operator who knows that no better copy will
-        come back, or who has restored files by hand, can accept what is left. Raises QuorumLost when no majority
-        answers: the missing replicas may have a newer version.
+        When so many replicas have lost a name that no read quorum can find its newest version, every load and save of
+        the name raises QuorumLost, permanently. The store never guesses. An operator who knows that no better copy will
+        come back, or who has restored files by hand, can accept what is left. Raises QuorumLost if no majority answers,
+        because the missing replicas may have a newer version.
         """
         run = _Pass(self.register, self.timeout, None, RateLimit(), None, threading.Event())
         return self.register.with_retries(partial(run.accept_loss, name), pauses=(), wait=False)
@@ -204,7 +204,8 @@ class _Pass:
                 errors.append(error)
                 self._cancel.set()
 
-        # No executor: those refuse work when the main thread has ended, and others may still use the store.
+        # Not an executor: executors refuse work once the main thread has exited, while other threads may still use the
+        # store.
         threads = [threading.Thread(target=work, name="laila-repair") for _ in range(PARALLEL)]
         try:
             for thread in threads:
@@ -232,8 +233,8 @@ class _Pass:
         (found,), failed = self._stat([name], view)
         if len(found) * 2 <= len(where):
             raise QuorumLost(
-                f"{len(found)} of {len(where)} replicas answer; accept the loss of {name!r} only when more do: the "
-                "others may have it",
+                f"only {len(found)} of {len(where)} replicas answer; accept the loss of {name!r} when more do, "
+                "because the others may have it",
                 needed=len(where) // 2 + 1,
                 reasons={where[id]: reason for id, reason in failed.items()},
             )
@@ -244,14 +245,16 @@ class _Pass:
             )
         marks = _marks(found)
         best = _newest(found)
-        # A file that was put back by hand counts when its mark is cleared.
+        # A file that was restored by hand counts once its mark is cleared.
         self._ask(marks, lambda id, replica: replica.clear_suspect(name, best and best[0], marks[id]))
         (found,), _ = self._stat([name], view, found)
         if (best := _newest(found)) is None:
             return None
         copy = self._register.replicas.by_id[best[1]].fetch(name, view.number)
         if copy is None:
-            raise QuorumLost(f"version {best[0]} of {name!r} went away while it was accepted; try again")
+            raise QuorumLost(
+                f"version {best[0]} of {name!r} disappeared while it was being accepted; try again"
+            )
         self._put(view, name, copy, found, marks)
         return copy.info
 
@@ -296,7 +299,7 @@ class _Pass:
                 return failed
             # These became suspect only now, so the quorum read may have included them.
             found, ids = found | unsettled, set(unsettled)
-        return failed | dict.fromkeys(ids, "it became suspect again while it was repaired")
+        return failed | dict.fromkeys(ids, "it became suspect again while it was being repaired")
 
     def _newest(
         self, view: Configuration, name: str, found: Mapping[str, Found], ids: set[str]
@@ -305,7 +308,7 @@ class _Pass:
 
         Without a read quorum, the replicas that answer are read, if that suffices for one of `ids`. Raises QuorumLost.
         """
-        lost = QuorumLost("the replicas that answer and count are no read quorum")
+        lost = QuorumLost("the replicas that answer and count are not a read quorum")
         asked = set(self._reachable(view)) - self._rebuilding.keys()
         if view.enough(READ, asked):
             tags = {id: one.tag for id, one in found.items() if isinstance(one, VersionInfo)}
@@ -356,13 +359,13 @@ class _Pass:
         found: Mapping[str, Found],
         ids: set[str],
     ) -> tuple[dict[str, str], dict[str, Found]]:
-        """Put it to the replicas in `ids` that lack it. Return the failures and the newly suspect replicas."""
+        """Put the copy to the replicas in `ids` that lack it. Return the failures, and the newly suspect replicas."""
         failed = {id: self._unreachable[id] for id in ids if id in self._unreachable}
-        # A replica that is being rebuilt answers Suspect for every name.
+        # A replica that is being rebuilt answers Suspect forevery name.
         there = {id: found[id] for id in ids & self._rebuilding.keys() if id not in failed}
         (answered,), silent = self._stat([name], view, ids - self._rebuilding.keys())
         there |= answered
-        # Another mark means another loss, perhaps after the quorum read.
+        # A different mark means another loss, perhaps after the quorum read.
         before = dict(_marks(found).items() & _marks(there).items())
         missing = {id for id, one in there.items() if copy is not None and _is_older(one, copy.info.tag)}
         suspected = {id: suspected[id] for id in suspected.keys() & (before.keys() | self._rebuilding.keys())}
@@ -390,7 +393,7 @@ class _Pass:
     # -- calls -------------------------------------------------------------------------------------------
 
     def _read_identities(self, ids: Iterable[str]) -> tuple[dict[str, ReplicaIdentity], dict[str, str]]:
-        """Ask these members for their stamps. Replicas that are blank or not this member fail."""
+        """Ask these members for their identities. Replicas that are blank or not this member fail."""
         return self._ask(ids, partial(verify_identity, self._view))
 
     def _stat(
@@ -411,9 +414,10 @@ class _Pass:
         missing: Collection[str],
         marks: Mapping[str, str],
     ) -> dict[str, str]:
-        """Put the newest version to the replicas that lack it, and clear suspect marks, in parallel. Return failures.
+        """Put the newest version to the replicas that lack it, and clear suspect marks, in parallel. Return the
+        failures.
 
-        `copy`: None when there is no version. `marks`: by id, the mark that was seen before the copy was read.
+        `copy` is None if there is not a version. `marks` has, by id, the mark that was seen before the copy was read.
         """
         tag = None if copy is None else copy.info.tag
 
@@ -421,7 +425,7 @@ class _Pass:
             if copy is not None and id in missing:
                 there = replica.put(copy, view.number).tag
                 if there < copy.info.tag:
-                    raise ArtifactError(f"it acknowledged version {tag} and says that it has {there}")
+                    raise ArtifactError(f"it acknowledged version {tag} but says that it has {there}")
             if id in marks:
                 replica.clear_suspect(name, tag, marks[id])
 
@@ -475,10 +479,10 @@ class _Pass:
     # -- rebuilt replicas --------------------------------------------------------------------------------
 
     def _unchanged(self, asked: Collection[str]) -> set[str]:
-        """Return the replicas of `asked` that still answer and have the same stamp as at the start."""
+        """Return the replicas of `asked` that still answer and have the same identity as at the start."""
         last, failed = self._read_identities(id for id in asked if id not in self._unreachable)
         changed = {id for id, identity in last.items() if identity != self._initial_identities[id]}
-        self._leave_out(failed | dict.fromkeys(changed, "its disk was exchanged meanwhile"))
+        self._leave_out(failed | dict.fromkeys(changed, "its disk was replaced in the meantime"))
         return last.keys() - changed
 
     def _complete(self, asked: set[str]) -> None:
@@ -492,7 +496,7 @@ class _Pass:
                 if marked.get(id):
                     self._report.rebuilt.append(self._where(id))
 
-    # -- parts -------------------------------------------------------------------------------------------
+    # -- progress --
 
     def _is_stopped(self) -> bool:
         return self._quorum_lost or self._cancel.is_set()

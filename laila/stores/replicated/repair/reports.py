@@ -1,4 +1,4 @@
-"""The results of repairs and scrubs, and the state of a store's replicas: of each replica, and of each name."""
+"""The results of repairs, scrubs and comparisons, and the status of a store's replicas."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from laila.stores.replicated.members.member_connections import MemberConnections
 
 MAX_LISTED = 10_000
-"""Maximum repairs, failures and damaged files in a report; further ones are only counted."""
+"""The maximum number of repairs, failures and damaged files that a report lists. Further ones are only counted."""
 COMPARE, REPAIR, SCRUB = "compare", "repair", "scrub"
 OK, BEHIND, REBUILDING, UNREACHABLE, FOREIGN = "ok", "behind", "rebuilding", "unreachable", "foreign"
 
@@ -31,9 +31,19 @@ OK, BEHIND, REBUILDING, UNREACHABLE, FOREIGN = "ok", "behind", "rebuilding", "un
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """The progress of a repair or a scrub: `done` of `total` names, `bytes` so far, and the last name.
+    """The progress of a repair or a scrub, as passed to its `progress` callback.
 
-    `phase`: "compare", "repair" or "scrub".
+    Example:
+        Print each update::
+
+            store.repair(progress=lambda now: print(f"{now.phase}: {now.done} of {now.total}"))
+
+    Attributes:
+        done: The number of names processed so far.
+        total: The estimated number of names in all.
+        bytes: The bytes transferred by a repair, or read by a scrub, so far.
+        name: The name that was processed last.
+        phase: "compare", "repair" or "scrub".
     """
 
     done: int
@@ -45,18 +55,18 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class Repaired:
-    """A replica that has the newest version of a name now. `version` is 0 when only a suspect mark was cleared."""
+    """A name that was repaired on one replica. `version` is 0 if only a suspect mark was cleared."""
 
     name: str
     replica: str
     version: int
     was: str
-    """"missing", "stale" or "unsure"."""
+    """The state before the repair: "missing", "stale" or "suspect"."""
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """A name that is damaged on a replica, or could not be repaired there, and why."""
+    """A name that is damaged on a replica, or could not be repaired there, with the reason."""
 
     name: str
     replica: str
@@ -65,59 +75,67 @@ class Problem:
 
 @dataclass(slots=True)
 class RepairReport:
-    """The result of a repair, which fills it in. Replicas are named by their locations."""
+    """The result of `ReplicatedStore.repair`. Replicas are named by their locations.
+
+    Example:
+        Print what could not be repaired::
+
+            report = store.repair()
+            for problem in report.failed:
+                print(problem.name, problem.replica, problem.reason)
+    """
 
     number: int
-    """The number of the membership at the start."""
+    """The membership number when the repair started."""
     checked: int = 0
-    """Names that were compared."""
+    """The number of names that were compared."""
     transferred: int = 0
-    """Copies that were put to replicas."""
+    """The number of copies that were sent to replicas."""
     bytes: int = 0
     repairs: int = 0
-    """The number of all repairs, also those that are not listed in `repaired`."""
+    """The total number of repairs, including those that `repaired` has no room for."""
     repaired: list[Repaired] = field(default_factory=list)
     failures: int = 0
-    """The number of all failures, also those that are not listed in `failed`."""
+    """The total number of failures, including those that `failed` has no room for."""
     failed: list[Problem] = field(default_factory=list)
     unreachable: dict[str, str] = field(default_factory=dict)
-    """Replicas that did not answer, or not until the end, with reasons."""
+    """The replicas that did not answer, or stopped answering, with the reasons."""
     rebuilt: list[str] = field(default_factory=list)
-    """Replicas that lacked everything, or were new, and are complete now."""
+    """The replicas that were new or had lost everything, and are now complete."""
     quorum_failures: int = 0
-    """Names without a read quorum."""
+    """The number of names that had no read quorum."""
     unknown: int = 0
-    """Names whose newest version could not be found."""
+    """The number of names whose newest version could not be determined."""
     behind: dict[str, int] = field(default_factory=dict)
-    """For each replica that answered: names whose newest version it lacked before."""
+    """For each replica that answered, the number of names that were out of date before the repair."""
     left: dict[str, int] = field(default_factory=dict)
-    """The same, afterwards."""
+    """For each replica that answered, the number of names that are still out of date."""
     cancelled: bool = False
     complete: bool = False
-    """All names were compared, on the replicas that answered."""
+    """Whether all names were compared on the replicas that answered."""
     seconds: float = 0.0
     asked: frozenset[str] = frozenset()
-    """Member ids of the replicas that answered the whole comparison and lost nothing until its end."""
+    """The ids of the members that answered throughout the comparison, and lost nothing during it."""
     incomplete: frozenset[str] = frozenset()
-    """Member ids of the replicas that were being rebuilt at the start: a missing name there proves nothing."""
+    """The ids of the members that were being rebuilt at the start. A missing name proves nothing there."""
 
     @property
     def ok(self) -> bool:
-        """Whether every replica has all versions now, within the requested repair."""
+        """Whether the repair ran to its end, reached every replica, and had no failures."""
         return not (self.failures or self.unreachable or self.cancelled)
 
     def caught_up(self, view: Configuration) -> str:
-        """Return why the next members of the joint `view` may lack acknowledged versions; empty when they do not.
+        """Return why the next members of the joint `view` may lack acknowledged versions, or "" if they do not.
 
-        The result is empty when every name that was acknowledged before, or under `view`, is certainly on a write
-        quorum of the next members. Three things must be true: all names were compared with so many members of both
-        groups that no write was acknowledged without one of them; the newest version of each name was found; and a
-        write quorum of the next members has all of these versions.
+        The result is empty if every name that was acknowledged before or under `view` is certainly on a write quorum of
+        the next members. That takes three things: all names were compared on so many members of both groups that no
+        write was acknowledged without one of them; the newest version of each name was found; and a write quorum of the
+        next members has all of these versions.
         """
         if self.number != view.number:
-            return f"the comparison was made under membership {self.number}, and {view.number} is asked for"
+            return f"the comparison was made under membership {self.number}, not {view.number}"
         if self.cancelled:
-            return "it was given up"
+            return "it was cancelled"
         problem = self._shortfall(view)
         return f"{problem}: {self._problems(view) or 'the others do not count'}" if problem else ""
 
@@ -130,13 +148,16 @@ class RepairReport:
                 view.quorums.of(READ, len(group)), len(group) - view.quorums.of(WRITE, len(group)) + 1
             )
             if len(listing) < least:
-                return f"{len(listing)} of the {len(group)} {which} members listed all their names, and {least} have to"
+                return (
+                    f"{len(listing)} of the {len(group)} {which} members listed all their names, but {least} are "
+                    "needed"
+                )
         if self.unknown:
             return f"the newest version of {self.unknown} names is not known"
         fit = [one for one in view.next if self._has_all(one)]
         needed = view.quorums.of(WRITE, len(view.next))
         if len(fit) < needed:
-            return f"{len(fit)} of the {len(view.next)} next members have every name, and {needed} have to"
+            return f"{len(fit)} of the {len(view.next)} next members have every name, but {needed} are needed"
         return ""
 
     def _has_all(self, member: Member) -> bool:
@@ -151,13 +172,15 @@ class RepairReport:
             for member in view
             if member.id in self.incomplete and member.where not in self.rebuilt
         }
-        reasons |= {where: f"it lacks {missing} names" for where, missing in self.left.items() if missing}
+        reasons |= {
+            where: f"it is missing {missing} names" for where, missing in self.left.items() if missing
+        }
         reasons |= {one.replica: f"{one.name!r}: {one.reason}" for one in reversed(self.failed)}
         reasons |= self.unreachable
         return "; ".join(f"{where or 'a name'}: {reason}" for where, reason in sorted(reasons.items()))
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return the report as a JSON-serializable dictionary."""
         fields = {"ok": self.ok, **asdict(self), "seconds": round(self.seconds, 3)}
         for inner in ("number", "asked", "incomplete"):
             del fields[inner]
@@ -166,15 +189,23 @@ class RepairReport:
 
 @dataclass(slots=True)
 class ScrubReport:
-    """The result of a scrub, which fills it in."""
+    """The result of `ReplicatedStore.scrub`. Replicas are named by their locations.
+
+    Example:
+        Print the damage that was found::
+
+            report = store.scrub()
+            for problem in report.damaged:
+                print(problem.name, problem.replica, problem.reason)
+    """
 
     checked: int = 0
-    """Files that were read."""
+    """The number of files that were read."""
     bytes: int = 0
     damaged: list[Problem] = field(default_factory=list)
     unreachable: dict[str, str] = field(default_factory=dict)
     repair: RepairReport | None = None
-    """The repair of the damaged versions; None when there were none."""
+    """The repair of the damaged versions, or None if there were none."""
     cancelled: bool = False
     seconds: float = 0.0
 
@@ -185,7 +216,7 @@ class ScrubReport:
         return repaired and not self.unreachable and not self.cancelled
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return the report as a JSON-serializable dictionary."""
         repair = None if self.repair is None else self.repair.as_dict()
         return {"ok": self.ok, **asdict(self), "repair": repair, "seconds": round(self.seconds, 3)}
 
@@ -196,10 +227,11 @@ class ScrubReport:
 def describe(
     members: MemberConnections, label: Callable[[Member], str], timeout: float | None = None
 ) -> dict[str, Any]:
-    """Return the state of the store, whether it has a quorum, and for each replica: where, id, state, names,
-    behind, suspect, quarantined, number (of the membership that it knows), error. `lost` has the count and the first
-    names of those that are suspect on so many replicas that only `accept` helps. JSON-ready. Compares digests and reads
-    no content.
+    """Return the status of the store as a JSON-serializable dictionary. Compares digests and reads no content.
+
+    Each row of `replicas` has the keys where, id, state, names, behind, suspect, quarantined, number (of the membership
+    that the replica knows) and error. `lost` counts and lists the names that are suspect on so many replicas that only
+    `accept` helps.
     """
     view, answers = _survey(members, timeout)
     walk = TreeWalk(members.replicas, answers.got, timeout=timeout or members.timeout)
@@ -248,8 +280,10 @@ def describe(
 def _survey(
     members: MemberConnections, timeout: float | None
 ) -> tuple[Configuration, Responses[tuple[bool, int, int]]]:
-    """Return the newest membership that a member knows, and the answer of each of its members: whether it is being
-    rebuilt, the number of names in its quarantine, and the number of its membership.
+    """Return the newest membership that any member knows, and an answer from each of its members.
+
+    An answer has three parts: whether the member is being rebuilt, how many names it has in quarantine, and its
+    membership number.
     """
     documents: dict[int, SignedMembership] = {}
 
@@ -265,7 +299,9 @@ def _survey(
         view = members.view
         answers = members.ask(call, timeout)
         newest = max((number for _, _, number in answers.got.values()), default=0)
-        if newest > view.number:  # an idle node learns of new members and addresses only in this way
+        if (
+            newest > view.number
+        ):  # this is the only way in which an idle node learns of new members and addresses
             with contextlib.suppress(LailaError):  # a member that cannot be opened is reported as unreachable
                 members.take(documents[newest])
         if members.view is view:
@@ -273,8 +309,9 @@ def _survey(
 
 
 def add_reachability(members: MemberConnections, rows: list[dict[str, Any]], timeout: float) -> None:
-    """Add `cannot_reach` to the rows of `describe`: the members that answer this program but not the node of this
-    replica, by their address in the membership, with the reason.
+    """Add `cannot_reach` to the rows of `describe`.
+
+    It has a reason for each member that answers this process but not the row's node, keyed by the member's address.
     """
     where = members.view.where
     answers = ask_nodes(members, [row["id"] for row in rows if not row["error"]], timeout)
@@ -288,16 +325,25 @@ def add_reachability(members: MemberConnections, rows: list[dict[str, Any]], tim
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """The result of a comparison. `names`: the number on the fullest replica. `differing`: for each name that
-    differs, the state on each replica, by label: version, digest, gone, error. `unreachable`: the replicas that could
-    not be asked, with reasons.
+    """The result of `ReplicatedStore.compare`. Replicas are named as they were listed.
+
+    Example:
+        Repair only if the replicas differ::
+
+            if store.compare().differing:
+                store.repair()
+
+    Attributes:
+        names: The number of names on the replica that has the most.
+        differing: For each name that differs, its state on each replica: `version`, `digest`, `gone` and `error`.
+        unreachable: The replicas that did not answer, with the reasons.
     """
 
     names: int
     differing: Mapping[str, Mapping[str, Mapping[str, Any]]]
     unreachable: Mapping[str, str]
     exchanges: int
-    """Requests to the replica that was asked most often."""
+    """The number of requests to the replica that was asked most often."""
 
     @property
     def ok(self) -> bool:
@@ -305,7 +351,7 @@ class Comparison:
         return not self.differing and not self.unreachable
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return the result as a JSON-serializable dictionary."""
         return {"ok": self.ok, **asdict(self)}
 
 
@@ -329,15 +375,15 @@ def _is_only_a_probe(difference: TreeDifference) -> bool:
 def _version(found: Found) -> dict[str, Any]:
     if isinstance(found, VersionInfo):
         return {"version": found.sequence, "digest": found.tag.digest, "gone": found.gone, "error": ""}
-    error = found.reason if isinstance(found, Suspect) else "it has never had it"
+    error = found.reason if isinstance(found, Suspect) else "it has never had this name"
     return {"version": 0, "digest": "", "gone": False, "error": error}
 
 
 def compare(answers: Responses[Health], labels: Mapping[str, str]) -> dict[str, dict[str, Any]]:
-    """Return the comparison by replica label: exists, valid, version, digest, lag, error.
+    """Return the result of `verify_replicas`: exists, valid, version, digest, lag and error for each replica label.
 
-    `lag` is the number of versions behind the newest; None when unknown. A forgotten name does not exist; a replica
-    that has its tombstone is valid.
+    `lag` is the number of versions behind the newest, or None if unknown. A forgotten name does not exist, but a
+    replica that has its tombstone is valid.
     """
     valid = [one.found for one in answers.got.values() if one.valid and isinstance(one.found, VersionInfo)]
     newest = max(valid, key=lambda info: info.tag, default=None)
@@ -352,11 +398,11 @@ def compare(answers: Responses[Health], labels: Mapping[str, str]) -> dict[str, 
 
 
 def _row(health: Health, newest: VersionInfo | None) -> dict[str, Any]:
-    """Return what differs from the row of a replica that does not answer."""
+    """Return the fields that differ from the row of a replica that does not answer."""
     found, error = health.found, health.error
     if found is None:
         forgotten = newest is not None and newest.gone
-        error = "" if newest is None or forgotten else "it has never had it"
+        error = "" if newest is None or forgotten else "it has never had this name"
         return {"valid": forgotten, "lag": 0 if newest is None else newest.sequence, "error": error}
     if isinstance(found, Suspect):
         return {"exists": True, "error": error or found.reason}
@@ -368,6 +414,6 @@ def _row(health: Health, newest: VersionInfo | None) -> dict[str, Any]:
         error = (
             f"it is {lag} versions behind"
             if lag
-            else f"it has another version {found.sequence}, which came second to that of {newest.tag.writer[:8]}"
+            else f"it has a different version {found.sequence}, which lost to the one by {newest.tag.writer[:8]}"
         )
     return row | {"exists": not found.gone, "valid": True, "lag": lag, "error": error}

@@ -1,12 +1,12 @@
-"""Clones of a replica: a directory that was copied with its housekeeping files, for example a backup by `cp -a`.
+"""Clones of a replica: a directory that was copied along with its metadata, such as a backup made with `cp -a`.
 
-A clone has the identity of its original. Opened as a member, it would be brought up to date, which destroys the
-backup. And two programs, one with the original and one with the clone in its list, would have quorums without a
-common member. So a clone is refused while the original exists. `detach` makes it a replica that belongs to no store.
+A clone has the identity of its original. If it were opened as a member, it would be brought up to date, which destroys
+the backup. And two processes, one listing the original and one the clone, would have quorums that do not overlap. A
+clone is therefore refused while the original exists. `detach` turns it into a replica that belongs to no store.
 
-The stamp of a clone is that of its original, but tells another place. A place is a path, and the number of the file
-system with that of the file or directory. The numbers stay the same at other mount points, in other containers and
-after a rename. Only a snapshot of a whole disk may have the same numbers as the disk.
+The identity record says where it was written, so a clone's record names another location. A location is a path plus the
+file system id and the inode number. Those numbers stay the same at other mount points, in other containers and after a
+rename. Only a snapshot of a whole disk may have the same numbers as the disk.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ _ATTEMPTS = 3
 
 
 def is_probe(name: str, found: Found) -> bool:
-    """Return whether this state of a name is a mark of `is_clone`, and not an artifact that a replica has lost."""
+    """Return whether this state of a name is the probe of `is_clone`, rather than an artifact that a replica has lost.
+    """
     return (
         isinstance(found, Suspect)
         and found.reason == name
@@ -41,11 +42,11 @@ def is_probe(name: str, found: Found) -> bool:
 
 
 def is_clone(replica: Replica, original: Replica, number: int) -> bool:
-    """Return whether `original` has the same identity as `replica` but is another place.
+    """Return whether `original` has the same identity as `replica` but is a different location.
 
-    The same place may be reached in two ways: by a link, a mount or a node. So a random name is marked as suspect in
-    the original. If the mark is visible in `replica` too, both are one place. `number`: of the newest membership that
-    `replica` knows. Raises what calls to `original` raise.
+    One location can be reached in several ways: through a link, a mount or a node. To tell, a random name is marked as
+    suspect in the original. If the mark is also visible in `replica`, both are the same location. `number` is that of
+    the newest membership that `replica` knows. Raises whatever calls to `original` raise.
     """
     mine, other = replica.identity(), original.identity()
     if (mine.store, mine.replica) != (other.store, other.replica) or same_directory(replica, original):
@@ -68,7 +69,7 @@ def is_clone(replica: Replica, original: Replica, number: int) -> bool:
 
 
 def _clear_probe(original: Replica, name: str, number: int) -> bool:
-    """Remove the mark of `is_clone`. Return False if it was gone already."""
+    """Remove the probe of `is_clone`. Return False if it was already gone."""
     with contextlib.suppress(StorageError):  # then the next repair clears it
         mark = _check(original, name, number).found
         if not isinstance(mark, Suspect):
@@ -78,11 +79,16 @@ def _clear_probe(original: Replica, name: str, number: int) -> bool:
 
 
 def detach(directory: str | os.PathLike[str], *, copy: bool = False) -> None:
-    """Make a clone a replica of no store; its artifacts stay. The next store that is opened with it adopts them.
+    """Detach a copied replica from its store. Its artifacts are kept, and the next store that lists it adopts them.
 
-    Raises BadConfig for a directory that is no clone: it belongs to no store, or is a member in its own place, also one
-    that a node serves. `copy`: the caller knows that it is a clone, though it looks like the member itself. Raises
-    StorageError, and Corrupt for a damaged stamp.
+    Args:
+        directory: The copy.
+        copy: Confirm that it is a copy, even though it looks like the member itself.
+
+    Raises:
+        BadConfig: The directory belongs to no store, or is a member at its own location, even one that a node serves.
+        Corrupt: Its identity is damaged.
+        StorageError: The directory is unusable.
     """
     layout = DirectoryLayout(expanded(Path(directory)), create=False)
     layout.open()
@@ -98,23 +104,24 @@ def detach(directory: str | os.PathLike[str], *, copy: bool = False) -> None:
                 at_home = identity.at_home and member.id == identity.replica
                 if at_home or place(member.where) == place(str(layout.root)):
                     raise BadConfig(
-                        f"{layout.root} is a replica in its own place, and no copy; `laila replicas members remove "
-                        f"{member.where}` takes it out of its store. A snapshot of a whole disk looks like the replica "
-                        "itself, and so does a copy at the same path of another machine: detach them with --copy"
+                        f"{layout.root} is a replica at its own location, not a copy; `laila replicas members remove "
+                        f"{member.where}` removes it from its store. A snapshot of a whole disk looks like the "
+                        "replica itself, and so does a copy at the same path on another machine: detach those with "
+                        "--copy"
                     )
     with reported(f"detach {layout.root}"), contextlib.ExitStack() as held:
         stripes = held.enter_context(contextlib.closing(Stripes(layout)))
         layout.make_metadata_dirs()
         for record in ("stamp", "membership", "ballot"):
             held.enter_context(stripes.record(record))
-        # The stamp is the last: until then the replica remains a clone.
+        # The identity goes last: until then the replica remains a clone.
         for file in (layout.ballot, layout.membership, layout.identity):
             file.unlink(missing_ok=True)
         sync_directory(layout.metadata_dir)
 
 
 def detach_pool(pool: Pool, store: str = "store") -> None:
-    """`detach` for a copied pool, such as a copied SQLite file. Raises StorageError."""
+    """Like `detach`, for a copied pool such as a copied SQLite file. Raises StorageError."""
     from laila.stores.replicated.storage.pool_layout import PoolLayout
 
     layout = PoolLayout(pool, store)
@@ -124,7 +131,7 @@ def detach_pool(pool: Pool, store: str = "store") -> None:
 
 
 def same_directory(one: Replica, other: Replica) -> bool:
-    """Return whether both replicas are one directory of this machine, also by a link or a mount."""
+    """Return whether both replicas are the same directory on this machine, even through a link or a mount."""
     paths = Path(one.where), Path(other.where)
     try:
         return all(path.is_absolute() for path in paths) and paths[0].samefile(paths[1])
@@ -140,7 +147,7 @@ def _check(replica: Replica, name: str, number: int) -> Health:
         return replica.check(name, error.number)
 
 
-# -- stamps, and the places where they were written --
+# -- identity records, and where they were written --
 
 
 def encode_identity(identity: ReplicaIdentity, home: str | os.PathLike[str]) -> bytes:
@@ -155,22 +162,22 @@ def encode_identity(identity: ReplicaIdentity, home: str | os.PathLike[str]) -> 
 
 
 def decode_identity(record: bytes, home: str | os.PathLike[str]) -> ReplicaIdentity:
-    """Read a stamp; `home` is the place where it is now. Raises Corrupt."""
+    """Decode an identity record. `home` is where it is now. Raises Corrupt."""
     try:
         fields = json.loads(record)
         store, replica, rebuilding = fields["store"], fields["replica"], fields["rebuilding"]
         incarnation, written = fields.get("life", ""), fields.get("home")
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise Corrupt("it is no stamp") from error
+        raise Corrupt("it is not an identity record") from error
     if [type(value) for value in (store, replica, rebuilding, incarnation)] != [str, str, bool, str]:
-        raise Corrupt("a field is of the wrong type")
+        raise Corrupt("a field has the wrong type")
     known = type(written) is list and [type(part) for part in written] == [str, str]
     at_home = written[1:] == _home_of(home)[1:] if known else None
     return ReplicaIdentity(store, replica, rebuilding, incarnation, at_home)
 
 
 def original_of(record: bytes, home: str | os.PathLike[str]) -> str:
-    """Return the path where a stamp was written, if another file or directory than `home` is there; else ""."""
+    """Return the path where an identity was written if something other than `home` exists there, or else ""."""
     written: str = json.loads(record)["home"][0]
     try:
         return "" if Path(written).samefile(home) else written
@@ -179,7 +186,7 @@ def original_of(record: bytes, home: str | os.PathLike[str]) -> str:
 
 
 def _home_of(path: str | os.PathLike[str]) -> list[str]:
-    """Return the path and the numbers; an empty list when there is no such path."""
+    """Return the real path and its file system and inode numbers, or an empty list if the path does not exist."""
     try:
         numbers = f"{os.statvfs(path).f_fsid:x}.{os.stat(path).st_ino:x}"  # noqa: PTH116  # beside statvfs
     except OSError:

@@ -2,7 +2,7 @@
 
 <directory>/<name>.maif                   the newest live version, replaced by rename only
 <directory>/.laila/format                 the format of the directory (format_file.py)
-<directory>/.laila/replica.json           the stamp
+<directory>/.laila/replica.json           the identity
 <directory>/.laila/membership.maif        the newest membership document
 <directory>/.laila/ballot                 the acceptor's state
 <directory>/.laila/vouchers               key certificates for a new cluster secret
@@ -14,7 +14,7 @@
 <directory>/.laila/locks/                 lock files
 
 - No symbolic link below the directory itself is followed.
-- A directory that lost its identity (unmounted, another disk mounted) counts as out of reach, not as empty.
+- A directory that lost its identity (unmounted, another disk mounted) counts as unavailable, not as empty.
 """
 
 from __future__ import annotations
@@ -52,14 +52,14 @@ from laila.stores.replicated.model.versions import Suspect
 from laila.stores.shared.store_directory import FORMAT, METADATA_DIR, SUFFIX, names_in
 
 READING = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
-"""Flags to open a file that any program may have put there."""
+"""The flags for opening a file that any program may have put there."""
 UNREADABLE = ("EIO", "EILSEQ", "EUCLEAN", "EBADMSG", "ELOOP")
-"""Errors of the system for bytes that a disk does not return, or returns damaged."""
+"""The errno names for bytes that a disk cannot return, or returns damaged."""
 STRIPES = 64
 _DISK = re.compile(r"\((EROFS|ENOSPC|EDQUOT|EACCES|EPERM)\)")
-"""The system's error in a message that a lock file cannot be written."""
+"""Finds the errno name in the message about a lock file that cannot be written."""
 _MAX_MARK_SIZE = 2000
-"""Bytes of a suspect mark."""
+"""The maximum size of a suspect mark, in bytes."""
 _MARK = re.compile(rb"([0-9a-f]{16})\n(.*)", re.DOTALL)
 LOG_SUFFIX = ".log"
 """The suffix of a log segment in quarantine."""
@@ -82,7 +82,7 @@ class DirectoryLayout:
             "ballot": self.ballot,
             "vouchers": self.certificates,
         }
-        """The file of each record, by the name that its lock file has too."""
+        """The file of each record, by the record's name. Its lock file has that name too."""
         self.gone, self.suspect, self.quarantine, self.incoming, self.log, self.locks = (
             self.metadata_dir / part for part in PARTS
         )
@@ -109,17 +109,17 @@ class DirectoryLayout:
                 make_directory(self.root)
             if not self.root.exists():
                 raise StorageError(
-                    f"{self.root} is not there; mount its volume, or make an empty directory to have this replica "
+                    f"{self.root} does not exist; mount its volume, or create an empty directory to have this replica "
                     "rebuilt in it",
                     reason="ENOENT",
                 )
             if not self.root.is_dir():
-                raise NotADirectoryError(20, "it is no directory")
+                raise NotADirectoryError(20, "it is not a directory")
         self.format.check()
         self.require_real()
 
     def inode(self) -> tuple[int, int]:
-        """Device and inode, which differ from those of another directory at the same path. Raises StorageError."""
+        """Return the device and inode, which tell this directory from another at the same path. Raises StorageError."""
         try:
             return identity(self.root)
         except OSError as error:
@@ -127,27 +127,27 @@ class DirectoryLayout:
 
     def unavailable(self) -> StorageError:
         return StorageError(
-            f"{self.root} is out of reach: the directory that was opened there is gone; mount it again, or put the "
-            "directory back, then try again",
+            f"{self.root} is unavailable: the directory that was opened there is gone; mount it again or put it back, "
+            "then try again",
             reason="ESTALE",
         )
 
     def require_real(self) -> None:
-        """Raise StorageError when a part of the housekeeping is not a real directory."""
+        """Raise StorageError if one of the metadata directories is not a real directory."""
         for directory in (self.metadata_dir, *(self.metadata_dir / part for part in PARTS)):
-            with reported(f"look at {directory}"), contextlib.suppress(FileNotFoundError):
+            with reported(f"stat {directory}"), contextlib.suppress(FileNotFoundError):
                 if not stat.S_ISDIR(directory.lstat().st_mode):
                     raise StorageError(
-                        f"{directory} is no directory; remove it: the replica keeps its records there",
+                        f"{directory} is not a directory; remove it, because the replica keeps its records there",
                         reason="ENOTDIR",
                     )
 
     def make_metadata_dirs(self) -> None:
-        """Create the housekeeping directories, durably. Raises StorageError."""
+        """Create the metadata directories durably. Raises StorageError."""
         if self._made and self.incoming.is_dir():
             return
         self.require_real()
-        with reported(f"make {self.metadata_dir}"):
+        with reported(f"create {self.metadata_dir}"):
             for part in PARTS:
                 make_directory(self.metadata_dir / part, below=self.root)  # its volume may have gone
         self.format.write(self.incoming)
@@ -166,7 +166,7 @@ class DirectoryLayout:
     # -- suspect marks; these methods raise OSError --
 
     def mark_of(self, name: str) -> Suspect | None:
-        """Return the mark of this name; None when it is not suspect."""
+        """Return the mark of this name, or None if it is not suspect."""
         try:
             descriptor = os.open(self._marks + name, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
         except FileNotFoundError:
@@ -180,8 +180,9 @@ class DirectoryLayout:
         return Suspect("the version here was damaged or lost", digest)
 
     def mark(self, name: str, reason: str) -> None:
-        """Write a new mark, durably. It contains an id and the reason, for people. The id is random for each loss, so a
-        repair that settles one loss does not clear the mark of a later one.
+        """Durably write a new mark, which consists of an id and a readable reason.
+
+        The id is random, so that the repair of one loss does not clear the mark of a later one.
         """
         with closing(open_shared(self._marks + name, os.O_WRONLY | os.O_NOFOLLOW)) as descriptor:
             with contextlib.suppress(OSError):  # on a full disk the empty file is the mark
@@ -191,7 +192,7 @@ class DirectoryLayout:
         sync_directory(self.suspect)
 
     def clear_mark(self, name: str) -> None:
-        """Remove the mark. A power failure may restore it: that costs one comparison."""
+        """Remove the mark. A power failure may bring it back, which costs one comparison."""
         (self.suspect / name).unlink(missing_ok=True)
 
     def marked(self) -> set[str]:
@@ -203,8 +204,9 @@ class DirectoryLayout:
 
 
 class Stripes:
-    """The locks of a replica whose housekeeping exists: flock files, `STRIPES` for all names and one for each record.
-    NOT re-entrant.
+    """The flock files of a replica: `STRIPES` of them shared by all names, and one for each record.
+
+    The locks are not re-entrant, and the metadata directories must already exist.
     """
 
     def __init__(self, layout: DirectoryLayout, timeouts: Timeouts = DEFAULT_TIMEOUTS) -> None:
@@ -218,7 +220,7 @@ class Stripes:
         """Hold the lock of a name against all other writers. Raises StorageError."""
         if not IS_MACOS:
             return self.record(_stripe(name), timeout)
-        with contextlib.ExitStack() as held:  # names that differ only in case may have one file
+        with contextlib.ExitStack() as held:  # names that differ only in case may share one file
             for stripe in sorted({_stripe(name), _stripe(name.casefold())}):
                 held.enter_context(self.record(stripe, timeout))
             return held.pop_all()
@@ -232,7 +234,7 @@ class Stripes:
         except LockTimeout as error:
             raise StorageError(
                 f"cannot write to {self._root}: its lock {record!r} was held for {seconds:g} s by "
-                f"{error.holder or 'another program'}; end that program if it hangs, then try again",
+                f"{error.holder or 'another process'}; stop that process if it is hung, then try again",
                 reason="EBUSY",
             ) from error
         except LockUnavailable as error:
@@ -256,7 +258,7 @@ class Stripes:
     def _opened(self) -> LockService:
         with self._mutex:
             if self._closed:
-                raise StorageError(f"the replica {self._root} was closed; open it again", reason="EBADF")
+                raise StorageError(f"the replica {self._root} is closed; open it again", reason="EBADF")
             if self._service is None:
                 self._service = connect(f"flock:{self._directory}", create=False)
             return self._service
@@ -267,6 +269,6 @@ def _stripe(name: str) -> str:
 
 
 def contents(path: str | os.PathLike[str]) -> bytes:
-    """Read a file, up to the size that it had at the start; a symbolic link is not followed. Raises OSError."""
+    """Read a file up to its initial size, without following a symbolic link. Raises OSError."""
     with open(path, "rb", opener=lambda name, _: os.open(name, READING)) as file:
         return file.read(os.fstat(file.fileno()).st_size)

@@ -158,7 +158,7 @@ class DirectoryStorage(Storage[IndexEntry]):
             return self._index.changed()
 
     def slots(self, names: Iterable[str]) -> Iterator[tuple[str, IndexEntry]]:
-        with reported(f"look at the files in {self.layout.root}"):
+        with reported(f"stat the files in {self.layout.root}"):
             yield from self._index.stat(names)
 
     def open(self, name: str, slot: IndexEntry, uncached: bool) -> VersionFile | None:
@@ -169,7 +169,8 @@ class DirectoryStorage(Storage[IndexEntry]):
                     _forget_cached(path)
                 size = os.lstat(path).st_size
                 if size > SMALL and file.put_here and not uncached and slot.info and size == slot.info.size:
-                    # It was verified when it was put. A digest can stop after any piece; a signature check cannot.
+                    # It was verified when it was put. A digest can be abandoned after any piece; a signature check
+                    # cannot.
                     copy = VersionFile(
                         name, slot.info, None, os.open(path, READING), certificate=file.certificate
                     )
@@ -196,7 +197,7 @@ class DirectoryStorage(Storage[IndexEntry]):
         return {copy for group in groups for copy in self._place_group(group, stat)}
 
     def _place_group(self, copies: Sequence[VersionFile], stat: _Stat) -> Collection[VersionFile]:
-        """Store the copies that only replace an older live file, or nothing. Return those that are on disk now."""
+        """Store the copies that replace only an older live file, or nothing. Return those that are now on disk."""
         newest: dict[str, VersionFile] = {}
         for copy in copies:
             if newest.setdefault(copy.name, copy).info.tag < copy.info.tag:
@@ -204,7 +205,7 @@ class DirectoryStorage(Storage[IndexEntry]):
         plain = {newest[name]: slot for name, slot in stat(newest) if follows(newest[name].info, slot)}
         if not plain:
             return ()
-        with self._writing(f"keep {', '.join(map(repr, newest))}"), contextlib.ExitStack() as stack:
+        with self._writing(f"store {', '.join(map(repr, newest))}"), contextlib.ExitStack() as stack:
             files = [self._unsynced(copy, stack) for copy in plain]
             _sync(files, self.timeouts)
             placed = {}
@@ -221,7 +222,7 @@ class DirectoryStorage(Storage[IndexEntry]):
         return placed
 
     def _unsynced(self, copy: VersionFile, stack: contextlib.ExitStack) -> AtomicWrite:
-        """Write a copy to `incoming`. The end of `stack` removes the file, unless it was published."""
+        """Write a copy to `incoming`. Closing `stack` removes the file, unless it was published."""
         unnamed = copy.descriptor if copy.home == self.layout.incoming else -1
         file = stack.enter_context(AtomicWrite(self.layout.incoming, unnamed))
         if not file.taken:
@@ -230,7 +231,7 @@ class DirectoryStorage(Storage[IndexEntry]):
 
     @contextlib.contextmanager
     def stage(self, copy: VersionFile) -> Iterator[_Body]:
-        with self._writing(f"keep {copy.name!r}"), contextlib.ExitStack() as stack:
+        with self._writing(f"store {copy.name!r}"), contextlib.ExitStack() as stack:
             file = self._unsynced(copy, stack)
             file.sync()
             yield file, copy.certificate
@@ -254,7 +255,7 @@ class DirectoryStorage(Storage[IndexEntry]):
                 else IndexEntry.of(file, None, slot.suspect)
             )
 
-        return self._locked(name, slot, "keep", change)
+        return self._locked(name, slot, "store", change)
 
     def mark(self, name: str, slot: IndexEntry, reason: str, writing: bool) -> IndexEntry | None:
         return self._locked(name, slot, "mark", lambda: self.layout.mark(name, reason))
@@ -264,7 +265,7 @@ class DirectoryStorage(Storage[IndexEntry]):
             self.layout.mark(name, reason)
             self._quarantine(name, slot, newest=True)
 
-        return self._locked(name, slot, "set aside", change)
+        return self._locked(name, slot, "quarantine", change)
 
     def clear_mark(self, name: str, slot: IndexEntry) -> IndexEntry | None:
         def change() -> None:
@@ -293,7 +294,7 @@ class DirectoryStorage(Storage[IndexEntry]):
         change: Callable[[], IndexEntry | None],
         timeout: float | None = None,
     ) -> IndexEntry | None:
-        """Change a name under its lock, if it is still in this state. Return the state then, else None.
+        """Change a name under its lock, if it is still in this state. Return the new state, or None after a conflict.
 
         Raises the errors of `_require_usable`.
         """
@@ -304,11 +305,11 @@ class DirectoryStorage(Storage[IndexEntry]):
             return change() or dict(self._index.stat([name]))[name]
 
     def _unchanged(self, name: str, slot: IndexEntry) -> bool:
-        """Return whether the name is in this state now."""
+        """Return whether the name is still in this state."""
         return dict(self._index.stat([name]))[name] == slot
 
     def _require_usable(self, name: str, slot: IndexEntry) -> None:
-        """Raise the error for a file that only this process cannot verify, and so must not touch."""
+        """Raise the error for a file that only this process cannot verify, and therefore must not touch."""
         if not slot.local_error:
             return
         if slot.clash:
@@ -316,8 +317,8 @@ class DirectoryStorage(Storage[IndexEntry]):
         if all(file.local_error is not UntrustedSigner for _, file in self._files(name, slot)):
             raise StorageError(f"{slot.problem}; try again", reason="EAGAIN")
         raise UntrustedSigner(
-            f"{self.where} has a version of {name!r} by a signer that this program does not trust, so it must not be "
-            f"replaced: add the signer to the trust set ({slot.problem})",
+            f"{self.where} has a version of {name!r} from a signer that this process does not trust, so it must not "
+            f"be replaced: add the signer to the trust set ({slot.problem})",
             path=name,
         )
 
@@ -326,7 +327,7 @@ class DirectoryStorage(Storage[IndexEntry]):
         return [(path, file) for path, file in files if file is not None]
 
     def _quarantine(self, name: str, slot: IndexEntry, *, newest: bool = False) -> None:
-        """Move the files that cannot be read to quarantine. `newest`: if there are none, the newest version."""
+        """Quarantine the unreadable files. With `newest`, quarantine the newest version if there are none."""
         files = self._files(name, slot)
         damaged = [path for path, file in files if isinstance(file.found, Suspect)]
         if newest and not damaged:
@@ -359,10 +360,10 @@ def follows(info: VersionInfo, slot: IndexEntry) -> bool:
 
 
 def _written_now(status: os.stat_result, info: VersionInfo, certificate: bytes | None) -> File:
-    """Describe a file that this program has just published.
+    """Describe a file that this process has just published.
 
-    It counts as unchanged at once, although it is too young for its fingerprint to prove that. A change by another
-    program in the same clock tick is found when the bytes are read.
+    It counts as unchanged immediately, although it is too new for its fingerprint to prove that. A change by another
+    process within the same clock tick is detected when the bytes are read.
     """
     return File(Fingerprint(Fingerprint.of(status).stat_fields), info, None, certificate, put_here=True)
 
@@ -376,7 +377,7 @@ def _write(file: AtomicWrite, copy: VersionFile) -> None:
         if hash is not None:
             hash.update(memoryview(piece)[: max(0, covered - at)])
     if hash is not None and hash.hexdigest() != copy.info.tag.digest:
-        raise ArtifactCorrupt(f"the copy of {copy.name!r} was changed while it was read", path=copy.name)
+        raise ArtifactCorrupt(f"the copy of {copy.name!r} changed while it was being read", path=copy.name)
 
 
 def _remove(path: str) -> None:

@@ -1,10 +1,10 @@
 """The index of a directory replica: the version of each name, read from the heads of the files that changed.
 
-- A file counts as unchanged while its fingerprint proves that. Otherwise its head is read and its signatures are
-  verified. After a start, the saved index (saved_index.py) has the fingerprints. Whether a writer is trusted is
-  decided anew.
-- A file that another program wrote is made durable before it is reported: its directory is synced first. So no
-  decision is based on a version that a power failure removes.
+- A file counts as unchanged while its fingerprint matches. Otherwise its head is read, and its signatures are verified.
+  After a restart, the fingerprints come from the saved index (saved_index.py), but the trust in each writer is checked
+  again.
+- A file that another process wrote is made durable before it is reported, by syncing its directory. No decision is
+  therefore based on a version that a power failure could remove.
 """
 
 from __future__ import annotations
@@ -32,26 +32,32 @@ from laila.stores.shared.store_directory import SUFFIX, Fingerprint
 
 _ATTEMPTS = 20
 MIN_CHANGES_TO_SAVE = 200
-"""Minimum names that changed since the index was saved, for saving it again; also a sixteenth of all names."""
+"""How many names must have changed before the index is saved again. It also takes a sixteenth of all names."""
 _BATCH = 1000
-"""Names that are read before their directories are synced."""
+"""The number of names that are read before their directories are synced."""
 _MIN_FOR_LISTING = 3
-"""Names from which on the marks are listed once. A listing takes several system calls, and each name saves two."""
+"""The number of names at which one listing of the marks pays off. It takes several system calls, and saves two per
+name.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class File:
-    """One file as it was when its head was read. `local_error`: set when only this process cannot use the file; the
-    class of the error that it must raise before it touches the file.
+    """One file, as it was when its head was read.
+
+    `local_error` is set if only this process cannot use the file. It is the class of the error that this process must
+    raise instead of touching the file.
     """
 
     fingerprint: Fingerprint
     found: VersionInfo | Suspect
     local_error: type[LailaError] | None = None
     certificate: bytes | None = field(default=None, compare=False)
-    """The certificate of the writer's key, as the file has it."""
+    """The certificate of the writer's key, as stored in the file."""
     put_here: bool = field(default=False, compare=False)
-    """Whether this process has put it. Then its digest was verified; that of a head is only what the footer says."""
+    """Whether this process put the file, and so verified its digest. Otherwise the digest is only what the footer
+    claims.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +88,7 @@ _NOTHING = IndexEntry()
 
 @dataclass(eq=False, repr=False)
 class Index:
-    """The names of one directory. Safe under threads; notices changes by other processes. Raises OSError."""
+    """The names of one directory. Thread-safe; notices changes by other processes. Raises OSError."""
 
     _layout: DirectoryLayout
     _trust: TrustSet
@@ -92,7 +98,7 @@ class Index:
 
     def __post_init__(self) -> None:
         self._saved: dict[str, saved_index.Entry] | None = None
-        """By path; from the beginning of the first scan to its end."""
+        """The saved index by path. It is kept only during the first scan."""
         self._changes_saved = 0
 
     def scanned(self) -> None:
@@ -116,7 +122,7 @@ class Index:
         )
 
     def changed(self) -> list[str]:
-        """Return the names whose files or marks may have changed since their state was kept."""
+        """Return the names whose files or marks may have changed since their state was cached."""
         marked = self._layout.marked()
         entries = self._known.slots()
         live = _listed(self._layout.root, entries)
@@ -156,10 +162,10 @@ class Index:
             yield from now.items()
 
     def _unchanged(self, names: Iterable[str]) -> dict[str, IndexEntry]:
-        """Return the names that still have nothing but the live file that was read last; none while any has a mark.
+        """Return the names that still have only the live file that was last read, or none if any name has a mark.
 
-        One listing of the marks replaces two looks for each name. It follows the tombstones, which are marked before
-        they go to quarantine. The live files come last: an unchanged one was there all the time.
+        One listing of the marks replaces two lookups per name. It comes after the tombstones, which are marked before
+        they are quarantined. The live files come last: an unchanged one was there the whole time.
         """
         layout, plain = self._layout, {}
         for name in names:
@@ -209,9 +215,9 @@ class Index:
                 if Fingerprint.of(os.lstat(path)) == fingerprint:
                     return file
             except FileNotFoundError:
-                if not os.path.lexists(path):  # else it was replaced just now
+                if not os.path.lexists(path):  # otherwise it has just been replaced
                     return None
-        return File(fingerprint, Suspect(f"{path} changes all the time"), local_error=StorageError)
+        return File(fingerprint, Suspect(f"{path} keeps changing"), local_error=StorageError)
 
     def _as_saved(self, path: str, fingerprint: Fingerprint) -> File | None:
         """Return a file as the saved index has it, if it is unchanged and its writer is still trusted."""
@@ -228,7 +234,7 @@ class Index:
     ) -> tuple[VersionInfo | Suspect, type[LailaError] | None, bytes | None]:
         """Return the fields of a `File`: its version or why it is suspect, `local_error`, and `certificate`."""
         if not stat.S_ISREG(status.st_mode):
-            return Suspect(f"{path} is no regular file"), None, None
+            return Suspect(f"{path} is not a regular file"), None, None
         try:
             head = read_head(path)
             info = VersionInfo.of(head, head.size, unpack_file_header(head.header).modified / 1e6)
@@ -244,7 +250,7 @@ class Index:
                 refuse_case_clash(Path(path), name, head.version.name)
             except BadName as clash:  # the file is intact, so it must not go to quarantine
                 return Suspect(str(clash)), BadName, None
-            reason = f"{path} is version {head.sequence} of {head.version.name!r}, not one of {name!r}"
+            reason = f"{path} is version {head.sequence} of {head.version.name!r}, not a version of {name!r}"
             return Suspect(reason), None, None
         if head.version is None:  # written in place by a program that does not sync
             sync_file(path)
@@ -273,7 +279,7 @@ def _status(path: str) -> os.stat_result | None:
 
 
 def unchanged(file: File | None, status: os.stat_result | None) -> bool:
-    """Return whether a file, and the trust in its signer, are surely unchanged. None is a missing file."""
+    """Return whether a file, and the trust in its signer, are certainly unchanged. None means a missing file."""
     if file is None or status is None:
         return file is None and status is None
     if file.local_error is UntrustedSigner:  # the trust set may change while the file does not

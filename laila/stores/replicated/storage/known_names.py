@@ -1,4 +1,4 @@
-"""The names of a storage, directory or pool, as they were read last."""
+"""A cache of the names in a storage, as they were last read."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from laila.stores.replicated.storage.merkle_tree import NameTree
 
 @dataclass(frozen=True, slots=True)
 class Slot:
-    """The state of a name in a storage. An empty one: the name never existed."""
+    """The state of a name in a storage. An empty slot means that the name never existed."""
 
     info: VersionInfo | None = None
     """The newest version that can be read."""
@@ -23,11 +23,11 @@ class Slot:
     problem: str = ""
     """Why something there cannot be read or is not trusted."""
     local_error: bool = False
-    """Whether that is so only for this process: others may trust it."""
+    """Whether the problem exists only for this process: others may trust the file."""
     suspicion: str = field(default="", compare=False)
-    """Why the name does not count although it could not be marked, as on a read-only disk."""
+    """Why the name does not count even though it could not be marked, as on a read-only disk."""
     clash: bool = False
-    """Whether its file is that of a name that differs only in case. Then this name is not stored, and cannot be."""
+    """Whether its file belongs to a name that differs only in case. This name is then not stored, and cannot be."""
 
     @property
     def found(self) -> Found:
@@ -41,9 +41,7 @@ S = TypeVar("S", bound=Slot)
 
 
 class KnownNames(Generic[S]):
-    """The state of each name as it was read last, the digest tree, and the newest version that was seen. Safe under
-    threads.
-    """
+    """The last known state of each name, the Merkle tree, and the newest version ever seen of each. Thread-safe."""
 
     def __init__(self, where: str) -> None:
         self._where = where
@@ -52,9 +50,9 @@ class KnownNames(Generic[S]):
         self._seen: dict[str, Tag] = {}
         self._tree = NameTree()
         self._logged = set[str]()
-        """The names for which the tree may have another state than their slot."""
+        """The names whose state in the tree may differ from their slot."""
         self.changes = 0
-        """How often a name that has a version got another state."""
+        """How often the state of a name that has a version has changed."""
 
     def get(self, name: str) -> S | None:
         return self._slots.get(name)
@@ -69,7 +67,7 @@ class KnownNames(Generic[S]):
         logged: Collection[str] = (),
         newer: Callable[[str, Found], Found] = lambda name, found: found,
     ) -> list[MerkleNode]:
-        """Return parts of the digest tree. For the `logged` names it has `newer(name, state)`. Raises BadValue."""
+        """Return parts of the Merkle tree, with `newer(name, state)` for the `logged` names. Raises BadValue."""
         with self._mutex:
             for name in self._logged.union(logged):
                 slot = self._slots.get(name)
@@ -78,7 +76,7 @@ class KnownNames(Generic[S]):
             return [self._tree.branch(prefix) for prefix in prefixes]
 
     def loss(self, name: str, slot: S) -> str:
-        """Return why a name that has this state now must be marked as suspect, in words; "" if it need not be."""
+        """Return why a name in this state must be marked as suspect, or "" if it need not be."""
         known = self._slots.get(name)
         if slot.local_error or _newly_marked(slot, known):
             return ""
@@ -118,7 +116,8 @@ class KnownNames(Generic[S]):
             self._seen[name] = max(tag, self._seen.get(name, tag))
 
     def forget_seen(self, *names: str) -> None:
-        """Forget the versions that were seen of these names, or of all: an older one is no loss any more."""
+        """Forget the versions that were seen of these names, or of all names, so that older ones are no longer losses.
+        """
         with self._mutex:
             for name in names or {*self._seen, *self._slots}:
                 self._seen.pop(name, None)
@@ -128,5 +127,5 @@ class KnownNames(Generic[S]):
 
 
 def _newly_marked(slot: Slot, known: Slot | None) -> bool:
-    """Return whether the mark is another one than before. It covers all versions that were seen until then."""
+    """Return whether the mark differs from the previous one. It covers all versions that were seen until then."""
     return slot.suspect is not None and (known is None or known.suspect != slot.suspect)

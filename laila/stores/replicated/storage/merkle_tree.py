@@ -1,23 +1,24 @@
-"""The digest tree (Merkle tree) of a replica's names and versions. Two replicas compare it part by part.
+"""The Merkle tree of a replica's names and versions, by which replicas are compared part by part.
 
-The SHA-256 of a name is its place in the tree. A part contains all names whose hash begins with a prefix; its digest
-covers their hashes and tags. A part of more than `SMALL_PART` names has 256 branches, one per next byte; a smaller
-part is a leaf. The parts depend only on the names, not on the order in which they were added. So equal maps have
-equal digests at every prefix, and different maps have different ones.
+The SHA-256 of a name is its position in the tree. A part contains all names whose hash begins with a prefix, and its
+digest covers their hashes and tags. A part with more than `SMALL_PART` names has 256 branches, one for each next byte;
+a smaller part is a leaf. The parts depend only on the names, not on the order in which they were added, so equal maps
+have equal digests at every prefix, and different maps have different ones.
 
-- A Suspect entry differs from every other entry, also from a Suspect on another replica. So a comparison finds it.
-- Digests are computed on demand, and only for parts that changed.
+- A Suspect entry differs from every other entry, even from a Suspect on another replica, so a comparison finds it.
+- Digests are computed on demand, and only for the parts that changed.
 
-All replicas are asked for the same part of the tree at the same time, beginning with the root (`TreeWalk`). A part with
-equal digests is finished. Of a part that differs, the differing branches are requested, many at a time, until a part is
-so small that its answer contains its names. So equal replicas cost one exchange each, and three differing names of
-100,000 a handful.
-- The search is depth first. One exchange requests so many parts that about one mebibyte comes back. So memory is
-  bounded, however many names differ.
-- A replica that does not answer, or gives an invalid answer, is left out from then on. The comparison of the others
+All replicas are asked for the same part of the tree at the same time, starting at the root (`TreeWalk`). A part with
+equal digests is finished. For a part that differs, the differing branches are requested, many at a time, until a part
+is small enough for its answer to contain its names. Equal replicas therefore cost one exchange each, and three
+differing names among 100,000 cost a handful.
+
+- The search is depth first. One exchange requests enough parts for an answer of about one mebibyte, so memory use is
+  bounded however many names differ.
+- A replica that does not answer, or gives an invalid answer, is excluded from then on. The comparison of the others
   continues.
-- Writes continue during a comparison, so its result may be outdated. A caller that acts on a difference must check it
-  again, and its action must be harmless when the difference no longer exists.
+- Writes continue during a comparison, so its result may be out of date. A caller that acts on a difference must check
+  it again, and its action must be harmless if the difference no longer exists.
 """
 
 from __future__ import annotations
@@ -37,25 +38,25 @@ from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.model.versions import Found, Suspect, VersionInfo
 
 SMALL_PART = 32
-"""Maximum names of a leaf, which is sent with its entries."""
+"""The maximum number of names in a leaf, which is sent with its entries."""
 DIGEST = 16
 DEPTH = 32
-"""Hex digits of a prefix from which on a part cannot be large."""
+"""The prefix length, in hex digits, at which a part can no longer be large."""
 NOTHING = bytes(DIGEST)
 """The digest of a part without names."""
 _PREFIX = re.compile("(?:[0-9a-f]{2}){0,32}", re.ASCII)
 BATCH = 4096
-"""Maximum size of the answer to one exchange, in names of about 250 bytes."""
+"""The maximum size of the answer to one exchange, counted in names of about 250 bytes."""
 _BRANCHES = 256
 _BRANCHES_COST = 16
 """The digests of a large part are as long as this many names."""
 _BYTES = [bytes([number]) for number in range(_BRANCHES)]
 _ABOVE = b"\xff" * 32
-"""A prefix and these bytes are more than every hash that begins with the prefix."""
+"""A prefix followed by these bytes sorts after every hash that begins with the prefix."""
 
 
 class NameTree:
-    """The digest tree of a map of names. Not safe under threads."""
+    """The Merkle tree of a map of names. Not thread-safe."""
 
     def __init__(self, entries: Iterable[tuple[str, Found]] = ()) -> None:
         self._entries: dict[bytes, tuple[str, Found]] = {}
@@ -120,7 +121,7 @@ class NameTree:
 
 
 def hash_of(name: str) -> bytes:
-    """The place of a name in the tree: its hex digits begin with the prefixes of all its parts."""
+    """Return the position of a name in the tree. Its hex digits begin with the prefixes of all its parts."""
     return hashlib.sha256(name.encode()).digest()
 
 
@@ -137,14 +138,14 @@ def every_name(replica: Replica) -> Iterator[tuple[str, Found]]:
 
 
 def wrong_parts(parts: Sequence[MerkleNode], prefixes: Sequence[str]) -> str:
-    """Return why these cannot be the parts with these prefixes, as another replica sent them; "" if they can."""
+    """Return why the parts that a replica sent cannot be those with these prefixes, or "" if they can."""
     if [part.prefix for part in parts] != list(prefixes):
-        return "it was asked for parts of its digest tree and answered with others"
+        return "it answered with other parts of its Merkle tree than were requested"
     for part in parts:
         if part.branches and (len(part.branches) != 256 * DIGEST or len(part.prefix) >= DEPTH):
-            return f"part {part.prefix!r} of its digest tree is none"
+            return f"part {part.prefix!r} of its Merkle tree is invalid"
         if not all(hash_of(name).hex().startswith(part.prefix) for name, _ in part.entries):
-            return f"part {part.prefix!r} of its digest tree holds names of others"
+            return f"part {part.prefix!r} of its Merkle tree contains names of other parts"
     return ""
 
 
@@ -162,7 +163,7 @@ def _bytes_of(found: Found, salt: bytes) -> bytes:
 def _key(prefix: str) -> bytes:
     if not isinstance(prefix, str) or not _PREFIX.fullmatch(prefix):
         raise BadValue(
-            f"{str(prefix)[:80]!r} is no prefix of the digest tree: give pairs of hex digits, at most 32"
+            f"{str(prefix)[:80]!r} is not a prefix of the Merkle tree: expected at most 32 pairs of hex digits"
         )
     return bytes.fromhex(prefix)
 
@@ -187,7 +188,7 @@ class TreeDifference:
 
 @dataclass(frozen=True, slots=True)
 class _Open:
-    """A part that may differ. `known`: the part on replicas that sent its names with a larger part already."""
+    """A part that may differ. `known` has it for the replicas that already sent its names with a larger part."""
 
     prefix: str
     known: Mapping[str, MerkleNode] = field(default_factory=dict)
@@ -197,11 +198,11 @@ class _Open:
 
 @dataclass(eq=False, repr=False)
 class TreeWalk:
-    """One comparison of the replicas `ids`; iterate over it once, in one thread at a time.
+    """One comparison of the replicas `ids`. Iterate over it once, from one thread at a time.
 
-    Results: `unreachable` (reasons, by id), `exchanges` and `counts` of names (by id).
-    `names` is the number of names on the fullest replica, `share` the compared share of all names, and `ended` is
-    true when all names were compared, on the replicas that answered.
+    Afterwards, `unreachable` has the reasons, `exchanges` the number of requests, and `counts` the number of names,
+    each by id. `names` is the largest count, `share` is the fraction of all names that was compared, and `ended` tells
+    whether all names were compared on the replicas that answered.
     """
 
     replicas: ReplicaGroup

@@ -10,9 +10,9 @@
     replica/<store>/body/<name>/<digest>.<random>/0  the first PART bytes of a version; then /1, …
     replica/<store>/quarantine/<name>/<random>       a note about a damaged body, which stays in its place
 
-- Entries that several programs may change at the same time are changed only by `Pool.swap`: stamp, membership,
+- Entries that several processes may change at the same time are changed only by `Pool.swap`: identity, membership,
   ballot, slots.
-- A body is complete before a slot names it. Its key is unique and is never written again. So the program that
+- A body is complete before a slot names it. Its key is unique and is never written again. So the process that
   replaced a slot may delete the old body, and deletes no other one.
 """
 
@@ -38,22 +38,22 @@ from laila.stores.replicated.model.versions import VERSION, Suspect
 from laila.stores.replicated.storage.known_names import Slot
 
 PART = 8 << 20
-"""Bytes of a version in one entry: the memory that a transfer needs, for a version of any size."""
+"""The number of a version's bytes in one entry. This bounds the memory that a transfer needs."""
 _BODY = b"laila body"
 _BATCH = 5000
-"""Slots in one request."""
+"""The number of slots in one request."""
 UNREADABLE = Encoded(b"unreadable")
-"""Stands for the entry of a slot that the pool cannot return."""
+"""A placeholder for the entry of a slot that the pool cannot return."""
 _INFO = optional(VERSION)
 _MARK = optional(row(Suspect, STRING, STRING))
 
 
 @dataclass(frozen=True, slots=True)
 class NameRecord(Slot):
-    """The state of one name, and the entry in which it is."""
+    """The state of one name, and the entry that it was read from."""
 
     body: str = ""
-    """The key of the version, without the part numbers; empty when there is none."""
+    """The key of the version, without the part numbers, or empty if there is none."""
     parts: int = 0
     entry: Encoded | None = field(default=None, compare=False)
 
@@ -75,7 +75,7 @@ class NameRecord(Slot):
             info, suspect = _INFO.decode(fields["stand"]), _MARK.decode(fields["fear"])
             body, parts = fields["body"], fields["parts"]
             if type(body) is not str or type(parts) is not int or (info is None) != (not body):
-                raise ValueError("a version has a body")
+                raise ValueError("a version must have a body")
         except (Corrupt, KeyError, ValueError, TypeError):
             return cls(problem="its record is damaged", entry=entry)
         return cls(info, suspect, body=body, parts=parts, entry=entry)
@@ -88,7 +88,7 @@ def parsed(record: Encoded) -> dict[str, Any]:
     except ValueError:
         fields = None
     if type(fields) is not dict:
-        raise Corrupt("it is no entry of a replica")
+        raise Corrupt("it is not an entry of a replica")
     return fields
 
 
@@ -117,17 +117,17 @@ class PoolLayout:
 
     @property
     def pool(self) -> Pool:
-        """The pool. Raises StorageError when it has an upstream: it would return entries of another pool."""
+        """The pool. Raises StorageError if it has an upstream, because it would return entries of another pool."""
         if self._pool.upstream is not None:
             raise StorageError(
-                f"{self._pool!r} reads through to {self._pool.upstream!r}, so it returns entries of another pool; give "
-                "a replica a pool of its own, without upstream",
+                f"{self._pool!r} reads through to {self._pool.upstream!r}, so it returns entries of another pool; "
+                "give the replica its own pool, without an upstream",
                 reason="EINVAL",
             )
         return self._pool
 
     def check_format(self, where: str) -> bool:
-        """Return whether the format is stated. Raises StorageError unless this build knows it."""
+        """Return whether the format is recorded. Raises StorageError if this build does not support it."""
         try:
             record = self.pool.get(self._format)
         except Corrupt:
@@ -137,7 +137,7 @@ class PoolLayout:
         return record is not None
 
     def write_format(self) -> None:
-        """State the format, unless another program has done that."""
+        """Record the format, unless another process has already done so."""
         self.pool.swap(self._format, None, Encoded(REPLICA.encode()))
 
     # -- slots --
@@ -179,7 +179,7 @@ class PoolLayout:
         return NameRecord(copy.info, body=body, parts=parts)
 
     def open(self, name: str, slot: NameRecord, trust: TrustSet) -> VersionFile | None:
-        """Return the version that a slot names, verified; None when its bytes are missing. Raises ArtifactError."""
+        """Return the version that a slot names, verified, or None if its bytes are missing. Raises ArtifactError."""
         assert slot.info is not None
         incoming = IncomingVersion(name, slot.info.size)
         at = 0
@@ -198,7 +198,8 @@ class PoolLayout:
         copy = incoming.seal(trust)
         if copy.info != slot.info:
             raise ArtifactCorrupt(
-                f"the copy of {name!r} stored as version {slot.info.tag} is another one", path=name
+                f"the copy of {name!r} that is stored as version {slot.info.tag} is a different version",
+                path=name,
             )
         return copy
 
@@ -212,7 +213,8 @@ class PoolLayout:
             self.pool.delete_many(_parts(slot.body, slot.parts))
 
     def orphans(self) -> dict[str, list[str]]:
-        """Return bodies that no slot or note names, with their keys: unfinished or left by killed programs."""
+        """Return the bodies that no slot or note refers to, with their keys. Their writers are still running, or died.
+        """
         bodies: dict[str, list[str]] = {}
         notes = []
         for key in self.pool.keys(include_index=True):
@@ -233,7 +235,7 @@ class PoolLayout:
     # -- quarantine --
 
     def note(self, name: str, slot: NameRecord, reason: str) -> str:
-        """Write a note that keeps the slot's bytes for people, even when no slot names them. Return the note's key."""
+        """Write a note that keeps the slot's bytes for inspection, even once no slot refers to them. Return its key."""
         if not slot.body:
             return ""
         key = f"{self._notes}{name}/{secrets.token_hex(8)}"
@@ -253,8 +255,9 @@ class PoolLayout:
     # -- records --
 
     def entry_of(self, record: str, data: bytes, number: int) -> Encoded:
-        """Return the entry for the content of a record. A membership document is written, and the entry names it and
-        its `number`.
+        """Return the entry for the content of a record.
+
+        A membership document is written under its own key, and the entry has that key and its `number`.
         """
         if record == "stamp":
             return Encoded(data)

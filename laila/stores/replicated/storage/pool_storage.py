@@ -38,9 +38,9 @@ class _Body:
 
     copy: VersionFile
     slot: NameRecord | None = None
-    """Refers to them; None before they are written, and from the moment when the slot of the name may refer to them."""
+    """The slot that refers to them. None before they are written, and once the name's own slot may refer to them."""
     since: float = 0.0
-    """Seconds of the epoch when the first of them was written."""
+    """When the first of them was written, in seconds since the epoch."""
 
 
 class PoolStorage(Storage[NameRecord]):
@@ -85,7 +85,7 @@ class PoolStorage(Storage[NameRecord]):
             entry = self._pool.get(self.layout.membership)
             number = 0 if entry is None else parsed(entry).get("number")
             if type(number) is not int:
-                raise Corrupt("it names no number")
+                raise Corrupt("it has no number")
             return number
 
     def read_record(self, record: str) -> bytes | None:
@@ -95,7 +95,7 @@ class PoolStorage(Storage[NameRecord]):
             try:
                 return self._content(record, entry)
             except Corrupt:
-                if same(entry, self._pool.get(key)):  # else a newer one took its place just now
+                if same(entry, self._pool.get(key)):  # otherwise a newer one has just replaced it
                     raise
         raise AssertionError
 
@@ -108,7 +108,7 @@ class PoolStorage(Storage[NameRecord]):
         if known is None or known[0].head != entry.head:
             document = self._pool.get(str(parsed(entry).get("document")))
             if document is None:
-                raise Corrupt("its document is not there")
+                raise Corrupt("its document is missing")
             known = self._document = entry, content(document)
         return known[1]
 
@@ -131,8 +131,9 @@ class PoolStorage(Storage[NameRecord]):
                 return
 
     def _swap_entry(self, key: str, before: Encoded | None, after: Encoded) -> bool:
-        """Swap an entry. When the outcome is unknown, read the entry to find it. Raises StorageError when it stays
-        unknown: then `after` may be there, or may still arrive.
+        """Swap an entry. If the outcome is unknown, read the entry to find out.
+
+        Raises StorageError if it remains unknown: `after` may then be there, or may still arrive.
         """
         try:
             return self._pool.swap(key, before, after)
@@ -210,7 +211,7 @@ class PoolStorage(Storage[NameRecord]):
         return self._swap(name, slot, replace(slot, suspect=None))
 
     def _swap(self, name: str, slot: NameRecord, after: NameRecord) -> NameRecord | None:
-        """Replace the state of a name. Return the new state; None when the old one was not there any more."""
+        """Replace the state of a name. Return the new state, or None after a conflict."""
         key, entry = self.layout.head(name), after.record()
         if slot.entry is not UNREADABLE:
             done = self._swap_entry(key, slot.entry, entry)
@@ -224,11 +225,11 @@ class PoolStorage(Storage[NameRecord]):
         return replace(after, entry=entry, suspicion="") if done else None
 
     def sweep(self) -> None:
-        """Delete bodies that this process has seen for an hour without a slot that names them."""
+        """Delete the bodies that have been orphans for `Timeouts.orphan_age`, as far as this process has seen."""
         now = self.timeouts.clock.now()
         try:
             orphans = self.layout.orphans()
-        except Corrupt:  # the slot may name any of the bodies
+        except Corrupt:  # the unreadable slot may refer to any of the bodies
             return
         since = {body: self._orphans.get(body, now) for body in orphans}
         old = [body for body, first in since.items() if now - first > self.timeouts.orphan_age]

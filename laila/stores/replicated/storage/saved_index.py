@@ -1,12 +1,12 @@
-"""The index of a large directory replica, saved for the next start: verifying a head again takes half a millisecond.
+"""The index of a large directory replica, saved for the next start, because verifying a head takes half a millisecond.
 
 It lists the fingerprint and the version of each file whose head was verified. An entry counts only while the
-fingerprint proves that its file is unchanged, as in the index of Git. It is a cache in the private directory of this
-user or node, and not in the replica: a program that can write there must not be able to declare a version verified.
-Without it, or with a damaged one, all heads are read.
+fingerprint shows that its file is unchanged, as in Git's index. It is a cache in the private directory of this user or
+node, not in the replica: a program that can write there must not be able to declare a version verified. If it is
+missing or damaged, all heads are read.
 
-A file has the machine's name and the replica's path, NUL, a checksum, and the entries. Each save removes the files
-that are no longer needed.
+A file consists of the machine's name and the replica's path, a NUL, a checksum, and the entries. Each save removes the
+files that are no longer needed.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from laila.stores.replicated.model.versions import Tag, VersionInfo
 from laila.stores.replicated.storage.directory_layout import contents
 
 Entry = tuple[tuple[int, ...], VersionInfo, bytes | None]
-"""The facts of a file's fingerprint, its version, and the certificate of its writer."""
+"""The fields of a file's fingerprint, its version, and the certificate of its writer."""
 _IO_ERRORS = (OSError, LailaError, OverflowError)
 """OverflowError: a file time exceeds 64 bits."""
 _SCHEME = b"laila replica index, version 2\0"
@@ -41,7 +41,7 @@ _MAX_LOCATION = 8192
 def load(root: Path, state: Path | None) -> dict[str, Entry]:
     """Return the saved entries of the replica in this directory, by the path of their files.
 
-    `state`: the private directory; None is the cache directory of this user or node.
+    `state` is the private directory, or None for the cache directory of this user or node.
     """
     with contextlib.suppress(*_IO_ERRORS):
         file = _file_of(root, state)
@@ -59,7 +59,7 @@ def load(root: Path, state: Path | None) -> dict[str, Entry]:
 
 
 def save(root: Path, state: Path | None, entries: Iterable[tuple[str, Entry]], timeouts: Timeouts) -> None:
-    """Replace the saved entries, if that is possible."""
+    """Replace the saved entries, if possible."""
     with contextlib.suppress(*_IO_ERRORS):
         rows = [(path, facts, info.encode(), certificate) for path, (facts, info, certificate) in entries]
         data = msgpack.packb(rows, unicode_errors="surrogateescape")
@@ -75,7 +75,7 @@ def _machine() -> bytes:
 
 
 def _place(root: Path) -> bytes:
-    """Name a replica for `_is_gone`; not one on a network volume, because looking for it may hang."""
+    """Name a replica for `_is_gone`, unless it is on a network volume, where a stat may hang."""
     with contextlib.suppress(LailaError):  # there is no /proc
         if mount_of(root).one_kernel:
             return _machine() + os.fsencode(root)
@@ -93,9 +93,9 @@ def _is_gone(place: bytes) -> bool:
 
 
 def _remove_unneeded(directory: Path, timeouts: Timeouts) -> None:
-    """Remove the indexes whose replica is gone or that were not used for long, and the files of killed writers."""
+    """Remove the indexes whose replica is gone or that have long been unused, and the files of killed writers."""
     for path in directory.iterdir():
-        with contextlib.suppress(OSError):  # another program was first
+        with contextlib.suppress(OSError):  # another process was first
             status = path.lstat()
             if _NAME.fullmatch(path.name) and stat.S_ISREG(status.st_mode):
                 with path.open("rb") as file:

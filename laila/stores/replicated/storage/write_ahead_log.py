@@ -8,8 +8,8 @@ then zeros. A record is a u32 size of the body, a u32 CRC-32 of the body, and th
     offset `INDEX`  the index      for each version a record with the msgpack list `[start, end, name, sequence]`
     offset `DATA`   the versions   for each a record with the msgpack list `[[name, version, bytes of the file]]`
 
-The header is written after each fsync. So a segment is damaged if its valid versions end before that size. Behind it, a
-power failure may have torn a record that was never acknowledged.
+The header is written after each fsync. So a segment is damaged if its valid versions end before that size. After that
+size, a power failure may have torn a record that was never acknowledged.
 
 The index is read only after damage. It says which version a damaged record had, and where the next record begins. It is
 in other blocks of the disk than the versions, and a truncated file loses it last. Only damage to both the index and
@@ -54,16 +54,16 @@ from laila.stores.replicated.model.versions import VERSION, Found, Suspect, Tag,
 from laila.stores.replicated.storage.directory_layout import LOG_SUFFIX, READING, UNREADABLE, DirectoryLayout
 
 SEGMENT_SIZE = 4 << 20
-"""Bytes from which on a segment takes no further record. Its versions are in memory, and are verified after a crash."""
+"""The size at which a segment is full. Its versions are kept in memory, and are verified after a crash."""
 PREALLOCATION = 256 << 10
-"""Bytes of zeros that are written behind a record. A sync takes half as long if the file has not grown."""
+"""The number of zeros that are written after a record. A sync takes half as long if the file has not grown."""
 _MAX_LENGTH = 64 << 20
-"""Maximum bytes of a segment, whose last group may have the versions of many threads."""
+"""The maximum size of a segment, whose last group may hold the versions of many threads."""
 _HEAD = struct.Struct(">II")
 _SYNCED = 8
 _INDEXED = b"indexed"
 _BLOCK = 4096
-"""Bytes that a disk loses together."""
+"""The number of bytes that a disk loses together."""
 INDEX, DATA = _BLOCK, 128 << 10
 """The offsets of the index and of the versions. The index has room for some 3,000 versions with short names."""
 _MAX_HASH = "f" * 64
@@ -72,7 +72,7 @@ _NAME = re.compile("[0-9a-f]{32}")
 
 @dataclass(slots=True)
 class Logged:
-    """A version in the log. `suspicion`: why this process does not accept it, if so."""
+    """A version in the log. `suspicion` is set if this process does not accept it."""
 
     copy: VersionFile
     suspicion: Suspect | None = None
@@ -80,7 +80,7 @@ class Logged:
     """Whether the only reason is that this process does not trust the writer; others may."""
 
     def follows(self, found: Found) -> bool:
-        """Return whether this version counts instead of the state of its name in the files."""
+        """Return whether this version supersedes the state of its name in the files."""
         return found is None or (not isinstance(found, Suspect) and found.tag < self.copy.info.tag)
 
     @property
@@ -94,21 +94,21 @@ class Segment:
 
     path: Path
     own: bool
-    """Whether this object's log made it."""
+    """Whether this log object created it."""
     versions: dict[str, Logged] = field(default_factory=dict)
     lost: dict[str, Logged] = field(default_factory=dict)
     """The newest version of each name among the damaged records. It has no bytes, only its number and a `suspicion`."""
     size: int = 0
-    """Bytes that were written or read."""
+    """The number of bytes that were written or read."""
     index_end: int = INDEX
     """The offset of the next record of the index."""
     room: int = 0
-    """Bytes of the file, with the zeros behind the last record."""
+    """The size of the file, including the zeros after the last record."""
     ended: bool = False
-    """Whether it gets no further record."""
+    """Whether it will get no further records."""
     damaged: bool = False
     lost_unknown: bool = False
-    """Whether versions may be lost whose names are not known."""
+    """Whether versions may have been lost whose names are unknown."""
 
     def add(self, versions: Iterable[Logged]) -> None:
         for one in versions:
@@ -127,30 +127,30 @@ class Segment:
 
 @dataclass(eq=False, repr=False, slots=True)
 class _Group:
-    """The versions of one fsync, from all threads that came while the group before it was written."""
+    """The versions that share one fsync, from all threads that arrived while the previous group was being written."""
 
     copies: list[VersionFile] = field(default_factory=list)
     logged: bool | None = None
 
 
 class WriteAheadLog:
-    """The log of one directory, as this process knows it. Safe under threads."""
+    """The log of one directory, as this process knows it. Thread-safe."""
 
     def __init__(self, layout: DirectoryLayout, trust: TrustSet) -> None:
         self._layout, self._trust = layout, trust
         self.segments: dict[str, Segment] = {}
-        """By file name. It is replaced and never changed, so that it can be read without a lock."""
+        """By file name. The dict is replaced rather than changed, so that it can be read without a lock."""
         self._mutex = threading.Lock()
         self._reading, self._writing = threading.Lock(), threading.Lock()
         self._waiting = _Group()
         self._open: tuple[Segment, AtomicWrite, tuple[int, int]] | None = None
-        """The segment that takes records, its file, and the file's identity."""
+        """The segment that is being appended to, its file, and the file's device and inode."""
         self._closed = False
 
     # -- reading --
 
     def newest(self, name: str) -> Logged | None:
-        """Return the newest version of a name. Call it before a look at the files, which may take it over meanwhile."""
+        """Return the newest version of a name. Call it before reading the files: a checkpoint may move it there."""
         found = None
         for segment in self.segments.values():
             for one in (segment.versions.get(name), segment.lost.get(name)):
@@ -160,7 +160,7 @@ class WriteAheadLog:
 
     @property
     def lost_unknown(self) -> bool:
-        """Whether acknowledged versions may be lost whose names are not known."""
+        """Whether acknowledged versions may have been lost whose names are unknown."""
         return any(segment.lost_unknown for segment in self.segments.values())
 
     def everything(self) -> dict[str, Logged]:
@@ -171,7 +171,7 @@ class WriteAheadLog:
         return merged.versions
 
     def read(self) -> list[Segment]:
-        """Read what other processes have logged. Return their segments that were removed since. Raises OSError."""
+        """Read what other processes have logged. Return their segments that have been removed since. Raises OSError."""
         try:
             names = os.listdir(self._layout.log)  # noqa: PTH208  # names are wanted
         except FileNotFoundError:
@@ -210,7 +210,7 @@ class WriteAheadLog:
         new = Segment(segment.path, own=False)
         new.add(map(Logged, copies))
         if new.versions:
-            _sync(descriptor)  # no decision is based on a version that a power failure removes
+            _sync(descriptor)  # no decision may be based on a version that a power failure could remove
         segment.add(self.verified(one.copy) for one in new.versions.values())
         if not ended:
             segment.size = at + size
@@ -273,7 +273,8 @@ class WriteAheadLog:
         return True
 
     def _begin(self) -> tuple[Segment, AtomicWrite, tuple[int, int]]:
-        """Make a segment. It is locked before it has its name, so that no reader takes it for one that has ended."""
+        """Create a segment. It is locked before it gets its name, so that no reader mistakes it for one that has ended.
+        """
         segment = Segment(self._layout.log / secrets.token_hex(16), own=True, size=DATA)
         self._layout.make_metadata_dirs()
         with contextlib.ExitStack() as undo:
@@ -287,7 +288,7 @@ class WriteAheadLog:
         return segment, file, (status.st_dev, status.st_ino)
 
     def end_segment(self) -> None:
-        """End the segment that takes records. The next record begins another one."""
+        """End the current segment. The next record starts a new one."""
         with self._writing:
             self._end()
 
@@ -298,7 +299,7 @@ class WriteAheadLog:
             open[0].ended = True
 
     def close(self) -> None:
-        """Take no further record. Does not wait for one that is being written: its disk may hang."""
+        """Accept no further records. Does not wait for one that is being written, because its disk may hang."""
         self._closed = True
         if self._writing.acquire(blocking=False):
             try:
@@ -363,7 +364,7 @@ def _packed(copies: Sequence[VersionFile], start: int) -> tuple[bytes, bytes]:
 
 
 def _first_record(data: bytes) -> int:
-    """Return the offset of the versions, from the size of the header. That never changes, unlike its content."""
+    """Return the offset of the versions, from the size of the header, which unlike its content never changes."""
     return _HEAD.size + _SYNCED if data[:4] == _SYNCED.to_bytes(4) else DATA
 
 
@@ -391,7 +392,7 @@ def _recover(segment: Segment, descriptor: int) -> list[VersionFile]:
     """Return the unread copies in a segment that has ended, and record its damage in `segment`."""
     data, readable = _read_all(descriptor)
     header = _body(data, 0)
-    # An unreadable block may have had the last versions, of which the header does not know after a power failure.
+    # An unreadable block may have held the last versions, which the header may not know of after a power failure.
     synced = int.from_bytes(header[:_SYNCED]) if header and readable else None
     copies, at = _copies(data, segment.size or _first_record(data))
     if synced is None or at < synced:
@@ -408,7 +409,7 @@ def _recover(segment: Segment, descriptor: int) -> list[VersionFile]:
 
 
 def _index(data: bytes) -> dict[int, tuple[int, str, int]]:
-    """Return end, name and sequence of each version by its start, up to the first record that is not valid."""
+    """Return the end, name and sequence of each version by its start, up to the first invalid record."""
     index, at = {}, INDEX
     while at < DATA and (body := _body(data, at)):
         try:
@@ -423,7 +424,7 @@ def _index(data: bytes) -> dict[int, tuple[int, str, int]]:
 
 
 def _body(data: bytes, at: int) -> bytes | None:
-    """Return the body of the record at this offset; None if there is no valid one."""
+    """Return the body of the record at this offset, or None if there is no valid one."""
     if at + _HEAD.size > len(data):
         return None
     size, checksum = _HEAD.unpack_from(data, at)
@@ -432,7 +433,7 @@ def _body(data: bytes, at: int) -> bytes | None:
 
 
 def _copies(data: bytes, at: int) -> tuple[list[VersionFile], int]:
-    """Return the copies from this offset on, not verified, and the offset of the first record that is not valid."""
+    """Return the unverified copies from this offset on, and the offset of the first invalid record."""
     copies: list[VersionFile] = []
     while body := _body(data, at):
         try:
