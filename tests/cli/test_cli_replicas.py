@@ -173,7 +173,7 @@ def test_verify_all_shows_those_that_differ(trio: Trio) -> None:
     assert trio.run("verify", "nothing", code=1).count("absent") == 3
     text = trio.run("verify", code=1)
     assert "1 of 2 names differ" in text
-    assert "never had it" in text
+    assert "never had this name" in text
     assert trio.run("repair")
     assert trio.run("verify") == "all replicas that answer agree on 2 names, by digests\n"
     found = trio.json("verify")
@@ -260,7 +260,7 @@ def test_members(trio: Trio) -> None:
     found = trio.json("members", "replace", fourth, fifth)
     assert [one["where"] for one in found["members"]] == [*trio.where, fifth]
     assert trio.where[1] not in trio.run("members", "remove", trio.where[1])
-    assert "is no member of this store" in trio.fails("status", code=2)  # which the list still names
+    assert "is not a member of this store" in trio.fails("status", code=2)  # which the list still names
     left = [trio.where[0], trio.where[2], fifth]
     Path(trio.where[0]).rename(trio.folder / "away")
     assert trio.where[0] not in trio.run("members", "remove", trio.where[0], "--lost", at=left)

@@ -128,7 +128,7 @@ def test_a_replica_that_is_being_rebuilt_or_is_out_of_reach_is_not_ready(
     node = nodes.node("n1", "--replicas", f"store={directory}").start()
     wait_for_reason(node, "replica store is being rebuilt")
     directory.rename(tmp_path / "unmounted")
-    wait_for_reason(node, "out of reach")
+    wait_for_reason(node, "is unavailable")
 
 
 def test_a_node_joins_while_it_is_not_ready(cluster: Cluster) -> None:

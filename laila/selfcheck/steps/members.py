@@ -26,7 +26,7 @@ from laila.selfcheck.steps import replicas
 
 _PAUSE = 0.02
 """Seconds between two operations of a client."""
-_CATCH_UP = "bringing every name"
+_CATCH_UP = "copying every name"
 """The beginning of the message with which a change announces that it brings the next members up to date."""
 _ATTEMPTS = 20
 """The maximum number of removals of a member. Nodes repair their replicas every 4 s, and may get there first."""

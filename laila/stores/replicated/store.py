@@ -217,7 +217,7 @@ class ReplicatedStore(Closable):
         if background:
             self._deliver_hints()
 
-    # -- save, load, verify ------------------------------------------------------------------------------
+    # -- save, load, verify --
 
     def save(self, name: str, artifact: Artifact) -> Version:
         """Save an artifact as the next version of `name`, durably on a write quorum.
@@ -302,7 +302,7 @@ class ReplicatedStore(Closable):
         answers = self._members.ask(lambda id, replica: replica.check(name, number))
         return compare(answers, {member.id: self._label(member) for member in self.view})
 
-    # -- names and history -------------------------------------------------------------------------------
+    # -- names and history --
 
     def forget(self, name: str, *, missing_ok: bool = False) -> None:
         """Delete an artifact. It does not reappear when a replica that is offline now comes back.
@@ -344,8 +344,7 @@ class ReplicatedStore(Closable):
         return newest is not None and not newest.gone
 
     def version(self, name: str) -> Version | None:
-        """Return the newest version's number, root and time, or None for a file without a lineage. Raises like `load`.
-        """
+        """Return the newest version's number, root and time; None if it has no lineage. Raises like `load`."""
         return self.load(name).version
 
     def history(self, name: str) -> tuple[Version, ...]:
@@ -400,7 +399,7 @@ class ReplicatedStore(Closable):
         self._check(*names)
         self._register.forget_seen(*names)
 
-    # -- repair and verification -------------------------------------------------------------------------
+    # -- repair and verification --
 
     def repair(
         self,
@@ -553,7 +552,7 @@ class ReplicatedStore(Closable):
                 )
             return self._anti_entropy
 
-    # -- for coroutines ----------------------------------------------------------------------------------
+    # -- for coroutines --
 
     async def watch_async(
         self, name: str, *, timeout: float | None = None, interval: float = 0.5
@@ -572,7 +571,7 @@ class ReplicatedStore(Closable):
     verify_replicas_async = _for_coroutines(verify_replicas)
     repair_async = _for_coroutines(repair)
 
-    # -- members -----------------------------------------------------------------------------------------
+    # -- members --
 
     @property
     def view(self) -> Configuration:
@@ -670,7 +669,7 @@ class ReplicatedStore(Closable):
         """
         return self._changes(progress).renew(lost=lost)
 
-    # -- closing -----------------------------------------------------------------------------------------
+    # -- closing --
 
     def close(self) -> None:
         """Wait for running calls, then release all resources. Idempotent. Loaded artifacts remain usable."""
@@ -764,9 +763,7 @@ class ReplicatedStore(Closable):
                 self.anti_entropy.wake(id)
 
     def _deliver_hints(self) -> None:
-        """Start the background thread if an earlier process left hints. Disable it if there is not a directory for
-        hints.
-        """
+        """Start the background thread if an earlier process left hints. Disable it if hints cannot be stored."""
         try:
             pending = self._hints.pending()
         except (StorageError, BadConfig) as error:

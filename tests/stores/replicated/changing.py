@@ -27,7 +27,7 @@ def report(message: str) -> None:
 
 def report_halfway(message: str) -> None:
     report(message)
-    if message.startswith("bringing"):
+    if message.startswith("copying"):
         sys.stdin.readline()
 
 

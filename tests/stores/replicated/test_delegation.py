@@ -128,7 +128,7 @@ def test_names_versions_and_bytes_must_belong_together(service: ReplicaService) 
         {"data": bytes_of(copies[0])},
         {"names": [], "infos": [], "data": b""},
     ):
-        with pytest.raises(BadValue, match="do not belong together"):
+        with pytest.raises(BadValue, match="do not match"):
             puts(service, copies, **changes)
 
 

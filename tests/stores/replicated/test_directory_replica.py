@@ -322,7 +322,7 @@ def test_links_that_somebody_put_there_are_not_followed(tmp_path, path, again, a
             lambda: again().put(copy, 0),
             lambda: again().names(0),
         ):
-            with pytest.raises(StorageError, match="no directory"):
+            with pytest.raises(StorageError, match="not a directory"):
                 call()
         assert list(elsewhere.iterdir()) == []
         (path / ".laila").unlink()

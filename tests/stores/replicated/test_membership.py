@@ -99,7 +99,7 @@ def test_who_is_not_trusted_says_nothing(author: Author, stranger: Author) -> No
     forged = encode(VIEW, stranger.signer, stranger.trust)
     with pytest.raises(UntrustedSigner):
         SignedMembership.read(forged, author.trust)
-    with pytest.raises(UntrustedSigner, match="which its own trust set does not hold"):
+    with pytest.raises(UntrustedSigner, match="which is not in its own trust set"):
         encode(VIEW, stranger.signer, author.trust)
     with pytest.raises(Unsigned), warnings.catch_warnings():
         warnings.simplefilter("ignore")
@@ -169,7 +169,7 @@ def signed(author: Author, content: Any, sequence: int = 7, name: str = NAME) ->
 )
 def test_a_trusted_signer_cannot_say_everything(author: Author, wrong: dict[str, Any]) -> None:
     assert SignedMembership.read(signed(author, GOOD), author.trust).view.number == 7
-    with pytest.raises(ArtifactCorrupt, match="no membership of a store"):
+    with pytest.raises(ArtifactCorrupt, match="not the membership of a store"):
         SignedMembership.read(signed(author, GOOD | wrong), author.trust)
 
 
@@ -181,7 +181,7 @@ def test_another_artifact_is_no_membership(author: Author) -> None:
         signed(author, [1]),
         author.unnamed(),
     ):
-        with pytest.raises(ArtifactCorrupt, match="no membership of a store"):
+        with pytest.raises(ArtifactCorrupt, match="not the membership of a store"):
             SignedMembership.read(data, author.trust)
     with pytest.raises(ArtifactError):
         SignedMembership.read(b"nothing", author.trust)
@@ -431,7 +431,7 @@ def open_only(world: World, *wheres: str) -> Configuration:
 
 def test_no_store_is_created_without_create(world: World) -> None:
     for wheres in (["/c"], ABC):
-        with pytest.raises(QuorumLost, match="none is made.*/c: it is blank") as caught:
+        with pytest.raises(QuorumLost, match="does not create one.*/c: it is blank") as caught:
             open_only(world, *wheres)
         assert sorted(caught.value.reasons) == wheres
     assert all((disk.identity, disk.ballot) == (ReplicaIdentity(), None) for disk in world.disks.values())
@@ -444,7 +444,7 @@ def test_no_store_is_created_without_create(world: World) -> None:
 
 def test_two_names_of_one_place_have_no_two_votes(world: World) -> None:
     world.disks["/same"] = world.disks["/a"]
-    with pytest.raises(MixedReplicas, match="another name of a place that is listed"):
+    with pytest.raises(MixedReplicas, match="another name for a listed location"):
         with world.program(["/a", "/same", "/b"]):
             pass
 
@@ -455,7 +455,7 @@ def test_a_link_to_a_directory_is_that_directory(world: World, tmp_path: Path) -
         (tmp_path / name).mkdir()
     (tmp_path / "link").symlink_to(tmp_path / "a")
     wheres = [str(tmp_path / name) for name in ("a", "b", "link")]
-    with pytest.raises(MixedReplicas, match=f"{wheres[0]} and {wheres[2]} are two names of one place"):
+    with pytest.raises(MixedReplicas, match=f"{wheres[0]} and {wheres[2]} are two names for one location"):
         with world.program(wheres):
             pass
     assert all(world.disks[where].identity == ReplicaIdentity() for where in wheres)
@@ -615,9 +615,9 @@ def test_the_list_must_be_one(world: World) -> None:
     with pytest.raises(BadConfig, match="listed twice"):
         with world.program(["/a", "/x/../a"]):
             pass
-    with pytest.raises(BadConfig, match="give a list of replicas"):
+    with pytest.raises(BadConfig, match="expected a list of replicas"):
         ReplicatedStore([])
-    with pytest.raises(BadConfig, match="need not meet"):
+    with pytest.raises(BadConfig, match="need not overlap"):
         with world.program(ABC, quorums=Quorums(1, 1)):
             pass
     assert all(disk.identity == ReplicaIdentity() for disk in world.disks.values())
@@ -705,9 +705,9 @@ def test_add_remove_and_replace(world: World) -> None:
         *["remove /b"] * 2,
         *["replace /a by /e"] * 2,
     ]
-    assert told[0] == "asking the members which membership is the newest"
+    assert told[0] == "asking the members for the newest membership"
     assert told[-1] == "the members are /a, /b, /c, /d (membership 3)"
-    assert "bringing every name to a quorum of /a, /b, /c, /d" in told
+    assert "copying every name to a quorum of /a, /b, /c, /d" in told
 
 
 def test_from_one_replica_to_many_and_back(world: World) -> None:
@@ -771,22 +771,22 @@ def test_a_lost_replica_need_not_be_told(world: World) -> None:
 @pytest.mark.parametrize(
     ("call", "error", "message"),
     [
-        (lambda changes: changes.add("/a"), BadConfig, "/a is a member already"),
-        (lambda changes: changes.add("/x/../a"), BadConfig, "is a member already"),
-        (lambda changes: changes.replace("/a", "/b"), BadConfig, "/b is a member already"),
+        (lambda changes: changes.add("/a"), BadConfig, "/a is already a member"),
+        (lambda changes: changes.add("/x/../a"), BadConfig, "is already a member"),
+        (lambda changes: changes.replace("/a", "/b"), BadConfig, "/b is already a member"),
         (
             lambda changes: changes.remove("/nobody"),
             BadValue,
             "'/nobody' is no member; the members are /a, /b",
         ),
-        (lambda changes: changes.remove("a"), BadValue, "is no member"),
+        (lambda changes: changes.remove("a"), BadValue, "is not a member"),
         (lambda changes: changes.add("/other"), MixedReplicas, "/other belongs to another store"),
         (
             lambda changes: changes.add("/copy"),
             BadConfig,
-            "a member already: another name of its place, or a copy",
+            "already a member: it is another name",
         ),
-        (lambda changes: changes.add("/half"), MixedReplicas, "being made part of another store"),
+        (lambda changes: changes.add("/half"), MixedReplicas, "joining another store"),
         (lambda changes: changes.add("/away"), LailaError, "/away is not there"),
         (
             lambda changes: changes.remove("/a"),
@@ -796,7 +796,7 @@ def test_a_lost_replica_need_not_be_told(world: World) -> None:
         (
             lambda changes: changes.add("/d"),
             BadConfig,
-            "cannot add /d, which leaves 4 replicas.*need not meet",
+            "cannot add /d, which leaves 4 replicas.*need not overlap",
         ),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
@@ -861,7 +861,7 @@ def test_a_change_of_the_same_program_is_refused_at_once(world: World) -> None:
     with world.program(ABC) as program:
 
         def change_again(view: Configuration) -> None:
-            with pytest.raises(MembershipBusy, match="a change is under way: add /d"):
+            with pytest.raises(MembershipBusy, match="a change is in progress: add /d"):
                 program.changes.remove("/a")
 
         program.changes.catch_up = change_again

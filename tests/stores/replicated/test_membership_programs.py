@@ -218,7 +218,7 @@ def test_a_change_in_this_program_while_another_is_killed_says_who(tmp_path: Pat
     with open_store(wheres) as store:
         with changers(["add-halfway", ",".join(wheres), str(tmp_path / "new")]) as (changer,):
             changer.go()
-            while (line := changer.line()) and not str(line[1]).startswith("bringing"):
+            while (line := changer.line()) and not str(line[1]).startswith("copying"):
                 pass
             assert line[:1] == ["told"]
         artifact = create_maif("writer")

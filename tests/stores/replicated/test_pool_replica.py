@@ -45,7 +45,7 @@ class Owning(PoolReplica):
 
     def close(self) -> None:
         super().close()
-        self._layout._pool.close()
+        self._storage.layout._pool.close()
 
 
 def in_sqlite(place: str, trust: TrustSet) -> Replica:
@@ -243,7 +243,7 @@ def test_bytes_that_are_missing_are_noticed(pool, replica, author):
     clear_suspect(replica, info.tag)
     assert replica.check("doc", 0) == Health(info, True)
     pool.delete_many(bodies(pool))
-    with pytest.raises(ArtifactError, match="not there any more"):
+    with pytest.raises(ArtifactError, match="are missing"):
         replica.fetch("doc", 0)
     assert isinstance(found(replica), Suspect)
 
@@ -358,7 +358,7 @@ def test_a_pool_that_reads_through_to_another_is_refused(pool, replica):
     """The two replicas have different contents."""
     with MemoryPool() as upstream:
         pool << upstream
-        with pytest.raises(StorageError, match="without upstream"):
+        with pytest.raises(StorageError, match="without an upstream"):
             found(replica)
 
 

@@ -453,7 +453,7 @@ def test_rebuilding_replicas_take_versions_and_do_not_count_in_reads(three: Clus
 
 
 def test_quorums_must_meet() -> None:
-    with pytest.raises(BadConfig, match="need not meet"):
+    with pytest.raises(BadConfig, match="need not overlap"):
         Quorums(write=1, read=1).check(3)
     Quorums(write=1, read=1, stale=True).check(3)
     Quorums(write=3, read=1).check(3)

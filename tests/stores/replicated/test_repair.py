@@ -358,7 +358,7 @@ def test_one_that_lost_everything_again_is_not_marked(bench: Bench) -> None:
     bench.replicas[C].faults["put"] = exchanged
     report = bench.repair.run()
     assert not report.rebuilt
-    assert "exchanged meanwhile" in report.unreachable[bench.replicas[C].where]
+    assert "replaced in the meantime" in report.unreachable[bench.replicas[C].where]
     assert bench.replicas[C].identity() == again
     bench.replicas[C].up()
     assert bench.repair.run().rebuilt
@@ -732,7 +732,7 @@ def test_catching_up_that_ends_early_is_none(joint: Bench) -> None:
 def test_catching_up_that_is_given_up_is_none(joint: Bench) -> None:
     cancel = threading.Event()
     cancel.set()
-    assert judge(joint, joint.repair.run(cancel=cancel)) == "it was given up"
+    assert judge(joint, joint.repair.run(cancel=cancel)) == "it was cancelled"
 
 
 def test_so_many_of_the_next_members_must_take_everything(

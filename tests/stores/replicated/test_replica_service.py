@@ -199,7 +199,7 @@ def test_what_is_too_large_is_refused_before_it_comes(service: ReplicaService) -
         ask(service, "begin", name="a", number=0, info=[*INFO[:5], MAX_TRANSFER_SIZE + 1, 0.0])
     with version("a", size=3 * CHUNK) as copy:
         token = pending(service, copy)
-        with pytest.raises(BadValue, match="piece has from 1 to"):
+        with pytest.raises(BadValue, match="piece must have from 1 to"):
             ask(service, "piece", b"x" * (CHUNK + 1), upload=token, at=0)
         with pytest.raises(ArtifactCorrupt, match="outside"):
             ask(service, "piece", b"x", upload=token, at=copy.size)
@@ -317,7 +317,7 @@ def test_what_nobody_touches_is_dropped_by_itself(replica: DirectoryReplica) -> 
         ("release", {"download": download}),
         ("scrub", {"run": run}),
     ):
-        with pytest.raises(Closed, match="begin again"):
+        with pytest.raises(Closed, match="start over"):
             ask(service, op, number=0, **token)
     service.close()
 

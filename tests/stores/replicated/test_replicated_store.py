@@ -113,17 +113,17 @@ def test_save_load_and_everything_about_one_name(store: ReplicatedStore, places:
 
 def test_what_is_no_store(tmp_path: Path, places: list[str]) -> None:
     wrong: list[tuple[Any, dict[str, Any], str]] = [
-        ([], {}, "give a list"),
-        (places[0], {}, "give a list"),
+        ([], {}, "expected a list"),
+        (places[0], {}, "expected a list"),
         ([*places, places[0]], {}, "listed twice"),
         ([*places, str(tmp_path / "." / "primary")], {}, "listed twice"),
         (["s3://bucket/x"], {}, "no replica is reached by s3"),
-        ([3], {}, "no place of a replica"),
+        ([3], {}, "not the location of a replica"),
         (["laila://node1/store"], {}, "peer or a pool of a policy"),
-        (["laila://node1:7400/store"], {}, "secret is not known"),
+        (["laila://node1:7400/store"], {}, "without the cluster's secret"),
         (["laila:///store"], {"secret": SECRET}, "names no node"),
-        (["laila://node1:port/store"], {"secret": SECRET}, "no HOST:PORT"),
-        (places, {"write_quorum": 1, "read_quorum": 1}, "need not meet"),
+        (["laila://node1:port/store"], {"secret": SECRET}, "not HOST:PORT"),
+        (places, {"write_quorum": 1, "read_quorum": 1}, "need not overlap"),
         (places, {"write_quorum": 4}, "from 1 to 3"),
         (places, {"timeout": 0}, "timeout"),
         (places, {"timeout": "soon"}, "timeout"),
@@ -432,7 +432,7 @@ def test_a_missing_directory_is_no_blank_disk(places: list[str]) -> None:
     with ReplicatedStore(places, background=False) as store:
         store.save("plan", artifact("two"))
         row = store.verify_replicas("plan")[places[1]]
-        assert "mount its volume, or make an empty directory" in row["error"]
+        assert "mount its volume, or create an empty directory" in row["error"]
         assert not Path(places[1]).exists()
         Path(places[1]).mkdir()
         assert store.repair().rebuilt == [places[1]]
@@ -616,7 +616,7 @@ def test_the_search_for_copies_raises_no_alarm(places: list[str]) -> None:
 def test_what_is_no_copy_is_not_detached(places: list[str], tmp_path: Path) -> None:
     with ReplicatedStore(places) as store:
         store.save("plan", artifact("one"))
-    with pytest.raises(BadConfig, match="is a replica in its own place"):
+    with pytest.raises(BadConfig, match="is a replica at its own location"):
         detach(places[0])
     snapshot = Path(places[0]).rename(tmp_path / "snapshot")  # one of a whole disk has the inodes of the disk
     assert main(["replicas", "detach", str(snapshot)]) == 2

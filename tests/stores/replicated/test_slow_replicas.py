@@ -124,7 +124,7 @@ def test_a_given_timeout_ends_a_save_names_itself_and_stops_the_uploads(nodes: N
     with nodes.open(timeout=STALLED) as store:
         nodes.throttle("up")
         with pytest.raises(
-            QuorumLost, match="the timeout of 3 s ended this call while a transfer was under way"
+            QuorumLost, match="the timeout of 3 s ended this call while a transfer was in progress"
         ):
             store.save("model", artifact(4 * SIZE))
         nodes.throttle("up", 0)

@@ -33,7 +33,7 @@ class Interrupted(Exception):
 
 
 def die_before_copying(step: str) -> None:
-    if step.startswith("bringing every name"):
+    if step.startswith("copying every name"):
         raise Interrupted
 
 

@@ -66,8 +66,7 @@ from laila.stores.replicated.storage.clones import is_clone, same_directory
 
 
 class MembershipDiffers(UserWarning):
-    """Warns that the listed replicas or the given quorums differ from the store's membership, which takes precedence.
-    """
+    """The listed replicas or the given quorums differ from the store's membership, which takes precedence."""
 
 
 class NoStore(QuorumLost):

@@ -129,8 +129,7 @@ class MemberConnections:
         self.replicas.admit(id, replica)
 
     def _follow(self, id: str, replica: Replica, where: str) -> None:
-        """Open a member's new address. It becomes only an alternate if the current one is known to reach the same node.
-        """
+        """Open a member's new address, as a mere alternate if the current one is known to reach the same node."""
         if not replica.where.startswith(SCHEME) or replica.where == where:
             return
         if advertised_place(replica) == where:

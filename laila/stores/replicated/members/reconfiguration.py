@@ -331,8 +331,7 @@ class Reconfiguration:
     def _decide(
         self, view: Configuration, change: str, opened: Opened = None
     ) -> tuple[SignedMembership, bool]:
-        """Decide on this number and adopt the result. Return the document, and whether it is this process's proposal.
-        """
+        """Decide on this number and adopt the result. Return the document, and whether it is ours."""
         before = self.members.document
         if before.view.number == view.number:  # another thread learned it meanwhile
             return before, False

@@ -249,7 +249,7 @@ class Proposer:
         return max(accepted)[1] if accepted else self.document
 
 
-# -- running a vote ---------------------------------------------------------------------------------------
+# -- running a vote --
 
 
 def vote(replica: Replica, id: str, request: Request) -> Answer:
@@ -361,7 +361,7 @@ def _lost(answers: Responses[Answer], groups: Groups, number: int, where: Mappin
     )
 
 
-# -- the votes of replicas --------------------------------------------------------------------------------
+# -- the votes of replicas --
 
 
 def read_vote(replica: Replica) -> tuple[bytes | None, Acceptor | None]:

@@ -43,8 +43,7 @@ PARALLEL = 8
 ANY = 1 << 62
 """A membership number that is never too old."""
 RESTORED = "restored-"
-"""The prefix of an incarnation which says that older versions were deliberately restored (`ReplicatedStore.restored`).
-"""
+"""The prefix of the incarnation after a deliberate restore of older versions (`ReplicatedStore.restored`)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -70,8 +70,7 @@ class VersionFile(Closable):
 
     @classmethod
     def of_bytes(cls, name: str, data: Buffer, trust: TrustSet | None) -> Self:
-        """Create a copy, verified if `trust` is given. Raises ArtifactError unless the bytes are a version of `name`.
-        """
+        """Create a copy, verified if `trust` is given. Raises ArtifactError unless it is a version of `name`."""
         view = memoryview(data).cast("B").toreadonly()
         artifact = Artifact.from_bytes(view, trust=trust, path=name)
         return cls._of(name, artifact, len(view), _data=view, _verified_by=trust, _parsed=artifact)

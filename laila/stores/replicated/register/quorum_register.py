@@ -87,7 +87,7 @@ class QuorumRegister:
         """The read cache: verified copies, with the time at which they were read."""
         self._speed: dict[str, float] = {}
 
-    # -- the register ------------------------------------------------------------------------------------
+    # -- the register --
 
     def newest(self, name: str, limit: TimeLimit | None = None, *, wait: bool = True) -> VersionInfo | None:
         """Return the newest version on a read quorum, live or tombstone, in preparation for a write.
@@ -99,8 +99,7 @@ class QuorumRegister:
         return self.with_retries(lambda view: self._newest(view, name, until, agreed=False), until, wait=wait)
 
     def agreed(self, name: str, limit: TimeLimit | None = None) -> VersionInfo | None:
-        """Return the version that `read` would return, without fetching it if all replicas agree. Raises like `read`.
-        """
+        """Like `read`, but return only the version's info, and fetch nothing if all replicas agree."""
         until = self._until(limit)
         return self.with_retries(lambda view: self._newest(view, name, until, agreed=True), until)
 
@@ -171,7 +170,7 @@ class QuorumRegister:
             self._seen.clear()
             self.calls.acknowledged.clear()
 
-    # -- reading -----------------------------------------------------------------------------------------
+    # -- reading --
 
     def _names(self, view: Configuration, limit: TimeLimit) -> tuple[set[str], list[str]]:
         """Return the names that a whole read quorum has, and those that only some have or that are suspect."""
@@ -217,8 +216,7 @@ class QuorumRegister:
         return newest
 
     def _read_again(self, view: Configuration, name: str, limit: TimeLimit) -> VersionFile | None:
-        """Return the cached copy, if a read quorum and a write quorum report it and no replica reports anything else.
-        """
+        """Return the cached copy, if a read and a write quorum report it and no replica reports anything else."""
         floor = self._seen.get(name)
         copy, since = self._recent.get(name, (None, 0.0))
         if copy is None or self._clock.now() - since >= self.timeouts.read_cache or copy.info.tag != floor:
@@ -380,7 +378,7 @@ class QuorumRegister:
         if missing or marks:
             self._read_repair(view, name, copy, missing, marks)
 
-    # -- writing -----------------------------------------------------------------------------------------
+    # -- writing --
 
     def _write(
         self,

@@ -78,8 +78,7 @@ class QuorumRounds:
         return not isinstance(found, Suspect) and not self._members.rebuilding(id)
 
     def stat(self, quorum: Quorum[Found], name: str, limit: TimeLimit) -> Responses[Found]:
-        """Ask for the version of a name: first in a shared round and, if that has no quorum, alone and of all replicas.
-        """
+        """Ask for the version of a name in a shared round. Without a quorum, ask all replicas again, alone."""
         view = quorum.view
         answers, alone = self._stats.ask(view, name, limit)
         ask_all = len(answers.got) + len(answers.failed) + len(answers.silent) == len(view.where)

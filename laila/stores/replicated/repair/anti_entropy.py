@@ -98,7 +98,7 @@ class AntiEntropyWorker:
         self._thread = threading.Thread(target=self._run, name="laila-anti-entropy", daemon=True)
         self._thread.start()
 
-    # -- called by the store -----------------------------------------------------------------------------
+    # -- called by the store --
 
     def record_hint(self, replica: str, name: str) -> None:
         """Record that a member missed the newest version of a name. Raises BadName for an invalid name."""
@@ -146,7 +146,7 @@ class AntiEntropyWorker:
         if self._thread is not threading.current_thread():
             self._thread.join(timeout)
 
-    # -- the thread --------------------------------------------------------------------------------------
+    # -- the thread --
 
     def _run(self) -> None:
         works: dict[str, tuple[Callable[[], str | None], float]] = {

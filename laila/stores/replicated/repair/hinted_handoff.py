@@ -63,8 +63,7 @@ class Hints:
             self._unsaved.add(replica)
 
     def pending(self) -> dict[str, list[str]]:
-        """Return the names by replica, sorted, or `[EVERYTHING]` where a full comparison is due. Raises StorageError.
-        """
+        """Return the sorted names by replica; `[EVERYTHING]` asks for a full comparison. Raises StorageError."""
         pending = {
             replica: sorted({name for name, _ in self._files(replica)})
             for replica in names_in(self.directory)

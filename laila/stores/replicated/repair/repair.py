@@ -138,7 +138,7 @@ class _Pass:
         self._initial_identities: dict[str, ReplicaIdentity] = {}
         self._rebuilding: dict[str, ReplicaIdentity] = {}
 
-    # -- passes ------------------------------------------------------------------------------------------
+    # -- passes --
 
     def run(self, names: list[str] | None) -> RepairReport:
         self._initial_identities, failed = self._read_identities(self._members)
@@ -258,7 +258,7 @@ class _Pass:
         self._put(view, name, copy, found, marks)
         return copy.info
 
-    # -- one name ----------------------------------------------------------------------------------------
+    # -- one name --
 
     def _repair(self, difference: TreeDifference) -> None:
         name, found, report = difference.name, dict(difference.found), self._report
@@ -390,7 +390,7 @@ class _Pass:
                     )
         return failed, unsettled
 
-    # -- calls -------------------------------------------------------------------------------------------
+    # -- calls --
 
     def _read_identities(self, ids: Iterable[str]) -> tuple[dict[str, ReplicaIdentity], dict[str, str]]:
         """Ask these members for their identities. Replicas that are blank or not this member fail."""
@@ -414,8 +414,7 @@ class _Pass:
         missing: Collection[str],
         marks: Mapping[str, str],
     ) -> dict[str, str]:
-        """Put the newest version to the replicas that lack it, and clear suspect marks, in parallel. Return the
-        failures.
+        """Put the newest version to the replicas that lack it, and clear suspect marks. Return the failures.
 
         `copy` is None if there is not a version. `marks` has, by id, the mark that was seen before the copy was read.
         """
@@ -476,7 +475,7 @@ class _Pass:
             for id, reason in reasons.items():
                 self._unreachable.setdefault(id, reason)
 
-    # -- rebuilt replicas --------------------------------------------------------------------------------
+    # -- rebuilt replicas --
 
     def _unchanged(self, asked: Collection[str]) -> set[str]:
         """Return the replicas of `asked` that still answer and have the same identity as at the start."""

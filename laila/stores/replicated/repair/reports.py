@@ -26,7 +26,7 @@ COMPARE, REPAIR, SCRUB = "compare", "repair", "scrub"
 OK, BEHIND, REBUILDING, UNREACHABLE, FOREIGN = "ok", "behind", "rebuilding", "unreachable", "foreign"
 
 
-# -- repairs and scrubs -----------------------------------------------------------------------------------
+# -- repairs and scrubs --
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,7 +221,7 @@ class ScrubReport:
         return {"ok": self.ok, **asdict(self), "repair": repair, "seconds": round(self.seconds, 3)}
 
 
-# -- the state of the replicas, for an operator -----------------------------------------------------------
+# -- the state of the replicas, for an operator --
 
 
 def describe(

@@ -32,8 +32,7 @@ _ATTEMPTS = 3
 
 
 def is_probe(name: str, found: Found) -> bool:
-    """Return whether this state of a name is the probe of `is_clone`, rather than an artifact that a replica has lost.
-    """
+    """Return whether this state of a name is the probe of `is_clone`, rather than a lost artifact."""
     return (
         isinstance(found, Suspect)
         and found.reason == name

@@ -36,9 +36,7 @@ MIN_CHANGES_TO_SAVE = 200
 _BATCH = 1000
 """The number of names that are read before their directories are synced."""
 _MIN_FOR_LISTING = 3
-"""The number of names at which one listing of the marks pays off. It takes several system calls, and saves two per
-name.
-"""
+"""The number of names at which one listing of the marks is cheaper than two system calls per name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,9 +53,7 @@ class File:
     certificate: bytes | None = field(default=None, compare=False)
     """The certificate of the writer's key, as stored in the file."""
     put_here: bool = field(default=False, compare=False)
-    """Whether this process put the file, and so verified its digest. Otherwise the digest is only what the footer
-    claims.
-    """
+    """Whether this process put the file, and so verified its digest. Otherwise only the footer claims it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -116,8 +116,7 @@ class KnownNames(Generic[S]):
             self._seen[name] = max(tag, self._seen.get(name, tag))
 
     def forget_seen(self, *names: str) -> None:
-        """Forget the versions that were seen of these names, or of all names, so that older ones are no longer losses.
-        """
+        """Forget the versions seen of these names, or of all names, so that older ones are no longer losses."""
         with self._mutex:
             for name in names or {*self._seen, *self._slots}:
                 self._seen.pop(name, None)

@@ -168,7 +168,7 @@ def _key(prefix: str) -> bytes:
     return bytes.fromhex(prefix)
 
 
-# -- comparing replicas -----------------------------------------------------------------------------------
+# -- comparing replicas --
 
 
 @dataclass(frozen=True, slots=True)

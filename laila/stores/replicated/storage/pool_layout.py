@@ -213,8 +213,7 @@ class PoolLayout:
             self.pool.delete_many(_parts(slot.body, slot.parts))
 
     def orphans(self) -> dict[str, list[str]]:
-        """Return the bodies that no slot or note refers to, with their keys. Their writers are still running, or died.
-        """
+        """Return the bodies that no slot or note refers to, with their keys: unfinished, or left by a kill."""
         bodies: dict[str, list[str]] = {}
         notes = []
         for key in self.pool.keys(include_index=True):

@@ -245,8 +245,7 @@ class ReplicaLog:
         return True
 
     def _write_files(self, wal: WriteAheadLog, segments: Iterable[Segment]) -> None:
-        """Write the files of these segments, and remove those that have ended. A segment that fails stays in the log.
-        """
+        """Write the files of these segments, and remove those that have ended. After an error they stay."""
         with self._checkpointing:
             for segment in segments:
                 try:

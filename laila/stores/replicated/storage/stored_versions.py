@@ -244,8 +244,7 @@ class StoredVersions(Generic[S]):
         raise AssertionError
 
     def _put(self, copy: VersionFile) -> VersionInfo:
-        """Store a verified version if it is newer than the current one. Return the version that is stored afterwards.
-        """
+        """Store a verified version if it is newer than the current one. Return the version stored afterwards."""
         name = copy.name
         body: Any = None
         with contextlib.ExitStack() as staged:

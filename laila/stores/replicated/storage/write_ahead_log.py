@@ -273,8 +273,7 @@ class WriteAheadLog:
         return True
 
     def _begin(self) -> tuple[Segment, AtomicWrite, tuple[int, int]]:
-        """Create a segment. It is locked before it gets its name, so that no reader mistakes it for one that has ended.
-        """
+        """Create a segment. It is locked before it is named, so that no reader mistakes it for an ended one."""
         segment = Segment(self._layout.log / secrets.token_hex(16), own=True, size=DATA)
         self._layout.make_metadata_dirs()
         with contextlib.ExitStack() as undo:
