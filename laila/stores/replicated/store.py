@@ -128,8 +128,7 @@ class ReplicatedStore(Closable):
         identity: The identity that signs saved versions. Defaults to that of this node or user.
         trust: The signers whose versions are accepted. Defaults to `identity` and everyone who knows `secret`.
         secret: The cluster's secret. It authenticates connections to nodes, and makes the processes that share it trust
-            each other's signatures. Defaults to the secret that this process already knows, such as the one in
-            `LAILA_SECRET_FILE`.
+            each other's signatures. Defaults to the content of `LAILA_SECRET_FILE`.
         policy: The policy whose links and pools are used. Defaults to the active one, if there is one.
         timeout: The deadline of a save or a load, in seconds, even while its bytes are flowing. By default there is no
             deadline, and a call fails after 30 seconds without progress.
@@ -528,7 +527,8 @@ class ReplicatedStore(Closable):
                 member that answers this process but not that node.
 
         Returns:
-            A JSON-serializable dictionary, as printed by `laila replicas status --json`.
+            A JSON-serializable dictionary. `quorum` says whether enough replicas count, `replicas` has a row for each
+            member, and `lost` lists the names that only `accept` can bring back.
         """
         self._check()
         found = describe(self._members, self._label, timeout)

@@ -40,14 +40,15 @@ from laila.peering.wire.messages import Hello
 from laila.pools import SqlitePool
 from laila.stores.replicated.members.bootstrap import MembershipDiffers
 from laila.stores.replicated.model.replica import Listing
-from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS
+from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 from laila.stores.replicated.remote.replica_service import ReplicaService
 from laila.stores.replicated.repair.hinted_handoff import Hints
 from laila.stores.replicated.storage.clones import detach
-from laila.stores.replicated.storage.directory_layout import DirectoryLayout
+from laila.stores.replicated.storage.directory_layout import DirectoryLayout, Stripes
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from tests.peering.support import SECRET, node
 from tests.stores.replicated.timing import override_timeouts
+from tests.support.clock import ManualClock
 from tests.support.waiting import wait_until
 
 THREE = ("primary", "backup1", "backup2")
@@ -72,6 +73,24 @@ def remove(place: str) -> None:
 @pytest.fixture
 def places(tmp_path: Path) -> list[str]:
     return [str(tmp_path / name) for name in THREE]
+
+
+def test_the_given_timeouts_and_clock_reach_the_members_and_their_storage(places: list[str]) -> None:
+    clock = ManualClock()
+    timeouts = Timeouts(clock=clock, identity_cache=50.0, lock=0.01)
+    with ReplicatedStore(places[:1], timeouts=timeouts, background=False) as store:
+        store.save("plan", artifact("one"))
+        ((id, replica),) = store._members.replicas.by_id.items()
+        clock.advance(49.0)
+        assert store._members.verified(id)
+        clock.advance(2.0)
+        assert not store._members.verified(id)
+        with (
+            contextlib.closing(Stripes(DirectoryLayout(places[0]))) as other,
+            other.name("plan"),
+            pytest.raises(StorageError, match=r"was held for 0\.01 s"),
+        ):
+            replica.mark_suspect("plan", "a test")
 
 
 @pytest.fixture

@@ -16,7 +16,9 @@ class Timeouts:
     a save or a load, use the `timeout` argument of `ReplicatedStore` instead.
 
     Example:
-        Ask a second replica for the bytes of a version only after two seconds:
+        Ask a second replica for the bytes of a version only after two seconds::
+
+            from laila.stores.replicated.model.timeouts import Timeouts
 
             store = ReplicatedStore(replicas, timeouts=Timeouts(hedge_delay=2.0))
     """
