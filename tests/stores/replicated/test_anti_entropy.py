@@ -47,9 +47,9 @@ class House:
 
     def worker(
         self,
+        rebuilt: Callable[[], None] = lambda: None,
         interval: float = NEVER,
         scrub_every: float = 1e12,
-        rebuilt: Callable[[], None] = lambda: None,
         **options: Any,
     ) -> AntiEntropyWorker:
         settings: dict[str, Any] = {
@@ -237,11 +237,11 @@ def test_a_replica_that_lost_everything_is_rebuilt(house: House) -> None:
     house.plant("plan", 1, A, B)
     house.cluster.replicas[C].set_identity(ReplicaIdentity(STORE, C, rebuilding=True))
     house.cluster.rebuilding.add(C)
-    told: list[int] = []
-    worker = house.worker(lambda: told.append(1), mine={C})
+    notified: list[int] = []
+    worker = house.worker(lambda: notified.append(1), mine={C})
     wait_until(lambda: not house.cluster.replicas[C].identity().rebuilding)
     assert house.sequence(C, "plan") == 1
-    wait_until(lambda: told)
+    wait_until(lambda: notified)
     wait_until(lambda: worker.status()["comparisons"])  # and it goes on
 
 

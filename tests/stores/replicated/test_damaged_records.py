@@ -33,7 +33,7 @@ def damage(places: list[Path], record: str) -> None:
 
 
 def remove_what_is_named(message: str) -> None:
-    for path in re.findall(r"remove (\S+): the artifacts stay", message):
+    for path in re.findall(r"remove (\S+): the artifacts are kept", message):
         Path(path).unlink()
 
 

@@ -343,7 +343,7 @@ def test_who_is_marked_by_somebody_else_just_now_is_not_rebuilt(world: World) ->
     replica.before = overtake  # type: ignore[method-assign]
     assert enrol(replica, A.id, document, confirm) == ReplicaIdentity(STORE, A.id)
     with pytest.raises(
-        MixedReplicas, match="/a is replica aaaaaaaa… of store 55555555…, where replica bbbbbbbb…"
+        MixedReplicas, match="/a is replica aaaaaaaa… of store 55555555…, but replica bbbbbbbb…"
     ):
         enrol(replica, B.id, document, confirm)
 
@@ -410,7 +410,7 @@ def test_a_lost_disk_that_is_no_member_any_more_is_not_enrolled(world: World) ->
     with world.program(ABC) as stale, world.program(ABC) as other:
         other.changes.replace("/c", "/d")
         world.disks["/c"].wipe()
-        with pytest.raises(MembershipStale, match="/c is no member any more, under membership 3"):
+        with pytest.raises(MembershipStale, match="/c is no longer a member under membership 3"):
             stale.members.verify_identity(stale.view, stale.view.members[2].id, world.replica("/c"))
         assert (world.disks["/c"].identity, world.disks["/c"].ballot) == (ReplicaIdentity(), None)
         assert stale.view == other.view
@@ -589,7 +589,7 @@ def test_replicas_of_two_stores_are_refused(world: World) -> None:
 def test_who_is_no_member_is_refused_and_left_as_it_is(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     override_timeouts(monkeypatch, creation=0.2)
     with world.program(ABC):
-        with pytest.raises(MixedReplicas, match="/d is no member.*add_replica\\('/d'\\).*members add /d"):
+        with pytest.raises(MixedReplicas, match="/d is not a member.*add_replica\\('/d'\\).*members add /d"):
             with world.program([*ABC, "/d"]):
                 pass
     assert world.disks["/d"].identity == ReplicaIdentity()
@@ -598,7 +598,7 @@ def test_who_is_no_member_is_refused_and_left_as_it_is(world: World, monkeypatch
 def test_a_removed_replica_is_no_member(world: World) -> None:
     with world.program(ABC) as program:
         program.changes.remove("/c")
-    with pytest.raises(MixedReplicas, match="/c is no member"):
+    with pytest.raises(MixedReplicas, match="/c is not a member"):
         with world.program(ABC):
             pass
 
@@ -629,8 +629,8 @@ def test_the_list_must_be_one(world: World) -> None:
         (["/a", "/b"], None, "/c is a member not listed"),
         (["/a"], None, "/b, /c are members not listed"),
         (["/a", "/b", "/alias"], None, "/alias is listed, which is the member /c"),
-        (["/a", "/b", "/c", "/gone"], None, "/gone is listed, is no member, and does not answer"),
-        (ABC, Quorums(3, 1), "write_quorum=3 is given, and the store's is 2"),
+        (["/a", "/b", "/c", "/gone"], None, "/gone is listed, is not a member, and does not answer"),
+        (ABC, Quorums(3, 1), "write_quorum=3 was given, but the store's is 2"),
         (ABC, Quorums(stale=True), "allow_stale_reads=True"),
     ],
 )
@@ -646,7 +646,7 @@ def test_the_membership_counts_where_the_list_differs(
             assert second.view == view
             assert set(second.replicas.by_id) == {member.id for member in view}
     assert message in str(caught[0].message)
-    assert "counts (number 1: /a, /b, /c)" in str(caught[0].message)
+    assert "takes precedence (number 1: /a, /b, /c)" in str(caught[0].message)
 
 
 def test_a_newer_membership_of_members_not_listed_is_found(world: World) -> None:
@@ -660,7 +660,7 @@ def test_a_newer_membership_of_members_not_listed_is_found(world: World) -> None
         newest = program.view
     world.disks["/a"].away = world.disks["/b"].away = False
     assert world.numbers()["/b"] < newest.number
-    with pytest.raises(MixedReplicas, match="/b is no member"):
+    with pytest.raises(MixedReplicas, match="/b is not a member"):
         with world.program(["/b"]):
             pass
     with world.program(["/d"], differs=True) as again:
@@ -685,10 +685,10 @@ def test_a_forged_membership_is_not_believed(world: World, stranger: Author) -> 
 
 
 def test_add_remove_and_replace(world: World) -> None:
-    told: list[str] = []
+    steps: list[str] = []
     with world.program(ABC) as program:
         store = program.view.store
-        view = replace(program.changes, progress=told.append).add("/d")
+        view = replace(program.changes, progress=steps.append).add("/d")
         assert (view.number, program.wheres, view.next) == (3, ["/a", "/b", "/c", "/d"], ())
         assert program.changes.remove("/b").number == 5
         view = program.changes.replace(view.members[0].id[:8], "/e")
@@ -705,9 +705,9 @@ def test_add_remove_and_replace(world: World) -> None:
         *["remove /b"] * 2,
         *["replace /a by /e"] * 2,
     ]
-    assert told[0] == "asking the members for the newest membership"
-    assert told[-1] == "the members are /a, /b, /c, /d (membership 3)"
-    assert "copying every name to a quorum of /a, /b, /c, /d" in told
+    assert steps[0] == "asking the members for the newest membership"
+    assert steps[-1] == "the members are /a, /b, /c, /d (membership 3)"
+    assert "copying every name to a quorum of /a, /b, /c, /d" in steps
 
 
 def test_from_one_replica_to_many_and_back(world: World) -> None:
@@ -777,7 +777,7 @@ def test_a_lost_replica_need_not_be_told(world: World) -> None:
         (
             lambda changes: changes.remove("/nobody"),
             BadValue,
-            "'/nobody' is no member; the members are /a, /b",
+            "'/nobody' is not a member; the members are /a, /b",
         ),
         (lambda changes: changes.remove("a"), BadValue, "is not a member"),
         (lambda changes: changes.add("/other"), MixedReplicas, "/other belongs to another store"),

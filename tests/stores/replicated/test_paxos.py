@@ -82,7 +82,7 @@ class World:
                 messages = messages | {(place, id, reply)}
             states = tuple(acceptors.items())
             return replace(self, acceptors=states, messages=messages, accepted=accepted)
-        proposer, event = self.proposers[place].hear(id, payload)
+        proposer, event = self.proposers[place].receive(id, payload)
         learned = self.learned
         if isinstance(event, Accept):
             messages = messages | {(place, id, event) for id, _ in self.acceptors}
@@ -303,7 +303,7 @@ def test_a_replica_that_lost_its_vote_abstains(lost: bool) -> None:
             asked, follows = follows, None
             for id in reach:
                 states[id], reply = respond(states[id], id, asked)
-                proposer, event = proposer.hear(id, reply)
+                proposer, event = proposer.receive(id, reply)
                 follows = follows or event
         return follows.document if follows else None
 

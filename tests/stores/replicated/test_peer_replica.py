@@ -499,7 +499,7 @@ def test_an_answer_that_does_not_come_is_not_waited_for(tmp_path: Path) -> None:
         link.answer = lambda caller, fields, buffers: release.wait(150) and {}
         try:
             started = time.monotonic()
-            with pytest.raises(DeadlineExceeded, match=r"laila://server/store gave no answer within 0.3 s"):
+            with pytest.raises(DeadlineExceeded, match=r"laila://server/store did not answer within 0.3 s"):
                 link.peer.identity()
             assert time.monotonic() - started < 60
         finally:

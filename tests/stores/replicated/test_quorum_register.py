@@ -313,7 +313,7 @@ def test_a_quorum_that_went_back_is_noticed_by_who_saw_more(three: Cluster, name
             "stat": lambda method, names, number: [_info_of(old, three.trust)],
             "fetch": lambda method, name, number: VersionFile.of_bytes("plan", old, three.trust),
         }
-    with pytest.raises(RolledBack, match="has version 1.*saw version 2"):
+    with pytest.raises(RolledBack, match="has version 1.*already seen version 2"):
         reader.text("plan")
     reader.register.forget_seen(*names)
     assert reader.text("plan") == "one"

@@ -714,7 +714,7 @@ def test_catching_up_without_those_that_have_it_is_none(joint: Bench, what: str)
 def test_one_that_is_rebuilt_cannot_say_what_there_was(joint: Bench) -> None:
     joint.replicas[A].down(Unreachable("it is cut off"))
     joint.blank(B)
-    assert "1 of the 3 present members listed all their names, and 2 have to" in judge(joint)
+    assert "1 of the 3 present members listed all their names, but 2 are needed" in judge(joint)
 
 
 def test_catching_up_that_ends_early_is_none(joint: Bench) -> None:
@@ -751,7 +751,7 @@ def test_so_many_of_the_next_members_must_take_everything(
     assert judge(joint) == ""  # B and C have it
     joint.plant("name-7", 2, A, B)
     joint.replicas[C].faults["put"] = full
-    assert "1 of the 3 next members have every name, and 2 have to" in judge(joint)
+    assert "1 of the 3 next members have every name, but 2 are needed" in judge(joint)
 
 
 def test_a_name_that_is_in_doubt_has_not_caught_up(joint: Bench) -> None:

@@ -136,7 +136,7 @@ def test_what_is_no_store(tmp_path: Path, places: list[str]) -> None:
         (places[0], {}, "expected a list"),
         ([*places, places[0]], {}, "listed twice"),
         ([*places, str(tmp_path / "." / "primary")], {}, "listed twice"),
-        (["s3://bucket/x"], {}, "no replica is reached by s3"),
+        (["s3://bucket/x"], {}, "replicas do not support s3"),
         ([3], {}, "not the location of a replica"),
         (["laila://node1/store"], {}, "peer or a pool of a policy"),
         (["laila://node1:7400/store"], {}, "without the cluster's secret"),
@@ -655,7 +655,7 @@ def test_the_membership_counts_and_not_the_list(places: list[str], tmp_path: Pat
         assert [member.where for member in store.members] == [*places[:2], str(tmp_path / "new")]
         assert text(store.load("plan")) == "one"
     uninvited = tmp_path / "uninvited"
-    with pytest.warns(MembershipDiffers, match="uninvited is listed, is no member"):
+    with pytest.warns(MembershipDiffers, match="uninvited is listed, is not a member"):
         ReplicatedStore([*places[:2], uninvited]).close()
     assert not uninvited.exists()
     uninvited.mkdir()
@@ -792,7 +792,7 @@ def test_a_copy_is_told_from_the_directory_of_a_node_that_is_down(
             store.save("plan", artifact("one"))
             assert store.repair().ok
         shutil.copytree(tmp_path / "node0", copy)
-        with pytest.raises(BadConfig, match=f"in its own place.*members remove {places[0]}"):
+        with pytest.raises(BadConfig, match=f"at its own location.*members remove {places[0]}"):
             detach(tmp_path / "node0")
         nodes[0][0].close()
         before = contents_of(str(copy))

@@ -210,7 +210,7 @@ class Bootstrap:
             )
         documents = [state.document for state in answers.got.values() if state.document is not None]
         if documents:
-            return max(documents, key=lambda one: one.view.number)
+            return max(documents, key=lambda candidate: candidate.view.number)
         for error in answers.failed.values():
             if isinstance(error, ArtifactError):
                 raise error
@@ -296,10 +296,10 @@ class Bootstrap:
 
     def _require_different(self, answers: Responses[ReplicaState]) -> None:
         """Raise MixedReplicas if two directories are the same, through a link or a mount: it would get two votes."""
-        for one, other in combinations([self.listed[key] for key in sorted(answers.got, key=int)], 2):
-            if same_directory(one, other):
+        for first, other in combinations([self.listed[key] for key in sorted(answers.got, key=int)], 2):
+            if same_directory(first, other):
                 raise MixedReplicas(
-                    f"{one.where} and {other.where} are two names for one location; each replica needs its own "
+                    f"{first.where} and {other.where} are two names for one location; each replica needs its own "
                     "location, so list it once"
                 )
 
@@ -356,7 +356,7 @@ class Bootstrap:
         """Raise MixedReplicas for a listed clone of a member that is, or may still be, at its recorded location."""
         for key, state in answers.got.items():
             replica, identity = self.listed[key], state.identity
-            member = next((one for one in view if known.get(one.id) is replica), None)
+            member = next((candidate for candidate in view if known.get(candidate.id) is replica), None)
             if member is None or state.blank:
                 continue
             original, why = member.where, ""

@@ -141,7 +141,7 @@ class MemberConnections:
         """Reach a member at another address, and keep the old one as an alternate. The caller holds the lock."""
         self._admit(id, new)
         self._verified.pop(id, None)
-        self.alternates = [old, *(one for one in self.alternates if one is not new)]
+        self.alternates = [old, *(alternate for alternate in self.alternates if alternate is not new)]
 
     def _try_alternates(self, view: Configuration, id: str, failed: Replica) -> None:
         """Use an alternate address for further calls to this member, if the member answers there."""
@@ -222,8 +222,12 @@ class MemberConnections:
                 needed,
                 f". {LOST_MAJORITY}",
             )
-        known = [one for one in answers.got.values() if one is not None and one.view.store == view.store]
-        return max([document, *known], key=lambda one: one.view.number)
+        known = [
+            answer
+            for answer in answers.got.values()
+            if answer is not None and answer.view.store == view.store
+        ]
+        return max([document, *known], key=lambda candidate: candidate.view.number)
 
     def verified(self, id: str) -> bool:
         """Return whether this member's identity was verified within `Timeouts.identity_cache`."""
@@ -309,7 +313,7 @@ def enrol(
         identity = verify_identity(view, id, replica, blank=True)
     unused = state is not None and (state.replica, state.number) in {("", 1), (id, 0)}
     if state is None or (state.replica != id and not unused):
-        document = max(confirm(), document, key=lambda one: one.view.number)
+        document = max(confirm(), document, key=lambda candidate: candidate.view.number)
         number = document.view.number
         if all(member.id != id for member in document.view):
             message = f"{replica.where} is no longer a member under membership {number}"

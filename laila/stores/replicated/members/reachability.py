@@ -30,7 +30,9 @@ def probe_members(
     own = replica.identity().replica
     with contextlib.closing(make_addresses()) as addresses:
         view = SignedMembership.read(document, addresses.trust).view
-        nodes = {one.id: addresses.open(one.where) for one in view if one.where.startswith(SCHEME)}
+        nodes = {
+            member.id: addresses.open(member.where) for member in view if member.where.startswith(SCHEME)
+        }
         nodes.pop(own, None)
         with ReplicaGroup(nodes, addresses.timeouts) as group:
             answers = group.ask(

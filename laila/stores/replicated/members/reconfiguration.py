@@ -123,11 +123,13 @@ class Reconfiguration:
             return advertised_place(replica)
 
         found = ask_all(self.members.replicas, view.where, advertised, self.members.timeout).got
-        updated = tuple(replace(one, where=found.get(one.id) or one.where) for one in view.members)
+        updated = tuple(
+            replace(member, where=found.get(member.id) or member.where) for member in view.members
+        )
         moves = [f"{old.where} to {new.where}" for old, new in zip(view, updated, strict=True) if old != new]
         if not moves:
             return view
-        if len({place(one.where) for one in updated}) < len(updated):
+        if len({place(member.where) for member in updated}) < len(updated):
             raise BadConfig(
                 f"two members would have the same address ({names(updated)}): give each node its own `advertise` "
                 "address, and list all of them"
@@ -203,9 +205,9 @@ class Reconfiguration:
             for id, state in answers.got.items()
             if id not in silent and state is not None and state.number == number
         ]
-        promised = max((one.promised for one in kept if one.promised is not None), default=None)
+        promised = max((vote.promised for vote in kept if vote.promised is not None), default=None)
         accepted = max(
-            ((one.accepted, one.document) for one in kept if one.accepted is not None), default=None
+            ((vote.accepted, vote.document) for vote in kept if vote.accepted is not None), default=None
         )
         self.progress(f"restoring the lost votes on membership {number}")
 
@@ -446,7 +448,9 @@ def _old_quorums_ended(view: Configuration, lost: bool, informed: Ids) -> bool:
     """
     count = len(view.members)
     smallest = min(view.quorums.of(READ, count), view.quorums.of(WRITE, count))
-    others = [one for one in view.members if one.id not in informed and (one in view.next or not lost)]
+    others = [
+        member for member in view.members if member.id not in informed and (member in view.next or not lost)
+    ]
     return majority(view.acceptors, informed) and (view.quorums.stale or len(others) < smallest)
 
 

@@ -187,7 +187,12 @@ class ReplicaAddresses:
         with self._lock:
             communication = self._communication()
             dialer = next(
-                (one for one in communication.dialers if one.address == address and not one.closed), None
+                (
+                    existing
+                    for existing in communication.dialers
+                    if existing.address == address and not existing.closed
+                ),
+                None,
             )
             if dialer is None:
                 dialer = communication.maintain(host, port, secret, also_accept=self._also_accept)

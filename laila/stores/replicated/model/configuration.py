@@ -255,7 +255,9 @@ def _checked(
         raise ValueError("it has no members")
     quorums = Quorums(write_quorum, read_quorum, allow_stale_reads)
     for group in filter(None, (members, next)):
-        if len({member.id for member in group}) + len({place(one.where) for one in group}) < 2 * len(group):
+        if len({member.id for member in group}) + len({place(member.where) for member in group}) < 2 * len(
+            group
+        ):
             raise ValueError("a member or a location appears twice")
         quorums.check(len(group))
     return Configuration(members=tuple(members), next=tuple(next), quorums=quorums, **more), by, change

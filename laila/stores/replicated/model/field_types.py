@@ -42,8 +42,8 @@ def optional(kind: FieldType) -> FieldType:
 def list_of(kind: FieldType, limit: int) -> FieldType:
     whole = exact(list, f"a list of at most {limit} values", lambda value: len(value) <= limit)
     return FieldType(
-        lambda values: [kind.decode(one) for one in whole.decode(values)],
-        lambda values: [kind.encode(one) for one in values],
+        lambda values: [kind.decode(item) for item in whole.decode(values)],
+        lambda values: [kind.encode(item) for item in values],
     )
 
 
@@ -56,9 +56,9 @@ def row(make: Any, *kinds: FieldType, parts: Callable[[Any], Sequence[Any]] | No
     whole = exact(list, f"a list of {len(kinds)} values", lambda value: len(value) == len(kinds))
     return FieldType(
         lambda values: make(
-            *(kind.decode(one) for kind, one in zip(kinds, whole.decode(values), strict=True))
+            *(kind.decode(item) for kind, item in zip(kinds, whole.decode(values), strict=True))
         ),
-        lambda instance: [kind.encode(one) for kind, one in zip(kinds, values_of(instance), strict=True)],
+        lambda instance: [kind.encode(item) for kind, item in zip(kinds, values_of(instance), strict=True)],
     )
 
 
@@ -66,7 +66,7 @@ def record(make: Callable[..., Any], **kinds: FieldType) -> FieldType:
     """A map with exactly these keys, which are the attributes of the object that `make` builds from them."""
     whole = exact(dict, f"a map of {', '.join(kinds)}", lambda value: value.keys() == kinds.keys())
     return FieldType(
-        lambda values: make(**{key: kinds[key].decode(one) for key, one in whole.decode(values).items()}),
+        lambda values: make(**{key: kinds[key].decode(item) for key, item in whole.decode(values).items()}),
         lambda instance: {key: kind.encode(getattr(instance, key)) for key, kind in kinds.items()},
     )
 

@@ -227,13 +227,13 @@ class Proposer:
         started = replace(self, ballot=ballot, promises=frozenset(), value=None, votes=frozenset())
         return started, Prepare(self.number, ballot)
 
-    def hear(self, id: str, answer: Answer) -> tuple[Self, Accept | Chosen | None]:
+    def receive(self, id: str, answer: Answer) -> tuple[Self, Accept | Chosen | None]:
         """Process an answer, and return the new state and the next step. Earlier ballots and phases are ignored."""
         if isinstance(answer, Rejected):
             return replace(self, highest=max(self.highest, answer.promised.round)), None
         if isinstance(answer, Promise) and answer.ballot == self.ballot and self.value is None:
             promises = self.promises | {(id, answer.accepted, answer.document)}
-            if not majority(self.groups, {one for one, _, _ in promises}):
+            if not majority(self.groups, {acceptor for acceptor, _, _ in promises}):
                 return replace(self, promises=promises), None
             value = self._value_to_propose(promises)
             return replace(self, promises=promises, value=value), Accept(self.number, self.ballot, value)
@@ -330,16 +330,16 @@ def _phase(
     answers = replicas.ask(ids, lambda id, replica: vote(replica, id, request), left, enough)
     event: Accept | Chosen | None = None
     for id, answer in answers.got.items():
-        proposer, follows = proposer.hear(id, answer)
+        proposer, follows = proposer.receive(id, answer)
         event = event or follows
     return proposer, event, answers
 
 
 def _lost(answers: Responses[Answer], groups: Groups, number: int, where: Mapping[str, str]) -> QuorumLost:
-    abstaining = {id: one.reason for id, one in answers.got.items() if isinstance(one, Abstains)}
-    outbid = [id for id, one in answers.got.items() if isinstance(one, Rejected)]
+    abstaining = {id: answer.reason for id, answer in answers.got.items() if isinstance(answer, Abstains)}
+    outbid = [id for id, answer in answers.got.items() if isinstance(answer, Rejected)]
     refusing = abstaining | dict.fromkeys(outbid, "it has joined another process's ballot")
-    helpful = {id: one for id, one in answers.got.items() if id not in refusing}
+    helpful = {id: answer for id, answer in answers.got.items() if id not in refusing}
     reasons = failure_reasons(replace(answers, got=helpful), groups, where)
     reasons |= {where.get(id, id): reason for id, reason in refusing.items()}
     needed = max(len(group) // 2 + 1 for group in groups)

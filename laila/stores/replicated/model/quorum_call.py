@@ -388,11 +388,11 @@ class _ReplicaQueue:
         with self._ready:
             if (
                 len(self._work) <= MAX_QUEUED_CALLS
-                and sum(one.weight for one, _ in self._work) <= MAX_QUEUED_BYTES
+                and sum(queued.weight for queued, _ in self._work) <= MAX_QUEUED_BYTES
             ):
                 return None
             # A repeated call stays: its first attempt may have run, and Busy would deny that.
-            left = deque(one for one in self._work if one[0] is not round or one[1] is not None)
+            left = deque(queued for queued in self._work if queued[0] is not round or queued[1] is not None)
             if len(left) == len(self._work):
                 return None
             self._work = left

@@ -92,8 +92,8 @@ class Listing:
     @classmethod
     def of(cls, found: Mapping[str, Found]) -> Listing:
         """List the names that have these states."""
-        live = [name for name, one in found.items() if isinstance(one, VersionInfo) and not one.gone]
-        return cls(sorted(live), sorted(name for name, one in found.items() if isinstance(one, Suspect)))
+        live = [name for name, state in found.items() if isinstance(state, VersionInfo) and not state.gone]
+        return cls(sorted(live), sorted(name for name, state in found.items() if isinstance(state, Suspect)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,8 +127,8 @@ def next_scrub_results(
     """Return the next results of a scrub, and whether they were the last. Stops after `limit` results or `seconds`."""
     end = clock.now() + seconds
     found = []
-    for one in results:
-        found.append(one)
+    for result in results:
+        found.append(result)
         if len(found) == limit or clock.now() >= end:
             return found, False
     return found, True

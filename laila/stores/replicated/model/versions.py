@@ -69,7 +69,7 @@ _KINDS = NUMBER, HASH, HASH, HASH, FLAG, NUMBER, TIME
 
 @functools.lru_cache(maxsize=1024, typed=True)  # each replica reports the same version, in several rounds
 def _version(*fields: Any) -> VersionInfo:
-    sequence, writer, digest, *more = [kind.decode(one) for kind, one in zip(_KINDS, fields, strict=True)]
+    sequence, writer, digest, *more = [kind.decode(item) for kind, item in zip(_KINDS, fields, strict=True)]
     return VersionInfo(Tag(sequence, sys.intern(writer), digest), *more)
 
 
@@ -99,7 +99,7 @@ Found = VersionInfo | Suspect | None
 
 def suspect_marks(found: Mapping[str, object]) -> dict[str, str]:
     """Return the suspect marks among the answers of replicas about one name, by replica."""
-    return {id: one.mark for id, one in found.items() if isinstance(one, Suspect) and one.mark}
+    return {id: state.mark for id, state in found.items() if isinstance(state, Suspect) and state.mark}
 
 
 def follow(name: str, artifact: Artifact, newest: VersionInfo | None, signer: Signer) -> None:
@@ -147,4 +147,4 @@ def _comes_from(artifact: Artifact, newest: VersionInfo) -> bool:
         return artifact.digest == newest.tag.digest
     if newest.gone or newest.sequence >= artifact.sequence:
         return False
-    return any(newest.root in (one.root, one.parent) for one in artifact.history)
+    return any(newest.root in (version.root, version.parent) for version in artifact.history)

@@ -204,10 +204,10 @@ class QuorumRegister:
         infos = _versions(answers, counting)
         newest = max(infos.values(), key=lambda info: info.tag, default=None)
         if agreed:
-            same = len(infos) == len(counting) and len({one.tag for one in infos.values()}) == 1
+            same = len(infos) == len(counting) and len({info.tag for info in infos.values()}) == 1
             confirmed = newest is None or (same and view.enough(WRITE, infos))
         else:
-            highest, second = [*sorted((one.sequence for one in infos.values()), reverse=True), 0, 0][:2]
+            highest, second = [*sorted((info.sequence for info in infos.values()), reverse=True), 0, 0][:2]
             confirmed = highest <= second + MAX_LEAD
         if not confirmed:
             copy = self._read(view, name, limit)
@@ -224,7 +224,7 @@ class QuorumRegister:
         quorum: Quorum[Found] = self.rounds.read_quorum(view)
         answers = self.rounds.stat(quorum, name, limit)
         counting = self._counting(quorum, answers, name)
-        same = all(isinstance(one, VersionInfo) and one.tag == floor for one in answers.got.values())
+        same = all(isinstance(answer, VersionInfo) and answer.tag == floor for answer in answers.got.values())
         return copy if same and view.enough(WRITE, counting) else None
 
     def _keep(self, copy: VersionFile) -> None:
@@ -332,7 +332,7 @@ class QuorumRegister:
         limit: TimeLimit,
     ) -> VersionFile | None:
         """Return the verified bytes of this version or a newer one, or None if no replica sends them."""
-        holders = [id for id, one in claims.items() if one.tag == tag]
+        holders = [id for id, info in claims.items() if info.tag == tag]
         while holders:
             id = self._nearest(holders, received)
             holders.remove(id)
@@ -368,11 +368,15 @@ class QuorumRegister:
         missing: list[str] = []
         if copy is not None:
             tag = copy.info.tag
-            have = {id for id, one in found.items() if isinstance(one, VersionInfo) and one.tag >= tag}
+            have = {
+                id for id, answer in found.items() if isinstance(answer, VersionInfo) and answer.tag >= tag
+            }
             if not view.enough(WRITE, have):
                 self._write(view, copy, have, limit, set(), reading=True)
             self._seen.remember(name, tag)
-            missing = [id for id, one in found.items() if id not in have and not isinstance(one, Suspect)]
+            missing = [
+                id for id, answer in found.items() if id not in have and not isinstance(answer, Suspect)
+            ]
         # Only these marks may be cleared: a later loss has its own.
         marks = suspect_marks(found)
         if missing or marks:
@@ -497,7 +501,9 @@ class QuorumRegister:
         The reasons: a replica at one of these locations answers, a rebuilt one counts again, or the membership changes.
         Probes are cheap, whereas each retry of the call itself might start another transfer of a large version.
         """
-        ids = [one.id for one in view if one.where in unreachable or self.members.rebuilding(one.id)]
+        ids = [
+            member.id for member in view if member.where in unreachable or self.members.rebuilding(member.id)
+        ]
 
         def probe(id: str, replica: Replica) -> None:
             self.calls.stat(view, [], id, replica)
@@ -522,9 +528,9 @@ class QuorumRegister:
             return have
         where = view.where
         reasons = answers.reasons(where)
-        for id, one in answers.got.items():
-            if isinstance(one, Suspect):
-                reasons[where[id]] = one.reason
+        for id, answer in answers.got.items():
+            if isinstance(answer, Suspect):
+                reasons[where[id]] = answer.reason
             elif self.members.rebuilding(id):
                 reasons[where[id]] = "it is being rebuilt, and its answers do not count yet"
         answered = f"{len(have)} of {len(where)} replicas answered, and {view.quorum_text(READ)}"
@@ -572,8 +578,8 @@ class QuorumRegister:
 def _unreachable(view: Configuration, kind: str, have: Collection[str], answers: Responses[T]) -> list[str]:
     """Return the locations of the unreachable replicas, if they form a quorum together with those in `have`."""
     ids = answers.unreachable
-    return [one.where for one in view if one.id in ids] if view.enough(kind, ids.union(have)) else []
+    return [member.where for member in view if member.id in ids] if view.enough(kind, ids.union(have)) else []
 
 
 def _versions(answers: Responses[Found], ids: Collection[str]) -> dict[str, VersionInfo]:
-    return {id: one for id, one in answers.got.items() if id in ids and isinstance(one, VersionInfo)}
+    return {id: answer for id, answer in answers.got.items() if id in ids and isinstance(answer, VersionInfo)}

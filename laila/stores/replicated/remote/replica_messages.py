@@ -73,13 +73,13 @@ def _found(value: Any) -> Found:
 
 
 FOUND = optional(
-    FieldType(_found, lambda one: (SUSPECT if isinstance(one, Suspect) else VERSION).encode(one))
+    FieldType(_found, lambda state: (SUSPECT if isinstance(state, Suspect) else VERSION).encode(state))
 )
 HEALTH = row(Health, FOUND, FLAG, REASON)
 NAMED_HEALTH = row(
     lambda name, *health: (name, Health(*health)),
     *(NAME, FOUND, FLAG, REASON),
-    parts=lambda one: (one[0], one[1].found, one[1].valid, one[1].error),
+    parts=lambda named: (named[0], named[1].found, named[1].valid, named[1].error),
 )
 _ENTRIES = list_of(row(lambda *entry: entry, NAME, FOUND, parts=tuple), MAX_LISTED)
 ENTRIES = FieldType(lambda value: tuple(_ENTRIES.decode(value)), _ENTRIES.encode)
@@ -217,9 +217,9 @@ def decode(
     return values
 
 
-def same_file(one: VersionInfo, other: VersionInfo) -> bool:
+def same_file(first: VersionInfo, other: VersionInfo) -> bool:
     """Return whether two versions can have the same bytes. Their times may differ: no decision depends on them."""
-    return (one.tag, one.root, one.gone, one.size) == (other.tag, other.root, other.gone, other.size)
+    return (first.tag, first.root, first.gone, first.size) == (other.tag, other.root, other.gone, other.size)
 
 
 def check_size(size: int) -> None:

@@ -131,7 +131,9 @@ class AntiEntropyWorker:
         with contextlib.suppress(OSError):
             pending = self.hints.pending()
         amounts = {id: "everything" if EVERYTHING in names else len(names) for id, names in pending.items()}
-        replicas = [{"id": one.id, "owed": amounts.get(one.id, 0)} for one in self.repair.members.view]
+        replicas = [
+            {"id": member.id, "owed": amounts.get(member.id, 0)} for member in self.repair.members.view
+        ]
         with self._mutex:
             return {
                 **{name: self._counts[name] for name in _COUNTED},
@@ -149,13 +151,13 @@ class AntiEntropyWorker:
     # -- the thread --
 
     def _run(self) -> None:
-        works: dict[str, tuple[Callable[[], str | None], float]] = {
+        tasks: dict[str, tuple[Callable[[], str | None], float]] = {
             _HINTS: (self._deliver, self.timeouts.anti_entropy_poll),
             _COMPARISON: (self._compare, self.timeouts.compare_interval),
             _SCRUB: (self._scrub_some, self.timeouts.compare_interval),
         }
         while not self._stopped.is_set():
-            for name, (work, pause) in works.items():
+            for name, (task, pause) in tasks.items():
                 with self._mutex:
                     if self._stopped.is_set() or self._clock.now() < self._due[name]:
                         continue
@@ -163,7 +165,7 @@ class AntiEntropyWorker:
                         pause
                     )  # it may be brought forward while it runs
                 try:
-                    problem = work()
+                    problem = task()
                 except Exception as error:  # no error may end this thread
                     problem = f"{type(error).__name__}: {error}"
                     log.debug("a task of the anti-entropy worker failed", exc_info=True)
@@ -208,7 +210,7 @@ class AntiEntropyWorker:
         while batch := self.hints.take(id, _HINT_BATCH):
             names = [hint.name for hint in batch]
             report = self._repair(None if EVERYTHING in names else names, {id})
-            failed = {one.name for one in report.failed if one.replica == where}
+            failed = {problem.name for problem in report.failed if problem.replica == where}
             bad = report.cancelled or where in report.unreachable or report.left.get(where, 0) > len(failed)
             for hint in batch:
                 if bad or hint.name in failed or (hint.name == EVERYTHING and failed):
@@ -233,7 +235,10 @@ class AntiEntropyWorker:
         )
         self._schedule_within(_COMPARISON, _jittered(self._retry_delay))
         details = [with_location(where, reason) for where, reason in report.unreachable.items()]
-        details += [f"{one.name!r} on {one.replica or 'none'}: {one.reason}" for one in report.failed[:3]]
+        details += [
+            f"{problem.name!r} on {problem.replica or 'none'}: {problem.reason}"
+            for problem in report.failed[:3]
+        ]
         more = report.failures - 3
         return "; ".join(details) + (f"; and {more} more" if more > 0 else "")
 
@@ -285,27 +290,27 @@ class AntiEntropyWorker:
             return every * _random.uniform(0.0, 0.1)
         return max(0.0, every - past) * _random.uniform(0.9, 1.0)
 
-    def _schedule_within(self, work: str, seconds: float) -> None:
+    def _schedule_within(self, task: str, seconds: float) -> None:
         """Make a task due within this many seconds."""
         with self._mutex:
-            self._due[work] = min(self._due[work], self._clock.now() + seconds)
+            self._due[task] = min(self._due[task], self._clock.now() + seconds)
 
-    def _postpone(self, work: str, seconds: float) -> None:
+    def _postpone(self, task: str, seconds: float) -> None:
         with self._mutex:
-            self._due[work] = self._clock.now() + seconds
+            self._due[task] = self._clock.now() + seconds
 
     def _count(self, **more: int) -> None:
         with self._mutex:
             self._counts.update(more)
 
-    def _record_problem(self, work: str, problem: str | None) -> None:
+    def _record_problem(self, task: str, problem: str | None) -> None:
         """Record why the replicas do not agree, and log the reason if it is new."""
         if problem is None:
             return
         with self._mutex:
-            new = self._problems.pop(work, "") != problem
+            new = self._problems.pop(task, "") != problem
             if problem:
-                self._problems[work] = problem
+                self._problems[task] = problem
         if new and problem:
             log.warning("replicas could not be brought into agreement", extra={"reason": problem})
 

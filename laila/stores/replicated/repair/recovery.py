@@ -57,7 +57,7 @@ def recover(members: MemberConnections, reconfiguration: Reconfiguration, repair
         report = repair.run(targets={id}, from_survivors=True)
         # The member's node may have completed the rebuild itself, once a quorum counted.
         if _ask_every_member(members, lambda id, replica: replica.identity())[id].rebuilding:
-            reasons = report.unreachable | {one.name: one.reason for one in report.failed}
+            reasons = report.unreachable | {problem.name: problem.reason for problem in report.failed}
             raise QuorumLost(
                 f"{view.where[id]} could not be rebuilt: {listed(reasons)}; run the recovery again",
                 reasons=report.unreachable,

@@ -262,7 +262,7 @@ class _Pass:
 
     def _repair(self, difference: TreeDifference) -> None:
         name, found, report = difference.name, dict(difference.found), self._report
-        missing = difference.behind | {id for id, one in found.items() if isinstance(one, Suspect)}
+        missing = difference.behind | {id for id, state in found.items() if isinstance(state, Suspect)}
         with self._mutex:
             self._behind.update(missing)
         self._report_progress(name, COMPARE)
@@ -311,7 +311,7 @@ class _Pass:
         lost = QuorumLost("the replicas that answer and count are not a read quorum")
         asked = set(self._reachable(view)) - self._rebuilding.keys()
         if view.enough(READ, asked):
-            tags = {id: one.tag for id, one in found.items() if isinstance(one, VersionInfo)}
+            tags = {id: state.tag for id, state in found.items() if isinstance(state, VersionInfo)}
             holders = [id for id, tag in tags.items() if tag == max(tags.values())]
             try:
                 return self._register.read(name, write_back=False, holders=holders), {}
@@ -320,7 +320,7 @@ class _Pass:
         (there,), silent = self._stat([name], view, asked)
         if self._from_survivors and silent:
             raise lost
-        intact = [id for id, one in there.items() if not isinstance(one, Suspect)]
+        intact = [id for id, state in there.items() if not isinstance(state, Suspect)]
         suspected = {id: str(lost) for id in ids if id in intact or not self._covered(view, intact, id)}
         if len(suspected) == len(ids):
             with self._mutex:
@@ -367,7 +367,7 @@ class _Pass:
         there |= answered
         # A different mark means another loss, perhaps after the quorum read.
         before = dict(_marks(found).items() & _marks(there).items())
-        missing = {id for id, one in there.items() if copy is not None and _is_older(one, copy.info.tag)}
+        missing = {id for id, state in there.items() if copy is not None and _is_older(state, copy.info.tag)}
         suspected = {id: suspected[id] for id in suspected.keys() & (before.keys() | self._rebuilding.keys())}
         marks = {id: mark for id, mark in before.items() if id not in suspected}
         size = 0 if copy is None else copy.size
@@ -520,12 +520,14 @@ def _mark_complete(identity: ReplicaIdentity, id: str, replica: Replica) -> bool
 
 def _marks(found: Mapping[str, Found]) -> dict[str, str]:
     """The suspect marks, by replica."""
-    return {id: one.mark for id, one in found.items() if isinstance(one, Suspect)}
+    return {id: state.mark for id, state in found.items() if isinstance(state, Suspect)}
 
 
 def _newest(found: Mapping[str, Found]) -> tuple[Tag, str] | None:
     """Return the newest tag, and a replica that has it."""
-    return max(((one.tag, id) for id, one in found.items() if isinstance(one, VersionInfo)), default=None)
+    return max(
+        ((state.tag, id) for id, state in found.items() if isinstance(state, VersionInfo)), default=None
+    )
 
 
 def _is_older(found: Found, tag: Tag) -> bool:

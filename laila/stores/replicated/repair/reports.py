@@ -143,7 +143,9 @@ class RepairReport:
         if not self.complete:
             return "the comparison did not finish"
         for group, which in ((view.members, "present"), (view.next, "next")):
-            listing = [one for one in group if one.id in self.asked and one.id not in self.incomplete]
+            listing = [
+                member for member in group if member.id in self.asked and member.id not in self.incomplete
+            ]
             least = min(
                 view.quorums.of(READ, len(group)), len(group) - view.quorums.of(WRITE, len(group)) + 1
             )
@@ -154,7 +156,7 @@ class RepairReport:
                 )
         if self.unknown:
             return f"the newest version of {self.unknown} names is not known"
-        fit = [one for one in view.next if self._has_all(one)]
+        fit = [member for member in view.next if self._has_all(member)]
         needed = view.quorums.of(WRITE, len(view.next))
         if len(fit) < needed:
             return f"{len(fit)} of the {len(view.next)} next members have every name, but {needed} are needed"
@@ -175,7 +177,9 @@ class RepairReport:
         reasons |= {
             where: f"it is missing {missing} names" for where, missing in self.left.items() if missing
         }
-        reasons |= {one.replica: f"{one.name!r}: {one.reason}" for one in reversed(self.failed)}
+        reasons |= {
+            problem.replica: f"{problem.name!r}: {problem.reason}" for problem in reversed(self.failed)
+        }
         reasons |= self.unreachable
         return "; ".join(f"{where or 'a name'}: {reason}" for where, reason in sorted(reasons.items()))
 
@@ -360,9 +364,9 @@ def compare_all(members: MemberConnections, label: Callable[[Member], str]) -> C
     labels = {member.id: label(member) for member in members.view}
     walk = TreeWalk(members.replicas, labels, timeout=members.timeout)
     differing = {
-        one.name: {labels[id]: _version(found) for id, found in one.found.items()}
-        for one in walk
-        if not _is_only_a_probe(one)
+        difference.name: {labels[id]: _version(found) for id, found in difference.found.items()}
+        for difference in walk
+        if not _is_only_a_probe(difference)
     }
     unreachable = {labels[id]: reason for id, reason in walk.unreachable.items()}
     return Comparison(walk.names, differing, unreachable, max(walk.exchanges.values(), default=0))
@@ -385,7 +389,11 @@ def compare(answers: Responses[Health], labels: Mapping[str, str]) -> dict[str, 
     `lag` is the number of versions behind the newest, or None if unknown. A forgotten name does not exist, but a
     replica that has its tombstone is valid.
     """
-    valid = [one.found for one in answers.got.values() if one.valid and isinstance(one.found, VersionInfo)]
+    valid = [
+        health.found
+        for health in answers.got.values()
+        if health.valid and isinstance(health.found, VersionInfo)
+    ]
     newest = max(valid, key=lambda info: info.tag, default=None)
     reasons = answers.reasons({})
     empty = {"exists": False, "valid": False, "version": 0, "digest": "", "lag": None, "error": ""}

@@ -129,9 +129,9 @@ def detach_pool(pool: Pool, store: str = "store") -> None:
         pool.delete(key)
 
 
-def same_directory(one: Replica, other: Replica) -> bool:
+def same_directory(first: Replica, other: Replica) -> bool:
     """Return whether both replicas are the same directory on this machine, even through a link or a mount."""
-    paths = Path(one.where), Path(other.where)
+    paths = Path(first.where), Path(other.where)
     try:
         return all(path.is_absolute() for path in paths) and paths[0].samefile(paths[1])
     except OSError:

@@ -150,7 +150,7 @@ class DirectoryReplica(Replica):
 
     def names(self, number: int) -> Listing:
         logged, found = self._log.read_all(), self._versions.stat_all(number)
-        return Listing.of(found | {name: _newer(one, found.get(name)) for name, one in logged.items()})
+        return Listing.of(found | {name: _newer(entry, found.get(name)) for name, entry in logged.items()})
 
     def check(self, name: str, number: int) -> Health:
         self._log.checkpoint_if_logged(name)

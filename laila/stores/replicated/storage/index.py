@@ -173,7 +173,9 @@ class Index:
         if not plain or layout.marked():
             return {}
         return {
-            name: one for name, one in plain.items() if unchanged(one.live, _status(layout.live_file(name)))
+            name: entry
+            for name, entry in plain.items()
+            if unchanged(entry.live, _status(layout.live_file(name)))
         }
 
     def _stat_one(self, name: str, known: IndexEntry) -> IndexEntry:
@@ -217,8 +219,8 @@ class Index:
 
     def _as_saved(self, path: str, fingerprint: Fingerprint) -> File | None:
         """Return a file as the saved index has it, if it is unchanged and its writer is still trusted."""
-        facts, info, certificate = (self._saved or {}).get(path, ((), None, None))
-        if info is None or facts != fingerprint.stat_fields:
+        stat_fields, info, certificate = (self._saved or {}).get(path, ((), None, None))
+        if info is None or stat_fields != fingerprint.stat_fields:
             return None
         if not self._trust.trusts(bytes.fromhex(info.tag.writer), certificate):
             return None

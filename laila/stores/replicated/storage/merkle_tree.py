@@ -134,7 +134,9 @@ def every_name(replica: Replica) -> Iterator[tuple[str, Found]]:
         for part in replica.branches(asked):
             yield from part.entries
             digests = [part.branches[at : at + DIGEST] for at in range(0, len(part.branches), DIGEST)]
-            prefixes += [f"{part.prefix}{byte:02x}" for byte, one in enumerate(digests) if one != NOTHING]
+            prefixes += [
+                f"{part.prefix}{byte:02x}" for byte, digest in enumerate(digests) if digest != NOTHING
+            ]
 
 
 def wrong_parts(parts: Sequence[MerkleNode], prefixes: Sequence[str]) -> str:
@@ -181,7 +183,7 @@ class TreeDifference:
     @property
     def behind(self) -> set[str]:
         """The replicas that lack the newest version found."""
-        tags = {id: one.tag if isinstance(one, VersionInfo) else None for id, one in self.found.items()}
+        tags = {id: state.tag if isinstance(state, VersionInfo) else None for id, state in self.found.items()}
         newest = max((tag for tag in tags.values() if tag is not None), default=None)
         return {id for id, tag in tags.items() if tag != newest}
 
@@ -300,7 +302,7 @@ def _differing(sides: Mapping[str, Mapping[str, Found]]) -> list[TreeDifference]
     differing = []
     for name in sorted(set[str]().union(*sides.values())):
         found = {id: entries.get(name) for id, entries in sides.items()}
-        tags = {one.tag if isinstance(one, VersionInfo) else one for one in found.values()}
-        if len(tags) > 1 or any(isinstance(one, Suspect) for one in found.values()):
+        tags = {state.tag if isinstance(state, VersionInfo) else state for state in found.values()}
+        if len(tags) > 1 or any(isinstance(state, Suspect) for state in found.values()):
             differing.append(TreeDifference(name, found))
     return differing

@@ -84,7 +84,7 @@ class ReplicaLog:
             removed = wal.read()
         except OSError as error:
             raise storage_error(f"read the log of {self._storage.where}", error) from error
-        others = [one for one in wal.segments.values() if not one.own]
+        others = [segment for segment in wal.segments.values() if not segment.own]
         if others:
             incarnation = self._records.identity().incarnation
             restored = incarnation != self._incarnation and incarnation.startswith(RESTORED)
@@ -92,7 +92,10 @@ class ReplicaLog:
                 self._expect_files(segment, restored)
                 wal.forget(segment)
             self._incarnation = incarnation
-            if any(one.ended for one in others) and self._since_failure >= self._timeouts.checkpoint_interval:
+            if (
+                any(segment.ended for segment in others)
+                and self._since_failure >= self._timeouts.checkpoint_interval
+            ):
                 self._start_checkpoints()
         return wal
 
@@ -105,14 +108,16 @@ class ReplicaLog:
 
     def only_in_log(self) -> list[str]:
         """Implement `Replica.only_in_log`."""
-        segments = [one for one in self._storage.wal.segments.values() if one.own or one.ended]
-        logged = [one for segment in segments for one in list(segment.versions.values())]
+        segments = [
+            segment for segment in self._storage.wal.segments.values() if segment.own or segment.ended
+        ]
+        logged = [entry for segment in segments for entry in list(segment.versions.values())]
         files = self._storage.known.slots()
         return sorted(
             {
-                one.copy.name
-                for one in logged
-                if one.copy.name not in files or one.follows(files[one.copy.name].info)
+                entry.copy.name
+                for entry in logged
+                if entry.copy.name not in files or entry.follows(files[entry.copy.name].info)
             }
         )
 
@@ -123,9 +128,9 @@ class ReplicaLog:
         before the segment is forgotten.
         """
         versions = dict(segment.versions)
-        for name, one in versions.items():
-            if one.suspicion is None and not restored:
-                self._storage.known.saw(name, one.copy.info.tag)
+        for name, entry in versions.items():
+            if entry.suspicion is None and not restored:
+                self._storage.known.saw(name, entry.copy.info.tag)
         for _ in self._versions.slots(versions):
             pass
 
@@ -146,8 +151,8 @@ class ReplicaLog:
         finally:
             self._last_put = self._clock.now()
         return [
-            one.copy.info if one is not None and one.suspicion is None and one.follows(info) else info
-            for one, info in zip(newest, found, strict=True)
+            entry.copy.info if entry is not None and entry.suspicion is None and entry.follows(info) else info
+            for entry, info in zip(newest, found, strict=True)
         ]
 
     @property
@@ -196,7 +201,7 @@ class ReplicaLog:
 
     def close(self) -> None:
         """Wait a limited time for the last checkpoint, and close the log."""
-        if any(one.ended for one in self._storage.wal.segments.values()):
+        if any(segment.ended for segment in self._storage.wal.segments.values()):
             self._start_checkpoints()  # an earlier one failed, and the disk may have room by now
         self._stopped.set()
         if (thread := self._thread) is not None:
@@ -223,9 +228,9 @@ class ReplicaLog:
                 wal = self._storage.wal
                 last = self._wait_for_checkpoint()
                 wal.end_segment()
-                self._write_files(wal, [one for one in wal.segments.values() if one.ended])
+                self._write_files(wal, [segment for segment in wal.segments.values() if segment.ended])
                 with self._mutex:
-                    if last or not any(one.own for one in self._storage.wal.segments.values()):
+                    if last or not any(segment.own for segment in self._storage.wal.segments.values()):
                         self._thread = None
                         return
         except BaseException:
@@ -261,7 +266,7 @@ class ReplicaLog:
         if wal.segments.get(segment.path.name) is not segment or wal is not self._storage.wal:
             return  # another thread was first, or the disk was replaced
         ended, versions = segment.ended, list(segment.versions.values())
-        self._versions.put_many([one.copy for one in versions if one.suspicion is None], ANY)
+        self._versions.put_many([entry.copy for entry in versions if entry.suspicion is None], ANY)
         if not ended:
             return
         where = self._storage.where
@@ -270,14 +275,14 @@ class ReplicaLog:
             if not self._set_identity(rebuilding, identity):
                 return
             log.warning("the log was damaged: the replica will be rebuilt", extra={"replica": where})
-        suspected = [one for one in (*versions, *segment.lost.values()) if one.suspicion]
-        missing = [one for one in suspected if one.follows(self._versions.slot(one.copy.name).info)]
-        if not segment.lost_unknown and any(one.untrusted for one in missing):
+        suspected = [entry for entry in (*versions, *segment.lost.values()) if entry.suspicion]
+        missing = [entry for entry in suspected if entry.follows(self._versions.slot(entry.copy.name).info)]
+        if not segment.lost_unknown and any(entry.untrusted for entry in missing):
             self._failed_at = self._clock.now()  # leave them for a process that trusts their writer
             return
-        for one in missing:
-            self._versions.mark_lost(one.copy.name, one.suspicion.reason if one.suspicion else "")
+        for entry in missing:
+            self._versions.mark_lost(entry.copy.name, entry.suspicion.reason if entry.suspicion else "")
         wal.remove(segment)
         if segment.damaged:
-            names = sorted(one.copy.name for one in missing)
+            names = sorted(entry.copy.name for entry in missing)
             log.warning("a damaged log is in quarantine", extra={"replica": where, "suspect": names})

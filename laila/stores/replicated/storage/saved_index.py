@@ -52,8 +52,8 @@ def load(root: Path, state: Path | None) -> dict[str, Entry]:
                 os.utime(file)
             rows = msgpack.unpackb(data, use_list=False, unicode_errors="surrogateescape")
             return {
-                path: (facts, VersionInfo(Tag(*fields[:3]), *fields[3:]), certificate)
-                for path, facts, fields, certificate in rows
+                path: (stat_fields, VersionInfo(Tag(*fields[:3]), *fields[3:]), certificate)
+                for path, stat_fields, fields, certificate in rows
             }
     return {}
 
@@ -61,7 +61,10 @@ def load(root: Path, state: Path | None) -> dict[str, Entry]:
 def save(root: Path, state: Path | None, entries: Iterable[tuple[str, Entry]], timeouts: Timeouts) -> None:
     """Replace the saved entries, if possible."""
     with contextlib.suppress(*_IO_ERRORS):
-        rows = [(path, facts, info.encode(), certificate) for path, (facts, info, certificate) in entries]
+        rows = [
+            (path, stat_fields, info.encode(), certificate)
+            for path, (stat_fields, info, certificate) in entries
+        ]
         data = msgpack.packb(rows, unicode_errors="surrogateescape")
         target = _file_of(root, state)
         _remove_unneeded(target.parent, timeouts)

@@ -111,10 +111,10 @@ class Segment:
     """Whether versions may have been lost whose names are unknown."""
 
     def add(self, versions: Iterable[Logged]) -> None:
-        for one in versions:
-            known = self.versions.get(one.copy.name)
-            if known is None or not known.follows(one.copy.info):
-                self.versions[one.copy.name] = one
+        for entry in versions:
+            known = self.versions.get(entry.copy.name)
+            if known is None or not known.follows(entry.copy.info):
+                self.versions[entry.copy.name] = entry
 
     def lose(self, name: str, sequence: int) -> None:
         """Record a damaged version. Its tag is unknown, so only a version with a higher number supersedes it."""
@@ -153,9 +153,9 @@ class WriteAheadLog:
         """Return the newest version of a name. Call it before reading the files: a checkpoint may move it there."""
         found = None
         for segment in self.segments.values():
-            for one in (segment.versions.get(name), segment.lost.get(name)):
-                if one is not None and (found is None or one.follows(found.copy.info)):
-                    found = one
+            for entry in (segment.versions.get(name), segment.lost.get(name)):
+                if entry is not None and (found is None or entry.follows(found.copy.info)):
+                    found = entry
         return found
 
     @property
@@ -177,12 +177,16 @@ class WriteAheadLog:
         except FileNotFoundError:
             names = []
         known = self.segments
-        if known.keys() >= set(names) and all([one.own for one in known.values()]):
+        if known.keys() >= set(names) and all([segment.own for segment in known.values()]):
             return []
         with self._reading:
             for name in filter(_NAME.fullmatch, names):
                 self._enter(Segment(self._layout.log / name, own=False))
-            return [one for one in self.segments.values() if not one.own and not self._catch_up(one)]
+            return [
+                segment
+                for segment in self.segments.values()
+                if not segment.own and not self._catch_up(segment)
+            ]
 
     def _catch_up(self, segment: Segment) -> bool:
         """Read the new records of another process, and verify their versions. Return whether the segment exists."""
@@ -196,7 +200,7 @@ class WriteAheadLog:
             if errno.errorcode.get(error.errno or 0) not in (*UNREADABLE, "EISDIR", "ESPIPE"):
                 raise
             segment.lost_unknown = segment.damaged = segment.ended = True
-        segment.add([self.verified(one.copy) for one in segment.versions.values() if one.untrusted])
+        segment.add([self.verified(entry.copy) for entry in segment.versions.values() if entry.untrusted])
         return True
 
     def _take_records(self, segment: Segment, descriptor: int) -> None:
@@ -211,7 +215,7 @@ class WriteAheadLog:
         new.add(map(Logged, copies))
         if new.versions:
             _sync(descriptor)  # no decision may be based on a version that a power failure could remove
-        segment.add(self.verified(one.copy) for one in new.versions.values())
+        segment.add(self.verified(entry.copy) for entry in new.versions.values())
         if not ended:
             segment.size = at + size
         segment.ended = ended
@@ -247,7 +251,7 @@ class WriteAheadLog:
 
     def _write(self, copies: Sequence[VersionFile]) -> bool:
         if self._open is None:
-            if self._closed or sum(one.own for one in self.segments.values()) > 1:
+            if self._closed or sum(segment.own for segment in self.segments.values()) > 1:
                 return False  # the files are two segments behind
             self._open = self._begin()
         segment, file, same = self._open
@@ -310,7 +314,7 @@ class WriteAheadLog:
 
     def remove(self, segment: Segment) -> None:
         """Remove a segment whose versions are in their files; one with damage goes to quarantine. Raises OSError."""
-        if segment.damaged or any(one.suspicion for one in segment.versions.values()):
+        if segment.damaged or any(entry.suspicion for entry in segment.versions.values()):
             move_durably(segment.path, self._layout.quarantine / f"{segment.path.name}{LOG_SUFFIX}")
         else:
             with contextlib.suppress(FileNotFoundError):
@@ -320,7 +324,7 @@ class WriteAheadLog:
 
     def forget(self, segment: Segment) -> None:
         with self._mutex:
-            self.segments = {name: one for name, one in self.segments.items() if one is not segment}
+            self.segments = {name: other for name, other in self.segments.items() if other is not segment}
 
     def _enter(self, segment: Segment) -> None:
         with self._mutex:
