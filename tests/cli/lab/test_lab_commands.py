@@ -337,7 +337,7 @@ def test_doctor_ends_with_2_where_no_driver_can_have_the_nodes(
     assert done.returncode == 2
     assert told(done)["usable"] is False
     assert not any(one["fine"] for one in findings(done, "driver").values())
-    assert "no glusterfs volume" in findings(done, "driver")["process"]["detail"]
+    assert "does not support glusterfs volumes" in findings(done, "driver")["process"]["detail"]
 
 
 def test_doctor_asks_for_a_topology_where_laila_has_no_compose_files(

@@ -33,13 +33,13 @@ from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, Clocks, Disks, Limits, Links, Mounts, Packets
 from laila.lab.drivers.linux import clock_shift
 from laila.lab.drivers.ssh import connection
-from laila.lab.drivers.ssh import driver as ssh
 from laila.lab.drivers.supervised import AGENT_LEASE as LEASE
 from laila.lab.faults import healing
 from laila.lab.process_id import ProcessId
 from laila.lab.run import persistent_labs
 from laila.lab.topology import HostSpec, Topology, VolumeSpec
 from laila.selfcheck.steps import READY
+from laila.selfcheck.system import PACKAGE
 from laila.selfcheck.topologies import replicated
 from tests.support import fault_holder
 from tests.support.driver_conformance import DriverConformance
@@ -187,7 +187,9 @@ class TestSshDriver(DriverConformance):
         told = driver.describe()
         assert "laila 0." in told["node1 and stranger"]
         assert "versions differ" not in told
-        monkeypatch.setattr(ssh, "VERSION", "99.1")
+        monkeypatch.setattr(
+            driver, "topology", replace(driver.topology, package=replace(PACKAGE, version="99.1"))
+        )
         assert driver.describe()["versions differ"].endswith("this machine has 99.1")
 
     def test_what_the_driver_cannot_do_has_a_reason(self, driver: Driver) -> None:
