@@ -30,7 +30,7 @@ A, B, C = (f"{number:032x}" for number in range(3))
 NEVER = 10_000.0
 
 
-class House:
+class Harness:
     """A cluster, and the workers of its nodes."""
 
     def __init__(self, cluster: Cluster, folder: Path) -> None:
@@ -76,19 +76,19 @@ class House:
 
 
 @pytest.fixture
-def house(tmp_path: Path) -> Iterator[House]:
+def harness(tmp_path: Path) -> Iterator[Harness]:
     signer = Signer(Identity.ephemeral())
     with cluster(tmp_path, signer, TrustSet([signer])) as made:
-        house = House(made, tmp_path)
+        harness = Harness(made, tmp_path)
         try:
-            yield house
+            yield harness
         finally:
             for replica in made.replicas.values():
                 replica.release()
-            for worker in house.workers:
+            for worker in harness.workers:
                 worker.close()
                 assert not worker._thread.is_alive()
-            for replicas in house.groups:
+            for replicas in harness.groups:
                 replicas.close()
 
 
@@ -101,182 +101,182 @@ def of(worker: AntiEntropyWorker, id: str) -> dict[str, Any]:
     return found
 
 
-def test_replicas_come_to_agree_by_themselves(house: House) -> None:
-    house.plant("plan", 2, A, B)
-    house.plant("list", 1, C)
-    worker = house.worker()
+def test_replicas_come_to_agree_by_themselves(harness: Harness) -> None:
+    harness.plant("plan", 2, A, B)
+    harness.plant("list", 1, C)
+    worker = harness.worker()
     wait_until(lambda: compared(worker))
-    assert house.same()
+    assert harness.same()
     status = worker.status()
     assert (status["repairs"], status["failures"], status["problem"]) == (3, 0, None)
     assert json.loads(json.dumps(status)) == status
 
 
-def test_it_goes_on_comparing(house: House) -> None:
-    worker = house.worker(interval=0.05)
+def test_it_goes_on_comparing(harness: Harness) -> None:
+    worker = harness.worker(interval=0.05)
     wait_until(lambda: compared(worker, 2))
-    house.plant("plan", 1, B)
-    wait_until(house.same)
+    harness.plant("plan", 1, B)
+    wait_until(harness.same)
 
 
-def test_it_pays_what_is_owed_as_soon_as_the_replica_answers(house: House) -> None:
+def test_it_delivers_hints_as_soon_as_the_replica_answers(harness: Harness) -> None:
     """Without comparing: nobody calls it, and the interval is long."""
-    worker = house.worker()
+    worker = harness.worker()
     wait_until(lambda: compared(worker))
-    house.plant("plan", 1, A, B)
+    harness.plant("plan", 1, A, B)
     worker.record_hint(C, "plan")
-    wait_until(lambda: not house.hints.pending())
-    assert house.sequence(C, "plan") == 1
+    wait_until(lambda: not harness.hints.pending())
+    assert harness.sequence(C, "plan") == 1
     assert worker.status()["comparisons"] == 1
 
 
-def test_it_converges_after_a_replica_returns(house: House) -> None:
-    worker = house.worker(interval=1.0)
-    house.cluster.replicas[C].down(Unreachable("it is not there"))
+def test_it_converges_after_a_replica_returns(harness: Harness) -> None:
+    worker = harness.worker(interval=1.0)
+    harness.cluster.replicas[C].down(Unreachable("it is not there"))
     worker.wake()
     wait_until(lambda: "it is not there" in str(worker.status()["problem"]))
     for number in range(20):
-        house.plant(f"name-{number}", 1, A, B)
+        harness.plant(f"name-{number}", 1, A, B)
         worker.record_hint(C, f"name-{number}")
     assert of(worker, C)["owed"] == 20
-    house.cluster.replicas[C].up()
-    wait_until(lambda: not house.hints.pending())
-    assert house.same()
+    harness.cluster.replicas[C].up()
+    wait_until(lambda: not harness.hints.pending())
+    assert harness.same()
     wait_until(lambda: worker.status()["problem"] is None)
 
 
-def test_it_tries_at_once_when_it_is_told_that_a_replica_is_back(house: House) -> None:
-    worker = house.worker()
+def test_it_tries_at_once_when_it_is_told_that_a_replica_is_back(harness: Harness) -> None:
+    worker = harness.worker()
     wait_until(lambda: compared(worker))
-    replica = house.cluster.replicas[C]
+    replica = harness.cluster.replicas[C]
     replica.down(Unreachable("it is not there"))
-    house.plant("plan", 1, A, B)
+    harness.plant("plan", 1, A, B)
     worker.record_hint(C, "plan")
     wait_until(lambda: C in worker._tries and worker._tries[C][0] >= 2, "it did not wait longer and longer")
     with worker._mutex:
         worker._tries[C] = (NEVER, time.monotonic() + NEVER)
     replica.up()
-    assert house.hints.pending()
+    assert harness.hints.pending()
     worker.wake(C)
-    wait_until(lambda: not house.hints.pending())
-    assert house.sequence(C, "plan") == 1
+    wait_until(lambda: not harness.hints.pending())
+    assert harness.sequence(C, "plan") == 1
     wait_until(lambda: compared(worker, 2), "who was away may have missed more than what was owed here")
 
 
-def test_debts_of_a_process_that_died_are_paid(house: House) -> None:
-    house.plant("plan", 1, A, B)
-    house.hints.record_hint(C, "plan")
-    house.hints.take(C)  # and then it was killed
-    house.worker(mine={A})  # so that only what is owed brings it to C
-    wait_until(lambda: not house.hints.pending())
-    assert house.sequence(C, "plan") == 1
+def test_debts_of_a_process_that_died_are_paid(harness: Harness) -> None:
+    harness.plant("plan", 1, A, B)
+    harness.hints.record_hint(C, "plan")
+    harness.hints.take(C)  # and then it was killed
+    harness.worker(mine={A})  # so that only what is owed brings it to C
+    wait_until(lambda: not harness.hints.pending())
+    assert harness.sequence(C, "plan") == 1
 
 
-def test_everything_owed_is_a_comparison(house: House) -> None:
-    house.hints = Hints(house.folder / "hints", limit=0)  # so that each hint is one for all names
-    house.plant("plan", 1, A, B)
-    house.hints.record_hint(C, "another")
-    worker = house.worker(mine={A})
-    wait_until(lambda: not house.hints.pending())
-    assert house.sequence(C, "plan") == 1
-    house.cluster.replicas[C].down(Unreachable("it is not there"))
-    house.hints.record_hint(C, "another")
+def test_a_hint_for_everything_is_a_comparison(harness: Harness) -> None:
+    harness.hints = Hints(harness.folder / "hints", limit=0)  # so that each hint is one for all names
+    harness.plant("plan", 1, A, B)
+    harness.hints.record_hint(C, "another")
+    worker = harness.worker(mine={A})
+    wait_until(lambda: not harness.hints.pending())
+    assert harness.sequence(C, "plan") == 1
+    harness.cluster.replicas[C].down(Unreachable("it is not there"))
+    harness.hints.record_hint(C, "another")
     worker.wake()
     wait_until(lambda: C in worker._tries)
-    assert house.hints.pending() == {C: [EVERYTHING]}
+    assert harness.hints.pending() == {C: [EVERYTHING]}
     assert of(worker, C)["owed"] == "everything"
 
 
-def test_what_could_not_be_paid_is_still_owed(house: House) -> None:
+def test_what_could_not_be_paid_is_still_owed(harness: Harness) -> None:
     """It answers, and takes nothing: a full disk."""
-    house.plant("plan", 1, A, B)
-    house.cluster.replicas[C].faults["put"] = StorageError("no space left")
-    worker = house.worker(mine={A})
+    harness.plant("plan", 1, A, B)
+    harness.cluster.replicas[C].faults["put"] = StorageError("no space left")
+    worker = harness.worker(mine={A})
     worker.record_hint(C, "plan")
     wait_until(lambda: worker.status()["failures"])
     worker.wake(C)
     wait_until(lambda: worker.status()["failures"] >= 2)
-    assert house.hints.pending() == {C: ["plan"]}
-    house.cluster.replicas[C].up()
+    assert harness.hints.pending() == {C: ["plan"]}
+    harness.cluster.replicas[C].up()
     worker.wake(C)
-    wait_until(lambda: not house.hints.pending())
-    assert house.sequence(C, "plan") == 1
+    wait_until(lambda: not harness.hints.pending())
+    assert harness.sequence(C, "plan") == 1
 
 
-def test_debts_to_who_is_no_member_are_dropped(house: House) -> None:
-    house.hints.record_hint("f" * 32, "plan")
-    house.worker()
-    wait_until(lambda: not house.hints.pending())
+def test_debts_to_who_is_no_member_are_dropped(harness: Harness) -> None:
+    harness.hints.record_hint("f" * 32, "plan")
+    harness.worker()
+    wait_until(lambda: not harness.hints.pending())
 
 
-def test_each_node_pulls_for_its_own_replica(house: House) -> None:
+def test_each_node_pulls_for_its_own_replica(harness: Harness) -> None:
     """So three nodes do not all put the same to the same one."""
-    house.plant("plan", 1, A)
-    worker = house.worker(mine={B})
+    harness.plant("plan", 1, A)
+    worker = harness.worker(mine={B})
     wait_until(lambda: compared(worker))
-    assert [house.sequence(id, "plan") for id in (A, B)] == [1, 1]
+    assert [harness.sequence(id, "plan") for id in (A, B)] == [1, 1]
 
 
-def test_a_neighbour_without_a_keeper_is_seen_to_now_and_then(house: House) -> None:
-    house.plant("old", 1, A, B)
-    worker = house.worker(mine={A}, interval=0.05)
+def test_a_neighbour_without_a_keeper_is_seen_to_now_and_then(harness: Harness) -> None:
+    harness.plant("old", 1, A, B)
+    worker = harness.worker(mine={A}, interval=0.05)
     wait_until(lambda: compared(worker, 5))
-    assert house.same()
+    assert harness.same()
 
 
-def test_nodes_that_keep_the_same_store_at_the_same_time(house: House) -> None:
+def test_nodes_that_keep_the_same_store_at_the_same_time(harness: Harness) -> None:
     for number in range(30):
-        house.plant(f"name-{number}", 1, (A, B, C)[number % 3])
+        harness.plant(f"name-{number}", 1, (A, B, C)[number % 3])
     for id in (A, B, C):
-        house.worker(mine={id}, interval=0.2, hints=Hints(house.folder / f"hints-{id}"))
-    wait_until(house.same)
-    assert all(house.sequence(id, f"name-{number}") == 1 for id in (A, B, C) for number in range(30))
+        harness.worker(mine={id}, interval=0.2, hints=Hints(harness.folder / f"hints-{id}"))
+    wait_until(harness.same)
+    assert all(harness.sequence(id, f"name-{number}") == 1 for id in (A, B, C) for number in range(30))
 
 
-def test_a_replica_that_lost_everything_is_rebuilt(house: House) -> None:
-    house.plant("plan", 1, A, B)
-    house.cluster.replicas[C].set_identity(ReplicaIdentity(STORE, C, rebuilding=True))
-    house.cluster.rebuilding.add(C)
+def test_a_replica_that_lost_everything_is_rebuilt(harness: Harness) -> None:
+    harness.plant("plan", 1, A, B)
+    harness.cluster.replicas[C].set_identity(ReplicaIdentity(STORE, C, rebuilding=True))
+    harness.cluster.rebuilding.add(C)
     notified: list[int] = []
-    worker = house.worker(lambda: notified.append(1), mine={C})
-    wait_until(lambda: not house.cluster.replicas[C].identity().rebuilding)
-    assert house.sequence(C, "plan") == 1
+    worker = harness.worker(lambda: notified.append(1), mine={C})
+    wait_until(lambda: not harness.cluster.replicas[C].identity().rebuilding)
+    assert harness.sequence(C, "plan") == 1
     wait_until(lambda: notified)
     wait_until(lambda: worker.status()["comparisons"])  # and it goes on
 
 
-def test_it_reads_the_bytes_at_rest_and_mends_what_is_damaged(house: House, tmp_path: Path) -> None:
+def test_it_reads_the_bytes_at_rest_and_mends_what_is_damaged(harness: Harness, tmp_path: Path) -> None:
     for number in range(10):
-        house.plant(f"name-{number}", 1, A, B, C)
-    file = house.cluster.file(B, "name-3")
+        harness.plant(f"name-{number}", 1, A, B, C)
+    file = harness.cluster.file(B, "name-3")
     raw = bytearray(file.read_bytes())
     raw[700] ^= 1
     status = file.stat()
     file.write_bytes(raw)
     os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
-    worker = house.worker(scrub_every=1.0, state=tmp_path / "state")
+    worker = harness.worker(scrub_every=1.0, state=tmp_path / "state")
     wait_until(lambda: worker.status()["scrubs"])
-    assert house.sequence(B, "name-3") == 1
-    assert house.cluster.replicas[B].replica.check("name-3", 1).valid
+    assert harness.sequence(B, "name-3") == 1
+    assert harness.cluster.replicas[B].replica.check("name-3", 1).valid
     worker.close()
     # Another one knows when that was, and does not begin anew.
-    later = house.worker(scrub_every=NEVER, state=tmp_path / "state")
+    later = harness.worker(scrub_every=NEVER, state=tmp_path / "state")
     wait_until(lambda: compared(later))
     assert later._due["scrub"] - time.monotonic() > NEVER / 2
 
 
-def test_only_its_own_replica_is_scrubbed(house: House) -> None:
+def test_only_its_own_replica_is_scrubbed(harness: Harness) -> None:
     for number in range(5):
-        house.plant(f"name-{number}", 1, A, B, C)
-    worker = house.worker(mine={B}, scrub_every=1.0)
+        harness.plant(f"name-{number}", 1, A, B, C)
+    worker = harness.worker(mine={B}, scrub_every=1.0)
     wait_until(lambda: worker.status()["scrubs"])
-    calls = [house.cluster.replicas[id].calls.get("scrub", 0) for id in (A, B, C)]
+    calls = [harness.cluster.replicas[id].calls.get("scrub", 0) for id in (A, B, C)]
     assert calls[0] == calls[2] == 0
     assert calls[1] >= 1
 
 
-def test_whatever_goes_wrong_it_goes_on(house: House, caplog: pytest.LogCaptureFixture) -> None:
-    worker = house.worker(interval=0.05)
+def test_whatever_goes_wrong_it_goes_on(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
+    worker = harness.worker(interval=0.05)
     wait_until(lambda: compared(worker))
 
     def broken(*values: Any, **named: Any) -> NoReturn:
@@ -293,19 +293,19 @@ def test_whatever_goes_wrong_it_goes_on(house: House, caplog: pytest.LogCaptureF
         )
         assert worker._thread.is_alive()
     repair.run = run  # type: ignore[method-assign]
-    house.plant("plan", 1, A)
+    harness.plant("plan", 1, A)
     worker.wake()
-    wait_until(lambda: house.same() and worker.status()["problem"] is None)
+    wait_until(lambda: harness.same() and worker.status()["problem"] is None)
 
 
-def test_it_ends_within_seconds_also_when_a_replica_hangs(house: House) -> None:
-    house.plant("plan", 1, A, B)
-    worker = house.worker()
+def test_it_ends_within_seconds_also_when_a_replica_hangs(harness: Harness) -> None:
+    harness.plant("plan", 1, A, B)
+    worker = harness.worker()
     wait_until(lambda: compared(worker))
-    house.cluster.replicas[C].hold()
-    asked = house.cluster.replicas[C].calls["identity"]
+    harness.cluster.replicas[C].hold()
+    asked = harness.cluster.replicas[C].calls["identity"]
     worker.wake()
-    wait_until(lambda: house.cluster.replicas[C].calls["identity"] > asked)
+    wait_until(lambda: harness.cluster.replicas[C].calls["identity"] > asked)
     started = time.monotonic()
     worker.close()
     assert time.monotonic() - started < 60
@@ -316,7 +316,7 @@ def test_it_ends_within_seconds_also_when_a_replica_hangs(house: House) -> None:
     assert not any(name.startswith("laila-repair") for name in names)
 
 
-def test_quorums_that_others_lost_are_counted(house: House) -> None:
-    worker = house.worker()
+def test_quorums_that_others_lost_are_counted(harness: Harness) -> None:
+    worker = harness.worker()
     worker.note_quorum_lost()
     assert worker.status()["quorum_failures"] == 1

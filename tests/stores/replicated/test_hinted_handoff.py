@@ -15,7 +15,7 @@ from laila.errors import BadName
 from laila.stores.replicated.repair.hinted_handoff import EVERYTHING, Hint, Hints
 
 A, B = "a" * 32, "b" * 32
-OWING = """
+RECORDING = """
 import sys
 from laila.stores.replicated.repair.hinted_handoff import Hints
 hints = Hints(sys.argv[1])
@@ -25,7 +25,7 @@ while True:
     print(number, flush=True)
     number += 1
 """
-PAYING = """
+DELIVERING = """
 import sys, time
 from laila.stores.replicated.repair.hinted_handoff import Hints
 hints = Hints(sys.argv[1])
@@ -166,24 +166,24 @@ def test_threads_that_owe_and_pay_at_the_same_time_lose_nothing(hints: Hints) ->
     hint_delivered: dict[str, int] = {}
     over = threading.Event()
 
-    def owing() -> None:
+    def recording() -> None:
         for turn in range(300):
             name = f"name-{turn % 7}"
             made[name] = next(clock)
             hints.record_hint(A, name)
 
-    def paying() -> None:
+    def delivering() -> None:
         while not over.is_set() or hints.pending():
             for hint in hints.take(A, 3):
                 hint_delivered[hint.name] = next(clock)
                 hints.hint_delivered(hint)
 
-    payer, ower = threading.Thread(target=paying), threading.Thread(target=owing)
-    payer.start()
-    ower.start()
-    ower.join()
+    deliverer, recorder = threading.Thread(target=delivering), threading.Thread(target=recording)
+    deliverer.start()
+    recorder.start()
+    recorder.join()
     over.set()
-    payer.join()
+    deliverer.join()
     assert set(made) == set(hint_delivered)
     assert all(hint_delivered[name] > at for name, at in made.items())
 
@@ -198,7 +198,7 @@ def run(program: str, hints: Hints) -> subprocess.Popen[str]:
 def test_it_survives_a_kill(hints: Hints) -> None:
     said = -1
     for count in (1, 40, 200):
-        with run(OWING, hints) as process:
+        with run(RECORDING, hints) as process:
             assert process.stdout is not None
             for _ in range(count):
                 said = max(said, int(process.stdout.readline()))
@@ -210,7 +210,7 @@ def test_it_survives_a_kill(hints: Hints) -> None:
 def test_a_payer_that_is_killed_leaves_what_it_did_not_pay(hints: Hints) -> None:
     for number in range(10):
         hints.record_hint(A, f"name-{number}")
-    with run(PAYING, hints) as process:
+    with run(DELIVERING, hints) as process:
         assert process.stdout is not None
         hint_delivered = process.stdout.readline().strip()
         process.send_signal(signal.SIGKILL)

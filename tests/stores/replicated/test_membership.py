@@ -324,7 +324,7 @@ def test_who_was_there_when_a_store_was_made_counts(world: World, monkeypatch: p
         assert world.disks["/c"].identity == ReplicaIdentity(first.view.store, first.view.members[2].id)
 
 
-def test_who_is_marked_by_somebody_else_just_now_is_not_rebuilt(world: World) -> None:
+def test_a_replica_that_another_process_just_enrolled_is_not_rebuilt(world: World) -> None:
     """Its identity was blank, and its vote has an owner a moment later: that is not a loss."""
     document = SignedMembership.read(
         encode(Configuration(STORE, 1, (A, B, C)), world.signer, world.trust), world.trust
@@ -586,7 +586,7 @@ def test_replicas_of_two_stores_are_refused(world: World) -> None:
     assert f"/a, /b of store {stores[0]}…; /x of store {stores[1]}…" in str(caught.value)
 
 
-def test_who_is_no_member_is_refused_and_left_as_it_is(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_non_member_is_refused_and_left_unchanged(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     override_timeouts(monkeypatch, creation=0.2)
     with world.program(ABC):
         with pytest.raises(MixedReplicas, match="/d is not a member.*add_replica\\('/d'\\).*members add /d"):

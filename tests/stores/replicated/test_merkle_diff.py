@@ -27,7 +27,7 @@ def info(name: str, sequence: int, *, gone: bool = False) -> VersionInfo:
     return VersionInfo(Tag(sequence, WRITER, digest), digest, gone, 1000, 1.0)
 
 
-class Wood(MemoryReplica):
+class TreeReplica(MemoryReplica):
     """Nothing but a Merkle tree, the real one."""
 
     def __init__(self, entries: Mapping[str, Found]) -> None:
@@ -53,19 +53,21 @@ class Wood(MemoryReplica):
 
 
 @contextmanager
-def group_of(*woods: Wood) -> Iterator[tuple[ReplicaGroup, list[str]]]:
-    replicas = {"abcdef"[place]: wood for place, wood in enumerate(woods)}
+def group_of(*tree_replicas: TreeReplica) -> Iterator[tuple[ReplicaGroup, list[str]]]:
+    replicas = {"abcdef"[place]: tree_replica for place, tree_replica in enumerate(tree_replicas)}
     group = ReplicaGroup(replicas)
     try:
         yield group, list(replicas)
     finally:
-        for wood in woods:
-            wood.close()
+        for tree_replica in tree_replicas:
+            tree_replica.close()
         group.close()
 
 
-def compared(*woods: Wood, timeout: float = 600.0) -> tuple[dict[str, dict[str, Found]], TreeWalk]:
-    with group_of(*woods) as (group, ids):
+def compared(
+    *tree_replicas: TreeReplica, timeout: float = 600.0
+) -> tuple[dict[str, dict[str, Found]], TreeWalk]:
+    with group_of(*tree_replicas) as (group, ids):
         walk = TreeWalk(group, ids, timeout=timeout)
         return {one.name: dict(one.found) for one in walk}, walk
 
@@ -76,34 +78,38 @@ def names(count: int) -> dict[str, Found]:
 
 def test_replicas_that_agree_cost_one_exchange_each() -> None:
     entries = names(10_000)
-    woods = [Wood(entries) for _ in range(3)]
-    found, walk = compared(*woods)
+    tree_replicas = [TreeReplica(entries) for _ in range(3)]
+    found, walk = compared(*tree_replicas)
     assert found == {}
     assert walk.exchanges == {"a": 1, "b": 1, "c": 1}
-    assert (sum(wood.sent for wood in woods), walk.names, walk.share) == (0, 10_000, 1.0)
+    assert (sum(tree_replica.sent for tree_replica in tree_replicas), walk.names, walk.share) == (
+        0,
+        10_000,
+        1.0,
+    )
 
 
 def test_three_of_very_many_names_are_found_by_comparing_a_few_hundred() -> None:
     entries = names(amount(20_000, 100_000))
-    woods = [Wood(entries) for _ in range(3)]
+    tree_replicas = [TreeReplica(entries) for _ in range(3)]
     newer, gone = info("name-5", 2), info("name-17777", 2, gone=True)
-    woods[0].tree.set("name-5", newer)
-    woods[1].tree.set("name-14000", None)
-    woods[2].tree.set("name-17777", gone)
-    found, walk = compared(*woods)
+    tree_replicas[0].tree.set("name-5", newer)
+    tree_replicas[1].tree.set("name-14000", None)
+    tree_replicas[2].tree.set("name-17777", gone)
+    found, walk = compared(*tree_replicas)
     assert found == {
         "name-5": {"a": newer, "b": entries["name-5"], "c": entries["name-5"]},
         "name-14000": {"a": entries["name-14000"], "b": None, "c": entries["name-14000"]},
         "name-17777": {"a": entries["name-17777"], "b": entries["name-17777"], "c": gone},
     }
-    assert sum(wood.sent for wood in woods) < 300
+    assert sum(tree_replica.sent for tree_replica in tree_replicas) < 300
     assert max(walk.exchanges.values()) <= 4
     assert walk.share == pytest.approx(1.0)
 
 
 def test_a_blank_replica_is_asked_no_more_than_once() -> None:
     entries = names(5_000)
-    found, walk = compared(Wood(entries), Wood({}), Wood(entries))
+    found, walk = compared(TreeReplica(entries), TreeReplica({}), TreeReplica(entries))
     assert found == {name: {"a": one, "b": None, "c": one} for name, one in entries.items()}
     assert walk.exchanges["b"] == 1
     assert walk.exchanges["a"] < 30
@@ -132,38 +138,42 @@ def test_it_finds_what_a_comparison_of_all_names_finds(seed: int, monkeypatch: p
             expected[name] = have
     for batch in (1, BATCH):
         monkeypatch.setattr(merkle_tree, "BATCH", batch)
-        found, walk = compared(*(Wood(side) for side in sides))
+        found, walk = compared(*(TreeReplica(side) for side in sides))
         assert found == expected
         assert not walk.unreachable
 
 
 def test_what_all_are_unsure_of_is_a_difference() -> None:
-    found, _ = compared(Wood({"plan": Suspect("damaged")}), Wood({"plan": Suspect("damaged")}))
+    found, _ = compared(TreeReplica({"plan": Suspect("damaged")}), TreeReplica({"plan": Suspect("damaged")}))
     assert list(found) == ["plan"]
 
 
 def test_an_exchange_is_bounded() -> None:
-    woods = [Wood(names(20_000)), Wood({})]
-    _, walk = compared(*woods)
-    assert max(woods[0].asked) <= BATCH
-    assert walk.exchanges["a"] == len(woods[0].asked)
+    tree_replicas = [TreeReplica(names(20_000)), TreeReplica({})]
+    _, walk = compared(*tree_replicas)
+    assert max(tree_replicas[0].asked) <= BATCH
+    assert walk.exchanges["a"] == len(tree_replicas[0].asked)
 
 
 @pytest.mark.parametrize("after", [0, 1])
 def test_one_that_cannot_be_asked_is_left_out(after: int) -> None:
     entries = names(3_000)
-    woods = [Wood(entries), Wood(entries), Wood({**entries, "more": info("more", 1)})]
-    woods[1].fails_at = after
-    found, walk = compared(*woods)
+    tree_replicas = [
+        TreeReplica(entries),
+        TreeReplica(entries),
+        TreeReplica({**entries, "more": info("more", 1)}),
+    ]
+    tree_replicas[1].fails_at = after
+    found, walk = compared(*tree_replicas)
     assert {name: set(have) for name, have in found.items()} == {"more": {"a", "c"}}
     assert [str(error) for error in walk.unreachable.values()] == ["the disk is gone"]
     assert walk.asked == {"a", "c"}
 
 
 def test_one_that_hangs_is_left_out_after_its_time() -> None:
-    woods = [Wood(names(10)), Wood(names(10)), Wood(names(11))]
-    woods[1].open.clear()
-    found, walk = compared(*woods, timeout=3.0)
+    tree_replicas = [TreeReplica(names(10)), TreeReplica(names(10)), TreeReplica(names(11))]
+    tree_replicas[1].open.clear()
+    found, walk = compared(*tree_replicas, timeout=3.0)
     assert list(found) == ["name-10"]
     assert "no answer within 3 s" in str(walk.unreachable["b"])
 
@@ -178,37 +188,37 @@ def test_one_that_hangs_is_left_out_after_its_time() -> None:
     ],
 )
 def test_an_answer_that_cannot_be_leaves_its_sender_out(answer: list[MerkleNode]) -> None:
-    class InvalidPeer(Wood):
+    class InvalidPeer(TreeReplica):
         def branches(self, prefixes: Sequence[str]) -> list[MerkleNode]:
             return answer
 
-    found, walk = compared(InvalidPeer({}), Wood(names(5)), Wood(names(6)))
+    found, walk = compared(InvalidPeer({}), TreeReplica(names(5)), TreeReplica(names(6)))
     assert list(found) == ["name-5"]
     assert list(walk.unreachable) == ["a"]
 
 
 def test_names_of_another_part_are_no_answer() -> None:
-    class InvalidPeer(Wood):
+    class InvalidPeer(TreeReplica):
         def branches(self, prefixes: Sequence[str]) -> list[MerkleNode]:
             if prefixes == [""]:
                 return super().branches(prefixes)
             entries = tuple(names(3).items())
             return [MerkleNode(prefix, b"?" * 16, 3, entries=entries) for prefix in prefixes]
 
-    found, walk = compared(InvalidPeer(names(500)), Wood(names(499)), Wood(names(499)))
+    found, walk = compared(InvalidPeer(names(500)), TreeReplica(names(499)), TreeReplica(names(499)))
     assert found == {}
     assert list(walk.unreachable) == ["a"]
 
 
 def test_it_can_be_given_up() -> None:
     over = threading.Event()
-    woods = [Wood(names(5_000)), Wood({})]
-    with group_of(*woods) as (group, ids):
+    tree_replicas = [TreeReplica(names(5_000)), TreeReplica({})]
+    with group_of(*tree_replicas) as (group, ids):
         walk = TreeWalk(group, ids, stop=over.is_set)
         first: TreeDifference | None = next(iter(walk))
         assert first is not None
         over.set()
-        asked = len(woods[0].asked)
+        asked = len(tree_replicas[0].asked)
         assert not list(walk)
-        assert len(woods[0].asked) == asked
+        assert len(tree_replicas[0].asked) == asked
         assert walk.share < 1

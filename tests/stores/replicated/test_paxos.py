@@ -183,18 +183,18 @@ JOINT: Groups = (frozenset("abc"), frozenset("cde"))
 
 def wander(seed: int, groups: Groups, answer: Respond, proposer: type[Proposer] = Proposer) -> bool:
     """One long random run of three proposers: late, lost and repeated messages, in waves. Whether one was chosen."""
-    luck = random.Random(seed)  # noqa: S311  # repeatable, no secret
+    rng = random.Random(seed)  # noqa: S311  # repeatable, no secret
     now = world(groups, (6, 6, 6), proposer)
-    for _ in range(luck.choice((60, 120, 240))):
-        place = luck.randrange(len(now.proposers))
-        if now.rounds[place] and luck.random() < 0.08:
+    for _ in range(rng.choice((60, 120, 240))):
+        place = rng.randrange(len(now.proposers))
+        if now.rounds[place] and rng.random() < 0.08:
             now = now.begin(place)
         elif now.messages:
-            message = luck.choice(sorted(now.messages, key=repr))
-            if luck.random() < 0.1:
+            message = rng.choice(sorted(now.messages, key=repr))
+            if rng.random() < 0.1:
                 now = replace(now, messages=now.messages - {message})
             else:
-                now = now.deliver(message, answer, again=luck.random() < 0.1)
+                now = now.deliver(message, answer, again=rng.random() < 0.1)
         now.check(groups)
     return bool(now.learned)
 

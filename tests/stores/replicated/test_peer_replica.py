@@ -555,7 +555,7 @@ def test_a_relayed_node_serves_as_well(link: Served) -> None:
 
 INFO = [3, HASH, HASH, HASH, False, 100, 1.0]
 LARGE = [3, HASH, HASH, HASH, False, 9 * MIB, 1.0]
-NONSENSE: list[tuple[str, Any, Any]] = [
+INVALID_ANSWERS: list[tuple[str, Any, Any]] = [
     ("identity", (), {}),
     ("identity", (), {"identity": ["a", "b"]}),
     ("identity", (), {"identity": ["a", "b", 1]}),
@@ -611,7 +611,7 @@ def invalid_peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
 
 
 @pytest.mark.parametrize(
-    ("call", "arguments", "answer"), NONSENSE, ids=lambda part: str(part).partition("<")[0][:40]
+    ("call", "arguments", "answer"), INVALID_ANSWERS, ids=lambda part: str(part).partition("<")[0][:40]
 )
 def test_an_answer_that_cannot_be_is_an_error_of_that_node(
     invalid_peer: Served, call: str, arguments: tuple[Any, ...], answer: Any

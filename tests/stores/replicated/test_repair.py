@@ -686,7 +686,7 @@ def test_the_next_members_have_caught_up(joint: Bench) -> None:
     assert judge(joint, report) == ""
     assert (report.complete, report.asked, report.unknown) == (True, frozenset(joint.replicas), 0)
     other = replace(joint.cluster.view, number=2)
-    assert "under membership 1, and 2" in report.caught_up(other)
+    assert "under membership 1, not 2" in report.caught_up(other)
     early = "the comparison did not finish"
     assert early in judge(joint, replace(report, complete=False))
     assert early in judge(joint, joint.repair.run(["name-1"]))

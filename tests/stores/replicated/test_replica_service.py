@@ -87,7 +87,7 @@ def sent(service: ReplicaService, copy: Any, caller: Caller = PEER) -> str:
     return token
 
 
-SENSELESS: list[dict[str, Any]] = [
+INVALID_REQUESTS: list[dict[str, Any]] = [
     {},
     {"do": None},
     {"do": 7},
@@ -145,7 +145,7 @@ SENSELESS: list[dict[str, Any]] = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("fields", SENSELESS, ids=lambda fields: str(fields)[:60])
+@pytest.mark.parametrize("fields", INVALID_REQUESTS, ids=lambda fields: str(fields)[:60])
 def test_an_invalid_request_is_refused_with_a_reason(
     service: ReplicaService, replica: DirectoryReplica, fields: dict[str, Any]
 ) -> None:
