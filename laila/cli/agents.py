@@ -10,7 +10,7 @@ from typing import Any
 
 from laila.artifacts import TrustSet
 from laila.cli.command import command, option, trust_options
-from laila.cli.output import tell, trust_set, when
+from laila.cli.output import print_result, trust_set, when
 from laila.common.display.formatting import plain, span, table
 from laila.errors import BadConfig, NotFound
 from laila.stores.agents.agent import AgentDirectory
@@ -89,7 +89,7 @@ def results(arguments: argparse.Namespace) -> None:
         raise NotFound(
             f"task {arguments.task!r} has no result in {arguments.store}; wait for one with --wait SECONDS"
         )
-    tell(arguments, found, json.dumps(found["result"], indent=2, ensure_ascii=False))
+    print_result(arguments, found, json.dumps(found["result"], indent=2, ensure_ascii=False))
 
 
 def _result_row(record: dict[str, Any]) -> list[str]:
@@ -117,7 +117,7 @@ def _list(
         if record.get("problem")
     ]
     text = "\n".join([table(head, rows), *problems]) if found else f"no {kind}s"
-    tell(arguments, {"store": arguments.store, "count": len(found), f"{kind}s": found}, text)
+    print_result(arguments, {"store": arguments.store, "count": len(found), f"{kind}s": found}, text)
 
 
 def _node(record: dict[str, Any]) -> str:

@@ -11,7 +11,7 @@ from typing import Any
 
 from laila.artifacts import Artifact, Finding, TrustSet, load_maif
 from laila.cli.command import Command, command, group, option, trust_options
-from laila.cli.output import tell, trust_set, when
+from laila.cli.output import print_result, trust_set, when
 from laila.common.display.formatting import plain, size, table
 from laila.errors import ArtifactError, NotFound, StorageError
 from laila.stores.shared.certificate_file import CertificateFile
@@ -56,7 +56,7 @@ def _run(view: Callable[[Artifact, bool, str], View], arguments: argparse.Namesp
     output = [f"{arguments.file}: {title or verdict}", *_lines(findings), *lines]
     if view is _verify:
         output[0] = f"{'BAD ' if findings else 'GOOD'}  {output[0]}"
-    tell(arguments, {**_summary(artifact, findings, intact), **extra}, "\n".join(output))
+    print_result(arguments, {**_summary(artifact, findings, intact), **extra}, "\n".join(output))
     return 1 if findings else 0
 
 
@@ -68,7 +68,7 @@ def _report_unreadable(arguments: argparse.Namespace, error: ArtifactError) -> i
         "kind": type(error).__name__,
         "findings": [{"kind": "structure", "what": str(error)}],
     }
-    tell(arguments, result, f"BAD  {arguments.file}\n  {error}")
+    print_result(arguments, result, f"BAD  {arguments.file}\n  {error}")
     return 1
 
 

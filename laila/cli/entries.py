@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.cli.command import command, option, timeout_option
-from laila.cli.output import address_of, show, tell
+from laila.cli.output import address_of, print_result, show
 from laila.common.ids import nickname_id
 from laila.common.secret import command_secret
 from laila.entries import constant
@@ -165,7 +165,7 @@ def memorize(arguments: argparse.Namespace) -> None:
     with _peer(arguments) as peer:
         peer.memorize(entries=entry, pool_nickname=arguments.pool).wait(arguments.timeout)
     result = {"id": entry.global_id, "nickname": arguments.nickname, "pool": arguments.pool}
-    tell(arguments, result, entry.global_id)
+    print_result(arguments, result, entry.global_id)
 
 
 @command(
@@ -186,7 +186,7 @@ def remember(arguments: argparse.Namespace) -> None:
     if arguments.bytes:
         _write_raw(value)
     else:
-        tell(arguments, {"value": plain(value), "type": type(value).__name__}, readable(value))
+        print_result(arguments, {"value": plain(value), "type": type(value).__name__}, readable(value))
 
 
 def _write_raw(value: Any) -> None:

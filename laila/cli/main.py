@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from laila.cli.command import Command, Parser, UsageError, command, group, option
-from laila.cli.output import tell
+from laila.cli.output import print_result
 from laila.common import startup
 from laila.errors import BadConfig, LailaError, WeakSecret
 
@@ -143,7 +143,7 @@ def version(arguments: argparse.Namespace) -> None:
     from laila.version import VERSION
 
     python = platform.python_version()
-    tell(arguments, {"version": VERSION, "python": python}, f"laila {VERSION} (Python {python})")
+    print_result(arguments, {"version": VERSION, "python": python}, f"laila {VERSION} (Python {python})")
 
 
 @command(
@@ -157,7 +157,7 @@ def new(arguments: argparse.Namespace) -> None:
     from laila.common.secret import new_secret
 
     secret = new_secret()
-    tell(arguments, {"secret": secret}, secret)
+    print_result(arguments, {"secret": secret}, secret)
 
 
 @command(
@@ -184,7 +184,7 @@ def renew(arguments: argparse.Namespace) -> None:
         raise BadConfig(f"{missing} is not a directory; specify the directory that contains the artifacts")
     for directory in directories:
         renewal = certificate_file.renew(directory, secrets)
-        tell(arguments, {"directory": str(directory), **asdict(renewal)}, f"{directory}: {renewal}")
+        print_result(arguments, {"directory": str(directory), **asdict(renewal)}, f"{directory}: {renewal}")
 
 
 def _secrets(arguments: argparse.Namespace) -> list[str]:

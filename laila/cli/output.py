@@ -22,7 +22,7 @@ from laila.node.settings import ListenAddress
 if TYPE_CHECKING:
     from laila.artifacts import TrustSet
 
-EVERY = 0.1
+REDRAW_INTERVAL = 0.1
 """Minimum interval between updates of a progress bar, in seconds."""
 
 
@@ -36,7 +36,9 @@ def show(value: Any) -> None:
     print(text)
 
 
-def tell(arguments: argparse.Namespace, value: Any, text: str | Callable[[Any], Iterable[str]]) -> None:
+def print_result(
+    arguments: argparse.Namespace, value: Any, text: str | Callable[[Any], Iterable[str]]
+) -> None:
     """Print a result: `value` as JSON with `--json`, else `text`, or the lines that `text` makes of the value."""
     if arguments.json:
         show(value)
@@ -96,23 +98,23 @@ class ProgressBar(Closable):
         if self._output and self._drawn:
             self._output.clear()
 
-    def turn(self, done: int, of: int | None, moved: int = 0) -> None:
+    def update(self, done: int, of: int | None, moved: int = 0) -> None:
         """Show that `done` of `of` names are finished (None: the total is unknown) and `moved` bytes were
         transferred.
         """
         now = time.monotonic()
-        if not self._output or (now - self._drawn < EVERY and done != of):
+        if not self._output or (now - self._drawn < REDRAW_INTERVAL and done != of):
             return
         self._drawn = now
         self._output.write(self._line(done, of, moved, max(0.001, now - self._began)))
 
     def _line(self, done: int, of: int | None, moved: int, seconds: float) -> str:
-        words = [self._what]
+        parts = [self._what]
         if of:
-            words.append(bar(done / of, 24))
-        words.append(f"{done:,}" + (f" of {of:,} names" if of is not None else " names"))
+            parts.append(bar(done / of, 24))
+        parts.append(f"{done:,}" + (f" of {of:,} names" if of is not None else " names"))
         if moved:
-            words.append(f"{size(moved)}, {size(moved / seconds)}/s")
+            parts.append(f"{size(moved)}, {size(moved / seconds)}/s")
         if of and 0 < done < of and seconds > 1:
-            words.append(f"{span(seconds / done * (of - done))} left")
-        return "  ".join(words)
+            parts.append(f"{span(seconds / done * (of - done))} left")
+        return "  ".join(parts)

@@ -13,7 +13,7 @@ from typing import Any
 
 from laila.artifacts import TrustSet
 from laila.cli.command import Command, Option, Run, command, group, option, timeout_option, trust_options
-from laila.cli.output import ProgressBar, tell, trust_set
+from laila.cli.output import ProgressBar, print_result, trust_set
 from laila.cli.replica_table import (
     agree,
     comparison_lines,
@@ -97,7 +97,7 @@ def status(arguments: argparse.Namespace) -> int:
     found["ok"] = found["quorum"] and all(
         item["state"] == "ok" and not item["error"] and not item["cannot_reach"] for item in found["replicas"]
     )
-    tell(arguments, found, status_lines)
+    print_result(arguments, found, status_lines)
     return 2 if not found["quorum"] else 0 if found["ok"] else 1
 
 
@@ -118,7 +118,7 @@ def verify(arguments: argparse.Namespace) -> int:
     if not arguments.names and not arguments.all:
         with _open_store(arguments) as store:
             comparison = store.compare()
-        tell(arguments, comparison.as_dict(), comparison_lines)
+        print_result(arguments, comparison.as_dict(), comparison_lines)
         return 0 if comparison.ok else 1
     with _open_store(arguments) as store, ProgressBar("verifying") as bar:
         names = list(dict.fromkeys(arguments.names)) or store.names(settled=False)
@@ -126,10 +126,10 @@ def verify(arguments: argparse.Namespace) -> int:
         with ThreadPoolExecutor(VERIFY_THREADS) as threads:
             for name, replicas in zip(names, threads.map(store.verify_replicas, names), strict=True):
                 found[name] = replicas
-                bar.turn(len(found), len(names))
+                bar.update(len(found), len(names))
     agreeing = [name for name, replicas in found.items() if agree(replicas)]
     result = {"ok": len(agreeing) == len(found), "count": len(found), "agree": len(agreeing), "names": found}
-    tell(arguments, result, lambda _: verify_lines(found, agreeing))
+    print_result(arguments, result, lambda _: verify_lines(found, agreeing))
     return 0 if len(agreeing) == len(found) else 1
 
 
@@ -154,7 +154,7 @@ def detach(arguments: argparse.Namespace) -> None:
     for directory in arguments.directories:
         clones.detach(directory, copy=arguments.copy)
     lines = [f"{plain(directory)} no longer belongs to a store" for directory in arguments.directories]
-    tell(arguments, {"detached": arguments.directories}, "\n".join(lines))
+    print_result(arguments, {"detached": arguments.directories}, "\n".join(lines))
 
 
 @_action(
@@ -173,7 +173,7 @@ def accept(arguments: argparse.Namespace) -> int:
         message = f"nothing is left of {plain(arguments.name)}; the name is free"
     else:
         message = f"version {version.sequence} of {plain(arguments.name)} is current again"
-    tell(arguments, {"name": arguments.name, "version": version and version.sequence}, message)
+    print_result(arguments, {"name": arguments.name, "version": version and version.sequence}, message)
     return 1 if version is None else 0
 
 
@@ -188,7 +188,9 @@ def accept(arguments: argparse.Namespace) -> int:
 def restored(arguments: argparse.Namespace) -> None:
     with _open_store(arguments) as store:
         names = store.restored()
-    tell(arguments, {"restored": names}, f"{len(names)} names are current again in their restored versions")
+    print_result(
+        arguments, {"restored": names}, f"{len(names)} names are current again in their restored versions"
+    )
 
 
 @_action(
@@ -204,7 +206,7 @@ def recover(arguments: argparse.Namespace) -> None:
     with _open_store(arguments) as store:
         rebuilt = store.recover()
     lines = [f"{plain(where)} was rebuilt and counts again" for where in rebuilt]
-    tell(
+    print_result(
         arguments,
         {"rebuilt": rebuilt},
         "\n".join(lines) or "the store has a quorum; there is nothing to recover",
@@ -224,7 +226,7 @@ def repair(arguments: argparse.Namespace) -> int:
     rate = _rate(arguments.rate)
     with _open_store(arguments) as store, ProgressBar("repairing") as bar:
         report = store.repair(*arguments.names, rate=rate, progress=_progress_callback(bar))
-    tell(arguments, report.as_dict(), repair_lines)
+    print_result(arguments, report.as_dict(), repair_lines)
     return 0 if report.ok else 1
 
 
@@ -240,12 +242,12 @@ def scrub(arguments: argparse.Namespace) -> int:
     rate = _rate(arguments.rate)
     with _open_store(arguments) as store, ProgressBar("scrubbing") as bar:
         report = store.scrub(rate=rate, progress=_progress_callback(bar))
-    tell(arguments, report.as_dict(), scrub_lines)
+    print_result(arguments, report.as_dict(), scrub_lines)
     return 0 if report.ok and not report.damaged else 1
 
 
 def _progress_callback(bar: ProgressBar) -> Callable[[Progress], None]:
-    return lambda now: bar.turn(now.done, now.total or None, now.bytes)
+    return lambda now: bar.update(now.done, now.total or None, now.bytes)
 
 
 @_action(
@@ -262,7 +264,7 @@ def history(arguments: argparse.Namespace) -> None:
         {"version": v.sequence, "at": v.at, "gone": v.tombstone, "root": v.root, "parent": v.parent}
         for v in versions
     ]
-    tell(arguments, {"name": arguments.name, "versions": rows}, lambda _: version_lines(rows))
+    print_result(arguments, {"name": arguments.name, "versions": rows}, lambda _: version_lines(rows))
 
 
 @_action(
@@ -294,7 +296,7 @@ def members(arguments: argparse.Namespace) -> None:
         if change is not None:
             change(store)
         found = membership(store.view)
-    tell(arguments, found, member_lines)
+    print_result(arguments, found, member_lines)
 
 
 def _progress(line: str) -> None:

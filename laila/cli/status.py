@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from laila.cli.command import command, option, timeout_option
-from laila.cli.output import address_of, show, tell
+from laila.cli.output import address_of, print_result, show
 from laila.common.display.formatting import size, span, table
 from laila.errors import BadConfig, DeadlineExceeded, LailaError, ProtocolError, Unreachable
 from laila.node.settings import ListenAddress
@@ -74,7 +74,7 @@ def health(arguments: argparse.Namespace) -> int:
     timeout_option(5.0),
 )
 def status(arguments: argparse.Namespace) -> None:
-    tell(arguments, _snapshot(arguments), _status_lines)
+    print_result(arguments, _snapshot(arguments), _status_lines)
 
 
 @command(
@@ -85,7 +85,7 @@ def status(arguments: argparse.Namespace) -> None:
 )
 def peers(arguments: argparse.Namespace) -> None:
     node = _snapshot(arguments)
-    tell(arguments, {"peers": node["peers"], "dialers": node["dialers"]}, lambda _: _link_lines(node))
+    print_result(arguments, {"peers": node["peers"], "dialers": node["dialers"]}, lambda _: _link_lines(node))
 
 
 def _status_lines(node: dict[str, Any]) -> Iterator[str]:

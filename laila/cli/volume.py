@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 from laila.cli.command import command, group, option
-from laila.cli.output import tell
+from laila.cli.output import print_result
 from laila.errors import BadConfig
 from laila.volumecheck.verdict import SAFE, UNSAFE, VolumeVerdict, assess
 
@@ -124,7 +124,7 @@ def restored(arguments: argparse.Namespace) -> None:
     with SharedArtifactStore(arguments.path) as store:
         store.restored()
     message = f"every reader accepts the versions in {arguments.path} from now on"
-    tell(arguments, {"restored": arguments.path}, message)
+    print_result(arguments, {"restored": arguments.path}, message)
 
 
 def _print_verdict(arguments: argparse.Namespace, verdict: VolumeVerdict) -> int:
@@ -134,7 +134,7 @@ def _print_verdict(arguments: argparse.Namespace, verdict: VolumeVerdict) -> int
         at = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(verdict.at))
         lines.append(f"checked {at} by {', '.join(verdict.nodes)}")
     lines += [f"{line.outcome:8}{line.check:24}{line.text}" for line in verdict.evidence]
-    tell(arguments, verdict.to_dict(), "\n".join(lines))
+    print_result(arguments, verdict.to_dict(), "\n".join(lines))
     return _CODES.get(verdict.answer, 2)
 
 

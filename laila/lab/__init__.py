@@ -2,7 +2,7 @@
 
 A `topology` describes the nodes, and one of the `drivers` starts them. `workloads` say what clients do, `faults` break
 things, `history` records every operation, and the `checkers` judge it. `run` ties these together (start reading at
-`run.lab.Lab`), and `report` writes the result.
+`run.lab.LabController`), and `report` writes the result.
 
 Importing this package loads no driver. The container libraries come with `pip install laila-kit[lab]`, and are imported
 on first use.

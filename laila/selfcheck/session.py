@@ -16,7 +16,7 @@ from laila.lab.client_connection import Outcome, RemoteClient
 from laila.lab.report.result import Summary
 from laila.lab.run.client import Client, ProgramClient
 from laila.lab.run.client_programs import START_TIMEOUT, ProgramKey
-from laila.lab.run.session import Session
+from laila.lab.run.session import SystemSession
 from laila.lab.run.steps import SkipStep, StepContext
 from laila.lab.topology import VolumeSpec
 from laila.lab.workloads.base import ClientId, Workload
@@ -30,7 +30,7 @@ NEED_SAFE_VOLUME = frozenset({"shared", "agents"})
 """The kinds of clients that refuse to work on an UNSAFE volume."""
 
 
-class LailaSession(Session):
+class LailaSession(SystemSession):
     """What laila's steps work with. It offers the parts of the lab's context that they need."""
 
     thresholds: LailaThresholds

@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 from laila.errors import BadConfig
 from laila.lab import workloads
 from laila.lab.drivers.base import Driver
-from laila.lab.run.session import Session
+from laila.lab.run.session import SystemSession
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import DEFAULT_FAULTS, Defaults, System
 from laila.lab.topology import MAX_NODES, NodeSpec, PackageSpec, Topology, VolumeSpec
@@ -192,7 +192,7 @@ class LailaSystem(System):
             return {"most": 4}  # every list reads all agents and results: 90 take half a minute on GlusterFS
         return {}
 
-    def session(self, context: StepContext) -> Session:
+    def session(self, context: StepContext) -> SystemSession:
         return LailaSession(context, self.thresholds(context.topology))
 
     def node_status(self, driver: Driver, node: str) -> dict[str, Any]:

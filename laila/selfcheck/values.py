@@ -170,10 +170,10 @@ def _content(value: Any) -> tuple[object, ...]:
         return tag, *sorted(map(fingerprint, value))
     if kind is dict:
         return tag, *map(_content, value.items())
-    return tag, _digest(value) if kind in (bytes, bytearray) else _words_of(value)
+    return tag, _digest(value) if kind in (bytes, bytearray) else _canonical_text(value)
 
 
-def _words_of(value: Any) -> str:
+def _canonical_text(value: Any) -> str:
     """A string that distinguishes all scalars, even by the sign of zero and by the fold of a clock change."""
     if isinstance(value, float):
         return struct.pack(">d", value).hex()

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from laila.lab.run.client import ClientResult, fail, ok, unknown
-    from laila.lab.run.session import Session
+    from laila.lab.run.session import SystemSession
     from laila.lab.run.steps import Step
     from laila.lab.run.system import System
     from laila.lab.workloads.base import Invocation
@@ -31,9 +31,9 @@ __all__ = [
     "Invocation",
     "Lab",
     "Node",
-    "Session",
     "Step",
     "System",
+    "SystemSession",
     "TrialResult",
     "fail",
     "ok",
@@ -43,7 +43,7 @@ __all__ = [
 _WHERE = {
     "Invocation": "laila.lab.workloads.base",
     "Lab": "laila.testing.lab",
-    "Session": "laila.lab.run.session",
+    "SystemSession": "laila.lab.run.session",
     "Step": "laila.lab.run.steps",
     "System": "laila.lab.run.system",
     "Node": "laila.testing.node",

@@ -1,4 +1,4 @@
-"""The `Lab` that tests use: a convenient interface to `laila.lab.run.lab.Lab`, which does the work."""
+"""The `Lab` that tests use: a convenient interface to `laila.lab.run.lab.LabController`, which does the work."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ from laila.lab.drivers.base import Driver, record
 from laila.lab.report.result import RunResult, RunVerdict
 from laila.lab.report.run_folder import REPORT
 from laila.lab.run.client import Client, ObjectClient, describe_error
-from laila.lab.run.lab import ALREADY_RUNNING
-from laila.lab.run.lab import Lab as CoreLab
+from laila.lab.run.lab import ALREADY_RUNNING, LabController
 from laila.lab.run.manual import ManualActions
 from laila.lab.run.plan import NONE, Plan, RunOptions, equip
 from laila.lab.run.steps import Step
@@ -49,11 +48,11 @@ class Lab:
         runs: The results of this test's calls of `run`.
         roles: Functions that tell whether a node has a role, by the role's name in schedules.
         hooks: Functions that perform an operator's action on a node, by the hook's name in schedules.
-        core: The underlying lab, which runs `Plan` objects.
+        controller: The object that does the work. It runs `Plan` objects.
     """
 
-    def __init__(self, core: CoreLab) -> None:
-        self.core = core
+    def __init__(self, controller: LabController) -> None:
+        self.controller = controller
         self.runs: list[TrialResult] = []
         self.roles: dict[str, NodeFunction] = {}
         self.hooks: dict[str, NodeFunction] = {}
@@ -96,8 +95,10 @@ class Lab:
         topology = equip(equip(topology, Plan(faults=topology.faults)), plan)
         with cls._starting(topology, RunOptions(seed, out, driver=driver)) as lab:
             lab.roles, lab.hooks = dict(roles or {}), dict(hooks or {})
-            lab.core.validate(replace(plan, roles=lab._by_name(lab.roles), hooks=lab._by_name(lab.hooks)))
-            lab.core.start()
+            lab.controller.validate(
+                replace(plan, roles=lab._by_name(lab.roles), hooks=lab._by_name(lab.hooks))
+            )
+            lab.controller.start()
         return lab
 
     @classmethod
@@ -121,14 +122,14 @@ class Lab:
         options = RunOptions(seed, out, driver=Choice(adopted.ADOPTED, "containers of a test"))
         with cls._starting(topology, options, report=False) as lab:
             record(lab.driver, containers=found)
-            lab.core.adopt()
+            lab.controller.adopt()
         return lab
 
     @classmethod
     @contextmanager
     def _starting(cls, topology: Topology, options: RunOptions, report: bool = True) -> Iterator[Lab]:
         """Yield a lab whose nodes the block starts. If that fails, write a report and close the lab."""
-        lab = cls(CoreLab(topology, options))
+        lab = cls(LabController(topology, options))
         try:
             yield lab
         except BaseException as error:
@@ -146,19 +147,19 @@ class Lab:
 
     @property
     def topology(self) -> Topology:
-        return self.core.topology
+        return self.controller.topology
 
     @property
     def driver(self) -> Driver:
-        return self.core.driver
+        return self.controller.driver
 
     @property
     def manual(self) -> ManualActions:
-        return self.core.manual
+        return self.controller.manual
 
     @property
     def seed(self) -> int:
-        return self.core.seed
+        return self.controller.seed
 
     def fault(self, spec: str) -> AbstractContextManager[list[str]]:
         """Inject a fault for the duration of a `with` block, whose value is the list of proofs.
@@ -240,7 +241,7 @@ class Lab:
         if plan.faults is None and not self.topology.faults:
             plan = replace(plan, faults=NONE)
         self.ports.clear()
-        self.runs.append(self._trial_result(self.core.run(plan)))
+        self.runs.append(self._trial_result(self.controller.run(plan)))
         if errors:
             raise errors[0]
         return self.runs[-1]
@@ -259,7 +260,7 @@ class Lab:
         """
         if not (selected := steps or tuple(system_of(self.topology).steps(self.topology))):
             raise BadConfig(f"the system of the topology {self.topology.name!r} has no steps; pass some")
-        result = self.core.run(Plan(steps=selected, trial=False))
+        result = self.controller.run(Plan(steps=selected, trial=False))
         bad = [step for step in result.steps if step.state != "ok" and not step.excused]
         error = "; ".join((f"{bad[0].title}: {bad[0].detail}", *bad[0].evidence[:3])) if bad else ""
         failed = result.verdict is RunVerdict.FAILED
@@ -270,13 +271,13 @@ class Lab:
 
     def keep(self) -> str:
         """Leave the nodes running after this process exits. Returns how to inspect and remove them."""
-        self.core.keep()
-        run_id = self.core.run_id
+        self.controller.keep()
+        run_id = self.controller.run_id
         return f"inspect them with `laila lab status {run_id}`, remove them with `laila lab down {run_id}`"
 
     def close(self) -> None:
         """Heal all faults and remove the nodes. Raises LabError, listing what could not be removed."""
-        self.core.close()
+        self.controller.close()
 
     def __enter__(self) -> Lab:
         return self
@@ -287,13 +288,13 @@ class Lab:
         self.close()
 
     def __repr__(self) -> str:
-        return f"<Lab {self.topology.name}, {self.driver.name} driver, run {self.core.run_id}>"
+        return f"<Lab {self.topology.name}, {self.driver.name} driver, run {self.controller.run_id}>"
 
     # -- for the plugin
 
     def begin_test(self, name: str = "", command: str = "", defaults: Plan | None = None) -> None:
         """Prepare for another test, with this name, command to reproduce it, and defaults of `run`."""
-        self.core.reset(name, command)
+        self.controller.reset(name, command)
         self.runs, self._defaults = [], defaults or Plan()
 
     def report_failure(self, message: str) -> Path | None:
@@ -305,7 +306,7 @@ class Lab:
         if self.runs and all(event["text"] == ALREADY_RUNNING for event in self.manual.history.events):
             return None
         with suppress(LailaError, OSError):
-            return self.core.report_failure(message)
+            return self.controller.report_failure(message)
         return None
 
     def report_error(self, error: Exception) -> Path | None:
@@ -332,12 +333,12 @@ class Lab:
         steps = {step.key: step for step in result.steps}
         failed = next((steps[key] for key in ("attach", "trial", "detach") if steps[key].state != "ok"), None)
         if failed is None:
-            return TrialResult(result, self.core.judgements, summary=steps["trial"].detail)
+            return TrialResult(result, self.controller.judgements, summary=steps["trial"].detail)
         error = "; ".join((failed.detail, *failed.evidence[:3]))
         served = any("ok" in outcomes for outcomes in result.trial_operations.values())
         if not served and (ports := sorted(self.ports.copy())):
             error += f"; the clients asked for {', '.join(f'port {port} of {node}' for node, port in ports)}"
-        return TrialResult(result, self.core.judgements, error=error)
+        return TrialResult(result, self.controller.judgements, error=error)
 
 
 def _catch(errors: list[BaseException], function: Callable[[], object]) -> None:

@@ -180,7 +180,7 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
         reports = [Path(one.removeprefix(EVIDENCE)) for one in evidence if one.startswith(EVIDENCE)]
         _record_failure(request.node, str(error), [report.parent for report in reports])
         _fail_setup("\n".join([f"cannot start the lab: {error}", *evidence]))
-    name = re.sub(r"[^\w.-]+", "-", f"{request.node.name}-{found.core.run_id}")
+    name = re.sub(r"[^\w.-]+", "-", f"{request.node.name}-{found.controller.run_id}")
     found.begin_test(name, f"pytest '{request.node.nodeid}' --lab-seed {found.seed}", plan)
     found.roles, found.hooks = functions["roles"], functions["hooks"]
     yield found
@@ -230,7 +230,7 @@ def _finish_test(item: pytest.Item, lab: Lab, out: Path) -> None:
         labs.messages += [f"{item.nodeid}: {one.verdict}, {one.summary or one.error}" for one in lab.runs]
     _clean(directories, out)
     try:
-        lab.core.restore()
+        lab.controller.restore()
     except BaseException as error:
         if isinstance(error, LailaError) and (directory := lab.report_error(error)):
             _record_failure(item, str(error), [directory])
@@ -304,7 +304,7 @@ def _record_failure(
         labs.lab = None
         lines.append(f"{item.nodeid}: its nodes are still running; {keep.keep()}")
     labs.messages += lines
-    attempt = _Attempt(failure, directories, lines, "" if keep is None else keep.core.run_id)
+    attempt = _Attempt(failure, directories, lines, "" if keep is None else keep.controller.run_id)
     item.stash.setdefault(_ATTEMPTS, []).append(attempt)
 
 

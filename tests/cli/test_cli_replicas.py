@@ -357,13 +357,13 @@ def test_the_bar_is_for_terminals(tmp_path: Path) -> None:
     """On one it is drawn, and wiped at the end; elsewhere there is not a byte."""
     master, slave = os.openpty()
     with os.fdopen(slave, "w") as terminal, redirect_stderr(terminal), ProgressBar("repairing") as bar:
-        bar.turn(5, 10, 1 << 20)
+        bar.update(5, 10, 1 << 20)
         drawn = os.read(master, 4096).decode()
-        bar.turn(10, 10)
+        bar.update(10, 10)
     assert "repairing  [############            ]  50%  5 of 10 names  1.0 MiB" in drawn
     while not drawn.endswith("\r\x1b[K"):  # a terminal gives what it has
         drawn += os.read(master, 4096).decode()
     os.close(master)
     with (tmp_path / "file").open("w") as file, redirect_stderr(file), ProgressBar("repairing") as bar:
-        bar.turn(5, 10)
+        bar.update(5, 10)
     assert (tmp_path / "file").read_text() == ""

@@ -380,9 +380,9 @@ class TestKubernetesLock(LeasedLock):
 
     def test_the_lab_takes_such_locks(self, own):
         """Its program for locks (`laila lab client locks --set service=URL`) takes this address as any other."""
-        from laila.selfcheck.clients.volume import Locks
+        from laila.selfcheck.clients.volume import LocksClient
 
-        one, two = Locks({"service": own.at()}), Locks({"service": own.at()})
+        one, two = LocksClient({"service": own.at()}), LocksClient({"service": own.at()})
         with closing(one), closing(two):
             token = one.acquire({"key": "k", "wait": 0}, SOON)["token"]
             with pytest.raises(RequestRefused):

@@ -15,46 +15,46 @@ import pytest
 from laila.artifacts import TrustSet, load_maif, signing
 from laila.errors import ArtifactError, Unsigned, UntrustedSigner
 from laila.selfcheck.clients.base import run
-from laila.selfcheck.clients.files import Files
+from laila.selfcheck.clients.files import FilesClient
 
 SECRET = "9f3c61e2b7d84a05c1e96f2038ab47d5"  # noqa: S105  opens nothing
 FILE = "store/doc.maif"
 
 
 @pytest.fixture
-def worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Files]:
+def worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FilesClient]:
     (tmp_path / "secret").write_text(SECRET + "\n", encoding="ascii")
     (tmp_path / "volume").mkdir()
     monkeypatch.setenv("LAILA_STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setenv("LAILA_SECRET_FILE", str(tmp_path / "secret"))
     signing._identity_at.cache_clear()
-    made = Files({"directory": str(tmp_path / "volume")})
+    made = FilesClient({"directory": str(tmp_path / "volume")})
     yield made
     made.close()
     signing._identity_at.cache_clear()
 
 
-def ask(worker: Files, op: str, **words: Any) -> Any:
+def ask(worker: FilesClient, op: str, **words: Any) -> Any:
     answer = worker.answer({"id": 1, "op": op, **words})
     assert answer["ok"], answer
     return answer["result"]
 
 
-def refusal(worker: Files, op: str, **words: Any) -> str:
+def refusal(worker: FilesClient, op: str, **words: Any) -> str:
     answer = worker.answer({"id": 1, "op": op, **words})
     assert not answer["ok"], answer
     return f"{answer['error']['code']}: {answer['error']['message']}"
 
 
 @pytest.mark.parametrize("path", ["../outside", "/etc/passwd", "a/../../b"])
-def test_it_stays_inside_the_volume(worker: Files, path: object) -> None:
+def test_it_stays_inside_the_volume(worker: FilesClient, path: object) -> None:
     for op in ("stat", "flip", "cut", "remove", "names"):
         assert "not inside the volume" in refusal(worker, op, path=path, at=0, size=0)
     (worker.root / "file").write_bytes(b"x")
     assert "not inside the volume" in refusal(worker, "copy", path="file", to="../other")
 
 
-def test_a_flipped_bit_is_one_bit_and_comes_back(worker: Files) -> None:
+def test_a_flipped_bit_is_one_bit_and_comes_back(worker: FilesClient) -> None:
     file = worker.root / "file"
     file.write_bytes(bytes(range(10)))
     ask(worker, "flip", path="file", at=3, bit=7)
@@ -65,7 +65,7 @@ def test_a_flipped_bit_is_one_bit_and_comes_back(worker: Files) -> None:
         assert "not in a file of 10 bytes" in refusal(worker, "flip", path="file", at=at)
 
 
-def test_looking_cutting_copying_and_removing(worker: Files) -> None:
+def test_looking_cutting_copying_and_removing(worker: FilesClient) -> None:
     (worker.root / "file").write_bytes(b"whole")
     told = {"size": 5, "digest": hashlib.sha256(b"whole").hexdigest()}
     assert ask(worker, "stat", path="file") == told
@@ -88,17 +88,17 @@ def test_it_answers_every_line_in_order_and_ends_with_its_input(
     ]
     monkeypatch.setattr("sys.stdin", io.StringIO("\n".join(lines) + "\n"))
     with contextlib.redirect_stdout(io.StringIO()) as out:
-        assert run(Files, {"directory": str(tmp_path)}) == 0
+        assert run(FilesClient, {"directory": str(tmp_path)}) == 0
     answers = [json.loads(line) for line in out.getvalue().splitlines()]
     assert [(answer["id"], answer["ok"]) for answer in answers] == [(None, False), (1, True), (2, False)]
 
 
 def test_a_volume_that_is_not_there_ends_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(Files, {"directory": str(tmp_path / "nowhere")}) == 2
+    assert run(FilesClient, {"directory": str(tmp_path / "nowhere")}) == 2
     assert "not a directory" in capsys.readouterr().err
 
 
-def test_what_is_created_is_what_is_loaded(worker: Files) -> None:
+def test_what_is_created_is_what_is_loaded(worker: FilesClient) -> None:
     first = ask(worker, "create", store="store", name="doc", seed=1)
     second = ask(worker, "create", store="store", name="doc", seed=1)
     assert first["print"] != second["print"], "no content twice, whatever the seed"
@@ -114,7 +114,7 @@ def test_what_is_created_is_what_is_loaded(worker: Files) -> None:
     ("kind", "error"),
     [("stranger", UntrustedSigner), ("resigned", UntrustedSigner), ("unsigned", Unsigned), ("other", None)],
 )
-def test_forgeries_are_what_they_say(worker: Files, kind: str, error: type[Exception] | None) -> None:
+def test_forgeries_are_what_they_say(worker: FilesClient, kind: str, error: type[Exception] | None) -> None:
     """Well made, so that nothing but the signer, the missing signature or the name gives them away."""
     ask(worker, "create", store="store", name="doc", seed=1)
     ask(worker, "forge", path=FILE, to="aside/forged", kind=kind)
@@ -127,7 +127,7 @@ def test_forgeries_are_what_they_say(worker: Files, kind: str, error: type[Excep
     assert load_maif(forged).verify() == (kind != "unsigned")
 
 
-def test_the_sections_of_a_file_cover_it(worker: Files) -> None:
+def test_the_sections_of_a_file_cover_it(worker: FilesClient) -> None:
     ask(worker, "create", store="store", name="doc", seed=1)
     told = ask(worker, "sections", path=FILE)
     covered = sum(end - begin for _, begin, end in told["sections"])

@@ -14,7 +14,7 @@ from laila.lab.checkers import atomic
 from laila.lab.report.result import RunVerdict
 from laila.lab.run.plan import Plan
 from laila.lab.topology import Topology
-from laila.selfcheck.clients.replicas import Replicas
+from laila.selfcheck.clients.replicas import ReplicasClient
 from laila.selfcheck.steps import INSIDE, ON_MEMBERS, ON_REPLICAS, READY
 from laila.selfcheck.topologies import replicated
 from tests.support.labs import (
@@ -86,8 +86,8 @@ def test_a_client_that_creates_the_store_waits_for_its_last_link(
         return nullcontext()
 
     monkeypatch.setattr("laila.stores.replicated.store.ReplicatedStore", open_store)
-    monkeypatch.setattr(Replicas, "_join", lambda self, nodes, count: joined.append(count))
-    client = object.__new__(Replicas)
+    monkeypatch.setattr(ReplicasClient, "_join", lambda self, nodes, count: joined.append(count))
+    client = object.__new__(ReplicasClient)
     with ExitStack() as client.resources:
         client.open({"nodes": "a=a:1,b=b:1,c=c:1", "replicas": "a,b,c", "directory": str(tmp_path)})
     assert joined == [2, 3]

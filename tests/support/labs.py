@@ -27,7 +27,7 @@ from laila.lab.remote import supervisor
 from laila.lab.report.result import RunResult
 from laila.lab.run import trial_steps
 from laila.lab.run.exits import ExitWatch
-from laila.lab.run.lab import Lab
+from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, RunOptions, plan_check
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.steps import Step
@@ -91,7 +91,7 @@ def run_plan(
     topology: Topology, plan: Plan, options: RunOptions, progress: ProgressDisplay | None = None
 ) -> RunResult:
     """Run a plan as `laila lab check` does."""
-    with Lab(topology, options, progress) as running:
+    with LabController(topology, options, progress) as running:
         return running.run(plan, last=True)
 
 

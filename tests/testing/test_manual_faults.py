@@ -41,7 +41,7 @@ def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
 def lab(started: Lab) -> Iterator[Lab]:
     started.begin_test("test")
     yield started
-    started.core.restore()
+    started.controller.restore()
 
 
 def events(ran: TrialResult, *kinds: str) -> list[tuple[str, str, str]]:

@@ -400,13 +400,13 @@ def pytest_runtest_protocol(item, nextitem):
 """A conftest.py that runs a failed test again, as pytest-rerunfailures does."""
 FLAKY = f"""{HEAD}
 from laila.errors import LabError
-from laila.lab.run.lab import Lab
-start, attempts = Lab.start, []
+from laila.lab.run.lab import LabController
+start, attempts = LabController.start, []
 
 def fails_once(lab):
-    Lab.start = start
+    LabController.start = start
     raise LabError("no start")
-Lab.start = fails_once
+LabController.start = fails_once
 
 def test_it(lab):
     attempts.append(lab)

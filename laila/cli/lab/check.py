@@ -11,14 +11,14 @@ from contextlib import closing
 from dataclasses import replace
 
 from laila import topologies
-from laila.cli.output import tell
+from laila.cli.output import print_result
 from laila.errors import BadConfig
 from laila.lab import drivers
 from laila.lab.drivers import Choice
 from laila.lab.faults.schedule import LONGEST
 from laila.lab.report import causes, run_folder
 from laila.lab.run import progress
-from laila.lab.run.lab import Lab
+from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, RunOptions, plan_check
 from laila.lab.signals import interruptible
 from laila.lab.topology import Topology
@@ -47,7 +47,7 @@ def check(options: argparse.Namespace) -> int:
     with closing(_display(options, "check", topology, choice, f", seed {seed}")) as display:
         if missing := drivers.limitations(choice.name):
             display.print(f"not checked by the {choice.name} driver: {'; '.join(missing)}")
-        with interruptible(), Lab(topology, run_options, display) as lab:
+        with interruptible(), LabController(topology, run_options, display) as lab:
             result = lab.run(plan, last=True)
     text = f"\n{result.verdict.value.upper()}: {result.sentence}{result.errors}"
     if result.causes:
@@ -55,7 +55,7 @@ def check(options: argparse.Namespace) -> int:
     text += f"\nreport: {result.directory / run_folder.REPORT}"
     if result.verdict.exit_code:
         text += f"\nrepeat: {result.command}"
-    tell(options, {**result.to_dict(), "folder": str(result.directory)}, text)
+    print_result(options, {**result.to_dict(), "folder": str(result.directory)}, text)
     return result.verdict.exit_code
 
 
@@ -65,11 +65,11 @@ def up(options: argparse.Namespace) -> None:
     with (
         closing(_display(options, "up", topology, choice)) as display,
         interruptible(),
-        Lab(topology, RunOptions(keep=True, driver=choice), display, mode="up") as lab,
+        LabController(topology, RunOptions(keep=True, driver=choice), display, mode="up") as lab,
     ):
         lab.start()
     text = f"\nup: {lab.run_id}\ninspect it with `laila lab status`, remove it with `laila lab down`"
-    tell(options, {"run_id": lab.run_id, "driver": choice.name, "nodes": list(topology.names)}, text)
+    print_result(options, {"run_id": lab.run_id, "driver": choice.name, "nodes": list(topology.names)}, text)
 
 
 def load_topology(options: argparse.Namespace) -> Topology:

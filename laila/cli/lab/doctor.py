@@ -13,7 +13,7 @@ from importlib import util
 from pathlib import Path
 
 from laila import topologies
-from laila.cli.output import tell
+from laila.cli.output import print_result
 from laila.common.display.formatting import table
 from laila.common.system.macos import IS_MACOS
 from laila.errors import LailaError
@@ -58,7 +58,7 @@ def doctor(options: argparse.Namespace) -> int:
     topology = topologies.load(options.topology) if options.topology else default
     findings = [*_machine(), *_tools(), *_drivers(topology)]
     usable = any(one.fine for one in findings if one.about == "driver")
-    tell(
+    print_result(
         options,
         {"usable": usable, "findings": [asdict(one) for one in findings]},
         "\n".join(_lines(findings)),

@@ -6,7 +6,7 @@ import argparse
 import math
 from pathlib import Path
 
-from laila.cli.output import tell
+from laila.cli.output import print_result
 from laila.errors import BadConfig
 from laila.lab.checkers.wing_gong import Bounds
 from laila.lab.history import edn
@@ -25,7 +25,7 @@ def recheck(options: argparse.Namespace) -> int:
         "judgements": judged,
         "causes": found.causes,
     }
-    tell(options, output, found.text)
+    print_result(options, output, found.text)
     return found.verdict.exit_code
 
 
@@ -42,7 +42,7 @@ def judge(options: argparse.Namespace) -> int:
         options.file, options.model, JudgeOptions(initial, Bounds(options.search), options.isolation or "")
     )
     judged = [one.to_dict() for one in found.judgements]
-    tell(options, {"verdict": found.verdict.value, "judgements": judged}, found.text)
+    print_result(options, {"verdict": found.verdict.value, "judgements": judged}, found.text)
     return {"ok": 0, "illegal": 1, "unknown": 2}[found.verdict.value]
 
 
@@ -52,4 +52,4 @@ def report(options: argparse.Namespace) -> None:
         out.write_text(page.from_folder(options.directory), encoding="utf-8")
     except OSError as error:
         raise BadConfig(f"cannot write {out}: {error.strerror}; choose another with --out") from error
-    tell(options, {"report": str(out)}, f"report: {out}")
+    print_result(options, {"report": str(out)}, f"report: {out}")

@@ -17,7 +17,7 @@ from dataclasses import asdict
 from typing import Any
 
 from laila import topologies
-from laila.cli.output import show, tell
+from laila.cli.output import print_result, show
 from laila.common.display.formatting import table
 from laila.errors import BadConfig, LabError
 from laila.lab import faults, run_registry
@@ -43,7 +43,7 @@ def status(options: argparse.Namespace) -> None:
         for one in nodes
     ]
     text = f"{run.run_id} ({run.driver} driver)\n{table(['node', 'state', 'address', 'sees', 'page'], rows)}"
-    tell(options, {"run_id": run.run_id, "driver": run.driver, "nodes": nodes}, text)
+    print_result(options, {"run_id": run.run_id, "driver": run.driver, "nodes": nodes}, text)
 
 
 def logs(options: argparse.Namespace) -> None:
@@ -73,7 +73,7 @@ def execute(options: argparse.Namespace) -> int:
 def down(options: argparse.Namespace) -> None:
     run = persistent_labs.find(options.run_id)
     persistent_labs.down(run)
-    tell(options, {"run_id": run.run_id, "removed": True}, f"down: {run.run_id}")
+    print_result(options, {"run_id": run.run_id, "removed": True}, f"down: {run.run_id}")
 
 
 def gc(options: argparse.Namespace) -> int:
@@ -83,7 +83,7 @@ def gc(options: argparse.Namespace) -> int:
         found = {"healed": ", ".join(item.healed), "left": ", ".join(item.left)}
         what = "; ".join(f"{key}: {names}" for key, names in found.items() if names) or "removed"
         lines.append(f"{item.run_id} ({item.driver}): {what}")
-    tell(options, [asdict(item) for item in done], "\n".join(lines) or "nothing to remove")
+    print_result(options, [asdict(item) for item in done], "\n".join(lines) or "nothing to remove")
     return 2 if any(item.left for item in done) else 0
 
 
@@ -110,7 +110,7 @@ def inject(options: argparse.Namespace) -> None:
         f" for {seconds:g} s" if seconds else "; heal it with `laila lab fault heal`" * (spec.kind != HOOK)
     )
     output = {"id": entry.id, "fault": entry.spec, "nodes": entry.nodes, "proof": proof}
-    tell(options, output, f"{entry.id}: {entry.spec} on {', '.join(entry.nodes)}{until}\n{proof}")
+    print_result(options, output, f"{entry.id}: {entry.spec} on {', '.join(entry.nodes)}{until}\n{proof}")
 
 
 def _context(driver: Driver, seed: int, until: float = 0.0) -> FaultContext:
@@ -216,7 +216,9 @@ def heal(options: argparse.Namespace) -> None:
     if left:
         raise LabError(f"could not undo {'; '.join(left)}")
     healed = [known[one].spec for one in options.ids or known]
-    tell(options, {"healed": healed}, "\n".join(f"healed: {one}" for one in healed) or "no active faults")
+    print_result(
+        options, {"healed": healed}, "\n".join(f"healed: {one}" for one in healed) or "no active faults"
+    )
 
 
 def list_faults(options: argparse.Namespace) -> None:
@@ -255,7 +257,7 @@ def list_faults(options: argparse.Namespace) -> None:
             left += f"; it may no longer apply, because {nodes} restarted since the last inject or heal"
         lines.append(f"active: {one['id']} {one['fault']} on {', '.join(one['nodes'])}{left}")
     output = {"run_id": run.run_id if run else None, "kinds": kinds, "active": active}
-    tell(options, output, "\n".join(lines))
+    print_result(options, output, "\n".join(lines))
     if run is None and not options.json:
         print(
             "\nNo persistent lab is running (laila lab up); laila lab doctor shows what this machine supports.",

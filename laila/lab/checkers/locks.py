@@ -108,8 +108,10 @@ def stale_tokens(held: Sequence[LockInterval]) -> list[Explanation]:
         # a hold that lasted was there when its answer came; any other one began some time after its request
         index = bisect.bisect_left(ends, one.got if one.lasted else one.acquired.start)
         if index and _number(one) < _number(before := greatest[index - 1]) + (not one.shared):
-            who = "one client held it twice" if before.client == one.client else "two clients held it in turn"
-            text = f"{who}{_tokens(before, one)}: {before}, then {one}"
+            holders = (
+                "one client held it twice" if before.client == one.client else "two clients held it in turn"
+            )
+            text = f"{holders}{_tokens(before, one)}: {before}, then {one}"
             found.append(Explanation(NOT_INCREASING, text, (before.acquired, one.acquired), one.acquired))
     return found
 

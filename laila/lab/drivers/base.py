@@ -17,7 +17,7 @@ from typing import Any, ClassVar, TypeVar
 from laila.common.host_port import format_address
 from laila.common.line_channel import LineChannel, Output
 from laila.errors import BadConfig, LabError
-from laila.lab.drivers.capabilities import Capability, Storage, Unsupported
+from laila.lab.drivers.capabilities import Capability, DataDirectory, Unsupported
 from laila.lab.run_registry import Run
 from laila.lab.topology import PLAIN, Topology, VolumeSpec
 
@@ -288,10 +288,10 @@ def starting_node(driver: Driver) -> Iterator[None]:
         yield
 
 
-def topology_storage(driver: Driver, names: Collection[str]) -> list[Storage]:
+def topology_storage(driver: Driver, names: Collection[str]) -> list[DataDirectory]:
     """Implement `Disks.storage` for a driver whose nodes mount exactly what the topology lists."""
     topology, files = driver.topology, driver.files
-    storage = [Storage(name, files.state_path(name), name) for name in names]
+    storage = [DataDirectory(name, files.state_path(name), name) for name in names]
     for volume in topology.volumes:
         users = [name for name in topology.names if volume.mounted_by(name)]
         node = next((name for name in users if name in names), None)
@@ -303,10 +303,12 @@ def topology_storage(driver: Driver, names: Collection[str]) -> list[Storage]:
             why = f"is a {volume.kind} volume, which is not on one of the lab's disks"
         else:
             why = "has a size limit, and is not on one of the lab's disks"
-        storage.append(Storage(node, files.volume_path(node, volume.name), "" if why else volume.disk, why))
+        storage.append(
+            DataDirectory(node, files.volume_path(node, volume.name), "" if why else volume.disk, why)
+        )
     return storage
 
 
 def shared_with(others: Collection[str]) -> str:
-    """Return `Storage.why` for a volume that these other nodes or services mount; empty if there are none."""
+    """Return `DataDirectory.why` for a volume that these other nodes or services mount; empty if there are none."""
     return f"is also mounted by {', '.join(sorted(others))}, whose power stays on" if others else ""

@@ -240,7 +240,7 @@ class Mounts(Capability):
 
 
 @dataclass(frozen=True, slots=True)
-class Storage:
+class DataDirectory:
     """A directory in which a node keeps data. `path` is as seen from the node."""
 
     node: str
@@ -259,7 +259,7 @@ class Disks(Capability):
     """The block devices. The disk that holds a node's state is named after the node."""
 
     @abc.abstractmethod
-    def storage(self, names: Collection[str]) -> list[Storage]:
+    def storage(self, names: Collection[str]) -> list[DataDirectory]:
         """Return where these running nodes keep data, and which disks lose power if all of these nodes do."""
 
     @abc.abstractmethod
@@ -298,7 +298,7 @@ class Clocks(Capability):
         """Shift the clock of the node's current and future programs. `shift` comes from `clock_shift.pack`."""
 
 
-class Limits(Capability):
+class ResourceLimits(Capability):
     """Limits the memory and the processes of a node, together with the programs on it."""
 
     missing = "the {driver} driver cannot limit memory or processes; use --driver docker or process"

@@ -21,7 +21,7 @@ from typing import Any
 from laila.common.concurrency import in_parallel
 from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, ExitStatus, NodeState, require_state
-from laila.lab.drivers.capabilities import Limits
+from laila.lab.drivers.capabilities import ResourceLimits
 from laila.lab.drivers.linux.cgroups import Usage
 from laila.lab.faults.base import (
     FaultContext,
@@ -68,7 +68,7 @@ _FREE_AFTER = 16
 
 
 def _limits_of(usage: Mapping[str, Usage], *limits: str) -> dict[str, Any]:
-    """The facts for `_restore_limits`: these limits of each node, as arguments of `Limits.limit`."""
+    """The facts for `_restore_limits`: these limits of each node, as arguments of `ResourceLimits.limit`."""
     values = {
         name: {limit: getattr(was, f"{limit}_limit") for limit in limits} for name, was in usage.items()
     }
@@ -78,7 +78,7 @@ def _limits_of(usage: Mapping[str, Usage], *limits: str) -> dict[str, Any]:
 def _restore_limits(driver: Driver, facts: Mapping[str, Any], kind: str) -> None:
     """Restore the limits, and start the nodes that died of them."""
     for name, limits in facts.get("limits", {}).items():
-        driver.require(Limits).limit(name, **limits)
+        driver.require(ResourceLimits).limit(name, **limits)
     restart_exited(driver, facts, kind)
 
 
@@ -88,10 +88,10 @@ class OutOfMemory(NodeFault, kind="oom"):
     mib = Option(16, "the memory allowed beyond current usage", " MiB", 8, 4096)
     kills_clients = True
     may_stop_nodes = True
-    capability = Limits
+    capability = ResourceLimits
 
     def _snapshot(self, name: str) -> Usage:
-        return self.driver.require(Limits).usage(name)
+        return self.driver.require(ResourceLimits).usage(name)
 
     def _facts(self) -> dict[str, Any]:
         return _limits_of(self._baseline, "memory", "swap")
@@ -104,7 +104,7 @@ class OutOfMemory(NodeFault, kind="oom"):
         was = self._baseline.get(name) or self._snapshot(name)  # another process may have injected the fault
         least = was.memory + self.mib * _MIB
         pids = [str(process.pid) for process in process_tree(self.driver, name)]
-        self.driver.require(Limits).limit(name, memory=min(least, was.memory_limit or least))
+        self.driver.require(ResourceLimits).limit(name, memory=min(least, was.memory_limit or least))
         with contextlib.suppress(LailaError):  # the program may end with the node
             shell(self.driver, name, _EXHAUST_MEMORY, *pids, timeout=self.context.proof_timeout)
 
@@ -135,7 +135,7 @@ class OutOfMemory(NodeFault, kind="oom"):
     def _prove_node_healed(self, name: str) -> str:
         """Check that the node runs, and that the lowered memory limit is gone."""
         self.wait_until_running(name)
-        now, was = self.driver.require(Limits).usage(name), self._baseline.get(name)
+        now, was = self.driver.require(ResourceLimits).usage(name), self._baseline.get(name)
         if was is not None and 0 < now.memory_limit <= was.memory + self.mib * _MIB:
             raise NotHealed(f"{self.spec}: {name} is still limited to {now.memory_limit / _MIB:.0f} MiB")
         most = f"{now.memory_limit / _MIB:.0f} MiB" if now.memory_limit else "all memory"
@@ -150,10 +150,10 @@ class NoProcesses(NodeFault, kind="pids"):
     """Nodes cannot start any more processes or threads."""
 
     may_stop_nodes = True
-    capability = Limits
+    capability = ResourceLimits
 
     def _snapshot(self, name: str) -> Usage:
-        return self.driver.require(Limits).usage(name)
+        return self.driver.require(ResourceLimits).usage(name)
 
     def _facts(self) -> dict[str, Any]:
         return _limits_of(self._baseline, "pids")
@@ -162,18 +162,18 @@ class NoProcesses(NodeFault, kind="pids"):
         """Set the limit to the current number."""
         counts = []
         for _ in range(_SAMPLES):
-            counts.append(self.driver.require(Limits).usage(name).pids)
+            counts.append(self.driver.require(ResourceLimits).usage(name).pids)
             time.sleep(0.1)
         self.save_facts(lowered={**self.facts.get("lowered", {}), name: max(1, min(counts))})
         self._reinject(name)
 
     def _reinject(self, name: str) -> bool:
-        self.driver.require(Limits).limit(name, pids=self.facts["lowered"][name])
+        self.driver.require(ResourceLimits).limit(name, pids=self.facts["lowered"][name])
         return True
 
     def _prove_node_again(self, name: str) -> str:
         """Check that the limit is still there first, because `_prove_node` would set it again."""
-        if not 0 < self.driver.require(Limits).usage(name).pids_limit <= self.facts["lowered"][name]:
+        if not 0 < self.driver.require(ResourceLimits).usage(name).pids_limit <= self.facts["lowered"][name]:
             raise FaultHadNoEffect(f"{self.spec}: the limit of {name} is gone")
         return self._prove_node(name)
 
@@ -191,7 +191,7 @@ class NoProcesses(NodeFault, kind="pids"):
             if name not in self._baseline:
                 raise FaultHadNoEffect(f"{self.spec}: {end} before the fault was injected")
             return f"{end}: it had {self._baseline[name].pids} processes and threads and could not start more"
-        now = self.driver.require(Limits).usage(name)
+        now = self.driver.require(ResourceLimits).usage(name)
         return (
             f"{name} is limited to {now.pids_limit} processes and threads, and cannot start another: {answer}"
         )
@@ -212,7 +212,7 @@ class NoProcesses(NodeFault, kind="pids"):
             return self.driver.state(name) is NodeState.RUNNING and not self._fork(name)
 
         self.wait_for(starts, NotHealed, f"{name} to start a process")
-        now = self.driver.require(Limits).usage(name)
+        now = self.driver.require(ResourceLimits).usage(name)
         return f"{name} has {now.pids} processes (limit: {now.pids_limit or 'none'}) and can start more"
 
     @classmethod

@@ -21,7 +21,7 @@ from laila.common.concurrency import in_parallel
 from laila.common.system.durable_files import sync_directory
 from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Driver, NodeState, require_state
-from laila.lab.drivers.capabilities import Disks, Pausing, Storage
+from laila.lab.drivers.capabilities import DataDirectory, Disks, Pausing
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed
 from laila.lab.faults.probes import fsync_seconds
 from laila.lab.faults.process_faults import NodeProcesses, restart_exited
@@ -49,7 +49,7 @@ class PowerLoss(NodeFault, kind="power-loss"):
         if not spec.groups:
             self.nodes = context.names
         self._processes = NodeProcesses(self)
-        self._disks: dict[str, Storage] = {}
+        self._disks: dict[str, DataDirectory] = {}
         self._unaffected: list[str] = []
         self._fsynced, self._unsynced = os.urandom(_SIZE), os.urandom(_SIZE)
         """The data of the test files. `kept` gets the first, `new` the second, and `over` one after the other."""
@@ -79,7 +79,7 @@ class PowerLoss(NodeFault, kind="power-loss"):
         for name in disks:
             driver.require(Disks).devices.unmount(name)
 
-    def _choose(self, storage: Sequence[Storage]) -> None:
+    def _choose(self, storage: Sequence[DataDirectory]) -> None:
         """Choose the disks, and report the other directories. Raises FaultHadNoEffect when there is no disk."""
         for one in storage:
             # A node may mount only a part of a volume, and the test files must be at its top.
@@ -97,7 +97,7 @@ class PowerLoss(NodeFault, kind="power-loss"):
             text for text in message if text not in self.context.unaffected_volumes
         ]
 
-    def _host_path(self, storage: Storage) -> Path:
+    def _host_path(self, storage: DataDirectory) -> Path:
         return self.driver.require(Disks).host_path(storage.node, storage.path)
 
     def prove(self) -> str:

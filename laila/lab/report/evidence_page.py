@@ -54,11 +54,11 @@ def page_data(run: SavedRun) -> dict[str, Any]:
     named = [*result.nodes, *(event["node"] for event in events if event.get("node") in extra)]
     named += [node for fault in injected for node in fault["nodes"]] + ops["tables"]["node"]
     names = list(dict.fromkeys(named))
-    lanes = [
-        {**lane(name, names, name in result.nodes, events, end), "extra": extra.get(name, "")}
+    node_rows = [
+        {**node_row(name, names, name in result.nodes, events, end), "extra": extra.get(name, "")}
         for name in names
     ]
-    logs = [f"logs/{one['name']}.log" for one in lanes if one["life"] or not one["extra"]]
+    logs = [f"logs/{one['name']}.log" for one in node_rows if one["life"] or not one["extra"]]
     fields = {key: value for key, value in result.to_dict().items() if key not in _DRAWN_SEPARATELY}
     return {
         "result": fields,
@@ -71,7 +71,7 @@ def page_data(run: SavedRun) -> dict[str, Any]:
         "causes": [_cause_data(one) for one in causes_of(run)[:MAX_CAUSES]],
         "faults": injected,
         "clientErrors": list(map(client_errors.line, result.client_errors)) if result.errors else [],
-        "lanes": lanes,
+        "lanes": node_rows,
         "ops": ops,
         "volume": result.summary.details.get("volume"),
         "damage": result.summary.details.get("damage", {}).get("cases", []),
@@ -240,7 +240,7 @@ def tile(number: str, text: str, bad: bool = False) -> dict[str, Any]:
 # -- nodes over time --------------------------------------------------------------------------------------
 
 
-def lane(
+def node_row(
     name: str, names: Sequence[str], member: bool, events: Sequence[Mapping[str, Any]], end: float
 ) -> dict[str, Any]:
     """One node over time. Its view of its peers is drawn for members only, not for extra nodes."""

@@ -43,13 +43,13 @@ ALREADY_RUNNING = "was already running"
 """The text of the first event of each node in a history that begins after the node's start."""
 
 
-class Lab:
+class LabController:
     """The nodes of one topology, on which any number of plans can run. A context manager.
 
     Creating a lab starts nothing. The nodes start with `start` or with the first `run`.
 
     Example:
-        with Lab(topology, RunOptions(seed=7)) as lab:
+        with LabController(topology, RunOptions(seed=7)) as lab:
             for faults in ("kill", "partition"):
                 result = lab.run(Plan(workloads=("register",), faults=faults))
                 print(result.verdict, result.directory)
@@ -178,7 +178,7 @@ class Lab:
         self._closed = True
         self.driver.close()
 
-    def __enter__(self) -> Lab:
+    def __enter__(self) -> LabController:
         return self
 
     def __exit__(self, *error: object) -> None:

@@ -31,7 +31,7 @@ NEED_CLOCKS = frozenset({"clock"})
 
 @dataclass(frozen=True, slots=True)
 class RunOptions:
-    """How a `Lab` runs its plans, and where it writes their reports.
+    """How a lab runs its plans, and where it writes their reports.
 
     Example:
         RunOptions(seed=7, directory="build/lab", driver="process")
@@ -58,7 +58,7 @@ class RunOptions:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What a `Lab` runs: `steps`, then a trial of workloads under faults, then `final_steps`.
+    """What a lab runs: `steps`, then a trial of workloads under faults, then `final_steps`.
 
     Example:
         Plan(workloads=("register", "set"), faults="kill,partition+latency", seconds=30)

@@ -35,7 +35,7 @@ class Thresholds:
     least_tried: int = 10
 
 
-class Session:
+class SystemSession:
     """A system's connection to its nodes during one run. `System.session` creates it, and the lab closes it.
 
     The lab tells the session when nodes start and stop. Subclass it to wait for readiness in your own way, or to keep
@@ -47,7 +47,7 @@ class Session:
 
     Example:
         ```python
-        class MySession(Session):
+        class MySession(SystemSession):
             def wait_ready(self, node):
                 super().wait_ready(node)
                 self.driver.exec(node, ["myctl", "wait-until-synced"])

@@ -16,7 +16,7 @@ from laila.lab.checkers.verdict import Judgement
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.history.record import History
 from laila.lab.run.progress import ProgressDisplay
-from laila.lab.run.session import Session, Thresholds
+from laila.lab.run.session import SystemSession, Thresholds
 from laila.lab.topology import Topology
 
 T = TypeVar("T")
@@ -95,7 +95,7 @@ class StepContext:
         *,
         seed: int,
         thresholds: Thresholds,
-        open_session: Callable[[StepContext], Session],
+        open_session: Callable[[StepContext], SystemSession],
     ) -> None:
         self.driver = driver
         self.topology: Topology = driver.topology

@@ -11,7 +11,7 @@ from laila.lab import workloads
 from laila.lab.drivers.base import Driver
 from laila.lab.history.record import History
 from laila.lab.run.progress import ProgressDisplay
-from laila.lab.run.session import Session, Thresholds
+from laila.lab.run.session import SystemSession, Thresholds
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.topology import Topology
 
@@ -37,7 +37,7 @@ class System:
 
     The default of every method does what the topology file says, so most systems need no subclass. Write one to add
     steps, and name it in the topology file with `system = "FILE.py:CLASS"`. A system keeps no state of a run; that
-    belongs to its `Session`.
+    belongs to its `SystemSession`.
 
     Example:
         ```python
@@ -109,9 +109,9 @@ class System:
         """Return the default options of a workload on this system."""
         return {}
 
-    def session(self, context: StepContext) -> Session:
+    def session(self, context: StepContext) -> SystemSession:
         """Return the object that holds the system's state during one run."""
-        return Session(context.driver, context.thresholds)
+        return SystemSession(context.driver, context.thresholds)
 
     def node_status(self, driver: Driver, node: str) -> dict[str, Any]:
         """Return the `page` (a URL) and the `peers` that `laila lab status` shows for a running or paused node."""

@@ -9,12 +9,12 @@ from laila.selfcheck.clients.base import ClientBase
 
 KINDS = {
     "node": "node.NodeClient",
-    "memory": "node.Memory",
-    "replicas": "replicas.Replicas",
-    "shared": "volume.Shared",
-    "locks": "volume.Locks",
-    "agents": "volume.Agents",
-    "files": "files.Files",
+    "memory": "node.MemoryClient",
+    "replicas": "replicas.ReplicasClient",
+    "shared": "volume.SharedClient",
+    "locks": "volume.LocksClient",
+    "agents": "volume.AgentsClient",
+    "files": "files.FilesClient",
 }
 
 

@@ -29,7 +29,7 @@ FILLER = 2048
 """The average size of a version's text, in bytes."""
 
 
-class Files(ClientBase):
+class FilesClient(ClientBase):
     """Option: `directory`. No operation can leave it."""
 
     ops = (

@@ -155,7 +155,7 @@ class NodeClient(ClientBase):
             return bytes(answer.read(1 << 20))
 
 
-class Memory(NodeClient):
+class MemoryClient(NodeClient):
     """The durable pools of all nodes, with each key in one of them.
 
     More options: `nodes` (their names, comma-separated), `own` (the node that this program runs on) and `pool`.

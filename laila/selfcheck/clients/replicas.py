@@ -45,7 +45,7 @@ class _Stopped(Exception):
     """Ends a change of the members halfway."""
 
 
-class Replicas(ClientBase):
+class ReplicasClient(ClientBase):
     """A client of the replicated store.
 
     Options:

@@ -33,7 +33,7 @@ LOCK_TIMEOUT = 4.0
 """Seconds that an operation waits for a lock. It is below its timeout, so that the answer reports the failed wait."""
 
 
-class Shared(ClientBase):
+class SharedClient(ClientBase):
     """Option: `directory`, on the volume. Reads use the cache every other time."""
 
     ops = ("read", "write", "cas")
@@ -71,7 +71,7 @@ class Shared(ClientBase):
         return {"swapped": same}
 
 
-class Locks(ClientBase):
+class LocksClient(ClientBase):
     """Options: `service`, a directory on the volume or the address of a lock service; `values`, a directory for plain
     files that only the locks protect.
     """
@@ -136,7 +136,7 @@ class Locks(ClientBase):
             hold.release()
 
 
-class Agents(ClientBase):
+class AgentsClient(ClientBase):
     """Option: `directory`, on the volume. Each element of the set `key` is an agent that has published a result."""
 
     ops = ("add", "list", "register", "heartbeat", "active")

@@ -101,7 +101,7 @@ def _one_direction(
     session: LailaSession, worker: str, owner: str, what: str, pool: str, described: Described
 ) -> None:
     """`owner` stores; `worker` reads, replaces and forgets through its own node; `owner` sees each change."""
-    thresholds, who = session.thresholds, f"{worker} on {owner}, {what} in {pool}"
+    thresholds, description = session.thresholds, f"{worker} on {owner}, {what} in {pool}"
     fields: dict[str, Any] = {
         "pool": pool,
         "timeout": thresholds.array_timeout if what == "array" else thresholds.op_timeout,
@@ -116,7 +116,7 @@ def _one_direction(
     def compare(message: str, expected: Sequence[str], got: Sequence[str]) -> None:
         wrong = [label for label, *prints in zip(labels, expected, got, strict=False) if len({*prints}) > 1]
         if wrong or len(expected) != len(got):
-            session.fail(f"{who}: {message}", [f"{len(got)} of {len(expected)} answers", *wrong])
+            session.fail(f"{description}: {message}", [f"{len(got)} of {len(expected)} answers", *wrong])
 
     stored = store(owner, described)
     ids = stored["ids"]
@@ -126,16 +126,16 @@ def _one_direction(
     replaced = store(worker, [_other(value) for value in described])
     seen = session.must(owner, "remember", ids=replaced["ids"], **fields)
     if replaced["ids"] != ids:
-        session.fail(f"{who}: the same nicknames have other ids on the other node")
+        session.fail(f"{description}: the same nicknames have other ids on the other node")
     compare(f"{owner} does not see {worker}'s replacements", replaced["prints"], seen["prints"])
 
     session.must(worker, "forget", at=owner, ids=ids, **fields)
     left = session.must(owner, "exists", ids=ids, **fields)["exists"]
     there = [label for label, yes in zip(labels, left, strict=True) if yes]
-    session.fail_on(there, f"{who}: still there after forget")
+    session.fail_on(there, f"{description}: still there after forget")
     after = session.op(worker, "remember", at=owner, ids=ids[:1], **fields)
     if after.error != "EntryNotFound":
-        session.fail(f"{who}: remember after forget gave {after} instead of EntryNotFound")
+        session.fail(f"{description}: remember after forget gave {after} instead of EntryNotFound")
 
 
 def _other(value: dict[str, Any]) -> dict[str, Any]:

@@ -22,7 +22,16 @@ from laila.errors import BadConfig, LabError
 from laila.lab import drivers, faults, run_registry, topology, topology_file
 from laila.lab.drivers import launch
 from laila.lab.drivers.base import unsupported_reason
-from laila.lab.drivers.capabilities import Clocks, Disks, Limits, Links, Mounts, Packets, Pods, Unsupported
+from laila.lab.drivers.capabilities import (
+    Clocks,
+    Disks,
+    Links,
+    Mounts,
+    Packets,
+    Pods,
+    ResourceLimits,
+    Unsupported,
+)
 from laila.lab.drivers.kubernetes import objects
 from laila.lab.drivers.kubernetes.cluster import Cluster, error_summary, exit_code
 from laila.lab.drivers.kubernetes.driver import KubernetesDriver
@@ -303,7 +312,7 @@ def test_rights_that_are_missing_are_named(nobody: str, monkeypatch: pytest.Monk
         Mounts,
         Disks,
         Clocks,
-        Limits,
+        ResourceLimits,
         Links,
     ):
         assert unsupported_reason(driver, capability), capability

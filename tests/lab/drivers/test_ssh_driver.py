@@ -30,7 +30,7 @@ from laila.common.line_channel import MAX_LINE, Output
 from laila.errors import BadConfig, DeadlineExceeded, LabError
 from laila.lab import drivers, run_registry
 from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
-from laila.lab.drivers.capabilities import Agents, Clocks, Disks, Limits, Links, Mounts, Packets
+from laila.lab.drivers.capabilities import Agents, Clocks, Disks, Links, Mounts, Packets, ResourceLimits
 from laila.lab.drivers.linux import clock_shift
 from laila.lab.drivers.ssh import connection
 from laila.lab.drivers.supervised import AGENT_LEASE as LEASE
@@ -193,7 +193,7 @@ class TestSshDriver(DriverConformance):
         assert driver.describe()["versions differ"].endswith("this machine has 99.1")
 
     def test_what_the_driver_cannot_do_has_a_reason(self, driver: Driver) -> None:
-        for capability in (Disks, Limits, Links):
+        for capability in (Disks, ResourceLimits, Links):
             assert "ssh driver" in unsupported_reason(driver, capability)
         assert "clocks = true" in unsupported_reason(driver, Clocks)
 

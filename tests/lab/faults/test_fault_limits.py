@@ -11,7 +11,7 @@ import pytest
 from laila.errors import LabError
 from laila.lab import faults
 from laila.lab.drivers.base import Driver
-from laila.lab.drivers.capabilities import Limits
+from laila.lab.drivers.capabilities import ResourceLimits
 from laila.lab.drivers.linux import cgroups
 from laila.lab.faults import fault_journal
 from laila.lab.faults.limit_faults import open_files
@@ -36,14 +36,17 @@ class LimitFaults(FaultConformance):
 
     def test_limits_are_what_they_were(self, driver: Driver) -> None:
         """Also those that the driver set itself, and the numbers of files of every process."""
-        before = [driver.require(Limits).usage("node1"), [one.soft for one in open_files(driver, "node2")]]
+        before = [
+            driver.require(ResourceLimits).usage("node1"),
+            [one.soft for one in open_files(driver, "node2")],
+        ]
         context = fault_holder.context_of(driver, SEED)
         for spec in self.specs:
             fault = faults.make(context, FaultSpec.parse(spec))
             entry = fault_journal.inject(fault)
             fault.prove()
             fault_journal.heal(fault, entry)
-        now = driver.require(Limits).usage("node1")
+        now = driver.require(ResourceLimits).usage("node1")
         limits = [(u.memory_limit, u.swap_limit, u.pids_limit) for u in (before[0], now)]
         assert limits[0] == limits[1]
         assert [one.soft for one in open_files(driver, "node2")] == before[1]
@@ -71,12 +74,12 @@ class TestLimitsOfProcesses(LimitFaults):
     def test_a_limited_process_goes_back_to_its_own_control_groups(self, driver: Driver) -> None:
         pid = driver.main_pid("node1")
         before = _groups(pid)
-        driver.require(Limits).limit("node1", memory=256 << 20, pids=64)
+        driver.require(ResourceLimits).limit("node1", memory=256 << 20, pids=64)
         assert [line for line in _groups(pid) if f"{driver.run.run_id}-node1" in line]
         assert [line for line in driver.leftovers() if "control group" in line]
-        assert driver.require(Limits).usage("node1").pids_limit == 64
-        assert driver.require(Limits).usage("node1").memory_limit == 256 << 20
-        driver.require(Limits).limit("node1", memory=0, pids=0)
+        assert driver.require(ResourceLimits).usage("node1").pids_limit == 64
+        assert driver.require(ResourceLimits).usage("node1").memory_limit == 256 << 20
+        driver.require(ResourceLimits).limit("node1", memory=0, pids=0)
         assert _groups(pid) == before
         assert not [line for line in driver.leftovers() if "control group" in line]
 
@@ -84,7 +87,7 @@ class TestLimitsOfProcesses(LimitFaults):
         monkeypatch.setattr(cgroups.os, "geteuid", lambda: 1000)
         assert "run the lab as root" in faults.KINDS["oom"].unsupported_reason(driver)
         with pytest.raises(LabError, match="process limits need root"):
-            driver.require(Limits).limit("node1", pids=100)
+            driver.require(ResourceLimits).limit("node1", pids=100)
         assert faults.KINDS["nofile"].unsupported_reason(driver) == ""
 
 

@@ -10,7 +10,7 @@ from laila.errors import LabError
 from laila.lab import run_registry
 from laila.lab.report import run_folder
 from laila.lab.report.result import RunVerdict
-from laila.lab.run.lab import Lab
+from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, RunOptions
 from laila.lab.run.steps import Step, StepContext
 from laila.selfcheck.topologies import replicated
@@ -27,7 +27,7 @@ def test_the_first_plan_starts_the_nodes_and_the_last_one_removes_them(tmp_path:
         return "noted"
 
     plan = Plan(steps=(Step("pid", "note the pid", note_pid),), trial=False)
-    with Lab(replicated(2), RunOptions(directory=tmp_path, driver="process")) as lab:
+    with LabController(replicated(2), RunOptions(directory=tmp_path, driver="process")) as lab:
         first, last = lab.run(plan), lab.run(plan, last=True)
         assert (run_registry.runs(), processes_of(lab.run_id)) == ([], [])
         with pytest.raises(LabError, match="the lab is closed"):

@@ -11,7 +11,7 @@ import pytest
 from laila.errors import ReplicaError
 from laila.stores.replicated.members.member_connections import MemberConnections
 from laila.stores.replicated.model.configuration import SignedMembership
-from laila.stores.replicated.model.replica import PendingCall
+from laila.stores.replicated.model.replica import PendingRequest
 from laila.stores.replicated.model.versions import Suspect
 from laila.stores.replicated.register.member_calls import MemberCalls
 from tests.stores.replicated.served_replica import TRUST, Served, membership, served, version
@@ -27,7 +27,7 @@ def link(tmp_path: Path) -> Iterator[Served]:
         yield found
 
 
-def result(pending: PendingCall[Any] | None) -> Any:
+def result(pending: PendingRequest[Any] | None) -> Any:
     """No thread waits on the link for it."""
     assert pending is not None
     pending.future.detach()

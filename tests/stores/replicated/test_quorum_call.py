@@ -12,7 +12,7 @@ from laila.errors import Busy, PeerLost, StorageError, Unreachable
 from laila.futures import Future
 from laila.stores.replicated.model import quorum_call
 from laila.stores.replicated.model.quorum_call import ReplicaGroup, not_executed
-from laila.stores.replicated.model.replica import PARALLEL, PendingCall
+from laila.stores.replicated.model.replica import PARALLEL, PendingRequest
 from tests.stores.replicated.memory_replica import MemoryReplica
 
 
@@ -52,8 +52,8 @@ def test_an_error_that_is_the_cause_of_its_context_ends_the_call() -> None:
     group.close()
 
 
-def pending(future: Future) -> PendingCall[str]:
-    return PendingCall(future, future.wait)
+def pending(future: Future) -> PendingRequest[str]:
+    return PendingRequest(future, future.wait)
 
 
 def test_a_begun_call_needs_no_thread_and_one_that_fails_is_repeated_in_one() -> None:
@@ -122,7 +122,7 @@ def test_a_forked_child_does_not_wait_for_the_calls_of_its_parent(monkeypatch: p
 def test_few_calls_are_begun_for_a_replica_that_hangs_and_closing_waits_for_them() -> None:
     futures: list[Future] = []
 
-    def begin(id: str, replica: object) -> PendingCall[str]:
+    def begin(id: str, replica: object) -> PendingRequest[str]:
         futures.append(Future())
         return pending(futures[-1])
 

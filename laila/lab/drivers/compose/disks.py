@@ -12,12 +12,14 @@ from typing import Any
 
 from laila.errors import BadConfig
 from laila.lab.drivers.base import shared_with
-from laila.lab.drivers.capabilities import Storage
+from laila.lab.drivers.capabilities import DataDirectory
 from laila.lab.drivers.compose.file import Table
 from laila.lab.drivers.docker.run_engine import CLOCKS_DIR
 
 _BIND = "is a path on this machine; mount a named volume instead"
-_FOREIGN = "is a volume that is external, has a driver or driver options, or comes from a new image's VOLUME"
+_UNMANAGED = (
+    "is a volume that is external, has a driver or driver options, or comes from a new image's VOLUME"
+)
 _NONE = "is the container's own file system, and the node has no writable volume"
 
 
@@ -103,7 +105,7 @@ def _written(table: Table, service: str) -> dict[str, str]:
 
 def storage(
     mounts: Mapping[str, Sequence[Mapping[str, Any]]], nodes: Mapping[str, str], disks: Mapping[str, str]
-) -> list[Storage]:
+) -> list[DataDirectory]:
     """Implement `Disks.storage`.
 
     Args:
@@ -117,7 +119,7 @@ def storage(
             one for one in mounts.get(service, ()) if one.get("RW") and one["Destination"] != CLOCKS_DIR
         ]
         if not written:
-            found.append(Storage(node, "/", why=_NONE))
+            found.append(DataDirectory(node, "/", why=_NONE))
         for one in sorted(written, key=lambda one: str(one["Destination"])):
             name = one.get("Name", "")
             if name in disks:
@@ -127,9 +129,11 @@ def storage(
                     if any(mount.get("Name") == name for mount in volumes)
                 }
                 why = shared_with(users - set(nodes))
-                found.append(Storage(node, one["Destination"], "" if why else disks[name], why))
+                found.append(DataDirectory(node, one["Destination"], "" if why else disks[name], why))
             elif one["Type"] != "tmpfs":  # a tmpfs is erased with its container
                 found.append(
-                    Storage(node, one["Destination"], why=_BIND if one["Type"] == "bind" else _FOREIGN)
+                    DataDirectory(
+                        node, one["Destination"], why=_BIND if one["Type"] == "bind" else _UNMANAGED
+                    )
                 )
     return found

@@ -15,7 +15,7 @@ from typing import Any
 
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver, record
-from laila.lab.drivers.capabilities import Storage
+from laila.lab.drivers.capabilities import DataDirectory
 from laila.lab.drivers.compose import disks as compose_disks
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose import ports as compose_ports
@@ -91,7 +91,7 @@ class ComposeProject:
             raise LabError(f"the service {service} of the project {self.name} has no container")
         return container
 
-    def storage(self, names: Collection[str]) -> list[Storage]:
+    def storage(self, names: Collection[str]) -> list[DataDirectory]:
         """Implement `Disks.storage`, by asking the engine what the project's running containers mount."""
         running = self._engine.client.containers.list(
             filters={"label": f"{PROJECT_LABEL}={self.name}"}, ignore_removed=True

@@ -13,17 +13,17 @@ from laila.lab.drivers.base import ALIVE, Capabilities, NodeState, require_state
 from laila.lab.drivers.capabilities import (
     Agents,
     Clocks,
+    DataDirectory,
     Disks,
     DiskThrottling,
     Interface,
-    Limits,
     Mounts,
     Packets,
     Pausing,
     PublishedPort,
+    ResourceLimits,
     Restarts,
     StateDisks,
-    Storage,
     Unsupported,
 )
 from laila.lab.drivers.docker import containers, podman
@@ -37,7 +37,7 @@ from laila.lab.drivers.linux.cgroups import Usage
 
 def container_capabilities(
     nodes: NodeContainers,
-    storage: Callable[[Collection[str]], list[Storage]],
+    storage: Callable[[Collection[str]], list[DataDirectory]],
     restart_by_policy: Callable[[str], bool] = lambda name: False,
 ) -> Capabilities:
     """Return all capabilities of these containers. The two functions implement the methods of the same names."""
@@ -52,7 +52,7 @@ def container_capabilities(
         StateDisks: state_disks,
         DiskThrottling: ContainerDiskThrottling(nodes, state_disks),
         Clocks: ContainerClocks(nodes),
-        Limits: ContainerLimits(nodes),
+        ResourceLimits: ContainerLimits(nodes),
     }
 
 
@@ -168,7 +168,9 @@ class ContainerMounts(Mounts):
 
 
 class ContainerDisks(Disks):
-    def __init__(self, nodes: NodeContainers, storage: Callable[[Collection[str]], list[Storage]]) -> None:
+    def __init__(
+        self, nodes: NodeContainers, storage: Callable[[Collection[str]], list[DataDirectory]]
+    ) -> None:
         self.devices = nodes.engine.disks
         self._nodes = nodes
         self._storage = storage
@@ -178,7 +180,7 @@ class ContainerDisks(Disks):
         has_volumes = driver.run.facts.get(disks.FACT, {}).get("volumes")
         return "" if has_volumes else unsupported_reason(driver, StateDisks)
 
-    def storage(self, names: Collection[str]) -> list[Storage]:
+    def storage(self, names: Collection[str]) -> list[DataDirectory]:
         return self._storage(names)
 
     def host_path(self, name: str, path: str = "") -> Path:
@@ -223,7 +225,7 @@ class ContainerClocks(Clocks):
         self._nodes.engine.request(f"shift the clock of {name}", put)
 
 
-class ContainerLimits(Limits):
+class ContainerLimits(ResourceLimits):
     def __init__(self, nodes: NodeContainers) -> None:
         self._nodes = nodes
         self._engine = nodes.engine

@@ -306,7 +306,7 @@ def usage_of(api: Any, container: str) -> Usage:
 
 
 def set_limits(api: Any, container: str, memory: int | None, swap: int | None, pids: int | None) -> None:
-    """Implement `Limits.limit`. An engine cannot remove a memory limit, so 0 sets it to the machine's total memory."""
+    """Set the limits. An engine cannot remove a memory limit, so 0 sets it to the total memory."""
     limits: dict[str, int] = {}
     if memory is not None:
         limits["Memory"] = memory or int(api.info()["MemTotal"])

@@ -35,11 +35,11 @@ from laila.lab.drivers.capabilities import (
     Clocks,
     Disks,
     DiskThrottling,
-    Limits,
     Mounts,
     Packets,
     Pausing,
     Pods,
+    ResourceLimits,
     StateDisks,
 )
 from laila.lab.drivers.kubernetes import objects
@@ -73,7 +73,7 @@ _UNSUPPORTED: Capabilities = {
     StateDisks: _NO_DISKS,
     DiskThrottling: _NO_DISKS,
     Clocks: "a pod uses its machine's clock, which the lab does not change; use --driver docker or process",
-    Limits: "the limits of a running pod are set by its StatefulSet; use --driver docker or process",
+    ResourceLimits: "the limits of a running pod are set by its StatefulSet; use --driver docker or process",
 }
 
 

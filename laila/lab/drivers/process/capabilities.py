@@ -6,7 +6,14 @@ from collections.abc import Collection
 from pathlib import Path
 
 from laila.lab.drivers.base import ALIVE, Driver, NodeState, require_state, topology_storage
-from laila.lab.drivers.capabilities import Disks, DiskThrottling, Limits, Mounts, StateDisks, Storage
+from laila.lab.drivers.capabilities import (
+    DataDirectory,
+    Disks,
+    DiskThrottling,
+    Mounts,
+    ResourceLimits,
+    StateDisks,
+)
 from laila.lab.drivers.linux import cgroups, disks, volume_mounts
 from laila.lab.drivers.linux.cgroups import Usage
 
@@ -41,7 +48,7 @@ class ProcessDisks(Disks):
     def why_unusable(self) -> str:
         return self._state_disks.why_unusable()
 
-    def storage(self, names: Collection[str]) -> list[Storage]:
+    def storage(self, names: Collection[str]) -> list[DataDirectory]:
         return topology_storage(self._driver, names)
 
     def host_path(self, name: str, path: str = "") -> Path:
@@ -67,7 +74,7 @@ class ProcessDiskThrottling(DiskThrottling):
             group.limit(cgroups.IO, limit, cgroups.process_tree(self._driver.main_pid(name)))
 
 
-class ProcessLimits(Limits):
+class ProcessLimits(ResourceLimits):
     """Swap is not limited. Of the programs on a node, only those that start after a limit is set count towards it."""
 
     def __init__(self, driver: Driver) -> None:

@@ -28,7 +28,15 @@ from laila.lab.drivers.base import (
     NodeState,
     record,
 )
-from laila.lab.drivers.capabilities import Disks, DiskThrottling, Limits, Links, Mounts, Packets, StateDisks
+from laila.lab.drivers.capabilities import (
+    Disks,
+    DiskThrottling,
+    Links,
+    Mounts,
+    Packets,
+    ResourceLimits,
+    StateDisks,
+)
 from laila.lab.drivers.hosted import HostedDriver
 from laila.lab.drivers.linux import cgroups, clock_shift, volume_mounts
 from laila.lab.drivers.process.capabilities import (
@@ -82,7 +90,7 @@ class ProcessDriver(HostedDriver):
             Disks: ProcessDisks(self, self._disks),
             StateDisks: self._disks,
             DiskThrottling: ProcessDiskThrottling(self, self._disks),
-            Limits: ProcessLimits(self),
+            ResourceLimits: ProcessLimits(self),
         }
 
     # -- the run

@@ -17,7 +17,15 @@ from laila.common.host_port import format_address
 from laila.common.line_channel import Program, started
 from laila.errors import LabError
 from laila.lab.drivers.base import NO_RESOURCE_LIMITS, NodeAddress, record
-from laila.lab.drivers.capabilities import Agents, Disks, DiskThrottling, Limits, Mounts, Packets, StateDisks
+from laila.lab.drivers.capabilities import (
+    Agents,
+    Disks,
+    DiskThrottling,
+    Mounts,
+    Packets,
+    ResourceLimits,
+    StateDisks,
+)
 from laila.lab.drivers.hosted import HostedDriver
 from laila.lab.drivers.linux import clock_shift
 from laila.lab.drivers.ssh import connection
@@ -55,7 +63,7 @@ class SshDriver(HostedDriver):
             Disks: _NO_DISKS,
             StateDisks: _NO_DISKS,
             DiskThrottling: _NO_DISKS,
-            Limits: _NO_LIMITS,
+            ResourceLimits: _NO_LIMITS,
         }
 
     # -- the run

@@ -38,13 +38,13 @@ from laila.errors import (
     Unreachable,
 )
 from laila.peering.call_future import CallFuture
-from laila.stores.replicated.model.replica import PARALLEL, PendingCall, Replica
+from laila.stores.replicated.model.replica import PARALLEL, PendingRequest, Replica
 from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 
 T = TypeVar("T")
 U = TypeVar("U")
-Begin = Callable[[str, Replica], PendingCall[T] | None]
+Begin = Callable[[str, Replica], PendingRequest[T] | None]
 
 MAX_QUEUED_CALLS = 256
 """The maximum number of calls that stay queued for one replica after their callers have moved on."""
@@ -341,7 +341,7 @@ class _ReplicaQueue:
         pending.future.detach()
         return True
 
-    def _answered(self, round: _Round[T], pending: PendingCall[T]) -> None:
+    def _answered(self, round: _Round[T], pending: PendingRequest[T]) -> None:
         if os.getpid() != self._pid:  # a forked child fails all calls of its parent's links
             return
         try:

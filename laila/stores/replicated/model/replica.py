@@ -107,7 +107,7 @@ class Health:
 
 
 @dataclass(slots=True)
-class PendingCall(Generic[T]):
+class PendingRequest(Generic[T]):
     """A call that has been sent to a node. Once `future` is done, `result` returns or raises without blocking.
 
     The caller must wait for the future, or detach it.
@@ -116,9 +116,9 @@ class PendingCall(Generic[T]):
     future: CallFuture
     result: Callable[[], T]
 
-    def then(self, step: Callable[[T], U]) -> PendingCall[U]:
+    def then(self, step: Callable[[T], U]) -> PendingRequest[U]:
         """Return the same call, with `step` applied to its answer."""
-        return PendingCall(self.future, lambda: step(self.result()))
+        return PendingRequest(self.future, lambda: step(self.result()))
 
 
 def next_scrub_results(
@@ -244,14 +244,16 @@ class Replica(ABC):
         in_parallel(operator.call, jobs, max_threads=PARALLEL, name="laila-replica-put", fail_fast=True)
         return [found[copy] for copy in copies]
 
-    def begin_stat(self, names: Sequence[str], number: int) -> PendingCall[list[Found]] | None:
+    def begin_stat(self, names: Sequence[str], number: int) -> PendingRequest[list[Found]] | None:
         """Send a `stat` if that is possible without blocking, and return None otherwise.
 
         This fast path saves two thread switches per call. docs/internals/decisions.md has the measurement.
         """
         return None
 
-    def begin_put(self, copies: Sequence[VersionFile], number: int) -> PendingCall[list[VersionInfo]] | None:
+    def begin_put(
+        self, copies: Sequence[VersionFile], number: int
+    ) -> PendingRequest[list[VersionInfo]] | None:
         """Send a `put_many` if that is possible without blocking, and return None otherwise."""
         return None
 

@@ -20,7 +20,7 @@ from laila.common.activity import Abandoned
 from laila.errors import ArtifactError, MembershipStale, ReplicaError
 from laila.stores.replicated.members.member_connections import MemberConnections
 from laila.stores.replicated.model.configuration import Configuration
-from laila.stores.replicated.model.replica import PendingCall, Replica
+from laila.stores.replicated.model.replica import PendingRequest, Replica
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo
 from laila.stores.replicated.storage.clones import is_probe
@@ -85,7 +85,7 @@ class MemberCalls:
 
     def begin_stat(
         self, view: Configuration, names: Sequence[str], id: str, replica: Replica
-    ) -> PendingCall[list[Found]] | None:
+    ) -> PendingRequest[list[Found]] | None:
         if not self._members.verified(id):
             return None
         tags = [self.acknowledged.get((id, name)) for name in names]
@@ -111,7 +111,7 @@ class MemberCalls:
 
     def begin_put(
         self, view: Configuration, copies: Sequence[VersionFile], id: str, replica: Replica
-    ) -> PendingCall[list[Tag]] | None:
+    ) -> PendingRequest[list[Tag]] | None:
         pending = replica.begin_put(copies, view.number) if self._members.verified(id) else None
         return None if pending is None else pending.then(partial(self._stored, id, copies))
 

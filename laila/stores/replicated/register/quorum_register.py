@@ -50,7 +50,7 @@ from laila.stores.replicated.model.quorum_call import (
     listed,
     no_quorum,
 )
-from laila.stores.replicated.model.replica import MAX_BATCHED_SIZE, Listing, PendingCall, Replica
+from laila.stores.replicated.model.replica import MAX_BATCHED_SIZE, Listing, PendingRequest, Replica
 from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.model.version_file import CHUNK, VersionFile
 from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo, suspect_marks
@@ -306,7 +306,7 @@ class QuorumRegister:
             ask = (lambda: [fetch(replica)]) if id == first else None
             return self.calls.stat(view, [name], id, replica, ask)[0]
 
-        def begin(id: str, replica: Replica) -> PendingCall[Found] | None:
+        def begin(id: str, replica: Replica) -> PendingRequest[Found] | None:
             pending = None if id == first else self.calls.begin_stat(view, [name], id, replica)
             return None if pending is None else pending.then(itemgetter(0))
 

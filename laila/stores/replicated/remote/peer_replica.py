@@ -52,7 +52,7 @@ from laila.stores.replicated.model.replica import (
     Health,
     Listing,
     MerkleNode,
-    PendingCall,
+    PendingRequest,
     Replica,
     ReplicaIdentity,
 )
@@ -223,7 +223,7 @@ class PeerReplica(Replica):
             for found in self._one_per_name(page, some)
         ]
 
-    def begin_stat(self, names: Sequence[str], number: int) -> PendingCall[list[Found]] | None:
+    def begin_stat(self, names: Sequence[str], number: int) -> PendingRequest[list[Found]] | None:
         pending = self._begin("stat", names, number) if len(names) <= MAX_NAMES else None
         return pending and pending.then(partial(self._one_per_name, names))
 
@@ -243,7 +243,9 @@ class PeerReplica(Replica):
             return self._acknowledged(copies, self._ask("puts", *self._puts_request(copies, number)))
         return super().put_many(copies, number)
 
-    def begin_put(self, copies: Sequence[VersionFile], number: int) -> PendingCall[list[VersionInfo]] | None:
+    def begin_put(
+        self, copies: Sequence[VersionFile], number: int
+    ) -> PendingRequest[list[VersionInfo]] | None:
         if len(copies) > 1:
             pending = self._begin("puts", *self._puts_request(copies, number))
             return pending and pending.then(partial(self._acknowledged, copies))
@@ -435,14 +437,14 @@ class PeerReplica(Replica):
             for future in window:
                 future.abandon()
 
-    def _begin(self, op: str, *values: Any) -> PendingCall[Any] | None:
+    def _begin(self, op: str, *values: Any) -> PendingRequest[Any] | None:
         """Send a request over the link that was used last, if that is possible without blocking."""
         peer = self._peer
         link = peer.link if isinstance(peer, Peer) and peer.connected else None
         if link is None or not link.has_room:
             return None
         future = self._invoke(op, *values, peer=peer)
-        return PendingCall(future, partial(self._wait, op, future, 0.0))
+        return PendingRequest(future, partial(self._wait, op, future, 0.0))
 
     def _invoke(self, op: str, *values: Any, peer: Peer | OwnNode | None = None) -> CallFuture:
         if self._closed:
