@@ -40,6 +40,7 @@ from laila.errors import (
 from laila.locks.callers import in_thread
 from laila.peering.policy import policies
 from laila.stores.replicated.members.bootstrap import Bootstrap
+from laila.stores.replicated.members.member_connections import MemberConnections
 from laila.stores.replicated.members.reconfiguration import FINISH_OR_UNDO, Reconfiguration
 from laila.stores.replicated.members.replica_addresses import (
     SCHEME,
@@ -192,10 +193,22 @@ class ReplicatedStore(Closable):
             state=self._state,
             timeouts=timeouts,
         )
+        self._members = self._bootstrap(replicas, quorums, create)
+        self._register = QuorumRegister(self._members, self._record_hint)
+        self._repair = Repair(self._register, rebuilt=self._renew)
+        self._members.on_rebuilding = self._rebuild
+        self._members.on_restored = self._register.forget_seen
+        if background:
+            self._deliver_hints()
+
+    def _bootstrap(
+        self, replicas: Sequence[ReplicaPlace], quorums: Quorums, create: bool
+    ) -> MemberConnections:
+        """Open the replicas and find the store's members. On failure, close everything that was opened."""
         opened: list[Replica] = []
         try:
             opened += [self._locations.open(place) for place in replicas]
-            self._members = Bootstrap(
+            return Bootstrap(
                 opened,
                 self._locations.open,
                 self._signer,
@@ -203,18 +216,12 @@ class ReplicatedStore(Closable):
                 quorums,
                 self._timeout,
                 create,
-                timeouts,
+                self._timeouts,
             ).run()
         except BaseException:
             close_quietly(opened)
             self._locations.close()
             raise
-        self._register = QuorumRegister(self._members, self._record_hint)
-        self._repair = Repair(self._register, rebuilt=self._renew)
-        self._members.on_rebuilding = self._rebuild
-        self._members.on_restored = self._register.forget_seen
-        if background:
-            self._deliver_hints()
 
     # -- save, load, verify --
 
