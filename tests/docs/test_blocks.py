@@ -321,7 +321,7 @@ def test_the_shell_is_valid_and_names_real_commands_files_and_extras(page: str) 
     for path in re.findall(r"(?<![\w/.-])(?:\./)?((?:tools|compose|docs|k8s)/[\w./-]*\w)", shell):
         assert MADE_BY_THE_READER.fullmatch(path) or (ROOT / path).exists(), path
     for tool, rest in re.findall(r"\b(tools/[\w/-]+)([^#&|\n]*)", shell):
-        source = pages.read("tools/benchmarks/__main__.py" if tool == "tools/bench" else tool)
+        source = pages.read("tools/lib/benchmarks/__main__.py" if tool == "tools/bench" else tool)
         assert [flag for flag in re.findall(r" (--[\w-]+)", rest) if flag not in source + "--help"] == []
     extras = tomllib.loads(pages.read("pyproject.toml"))["project"]["optional-dependencies"]
     for named in re.findall(r"pip install ['\"]\.\[(.*?)\]", pages.read(page)):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tools.benchmarks import (
+from tools.lib.benchmarks import (
     artifact_group,
     checker_group,
     checker_works,
@@ -25,20 +25,20 @@ from tools.benchmarks import (
     pool_group,
     replica_group,
 )
-from tools.benchmarks.artifact_works import LARGE, damage
-from tools.benchmarks.bare_replicas import Bare as BareReplicas
-from tools.benchmarks.bars import Bar, judge
-from tools.benchmarks.etcd_replicas import FIRST, SECOND, field, find
-from tools.benchmarks.flock_locks import Bare
-from tools.benchmarks.group import Group, Plan
-from tools.benchmarks.lock_contender import Place
-from tools.benchmarks.lock_driver import alone, contend, shared_counter
-from tools.benchmarks.processes import ChildFailed
-from tools.benchmarks.replica_contender import Place as ReplicaPlace
-from tools.benchmarks.replica_works import FEWEST, Settings, durable, in_turns, run_concurrently
-from tools.benchmarks.results import Results
-from tools.benchmarks.run import run
-from tools.benchmarks.table import report
+from tools.lib.benchmarks.artifact_works import LARGE, damage
+from tools.lib.benchmarks.bare_replicas import Bare as BareReplicas
+from tools.lib.benchmarks.bars import Bar, judge
+from tools.lib.benchmarks.etcd_replicas import FIRST, SECOND, field, find
+from tools.lib.benchmarks.flock_locks import Bare
+from tools.lib.benchmarks.group import Group, Plan
+from tools.lib.benchmarks.lock_contender import Place
+from tools.lib.benchmarks.lock_driver import alone, contend, shared_counter
+from tools.lib.benchmarks.processes import ChildFailed
+from tools.lib.benchmarks.replica_contender import Place as ReplicaPlace
+from tools.lib.benchmarks.replica_works import FEWEST, Settings, durable, in_turns, run_concurrently
+from tools.lib.benchmarks.results import Results
+from tools.lib.benchmarks.run import run
+from tools.lib.benchmarks.table import report
 
 ROOT = Path(__file__).resolve().parents[2]
 GROUPS = (

@@ -17,7 +17,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-CHECKOUT = Path(__file__).resolve().parents[2]
+CHECKOUT = Path(__file__).resolve().parents[3]
 BUILD = CHECKOUT / ".build" / "bench"
 
 PEERS = ("Pyro5>=5.15", "rpyc>=6.0", "pyzmq>=26", "grpcio>=1.60", "redis>=5.0", "numpy>=1.26", "msgpack>=1.1")
