@@ -27,13 +27,13 @@ def lab_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     """Two nodes. The one that the file `leader` names has that role, and the hook `elect` writes the file."""
     folder = tmp_path_factory.mktemp("by-hand")
-    shape = replace(
+    topology = replace(
         shared_volume(2),
         duration=0.2,
         roles={"leader": f'test "$LAILA_NAME" = "$(cat {folder}/leader)"'},
         hooks={"elect": f'echo "$LAILA_NAME" | tee {folder}/leader'},
     )
-    with Lab.start(shape, driver="process", out=folder / "out") as lab:
+    with Lab.start(topology, driver="process", out=folder / "out") as lab:
         yield lab
 
 

@@ -150,10 +150,10 @@ def session(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
 
 
 def test_what_passes_and_what_does_not(session: tuple[Path, str]) -> None:
-    folder, said = session
+    folder, output = session
     ended = {name: how for name, (how, _) in cases(folder).items()}
     good = {"test_trial", "test_same_lab", "test_fresh", "test_side_by_side", "test_what_cannot_be_done"}
-    assert {name for name, how in ended.items() if how == "ok"} == good, said
+    assert {name for name, how in ended.items() if how == "ok"} == good, output
     assert ended["test_mended"] == "failure"
     assert cases(folder)["test_mended"][1].startswith("AssertionError: on purpose")
 
@@ -175,11 +175,11 @@ def test_what_passes_and_what_does_not(session: tuple[Path, str]) -> None:
 )
 def test_markers_are_checked(session: tuple[Path, str], name: str, text: str) -> None:
     folder, _ = session
-    how, said = cases(folder)[f"test_{name}"]
+    how, output = cases(folder)[f"test_{name}"]
     assert how == "error"
-    assert text in said
-    assert "Traceback" not in said
-    assert "plugin.py" not in said
+    assert text in output
+    assert "Traceback" not in output
+    assert "plugin.py" not in output
 
 
 def test_a_lab_goes_on_until_a_test_fails(session: tuple[Path, str]) -> None:
@@ -189,12 +189,12 @@ def test_a_lab_goes_on_until_a_test_fails(session: tuple[Path, str]) -> None:
 
 
 def test_only_failed_tests_leave_evidence(session: tuple[Path, str]) -> None:
-    folder, said = session
+    folder, output = session
     by_hand, run_folder = sorted((folder / "lab-runs").iterdir())
     assert by_hand.name.startswith("test_mended-")
     assert run_folder.name.startswith(f"{by_hand.name}-")
     assert "exec echo here" in (by_hand / "history.jsonl").read_text()
-    assert str(run_folder / "report.html") in said
+    assert str(run_folder / "report.html") in output
     files = {str(path.relative_to(run_folder)) for path in run_folder.rglob("*") if path.is_file()}
     logs = {"logs/node1.log", "logs/node2.log"}
     assert files >= {"report.html", "history.jsonl", "junit.xml", "result.json", "environment.json", *logs}
@@ -262,10 +262,10 @@ def evidence(folder: Path, name: str) -> tuple[Path, dict[str, Any], list[dict[s
 
 
 def test_what_a_failed_test_did_by_hand_is_kept(by_hand: tuple[Path, str]) -> None:
-    folder, said = by_hand
+    folder, output = by_hand
     left, result, history = evidence(folder, "test_by_hand-")
-    assert cases(folder)["test_by_hand"][0] == "failure", said
-    assert str(left / "report.html") in said
+    assert cases(folder)["test_by_hand"][0] == "failure", output
+    assert str(left / "report.html") in output
     assert result["verdict"] == "failed"
     why = "partition@node1/node2: no node runs at one end of node1-node2"
     assert result["steps"][0]["detail"] == f"laila.errors.LabError: {why}"
@@ -288,19 +288,19 @@ def test_what_a_failed_test_did_by_hand_is_kept(by_hand: tuple[Path, str]) -> No
 
 
 def test_a_lab_that_does_not_start_leaves_its_nodes_last_words(by_hand: tuple[Path, str]) -> None:
-    folder, said = by_hand
+    folder, output = by_hand
     left, result, history = evidence(folder, "broken-")
     how, told = cases(folder)["test_no_lab"]
     assert (how, result["verdict"]) == ("error", "failed")
     assert f"evidence: {left / 'report.html'}" in told
-    assert str(left / "report.html") in said.partition("= labs =")[2]
+    assert str(left / "report.html") in output.partition("= labs =")[2]
     assert "/dev/null/no.sqlite" in (left / "logs" / "right.log").read_text()
     assert history
 
 
 def test_what_went_well_by_hand_leaves_nothing(by_hand: tuple[Path, str]) -> None:
-    folder, said = by_hand
-    assert cases(folder)["test_well"][0] == "ok", said
+    folder, output = by_hand
+    assert cases(folder)["test_well"][0] == "ok", output
     assert len(list((folder / "lab-runs").iterdir())) == 2
     assert list((folder / "home").iterdir()) == []
 
@@ -437,8 +437,8 @@ def test_an_interrupted_session_leaves_nothing(tmp_path: Path) -> None:
         while not ((tmp_path / "notes").exists() and notes(tmp_path)) and time.monotonic() < deadline:
             time.sleep(0.05)
         os.kill(process.pid, 2)
-        said = process.communicate(timeout=60)[0].decode()
-    assert process.returncode == 2, said
+        output = process.communicate(timeout=60)[0].decode()
+    assert process.returncode == 2, output
     assert processes_of(notes(tmp_path)["up"]) == []
     assert run_registry.runs() == []
 

@@ -198,14 +198,14 @@ def unprepared(topology: Topology) -> Driver:
     return drivers.make(run, topology)
 
 
-def tried(order: Plan, out: Path) -> tuple[RunResult, Path, list[str]]:
+def tried(plan: Plan, out: Path) -> tuple[RunResult, Path, list[str]]:
     """A check in this process, and what its progress said."""
-    said = io.StringIO()
-    topology, plan = plan_check(with_thresholds(replicated(), QUICK), order)
+    output = io.StringIO()
+    topology, plan = plan_check(with_thresholds(replicated(), QUICK), plan)
     done = run_plan(
-        topology, plan, RunOptions(7, out, driver=Choice("process", "a test")), LineProgress(said)
+        topology, plan, RunOptions(7, out, driver=Choice("process", "a test")), LineProgress(output)
     )
-    return done, done.directory, said.getvalue().splitlines()
+    return done, done.directory, output.getvalue().splitlines()
 
 
 @pytest.mark.parametrize(
@@ -223,13 +223,13 @@ def test_what_falls_away_is_said_before_the_run_and_counted(
     monkeypatch.setattr(
         faults, "KINDS", {kind: faults.KINDS[kind] for kind in ("reset", "loss", "kill-holder")}
     )
-    done, _, said = tried(Plan(("register",), asked, default_faults=("reset", "loss")), tmp_path)
-    skipped = [line for line in said if line.startswith("skipped, not supported here: loss: ")]
+    done, _, output = tried(Plan(("register",), asked, default_faults=("reset", "loss")), tmp_path)
+    skipped = [line for line in output if line.startswith("skipped, not supported here: loss: ")]
     assert len(skipped) == 1
     assert NO_PACKETS in skipped[0]
-    prepared = next(n for n, line in enumerate(said) if "create network" in line)
-    assert said.index(skipped[0]) < prepared, said
-    idle = [line for line in said if line.startswith("left out: kill-holder: ")]
+    prepared = next(n for n, line in enumerate(output) if "create network" in line)
+    assert output.index(skipped[0]) < prepared, output
+    idle = [line for line in output if line.startswith("left out: kill-holder: ")]
     assert len(idle) == (asked == "all")
     assert [record["what"] for record in done.faults] == ["reset"]
     assert states(done)["coverage"] == "skipped"

@@ -111,7 +111,9 @@ class Mistaken:
         return ok(self.data.get(op.key) if op.op == "read" else None)
 
 
-def play(tmp_path: Path, start: Callable[[Workload, ClientId], Client], patience: float = 600.0) -> Trial:
+def play(
+    tmp_path: Path, start: Callable[[Workload, ClientId], Client], progress_timeout: float = 600.0
+) -> Trial:
     context = FaultContext(None, ("east",), random.Random(3))  # type: ignore[arg-type]  # noqa: S311
     with History(tmp_path / "history.jsonl") as history:
         trial = Trial(
@@ -125,7 +127,7 @@ def play(tmp_path: Path, start: Callable[[Workload, ClientId], Client], patience
             clients=1,
             warmup=0.1,
             settle=0.1,
-            progress_timeout=patience,
+            progress_timeout=progress_timeout,
         )
         trial.run()
     return trial
@@ -133,7 +135,7 @@ def play(tmp_path: Path, start: Callable[[Workload, ClientId], Client], patience
 
 @pytest.mark.parametrize("kind", ["write", "read"])
 def test_a_mistake_in_the_code_ends_the_trial_with_its_place(tmp_path: Path, kind: str) -> None:
-    """The trial has a patience of ten minutes."""
+    """The trial has a progress timeout of ten minutes."""
     client = Mistaken(lambda op, asked: op.op == kind)
     place = r"\(test_client_errors.py, line (\d+)\)"
     message = rf"^the client does not work: {kind} by east/\S+: AttributeError: .*'db' {place}$"
@@ -155,7 +157,7 @@ def test_a_mistake_that_passes_does_not_end_the_trial(
 def test_a_mistake_that_comes_later_and_stays_does_not_accuse_the_system(tmp_path: Path) -> None:
     client = Mistaken(lambda op, asked: asked > 12)
     with pytest.raises(LabError, match="AttributeError") as raised:
-        play(tmp_path, lambda workload, client_id: ObjectClient(client), patience=3.0)
+        play(tmp_path, lambda workload, client_id: ObjectClient(client), progress_timeout=3.0)
     assert not isinstance(raised.value, Unrecovered)
 
 

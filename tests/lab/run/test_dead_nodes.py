@@ -126,17 +126,17 @@ def checks(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Future[tuple[i
 def test_a_node_that_exits_is_restarted_by_its_policy_and_named(
     checks: dict[str, Future[tuple[int, str]]],
 ) -> None:
-    code, said = checks["always"].result()
-    assert code == 0, said
-    assert "web exited by itself with code 3 (out of reach" in said
-    assert "restarted by its policy" in said
+    code, output = checks["always"].result()
+    assert code == 0, output
+    assert "web exited by itself with code 3 (out of reach" in output
+    assert "restarted by its policy" in output
 
 
 def test_a_node_that_exits_and_stays_down_is_no_pass(checks: dict[str, Future[tuple[int, str]]]) -> None:
-    code, said = checks["no"].result()
-    assert code == 1, said
-    assert "web exited by itself with code 3 (out of reach" in said
-    assert "nothing restarts it" in said
+    code, output = checks["no"].result()
+    assert code == 1, output
+    assert "web exited by itself with code 3 (out of reach" in output
+    assert "nothing restarts it" in output
 
 
 RECOVERS_BADLY = """

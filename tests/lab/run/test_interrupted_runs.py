@@ -56,7 +56,7 @@ class Ended:
     """Faults that were in its ledger in that moment."""
     had: tuple[str, ...]
     """Mounts, loop devices and control groups that it had then."""
-    said: str
+    output: str
     left: tuple[str, ...]
 
     @property
@@ -67,14 +67,14 @@ class Ended:
     def wrong(self) -> str:
         """Empty when it was interrupted in flight, ended of that, and left nothing."""
         if self.code is None:
-            return f"it ended before it was interrupted: {self.said}"
+            return f"it ended before it was interrupted: {self.output}"
         if self.left:
             return f"left: {self.left}"
         if self.how is signal.SIGKILL:
             return "" if self.code == -signal.SIGKILL else f"-9 and it ended with {self.code}"
-        if self.open and not (self.code == 2 and f"interrupted by {self.how.name}" in self.said):
-            return f"it ended with {self.code}, not of {self.how.name}: {self.said}"
-        return "" if self.code else f"it ended as if nothing had been: {self.said}"
+        if self.open and not (self.code == 2 and f"interrupted by {self.how.name}" in self.output):
+            return f"it ended with {self.code}, not of {self.how.name}: {self.output}"
+        return "" if self.code else f"it ended as if nothing had been: {self.output}"
 
 
 def interrupted_run(number: int, home: Path) -> Ended:
@@ -112,8 +112,8 @@ def interrupted_run(number: int, home: Path) -> Ended:
         environment["DOCKER_HOST"] = f"unix://{home.parent}/no-engine.sock"
         subprocess.run(command("gc"), capture_output=True, env=environment, timeout=GRACE, check=False)
     code = process.returncode if alive else None
-    said = output.read_text(errors="replace")
-    return Ended(number, code, opened, had, said, tuple(remains(home, ids)))
+    text = output.read_text(errors="replace")
+    return Ended(number, code, opened, had, text, tuple(remains(home, ids)))
 
 
 def stop_with_a_fault(

@@ -87,7 +87,7 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
         dies: Callable[[int], bool] = lambda answered: False,
         refused: Callable[[str], bool] = lambda op: False,
         everywhere: bool = False,
-        patience: float = 2.0,
+        progress_timeout: float = 2.0,
     ) -> Trial:
         data: dict[str, Any] = {}
         lock = threading.Lock()
@@ -108,7 +108,7 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
                 clients=1,
                 warmup=0.2,
                 settle=0.2,
-                progress_timeout=patience,
+                progress_timeout=progress_timeout,
             )
             made.run()
         return made
@@ -117,7 +117,7 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
 
 
 def test_who_dies_while_things_are_broken_and_works_afterwards_is_excused(play: Any) -> None:
-    made = play(lambda answered: bool(NOW["broken"]), patience=60.0)
+    made = play(lambda answered: bool(NOW["broken"]), progress_timeout=60.0)
     assert {one.verdict for one in made.judgements} == {Verdict.OK}
     assert len(made.client_failures) >= 3
 
@@ -130,7 +130,7 @@ def test_who_dies_right_after_a_fault_before_it_answered_anything_is_excused(pla
         first = since.setdefault(NOW["faults"], time.monotonic())
         return bool(NOW["faults"] and (NOW["broken"] or time.monotonic() - first < LASTS + 0.15))
 
-    made = play(dies, patience=60.0)
+    made = play(dies, progress_timeout=60.0)
     assert {one.verdict for one in made.judgements} == {Verdict.OK}
 
 
@@ -191,6 +191,6 @@ def test_a_system_that_refuses_for_a_moment_after_a_fault_has_recovered(
             healed[NOW["faults"]] = time.monotonic() + LASTS + 0.4
         return time.monotonic() < healed.get(NOW["faults"], 0.0)
 
-    made = play(refused=refused, patience=60.0)
+    made = play(refused=refused, progress_timeout=60.0)
     assert {one.verdict for one in made.judgements} == {Verdict.OK}
     assert NOW["faults"] == 3

@@ -117,9 +117,9 @@ class Liar(Store):
         self.writes = 0
 
     def do(self, asked: Invocation) -> ClientResult:
-        said = super().do(asked)
+        output = super().do(asked)
         self.writes += asked.op == "write"
-        return fail("not now") if asked.op == "write" and self.writes % 3 == 0 else said
+        return fail("not now") if asked.op == "write" and self.writes % 3 == 0 else output
 
 
 def trial(
@@ -144,7 +144,7 @@ def trial(
             seconds=seconds,
             warmup=0.1,
             settle=0.1,
-            progress_timeout=more.pop("patience", 5.0),
+            progress_timeout=more.pop("progress_timeout", 5.0),
             **more,
         )
 
@@ -205,7 +205,7 @@ def test_a_client_that_says_refused_of_what_was_done_is_seen(tmp_path: Path) -> 
 
 
 def test_the_same_seed_asks_for_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("laila.lab.workloads.builtin._QUICK", 600.0)  # a busy machine makes writes slow
+    monkeypatch.setattr("laila.lab.workloads.builtin._FAST_WRITE", 600.0)  # a busy machine makes writes slow
     asked = []
     for turn in (1, 2):
         (tmp_path / str(turn)).mkdir()
@@ -244,7 +244,7 @@ def test_a_system_that_never_answers_shows_nothing(tmp_path: Path) -> None:
             raise TimeoutError("no answer")
 
     with pytest.raises(LabError, match=r"the workload register could not begin"):
-        play(tmp_path, Dead(), patience=1.5)
+        play(tmp_path, Dead(), progress_timeout=1.5)
 
 
 class Refusing(Store):
@@ -260,7 +260,7 @@ class Refusing(Store):
 
 def test_a_system_that_refuses_everything_shows_nothing(tmp_path: Path) -> None:
     with pytest.raises(LabError, match=r"the workload register could not begin on \w+: connection refused"):
-        play(tmp_path, Refusing(lambda asked: True), patience=0.5)
+        play(tmp_path, Refusing(lambda asked: True), progress_timeout=0.5)
 
 
 def test_a_node_that_refuses_everything_is_named(tmp_path: Path) -> None:
@@ -270,9 +270,9 @@ def test_a_node_that_refuses_everything_is_named(tmp_path: Path) -> None:
     def start(workload: Workload, client_id: ClientId) -> Client:
         return ObjectClient(dead if client_id.node == "west" else system)
 
-    said = r"the system does not work: 1 s with no fault active .* west/register/0 with connection refused"
-    with pytest.raises(LabError, match=said):
-        for made in trial(tmp_path, start, patience=1.0):
+    output = r"the system does not work: 1 s with no fault active .* west/register/0 with connection refused"
+    with pytest.raises(LabError, match=output):
+        for made in trial(tmp_path, start, progress_timeout=1.0):
             made.run()
 
 
@@ -294,7 +294,7 @@ def test_the_time_for_refusals_counts_from_the_first_one(
         client.served = clock.now() if clock.now() >= served_at else -1.0
 
     monkeypatch.setattr(trials, "time", SimpleNamespace(monotonic=clock.now, sleep=sleep))
-    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), patience=60.0):
+    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), progress_timeout=60.0):
         made.records.append(FaultRecord("kill", "kill", ("west",), 0.0, 0.0, 0.1, 0.1))
         monkeypatch.setattr(made, "_clients", [client])
         with pytest.raises(Unrecovered, match="west/0 with QuorumLost") if fails_at else nullcontext():
@@ -306,7 +306,7 @@ def test_final_reads_that_are_refused_show_a_dead_system(tmp_path: Path) -> None
     """One name of four is enough: what was written there is out of reach."""
     system: Refusing = Refusing(lambda asked: asked.key.endswith("-2") and asked.key in system.data)
     with pytest.raises(LabError, match=r"still refused, .* with connection refused"):
-        play(tmp_path, system, seconds=1.0, patience=2.0)
+        play(tmp_path, system, seconds=1.0, progress_timeout=2.0)
 
 
 def network_fault(kind: str, east_west: int, north_west: int) -> FaultRecord:
@@ -367,7 +367,9 @@ def test_a_lock_that_others_have_is_no_dead_system(tmp_path: Path, monkeypatch: 
             return ok(self.turn)
 
     system = Locks()
-    for found in trial(tmp_path, lambda workload, client_id: ObjectClient(system), "lock", patience=30.0):
+    for found in trial(
+        tmp_path, lambda workload, client_id: ObjectClient(system), "lock", progress_timeout=30.0
+    ):
         found.records.append(FaultRecord("pause", "pause", ("east",), 0.0, 0.0, 0.1, 0.1))
         found.run()
     assert found.judgements
@@ -385,7 +387,9 @@ def test_a_trial_goes_on_until_clients_have_waited_for_a_lock_often_enough(tmp_p
         return ok()
 
     system = SimpleNamespace(invoke=invoke)
-    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(system), seconds=0, patience=60.0):
+    for made in trial(
+        tmp_path, lambda workload, client_id: ObjectClient(system), seconds=0, progress_timeout=60.0
+    ):
         made.workloads = (workloads.make("lock", waits=60, counter=False, pause=0.0),)
         made.run()
     assert [one.verdict for one in made.judgements] == [Verdict.OK]
@@ -407,12 +411,12 @@ def test_an_answer_that_is_none_is_unknown_and_told(tmp_path: Path) -> None:
             return "yes"
 
     with pytest.raises(LabError, match=r"returned 'yes' instead of ok"):
-        play(tmp_path, Rubbish(), patience=1.0)
+        play(tmp_path, Rubbish(), progress_timeout=1.0)
 
 
 @pytest.mark.real
 @pytest.mark.parametrize(
-    ("wrong", "said"),
+    ("wrong", "output"),
     [
         ("", ""),
         ("if turn > 30: sys.exit('out of cheese')", r"out of cheese"),
@@ -429,22 +433,22 @@ def test_an_answer_that_is_none_is_unknown_and_told(tmp_path: Path) -> None:
     ],
     ids=["right", "dies", "rubbish", "lies", "text", "ok is text", "deep", "other words", "hangs"],
 )
-def test_client_programs_of_all_sorts(tmp_path: Path, wrong: str, said: str) -> None:
+def test_client_programs_of_all_sorts(tmp_path: Path, wrong: str, output: str) -> None:
     """One process is the whole system, so that it is right as long as it works."""
     script = tmp_path / "client.py"
     script.write_text(PROGRAM.replace("WRONG", wrong or "pass"))
     programs = LocalPrograms("a-test")
     program = RemoteClient(programs.open("east", [sys.executable, str(script)], {}), "east")
-    patience = 60.0 if not said else 5.0 if "sleep" in wrong else 1.5
+    progress_timeout = 60.0 if not output else 5.0 if "sleep" in wrong else 1.5
 
     def start(workload: Workload, client_id: ClientId) -> Client:
         return ProgramClient(program)
 
     try:
-        program.must("read", key="any", timeout=60)  # on a busy machine its start takes all the patience
-        for made in trial(tmp_path, start, patience=patience, timeout=0.3, seconds=0.3):
-            if said:
-                with pytest.raises(LabError, match=f"(?s){said}"):
+        program.must("read", key="any", timeout=60)  # on a busy machine its start uses up the timeout
+        for made in trial(tmp_path, start, progress_timeout=progress_timeout, op_timeout=0.3, seconds=0.3):
+            if output:
+                with pytest.raises(LabError, match=f"(?s){output}"):
                     made.run()
             else:
                 made.run()

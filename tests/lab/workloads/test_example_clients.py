@@ -54,7 +54,7 @@ def trials(folder: Path, start: Start, name: str, **options: Any) -> Iterator[li
     deadline = time.monotonic() + PATIENCE
     while time.monotonic() < deadline:
         workload = workloads.make(name, prefix=f"{time.monotonic_ns()}-", **options)
-        for made in trial(folder, start, patience=60.0, op_timeout=60.0, seconds=0.3):
+        for made in trial(folder, start, progress_timeout=60.0, op_timeout=60.0, seconds=0.3):
             made.workloads = (workload,)
             made.run()
         with (folder / "history.jsonl").open() as lines:
