@@ -54,7 +54,7 @@ create() {
 }
 
 clustered() { [[ $(gluster peer status | grep -cx 'State: Peer in Cluster (Connected)') == $((${#SERVERS[@]} - 1)) ]]; }
-# force: a brick in a container's volume is no disk of its own, which it would rather have.
+# force: a brick in a container's volume is not on a separate disk, which GlusterFS prefers.
 made() { gluster volume info "$NAME" || gluster volume create "$NAME" replica "${#SERVERS[@]}" "$@" force; }
 begun() { started || gluster volume start "$NAME"; }
 

@@ -11,7 +11,7 @@ mount_volume() {
   [[ -r $KEY ]] || die "there is no key $KEY"
   mkdir -p "$OWN"
   local public
-  public=$(ssh-keygen -y -f "$KEY") || die "$KEY is no key that ssh reads"
+  public=$(ssh-keygen -y -f "$KEY") || die "$KEY is not a valid ssh key"
   echo "$public" >"$OWN/authorized_keys"
   echo "[$FIRST]:$PORT $public" >"$OWN/known_hosts"
   if serves; then serve_directory; fi

@@ -83,7 +83,7 @@ def when(seconds: float) -> str:
 
 
 class ProgressBar(Closable):
-    """Draws the progress of a task on one line of standard error; draws nothing when that is no terminal.
+    """Draws the progress of a task on one line of standard error; draws nothing if that is not a terminal.
 
     A context manager, which clears the line at the end.
     """

@@ -79,7 +79,7 @@ class CachedGauge:
 
 
 class RateLimit:
-    """An average of `rate` bytes per second; None is no limit. Raises BadConfig for a rate that is not above zero.
+    """An average of `rate` bytes per second; None means no limit. Raises BadConfig for a rate that is not above zero.
 
     It is a token bucket that may go below zero. A caller that takes more than there is gets it, and later callers wait.
     So one large copy is not cut into pieces. Several threads may share one limit.

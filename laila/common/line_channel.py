@@ -25,7 +25,7 @@ from laila.common.system.macos import IS_MACOS
 from laila.errors import DeadlineExceeded, LabError, LinkError, PeerLost, ProtocolError
 
 MAX_LINE = 1 << 20
-"""The longest line, in bytes, that a program beside a node may print."""
+"""The longest line, in bytes, that a program on a node may print."""
 STDOUT, STDERR = 1, 2
 POLL_INTERVAL = 0.2
 """Seconds between two checks of a silent program."""
@@ -219,7 +219,7 @@ def _ready(numbers: set[int], what: int) -> list[int]:
 
 
 class LineChannel:
-    """A program that runs beside a node and exchanges lines. It must write only answers to requests."""
+    """A program that runs on a node and exchanges lines. It must write only answers to requests."""
 
     def __init__(self, program: Program) -> None:
         self._program = program
@@ -237,10 +237,10 @@ class LineChannel:
             except TimeoutError:
                 self._closed = True  # after half a line the program would understand no other
                 raise LabError(
-                    f"the program beside the node did not read for {self._program.write_timeout:g} s"
+                    f"the program on the node did not read for {self._program.write_timeout:g} s"
                 ) from None
             except (OSError, ValueError) as error:
-                raise LabError("the program beside the node is gone") from error
+                raise LabError("the program on the node has exited") from error
 
     def lines(self) -> Iterator[bytes]:
         """The program's lines, until it ends. One reader only. A line over MAX_LINE ends the channel with LabError."""
@@ -250,7 +250,7 @@ class LineChannel:
                 *whole, pending = (pending + data).split(b"\n")
                 yield from whole
                 if len(pending) > MAX_LINE:
-                    raise LabError(f"the program beside the node printed a line of over {MAX_LINE} bytes")
+                    raise LabError(f"the program on the node printed a line of over {MAX_LINE} bytes")
             self._closed = True
 
     def _next(self) -> bytes:
@@ -336,7 +336,7 @@ class JsonLineClient:
         self._reader.join(timeout)
 
     def _read(self) -> None:
-        why: LinkError = PeerLost("the program beside the node ended")
+        why: LinkError = PeerLost("the program on the node ended")
         line = b""
         try:
             for line in self._channel.lines():
@@ -353,7 +353,7 @@ class JsonLineClient:
         except (LabError, ValueError, AttributeError, RecursionError) as error:
             shown = f", in {line[:200]!r}" if isinstance(error, json.JSONDecodeError) else ""
             why = ProtocolError(
-                f"the program beside the node printed a line that is not an answer: {error}{shown}"
+                f"the program on the node printed a line that is not an answer: {error}{shown}"
             )
         with self._lock:
             self._failure = why

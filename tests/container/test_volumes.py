@@ -221,8 +221,8 @@ def secret(tmp_path: Path) -> Path:
 @pytest.mark.parametrize(
     ("environment", "complaint"),
     [
-        ({"VOLUME_KIND": "nfs", "VOLUME_NODES": "node1"}, "VOLUME_KIND=nfs is none of glusterfs"),
-        ({"VOLUME_KIND": "s3fs", "VOLUME_NODES": "a,b"}, "node1, is none of VOLUME_NODES=a,b"),
+        ({"VOLUME_KIND": "nfs", "VOLUME_NODES": "node1"}, "VOLUME_KIND=nfs is not one of glusterfs"),
+        ({"VOLUME_KIND": "s3fs", "VOLUME_NODES": "a,b"}, "node1, is not in VOLUME_NODES=a,b"),
         (
             {"VOLUME_KIND": "s3fs", "VOLUME_NODES": "far,node1", "VOLUME_WAIT": "1"},
             "waited 1 s for far to serve the bucket",

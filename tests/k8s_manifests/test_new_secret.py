@@ -58,7 +58,7 @@ def test_it_never_writes_over_one_that_is_there(fresh: Path) -> None:
     before = files(fresh)
     done = run(fresh)
     assert (done.returncode, files(fresh)) == (1, before)
-    assert "is there already" in done.stderr
+    assert "already exists" in done.stderr
     assert before[0] not in done.stdout + done.stderr
 
 

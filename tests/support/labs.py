@@ -210,7 +210,7 @@ class TestedEnd(LineChannel):
 
     def send(self, line: bytes) -> None:
         if self.closed:
-            raise LabError("the program beside the node is gone")
+            raise LabError("the program on the node has exited")
         self.sent.put(line)
 
     def lines(self) -> Iterator[bytes]:
