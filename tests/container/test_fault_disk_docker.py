@@ -96,11 +96,11 @@ class TestDiskFaultsOfContainers(FaultConformance):
             assert written(driver, "node2", "/mnt/small") == "ENOSPC"
 
     @pytest.mark.parametrize("kind", ["read-only", "volume-gone"])
-    def test_a_shared_volume_is_struck_for_one_node_alone(self, driver: Driver, kind: str) -> None:
+    def test_a_shared_volume_is_affected_for_one_node_alone(self, driver: Driver, kind: str) -> None:
         driver.exec("node2", ["touch", "/mnt/shared/kept"])
         with broken(driver, f"{kind}:volume=shared@node1") as proof:
             assert "fails with EROFS" in proof
-            assert ("now 0 names" in proof) == (kind == "volume-gone")
+            assert ("now 0 entries" in proof) == (kind == "volume-gone")
             assert written(driver, "node2", "/mnt/shared") == ""
             seen = driver.exec("node1", ["ls", "/mnt/shared"]).stdout.split()
             assert (b"kept" in seen) == (kind == "read-only")

@@ -182,7 +182,7 @@ def test_of_what_a_paused_server_was_asked_nobody_knows(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("spec", ["pause", "power-loss", "disk-full", "clock"])
-def test_faults_bite_and_heal_and_lose_nothing(driver: Driver, spec: str) -> None:
+def test_faults_take_effect_and_heal_and_lose_nothing(driver: Driver, spec: str) -> None:
     """Its state lies on a disk that can lose power, its programs are started with clocks that can be bent."""
     client = RemoteClient(driver.require(Clients).open(REDIS), REDIS)
     assert ask(client, "write", spec, "acknowledged").ok

@@ -126,7 +126,7 @@ def test_a_named_fault_that_cannot_be_done_is_an_error_before_nodes_start(
         ("flip", "flip is not supported here: .*flip:files=PATTERN"),
     ],
 )
-def test_a_named_fault_that_would_find_nothing_to_strike_is_an_error(schedule: str, message: str) -> None:
+def test_a_named_fault_that_would_find_no_target_is_an_error(schedule: str, message: str) -> None:
     with pytest.raises(LabError, match=message):
         fault_selection.select(unprepared(shared_volume()), Plan(faults=schedule), ("register",))
 
@@ -416,7 +416,7 @@ def test_with_a_lab_the_list_says_what_cannot_be_done_on_it() -> None:
 
 
 @pytest.mark.usefixtures("persistent")
-def test_a_fault_by_hand_bites_until_it_is_healed() -> None:
+def test_a_fault_by_hand_lasts_until_it_is_healed() -> None:
     done = lab("fault", "inject", "pause@node2", "--json")
     assert done.returncode == 0, done.stderr
     made = told(done)
