@@ -17,7 +17,7 @@ from laila.macros.defaults import DefaultPolicy
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated.model.configuration import Configuration, Member, encode
 from laila.stores.replicated.model.replica import ReplicaIdentity
-from laila.stores.replicated.model.timeouts import Timeouts
+from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.remote.peer_replica import PeerReplica
 from laila.stores.replicated.remote.replica_service import ReplicaService
@@ -84,15 +84,13 @@ class Served:
 
 @contextmanager
 def served(
-    path: Path, *, timeout: float = 150.0, idle: float = 60.0, blank: bool = False
+    path: Path, *, timeout: float = 150.0, timeouts: Timeouts = DEFAULT_TIMEOUTS, blank: bool = False
 ) -> Iterator[Served]:
     with node("server", limits=CALM) as (server, protocol), node("client", limits=CALM) as (client, _):
         replica = DirectoryReplica(path, TRUST, where=WHERE)
         if not blank:
             replica.set_identity(ReplicaIdentity(STORE, "one"))
-        service = ReplicaService(
-            replica, TRUST, timeouts=Timeouts(transfer_idle=idle), alive=server.communication.is_connected
-        )
+        service = ReplicaService(replica, TRUST, timeouts=timeouts, alive=server.communication.is_connected)
         client.communication.add_tcpip_peer("127.0.0.1", protocol.port, SECRET)
         peer = PeerReplica(
             WHERE,

@@ -35,6 +35,7 @@ from laila.macros.defaults import DefaultPolicy
 from laila.peering.transport.identity import Identity
 from laila.peering.wire.messages import ServiceAnswer
 from laila.stores.replicated.model.replica import Health, Replica
+from laila.stores.replicated.model.timeouts import Timeouts
 from laila.stores.replicated.model.version_file import CHUNK, VersionFile
 from laila.stores.replicated.model.versions import Suspect, Tag, VersionInfo
 from laila.stores.replicated.remote import replica_messages as messages_module
@@ -409,7 +410,7 @@ with node("child", limits=CALM) as (policy, _):
 
 
 def test_a_peer_that_is_killed_in_the_middle_of_an_upload_leaves_nothing(tmp_path: Path) -> None:
-    with served(tmp_path / "replica", idle=12.0) as link:
+    with served(tmp_path / "replica", timeouts=Timeouts(transfer_idle=12.0)) as link:
         arrived, go_on = threading.Event(), threading.Event()
 
         def third(count: int) -> None:
