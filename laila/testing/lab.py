@@ -11,6 +11,7 @@ from typing import Any
 
 from laila import topologies
 from laila.errors import BadConfig, LabError, LailaError
+from laila.lab.checkers.verdict import Verdict
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver, record
 from laila.lab.report.result import RunResult, RunVerdict
@@ -263,9 +264,9 @@ class Lab:
         result = self.controller.run(Plan(steps=selected, trial=False))
         bad = [step for step in result.steps if step.state != "ok" and not step.excused]
         error = "; ".join((f"{bad[0].title}: {bad[0].detail}", *bad[0].evidence[:3])) if bad else ""
-        failed = result.verdict is RunVerdict.FAILED
+        verdict = Verdict.ILLEGAL if result.verdict is RunVerdict.FAILED else Verdict(result.verdict.value)
         self.runs.append(
-            TrialResult(result, summary="" if bad else result.sentence, error=error, step_failed=failed)
+            TrialResult(result, summary="" if bad else result.sentence, error=error, step_verdict=verdict)
         )
         return self.runs[-1]
 

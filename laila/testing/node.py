@@ -131,14 +131,14 @@ class TrialResult:
         judgements: The checkers' results, one for each check and key.
         summary: A sentence that describes the trial; empty if it ended with an error.
         error: Why the trial proves nothing, or that the system did not recover; otherwise empty.
-        step_failed: Whether a step of `Lab.run_steps` found a violation.
+        step_verdict: The verdict of `Lab.run_steps`, which has no judgements; None for a trial.
     """
 
     result: RunResult = field(repr=False)
     judgements: tuple[Judgement, ...] = ()
     summary: str = ""
     error: str = ""
-    step_failed: bool = False
+    step_verdict: Verdict | None = None
     _read: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
 
     @property
@@ -164,7 +164,7 @@ class TrialResult:
     @property
     def verdict(self) -> str:
         """`ok`, `illegal` or `unknown`."""
-        found = Verdict.ILLEGAL if self.step_failed else worst(self.judgements)
+        found = self.step_verdict or worst(self.judgements)
         self._read.add("verdict")
         return Verdict.UNKNOWN.value if self.error and found is Verdict.OK else found.value
 

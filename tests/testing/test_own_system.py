@@ -74,6 +74,12 @@ def test_its_own_step_catches_a_broken_server(example: Path) -> None:
     assert_the_step_catches_a_broken_server(example)
 
 
+def test_steps_that_succeed_are_ok_without_any_judgement(example: Path) -> None:
+    edit(example / "test_server.py", "def test_it_is_linearizable", "def not_collected")
+    done = pytest_in(example)
+    assert "1 passed" in done.stdout, done.stdout
+
+
 def test_the_fixture_runs_the_step_and_the_workload_and_both_can_fail(example: Path) -> None:
     edit(example / "server.py", *KEEPS_TORN_RECORDS)
     edit(example / "server.py", *FORGETS_ON_READ)
