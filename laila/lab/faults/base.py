@@ -83,7 +83,7 @@ class Option(Generic[V]):
             ) from None
         if not isinstance(value, str) and not self.minimum <= value <= self.maximum:
             raise BadConfig(
-                f"{fault.kind}: {self.name} must be between {self.minimum:g} and {self.maximum:g}, not {text}"
+                f"{fault.kind}: {self.name} must be between {self.minimum:.10g} and {self.maximum:.10g}, not {text}"
             )
         return value
 

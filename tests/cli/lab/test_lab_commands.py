@@ -66,7 +66,7 @@ NO_PACKETS = "cannot drop packets"
         ("kill:foo=1", "kill has no option foo; its options are when"),
         ("pause,latency:ms=99999", "latency: ms must be between 2 and 10000, not 99999"),
         ("latency:ms=soon", "latency: ms='soon' is not a valid float"),
-        ("slow-fsync:kib=1", "slow-fsync: kib must be 4 to"),
+        ("slow-fsync:kib=1", "slow-fsync: kib must be between 4 and"),
         ("flip:files=/etc/passwd", "must be inside the node's state directory"),
         ("disk-full:volume=nowhere", "mounts no volume 'nowhere'"),
         ("partition:shape=star", "unknown shape 'star'; choose from pair"),
@@ -309,7 +309,7 @@ def test_doctor_shows_it_to_people() -> None:
     assert done.returncode == 0
     assert "  ✔ process" in done.stdout
     assert "  ? ssh" in done.stdout
-    assert f"process, loss: {faults.KINDS['loss'].links_cannot}" in done.stdout  # type: ignore[attr-defined]  # of its kind
+    assert f"process, loss: {faults.KINDS['loss'].proxy_limitation}" in done.stdout  # type: ignore[attr-defined]  # of its kind
 
 
 def test_ssh_without_its_package_is_not_usable() -> None:

@@ -119,7 +119,7 @@ class TestClocksOfProcesses(ClockFaults):
         [
             ("clock:seconds=soon", "seconds='soon' is not a valid float"),
             ("clock:seconds=1e12", "seconds must be"),
-            ("clock:ppm=2000000", "ppm must be between -1e\\+06 and 1e\\+06"),
+            ("clock:ppm=2000000", "ppm must be between -1000000 and 1000000"),
         ],
     )
     def test_bad_options_are_reported_at_once(self, driver: Driver, text: str, complaint: str) -> None:
