@@ -85,7 +85,7 @@ def _load_system(reference: str, directory: Path) -> System:
     try:
         spec.loader.exec_module(module)
         system = getattr(module, class_name)()
-    except Exception as error:  # whatever the user's file raises
+    except (Exception, SystemExit) as error:  # whatever the user's file raises
         raise BadConfig(f"cannot load the system {reference}: {type(error).__name__}: {error}") from error
     if not isinstance(system, System):
         raise BadConfig(f"the system {reference} is not a subclass of laila.testing.System")

@@ -304,7 +304,7 @@ class Topology:
     data_files: str = ""
     """The pattern, below a node's state directory, of the files that faults damage by default."""
     excluded_faults: Mapping[str, str] = field(default_factory=dict, hash=False)
-    """The kinds of faults that make no sense on these nodes, each with the reason."""
+    """The kinds of faults that make no sense on these nodes, each with the reason. Trials leave them out."""
     roles: Mapping[str, Any] = field(default_factory=dict, hash=False)
     """By name, a command that exits with 0 on a node that has this role: a string for `sh -c`, or an argument list."""
     hooks: Mapping[str, Any] = field(default_factory=dict, hash=False)

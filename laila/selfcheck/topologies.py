@@ -63,6 +63,8 @@ def from_table(table: Table, services: Table, source: str) -> Topology:
     stranger = fields.pop("stranger", {})
     if not isinstance(stranger, dict):
         raise BadConfig(f"{source}: [stranger] must be a table, not {stranger!r}")
+    if "client" in fields:
+        raise BadConfig(f'{source}: laila has its own clients; remove [client], or set system = "generic"')
     if fields.get("extra_nodes"):
         raise BadConfig(f"{source}: the only extra node of laila is its [stranger]")
     settings: dict[str, LailaNode] = {}

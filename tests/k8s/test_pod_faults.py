@@ -140,7 +140,7 @@ class TestFaultsOfPods(FaultConformance):
         assert after.count(b'"stopped"') == before.count(b'"stopped"') + 1, "its last words too"
 
 
-def test_beforewithout_storage_are_not_replaced(cluster: Cluster) -> None:
+def test_pods_without_storage_are_not_replaced(cluster: Cluster) -> None:
     if cluster.default_class():
         pytest.skip("this cluster has a default storage class")
     done = lab("check", "replicated", "--driver", "kubernetes", "--faults", "evict")

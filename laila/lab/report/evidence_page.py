@@ -124,11 +124,9 @@ def not_checked(result: RunResult, environment: Mapping[str, Any]) -> list[dict[
         }
         for kind, links in result.idle_links.items()
     ]
-    describe_operation = "; ".join(f"{spec}: {why}" for spec, why in faults.items())
+    coverage = "; ".join(f"{spec}: {why}" for spec, why in faults.items())
     skipped = [
-        step
-        for step in result.steps
-        if step.state == "skipped" and (not describe_operation or step.detail != describe_operation)
+        step for step in result.steps if step.state == "skipped" and (not coverage or step.detail != coverage)
     ]
     found += [{"what": step.title, "why": step.detail} for step in skipped]
     return found + [

@@ -27,6 +27,7 @@ from laila.lab.report.result import RunResult, StepResult
 
 HISTORY, RESULT, ENVIRONMENT = "history.jsonl", "result.json", "environment.json"
 REPORT, JUNIT = "report.html", "junit.xml"
+_HIDDEN = "(hidden)"
 _OPERATION = '{"what":"invoke"'
 
 
@@ -68,11 +69,18 @@ def environment(driver: Driver, seed: int, command: str) -> dict[str, Any]:
         "driver": {"name": driver.name, **driver.describe()},
         "not shown by this driver": list(driver.limitations),
         "packages": {name: _version(name) for name in ("docker", "cryptography", "msgpack", "numpy", "rich")},
-        "topology": driver.topology.to_dict(),
+        "topology": _without_variable_values(driver.topology.to_dict()),
         "seed": seed,
         "command": command,
         "executable": sys.executable,
     }
+
+
+def _without_variable_values(topology: dict[str, Any]) -> dict[str, Any]:
+    """Hide the values of environment variables, because they may be passwords and reports are shared."""
+    for node in (*topology["nodes"], *topology["extra_nodes"]):
+        node["environment"] = dict.fromkeys(node["environment"], _HIDDEN)
+    return {**topology, "compose_variables": dict.fromkeys(topology["compose_variables"], _HIDDEN)}
 
 
 def _version(name: str) -> str:

@@ -74,6 +74,9 @@ def _no_target(spec: FaultSpec, driver: Driver, workload_names: Collection[str])
     names = set(workload_names)
     if spec.kind == "kill-holder" and "lock" not in names and names <= set(workloads.WORKLOADS):
         return f"none of the workloads has locks ({', '.join(workload_names)}); add lock"
+    # If a workload has locks, an excluded kill-holder is a gap in coverage, which the fault itself reports.
+    if spec.kind in driver.topology.excluded_faults and spec.kind != "kill-holder":
+        return driver.topology.excluded_faults[spec.kind] or "the topology excludes it"
     kind = faults.fault_class(spec)
     if issubclass(kind, NetworkFault):
         return kind.no_links(driver)

@@ -110,6 +110,9 @@ class LabController:
         with closing(open_context(self.driver, self.manual.history, self.progress, self.seed)) as context:
             runner = StepRunner(context, fail_fast=True)
             runner.run(self._start_steps(Plan(trial=False), None))
+        self._started = (
+            False  # the first step has set it, but a lab whose later steps failed must not be kept
+        )
         runner.raise_on_failure()
         self._started = True
 

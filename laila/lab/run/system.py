@@ -114,7 +114,10 @@ class System:
         return SystemSession(context.driver, context.thresholds)
 
     def node_status(self, driver: Driver, node: str) -> dict[str, Any]:
-        """Return the `page` (a URL) and the `peers` that `laila lab status` shows for a running or paused node."""
+        """Return the `page` (a URL) and the `peers` that `laila lab status` shows for a running or paused node.
+
+        Called only for built-in systems: commands on a persistent lab do not load a user's class.
+        """
         return {"page": "", "peers": ()}
 
 
