@@ -222,7 +222,7 @@ class Denied(LailaError, PermissionError):
 
 
 class AccessDenied(Denied):
-    """An access rule of the other node forbids it."""
+    """An access rule of the other node forbids the request."""
 
 
 class AuthenticationFailed(Denied):

@@ -62,7 +62,7 @@ class Manifest(Entry):
         global_id: str | None = None,
     ) -> None:
         if data is not None and not isinstance(data, Mapping):
-            raise BadValue(f"a manifest is made of a dict of entries or ids, not of a {type(data).__name__}")
+            raise BadValue(f"a manifest takes a dict of entries or ids, not a {type(data).__name__}")
         leaves: list[str] = []
         given: dict[str, Encoded] = {}
         by_id: dict[str, str] = {}

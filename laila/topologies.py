@@ -37,7 +37,7 @@ def load(name_or_file: str, nodes: int | None = None) -> Topology:
     path = Path(name_or_file)
     if path.suffix == ".toml" and path.is_file():
         if nodes is not None:
-            raise BadConfig(f"--nodes goes with a shipped topology; {path} lists its own nodes")
+            raise BadConfig(f"--nodes applies only to a built-in topology; {path} lists its own nodes")
         return from_toml(topology_file.read(path), source=str(path))
     raise BadConfig(
         f"unknown topology {name_or_file!r}; there are {', '.join(own.SHIPPED)}, or give a .toml file"

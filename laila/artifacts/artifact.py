@@ -729,7 +729,7 @@ class Artifact(Versioned):
     # ---- verifying ----
 
     def check(self, trust: TrustSet | None = None) -> list[Finding]:
-        """Verify the artifact, and return a `Finding` forevery problem. The list is empty if there is none.
+        """Verify the artifact, and return a `Finding` for every problem. The list is empty if there is none.
 
         With `trust`, an untrusted signer is a problem too. An artifact that was never saved is reported as unsigned.
         """

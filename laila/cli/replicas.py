@@ -195,7 +195,7 @@ def restored(arguments: argparse.Namespace) -> None:
 
 @_action(
     "continue with the replicas that are left after a majority lost its data",
-    "When a majority of the replicas has lost its disks, the store stops: the others may lack acknowledged saves.\n"
+    "When a majority of the replicas have lost their disks, the store stops: the others may lack acknowledged saves.\n"
     "This rebuilds the lost replicas from those that are left. Saves that only the lost ones had are gone,\n"
     "so first put back any disk that still exists. Every member must answer, with its data or empty, and no program\n"
     "may be changing the members. If the store has a quorum, nothing is changed.",

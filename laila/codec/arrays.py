@@ -197,7 +197,7 @@ def check_shape(shape: Any) -> tuple[int, ...]:
     if type(shape) is not list or len(shape) > _MAX_DIMENSIONS:
         raise Corrupt("an array shape that is not a list of lengths")
     if any(type(length) is not int or length < 0 for length in shape):
-        raise Corrupt("an array shape that is not made of lengths")
+        raise Corrupt("an array shape with an invalid length")
     return tuple(shape)
 
 

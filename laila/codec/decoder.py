@@ -186,7 +186,7 @@ def _bytearray(decoder: Decoder, node: list[Any]) -> bytearray:
 def _range(decoder: Decoder, node: list[Any]) -> range:
     parts = _parts(node, 3)
     if any(type(part) is not int for part in parts):
-        raise Corrupt("a range that is not made of ints")
+        raise Corrupt("a range whose bounds are not integers")
     return range(*parts)
 
 

@@ -126,7 +126,7 @@ def _token_size(head: bytes, position: int) -> int:
         return _FIXEXT[first]
     width = _LENGTH.get(first)
     if width is None:
-        raise Corrupt(f"byte 0x{first:02x} begins no value")
+        raise Corrupt(f"byte 0x{first:02x} is not the start of a value")
     type_byte = 1 if 0xC7 <= first <= 0xC9 else 0
     return 1 + width + type_byte + int.from_bytes(head[position + 1 : position + 1 + width], "big")
 

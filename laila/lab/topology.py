@@ -320,9 +320,9 @@ class Topology:
         if len(set(names)) != len(names):
             raise BadConfig(f"two nodes of {self.name!r} have the same name: {', '.join(names)}")
         if not 0.5 <= self.dead_after <= 600:
-            raise BadConfig(f"dead_after must be 0.5 to 600 seconds, not {self.dead_after}")
+            raise BadConfig(f"dead_after must be between 0.5 and 600 seconds, not {self.dead_after}")
         if not 0 <= self.duration <= 86_400:
-            raise BadConfig(f"duration must be 0 to 86400 seconds, not {self.duration}")
+            raise BadConfig(f"duration must be between 0 and 86400 seconds, not {self.duration}")
         for name, command in (*self.roles.items(), *self.hooks.items()):
             check_name("role or hook", name)
             if not (isinstance(command, str | list) and command and all(isinstance(w, str) for w in command)):

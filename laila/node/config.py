@@ -153,7 +153,7 @@ class NodeConfig:
         ListenAddress("127.0.0.1", 7480),
         settings.address("0.0.0.0:7480", any_port=True),
         "HOST:PORT",
-        "where /healthz, /readyz, /metrics, /status.json and the page are served (default: 127.0.0.1:7480)",
+        "where /healthz, /readyz, /metrics, /status.json and the status page are served (default: 127.0.0.1:7480)",
     )
     secret_file: Path = _key(
         _default_secret,
@@ -245,7 +245,7 @@ class NodeConfig:
         Limits,
         settings.limits,
         "NAME=VALUE,…",
-        "limits by name, numbers or sizes like 64MiB; in a file, the table [limits]; docs/operate/node.md lists them",
+        "named limits, each a number or a size like 64MiB; in a file, the table [limits]; docs/operate/node.md lists them",
     )
     places: Mapping[str, str] = field(default_factory=dict)
 

@@ -423,7 +423,7 @@ class Communication(Completable):
         allow = source.protocol.allow if isinstance(source, ServerSocket) else None
         if allow is not None and link.peer_id not in allow:
             raise AuthenticationFailed(
-                f"node {link.peer_id} is not on the list of nodes that are let in here"
+                f"node {link.peer_id} is not in this node's list of allowed nodes"
             )
 
     def hello_received(self, link: Link, hello: Hello) -> None:

@@ -148,7 +148,7 @@ class KeyedExecutor:
         task = _Task(keys, call)
         with self._idle:
             if self._closed:
-                raise Closed("this node is closing; it takes no more calls")
+                raise Closed("this node is closing; it accepts no more calls")
             self._running += 1
             if self._order.enter(task) or (put is not None and self._join_group(task, put)):
                 return
@@ -158,8 +158,8 @@ class KeyedExecutor:
                 task.drop()
                 self._forget(task)
                 if _NO_THREAD not in str(error):
-                    raise Closed(f"this program is ending; it takes no more calls ({error})") from error
-                raise Busy(f"this node {error}; ask again in a moment") from error
+                    raise Closed(f"this program is exiting; it accepts no more calls ({error})") from error
+                raise Busy(f"this node {error}; try again in a moment") from error
 
     def _join_group(self, task: _Task, put: Put) -> bool:
         """Queue a put for a group commit, if it is small and would have to wait. Call it with the lock."""

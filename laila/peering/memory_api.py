@@ -249,7 +249,7 @@ class MemoryApi(HtmlRepr, ABC):
             if others:
                 name = min(others)
                 advice = "give it to laila.constant" if name == "nickname" else "it takes pool= and policy="
-                raise UnsupportedType(f"this verb has no argument {name}=; {advice}")
+                raise UnsupportedType(f"this operation has no argument {name}=; {advice}")
         if policy is None:
             return self, pool
         if isinstance(policy, str):

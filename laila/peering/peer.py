@@ -420,10 +420,10 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
             )
         if hello.node_id != link.peer_id:
             raise ProtocolError(
-                f"{link.address} says it is node {hello.node_id}, but proved to be {link.peer_id}"
+                f"{link.address} says it is node {hello.node_id}, but authenticated as {link.peer_id}"
             )
         if hello.node_id == self._own_id:
-            raise SelfPeer(f"{link.address} is this very node; remove it from the list of peers")
+            raise SelfPeer(f"{link.address} is this node itself; remove it from the list of peers")
         with self._lock:
             peer = self._get_or_add(hello)
             old, stale = peer.link, None

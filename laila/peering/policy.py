@@ -292,7 +292,7 @@ class Policy(MemoryApi, Closable):
         from laila.pools.base import Pool
 
         if not isinstance(pool, Pool):
-            raise BadValue(f"a pool is named by its nickname, its id or itself, not by {pool!r}")
+            raise BadValue(f"expected a pool, or its nickname or id, not {pool!r}")
 
     def _call(self, future: CallFuture, pool: Pool | str | None, arguments: Any) -> None:
         if self._closed:

@@ -252,7 +252,7 @@ def _while_awaited(link: Multiplexer, request_id: int, work: Callable[[], Out]) 
                 raise Abandoned
             return activity.run(work)
         except Abandoned:
-            raise Closed("the request was not finished, because its caller no longer waits") from None
+            raise Closed("the request was not finished, because its caller stopped waiting") from None
 
     return run
 

@@ -66,7 +66,7 @@ def unpack(data: Buffer, key: bytes, path: Path | str) -> Encoded:
         raise Corrupt(f"{path} is damaged: {len(view)} bytes are too few for an entry")
     magic, version, zero, checksum, key_length, count, head_length = _FIXED.unpack_from(view)
     if magic != _MAGIC:
-        raise Corrupt(f"{path} is damaged, or not an entry of laila: it does not begin with {_MAGIC!r}")
+        raise Corrupt(f"{path} is damaged, or is not a laila entry: it does not begin with {_MAGIC!r}")
     if version != _FORMAT or zero:
         raise Corrupt(f"{path} has format {version}.{zero}; this version of laila reads format {_FORMAT}.0")
     if zlib.crc32(view[_CHECKED_FROM:]) != checksum:

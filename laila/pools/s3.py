@@ -399,7 +399,7 @@ class S3Pool(StoredPool):
         if not supported:
             large = f" for objects over {PART >> 20} MiB, which go in parts" if _size(pieces) > PART else ""
             raise StorageError(
-                f"{self.server} ignores If-Match or If-None-Match{large}, so nothing can be swapped there safely; "
+                f"{self.server} ignores If-Match or If-None-Match{large}, so compare-and-swap is not safe there; "
                 "docs/operate/servers.md says which servers honour them (ENOTSUP)",
                 reason="ENOTSUP",
             )

@@ -140,7 +140,7 @@ class Database:
             self._reopen()  # it may be writable now
             if not self._writable():
                 raise StorageError(
-                    f"cannot write {self.path}: it can only be read ({self._refusal})", reason=self._refusal
+                    f"cannot write {self.path}: it is read-only ({self._refusal})", reason=self._refusal
                 )
         writing = self._writing
         if not writing.acquire(timeout=WAIT_SECONDS):

@@ -21,7 +21,7 @@ def client_argv(driver: Driver, node: str, kind: str, variant: str = "", timeout
         kind: A key of `laila.selfcheck.clients.KINDS`.
         variant: For `files`, the volume (empty: the node's state directory). For `replicas`, the number of nodes that
             must be connected (empty: a majority); such a program belongs to a step, and delivers no hints.
-        timeout: Seconds for one operation on replicas.
+        timeout: The timeout in seconds of one operation on replicas.
     """
     return command(kind, **_options(driver, node, kind, variant, timeout))
 

@@ -1,7 +1,7 @@
-"""Record which node sees which peer, and when. It polls every node's own list of peers, through a client on the node.
+"""Record which node sees which peer, and when, by polling each node's list of peers through a client on that node.
 
-A directed link (a, b) is up when node a itself lists b as connected. The times are the controller's. A change happened
-between two polls and gets the time of the later one, so measured delays are never too short.
+A directed link (a, b) is up when node a itself lists b as connected. Times come from the controller's clock. A change
+between two polls is given the time of the later one, so delays are never underestimated.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from laila.lab.client_connection import RemoteClient
 from laila.lab.history.record import History
 
 POLL_INTERVAL = 0.1
-"""Seconds between two polls, and so the precision of the measured times."""
+"""Seconds between two polls, which is also the precision of the measured times."""
 
 SAME_LINK_TOLERANCE = 0.25
-"""Seconds by which the start of one link may differ between two answers of a node."""
+"""Seconds by which the start time of the same link may differ between two answers of a node."""
 
 
 @dataclass(frozen=True, slots=True)

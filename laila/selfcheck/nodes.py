@@ -82,7 +82,7 @@ class LailaNode:
     pools: tuple[PoolSpec, ...] = DEFAULT_POOLS
     replicas: tuple[ReplicaSpec, ...] = ()
     secret: str = "main"  # noqa: S105  a name, not a secret
-    """Nodes with the same name here share a secret, which the lab generates for each run."""
+    """The name of the node's secret. Nodes that use the same name share a secret, generated for each run."""
     peers: tuple[str, ...] | None = None
     """The nodes that it dials; None means all others."""
     access: tuple[str, ...] = ()

@@ -31,7 +31,7 @@ NEED_SAFE_VOLUME = frozenset({"shared", "agents"})
 
 
 class LailaSession(SystemSession):
-    """What laila's steps work with. It offers the parts of the lab's context that they need."""
+    """The state shared by laila's steps, including the parts of the lab's context that they need."""
 
     thresholds: LailaThresholds
 
@@ -163,7 +163,7 @@ class LailaSession(SystemSession):
             client = RemoteClient(self.driver.open(name, command("node", wait=f"{timeout:g}")), name)
             client.greet(f"the client on {name}", timeout + START_TIMEOUT, wanted=lambda: runs(name))
         except LabError as error:
-            what = f"{error}; {name} says" if runs(name) else f"{name} ended right after its start"
+            what = f"{error}; {name} says" if runs(name) else f"{name} exited right after it started"
             lines = self.driver.logs(name).decode("utf-8", "replace").strip().splitlines()
             raise LabError(f"{what}: {lines[-1] if lines else 'nothing'}") from error
         former, self.clients[name] = self.clients.get(name), ProgramClient(client, name=name)

@@ -26,7 +26,7 @@ def node_status(driver: Driver, node: str) -> dict[str, Any]:
 
 
 def _peers(driver: Driver, node: str, address: str) -> list[dict[str, Any]]:
-    """Ask the status page. If that fails, run a command on the node, which takes longer."""
+    """Query the status page. If that fails, run a command on the node, which takes longer."""
     if address:
         with (
             suppress(OSError, http.client.HTTPException, ValueError, KeyError, TypeError),

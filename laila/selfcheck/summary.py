@@ -62,14 +62,14 @@ def _refusal_tile(damage: Findings) -> Tile:
 def _link_tiles(nodes: Sequence[str], events: Iterable[Findings]) -> Iterator[Tile]:
     seen = {(one["node"], one["peer"]) for one in events if one["what"] == "link" and one["peer"] in nodes}
     if seen:
-        yield Tile(f"{len(seen)} / {len(nodes) * (len(nodes) - 1)}", "directed links shook hands")
+        yield Tile(f"{len(seen)} / {len(nodes) * (len(nodes) - 1)}", "directed links connected")
 
 
 def _crash_tiles(findings: Findings) -> Iterator[Tile]:
     if crash := findings.get("crash"):
         slowest = max(crash["lost_seen"].values())
         yield Tile(f"{slowest:.2f} s", f"until all saw {crash['victim']} die")
-        yield Tile(f"{crash['healed']:.1f} s", "from its start to all links healed")
+        yield Tile(f"{crash['healed']:.1f} s", "from its restart until all links healed")
     if "acknowledged" in findings:
         known, lost = findings["acknowledged"], findings.get("lost", 0)
         text = f"of {known:,} acknowledged writes lost" if lost else "acknowledged writes, none lost"

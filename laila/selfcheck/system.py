@@ -37,7 +37,7 @@ SMALL_MIB = 8
 DETECTION_MARGIN = 1.0
 """Seconds that a node may take beyond `dead_after` to report that a peer is gone."""
 MIN_LOCK_WAITS = 10
-"""How often a client must have waited for a lock on a volume before there is a verdict."""
+"""How many times a client must have waited for a lock on a volume before there is a verdict."""
 
 REPLICATED_TRIAL = Defaults(faults=(*DEFAULT_FAULTS, "slow-fsync@most"))
 """While most disks are slow, a version stays on few replicas for a long time: a client that has read it must not read
@@ -60,7 +60,7 @@ NETWORK_VOLUME_TRIAL = Defaults(
         "kill-client:workload=register:times=12",
     ),
 )
-"""A plain volume covers the other workloads. Here a lock passes on only after the dead node has been given up."""
+"""A plain volume covers the other workloads. Here a lock is released only after the dead node has timed out."""
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ class LailaSystem(System):
     Args:
         nodes: The settings of nodes, by name.
         default: The settings of all other nodes.
-        stranger: The settings of the extra node, which a step lets dial the others with the wrong secret.
+        stranger: The settings of the extra node, which dials the others with the wrong secret in one step.
         fixed_thresholds: Thresholds to use instead of those that suit the topology.
     """
 
@@ -159,7 +159,7 @@ class LailaSystem(System):
             found += steps.PEERING
         if serves_a_store(topology):
             found += steps.ON_REPLICAS
-            if not topology.attach:  # the members and the data of a running project are not the lab's
+            if not topology.attach:  # the members and the data of a running project do not belong to the lab
                 found += steps.ON_MEMBERS
         return found
 
@@ -206,7 +206,7 @@ def serves_a_store(topology: Topology) -> bool:
 
 
 def offered_workloads(topology: Topology) -> dict[str, str]:
-    """Return the workloads that these nodes offer, each with its kind of client. Replicas come before a volume."""
+    """Return the workloads that these nodes offer, each with its kind of client. Replicas take precedence."""
     found = {"peering": "memory", "sessions": "memory"}
     if topology.common_volume is not None:
         found |= {"register": "shared", "cas": "shared", "lock": "locks", "registrations": "agents"}

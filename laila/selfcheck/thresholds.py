@@ -1,4 +1,4 @@
-"""The amounts, limits and timeouts of laila's own checks."""
+"""The sizes, limits and timeouts of laila's own checks."""
 
 from __future__ import annotations
 

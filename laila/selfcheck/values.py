@@ -1,6 +1,6 @@
-"""Make the values that a lab stores from short JSON descriptions, and compute their fingerprints.
+"""Build the values that a lab stores from short JSON descriptions, and compute their fingerprints.
 
-A value itself never passes through the lab: the client that stores it makes it from its description, and the client
+A value itself never passes through the lab: the client that stores it builds it from its description, and the client
 that reads it returns the fingerprint of what it read. The fingerprint covers type and content, and does not use the
 codec that is being tested. Equal fingerprints mean the same types at every level, and the same bytes.
 """
@@ -118,8 +118,8 @@ TYPED: tuple[str, ...] = tuple(_MAKERS)
 
 
 def make(description: Mapping[str, Any]) -> Any:
-    """Make the value of a description: `{"kind": "typed", "name": …}`, `{"kind": "small", "seed": …}`, or `{"kind":
-    "array" | "bytes", "seed": …, "nbytes": …}`. Raises BadValue for anything else.
+    """Build a value from its description: `{"kind": "typed", "name": …}`, `{"kind": "small", "seed": …}`, or
+    `{"kind": "array" | "bytes", "seed": …, "nbytes": …}`. Raises BadValue for anything else.
     """
     kind, seed = description.get("kind"), description.get("seed", 0)
     if kind == "typed":
@@ -146,7 +146,7 @@ def make(description: Mapping[str, Any]) -> Any:
 
 
 def fingerprint(value: Any) -> str:
-    """SHA-256 over type and content, 32 hex digits. Does not use the codec, because it is there to test the codec."""
+    """Return a SHA-256 of the type and content, as 32 hex digits. It avoids the codec, which is under test."""
     return _digest(repr(_content(value)).encode("utf-8", "surrogatepass"))
 
 
@@ -174,7 +174,7 @@ def _content(value: Any) -> tuple[object, ...]:
 
 
 def _canonical_text(value: Any) -> str:
-    """A string that distinguishes all scalars, even by the sign of zero and by the fold of a clock change."""
+    """A string that distinguishes all scalars, including the sign of zero and the `fold` of a datetime."""
     if isinstance(value, float):
         return struct.pack(">d", value).hex()
     if isinstance(value, complex):

@@ -35,7 +35,7 @@ class NodeFailed(Exception):
     """A step failed on a node. `gone`: the node will not answer any more. `incompatible`: it does not know the step."""
 
     def __init__(self, name: str, error: LailaError) -> None:
-        self.incompatible = isinstance(error, BadValue) and str(error).startswith("`do` is one of")
+        self.incompatible = isinstance(error, BadValue) and str(error).startswith("`do` must be one of")
         text = f"{error}; does it run the same version of laila?" if self.incompatible else str(error)
         named = text.startswith((f"{name} ", f"the program of {name} "))
         super().__init__(text if named else f"{name}: {text}")

@@ -108,7 +108,7 @@ class ProbeRunner:
         """Run one step. Raises BadValue for an invalid step, StorageError when the volume fails, Denied."""
         action = STEPS.get(str(step.get("do")))
         if action is None:
-            raise BadValue(f"`do` is one of {', '.join(STEPS)}, not {str(step.get('do'))[:80]!r}")
+            raise BadValue(f"`do` must be one of {', '.join(STEPS)}, not {str(step.get('do'))[:80]!r}")
         parameters = inspect.signature(action).parameters
         arguments = {
             name: step.get(name, parameter.default)

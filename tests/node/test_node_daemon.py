@@ -374,7 +374,7 @@ def test_only_allowed_nodes_are_let_in(nodes: Nodes) -> None:
     known.stop()
     known.start("--peers", guarded.address).ready()
     (reason,) = refused(nodes.node("stranger", "--peers", guarded.address))
-    assert "not on the list" in reason
+    assert "list of allowed nodes" in reason
     wait_until(lambda: "known" in guarded.links(), "the known node's link")
     assert set(guarded.links()) == {"known"}
 

@@ -37,7 +37,7 @@ def test_a_dialed_node_must_prove_its_id(monkeypatch: pytest.MonkeyPatch) -> Non
         DefaultPolicy(limits=FAST) as policy,
     ):
         monkeypatch.setattr(impostor.communication, "_hello", lambda: Hello(victim.global_id, "victim", "x"))
-        with pytest.raises(LinkError, match="proved to be"):
+        with pytest.raises(LinkError, match="authenticated as"):
             policy.communication.add_tcpip_peer("127.0.0.1", at_impostor.port, SECRET)
         assert dict(policy.peers) == {}
 

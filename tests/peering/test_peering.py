@@ -202,7 +202,7 @@ def test_addresses(host: str, dial: str) -> None:
 
 
 def test_a_node_does_not_peer_with_itself() -> None:
-    with node("a") as (a, at_a), pytest.raises(SelfPeer, match="this very node"):
+    with node("a") as (a, at_a), pytest.raises(SelfPeer, match="this node itself"):
         a.communication.add_tcpip_peer("127.0.0.1", at_a.port, SECRET)
 
 

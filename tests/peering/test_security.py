@@ -111,7 +111,7 @@ def test_an_identity_that_was_not_proved_is_refused(monkeypatch: pytest.MonkeyPa
         monkeypatch.setattr(
             impostor.communication, "_hello", lambda: messages.Hello(victim, "victim", plain().instance)
         )
-        with pytest.raises(LinkError, match="proved to be"):
+        with pytest.raises(LinkError, match="authenticated as"):
             impostor.communication.add_tcpip_peer("127.0.0.1", at_a.port, SECRET)
         assert dict(a.peers) == {}
 
@@ -135,7 +135,7 @@ def test_only_listed_nodes_are_let_in() -> None:
     with DefaultPolicy(limits=FAST) as friend, DefaultPolicy(limits=FAST) as other:
         with node("a", allow=[friend.global_id]) as (a, at_a):
             friend.communication.add_tcpip_peer("127.0.0.1", at_a.port, SECRET)
-            with pytest.raises(AuthenticationFailed, match="not on the list"):
+            with pytest.raises(AuthenticationFailed, match="list of allowed nodes"):
                 other.communication.add_tcpip_peer("127.0.0.1", at_a.port, SECRET)
             assert list(a.peers) == [friend.global_id]
 

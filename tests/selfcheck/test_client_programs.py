@@ -161,7 +161,7 @@ def test_the_program_answers_lines_and_rubbish(tmp_path: Path, monkeypatch: pyte
     answers = {one["id"]: one for one in map(json.loads, out.getvalue().splitlines())}
     assert code == 0
     assert answers[1]["result"]["ops"] == ["read", "write", "cas"]
-    assert "a request is an object" in answers[None]["error"]["message"]
+    assert "a request must be an object" in answers[None]["error"]["message"]
     assert not answers[2]["ok"]
     assert "`key` must be a string" in answers[3]["error"]["message"]
 

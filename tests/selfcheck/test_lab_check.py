@@ -188,7 +188,7 @@ def test_a_node_that_cannot_start_makes_it_unknown_with_the_nodes_own_words(tmp_
     result, _ = run_check(broken, "process", tmp_path)
     assert result.verdict is RunVerdict.UNKNOWN
     assert states(result)["start"] == "error"
-    assert "node2 ended right after its start" in evidence(result, "start")
+    assert "node2 exited right after it started" in evidence(result, "start")
     assert "access" in evidence(result, "start")
 
 

@@ -28,7 +28,7 @@ FINDINGS = {
     "exists_anywhere": ("missed", "exists found forgotten-"),
     "names_in_common": ("missed", "names did not find saved-"),
     "unrepaired_forget": ("missed", r"has forgotten-\S+ after a repair"),
-    "no_catch_up": ("members", "of the two next members had saved-"),
+    "no_catch_up": ("members", "of the two remaining members had saved-"),
     "old_quorum": ("members", "gave ok instead of QuorumLost"),
     "old_membership": ("members", "gave ok instead of QuorumLost"),
     "blank_counts": ("disk", "counted again while it lacked"),

@@ -96,7 +96,7 @@ def answering(answer: str) -> AgentNode:
 def test_an_agent_answers() -> None:
     with AgentNode(name="n") as node:
         assert node.ask({"do": "time"}, 120)["monotonic"] > 0
-        with pytest.raises(BadValue, match="`do` is one of"):
+        with pytest.raises(BadValue, match="`do` must be one of"):
             node.ask({"do": "nothing"}, 120)
         with pytest.raises(StorageError, match="No such file") as caught:
             node.ask({"do": "begin", "path": "/nowhere", "probe": "0" * 16}, 120)

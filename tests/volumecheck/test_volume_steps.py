@@ -159,8 +159,8 @@ def test_a_race_against_oneself_is_won(kind: str, runner: ProbeRunner) -> None:
 
 
 WRONG: list[tuple[dict[str, Any], str]] = [
-    ({}, "`do` is one of hello, time, begin"),
-    ({"do": "close"}, "`do` is one of"),
+    ({}, "`do` must be one of hello, time, begin"),
+    ({"do": "close"}, "`do` must be one of"),
     ({"do": "begin", "path": "/tmp", "probe": PROBE}, "in progress here"),  # noqa: S108  nothing is written
     ({"do": "write", "file": "x"}, "needs `text`, a string"),
     ({"do": "write", "file": "x", "text": "x" * 70_000}, "needs `text`, a string"),

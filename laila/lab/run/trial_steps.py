@@ -75,7 +75,7 @@ def client_kinds(topology: Topology, plan: Plan) -> dict[str, str]:
     if plan.client is None:
         return system_of(topology).workloads(topology, plan.workload_names)
     if not plan.workloads:
-        raise BadConfig("say which workload the client is for: lab.run('register', client=Client)")
+        raise BadConfig("specify which workload the client is for: lab.run('register', client=Client)")
     return dict.fromkeys(workloads.parse(plan.workload_names), "")
 
 

@@ -237,7 +237,7 @@ class Link(Multiplexer):
             self.flush_locked()
 
     def retire_duplicate(self) -> bool:
-        """Retire this link because the two nodes have another one, and return whether it takes no more calls.
+        """Retire this link because the two nodes have another one, and return whether it accepts no more calls.
 
         The goodbye is sent only once all calls have been answered.
         """

@@ -176,7 +176,7 @@ def _memory_file() -> int:
 def peer_identity(der: bytes | None) -> str:
     """The node id for the key in this certificate. Raises AuthenticationFailed without a certificate."""
     if not der:
-        raise AuthenticationFailed("the other side showed no certificate")
+        raise AuthenticationFailed("the other side presented no certificate")
     public = x509.load_der_x509_certificate(der).public_key()
     if not isinstance(public, Ed25519PublicKey):
         raise AuthenticationFailed("the other side's certificate holds a key that is not an Ed25519 key")

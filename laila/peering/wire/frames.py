@@ -102,7 +102,7 @@ def parse_table(payload: bytes | memoryview) -> tuple[list[int], bytes, int]:
     count, length = BODY_HEAD.unpack_from(payload)
     end = BODY_HEAD.size + 8 * count + length
     if end > len(payload):
-        raise ProtocolError("a message with a body is shorter than it says")
+        raise ProtocolError("a message with a body is shorter than its declared size")
     sizes = list(struct.unpack_from(f">{count}Q", payload, BODY_HEAD.size))
     return sizes, bytes(payload[end - length : end]), end
 

@@ -208,7 +208,7 @@ def arguments_of(op: Opcode, arguments: Any, buffers: Sequence[Buffer]) -> Any:
         keys = _ids(arguments[0])
         records = join_records(arguments[1], arguments[2], buffers)
         if len(keys) != len(records):
-            raise ProtocolError("the other side sent more ids than entries, or fewer")
+            raise ProtocolError("the other side sent different numbers of ids and entries")
         return keys, records
     if op is FORGET:
         if type(arguments) is not list or len(arguments) != 2 or type(arguments[1]) is not bool:

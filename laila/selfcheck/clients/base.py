@@ -1,8 +1,8 @@
-"""The base of client programs: a part of laila that takes operations as JSON lines, on a node.
+"""The base of client programs, which run on a node and expose a laila component through JSON lines.
 
-One line is one operation. Answers come in any order, and `id` matches them. Several logical clients may share one
-program, so operations may overlap; each is bounded by its timeout. An error that an operation raises becomes an answer;
-`RequestRefused` says that the operation certainly had no effect.
+One line is one operation. Answers may come in any order and are matched by `id`. Several clients may share one
+program, so operations may overlap; each is bounded by its timeout. An exception is returned as an error answer;
+`RequestRefused` means that the operation certainly had no effect.
 """
 
 from __future__ import annotations
@@ -56,14 +56,14 @@ class ClientBase(Closable):
             raise
 
     def open(self, options: Mapping[str, str]) -> None:
-        """Open the part of laila that the program works on. Raises BadConfig for options that are missing."""
+        """Open the laila component under test. Raises BadConfig if an option is missing."""
 
     def hello(self, request: Request, timeout: float) -> dict[str, Any]:
-        """Return the process and the operations; the program is then ready."""
+        """Return the process id and the supported operations. The answer signals that the program is ready."""
         return {"pid": os.getpid(), "ops": list(self.ops)}
 
     def answer(self, request: Any) -> dict[str, Any]:
-        """The answer to one request. A failure becomes an answer with `ok` false."""
+        """Return the answer to one request. A failure becomes an answer with `ok` false."""
         number = request.get("id") if isinstance(request, dict) else None
         try:
             timeout = self._checked(request)
@@ -72,10 +72,10 @@ class ClientBase(Closable):
             return {"id": number, "ok": False, "error": describe(error)}
 
     def _checked(self, request: Any) -> float:
-        """The timeout of a request, in seconds. Raises BadValue for an invalid request."""
+        """Validate a request and return its timeout in seconds. Raises BadValue."""
         known = ("hello", *self.ops)
         if not isinstance(request, dict) or request.get("op") not in known:
-            raise BadValue(f"a request is an object whose `op` is one of {', '.join(known)}")
+            raise BadValue(f"a request must be an object whose `op` is one of {', '.join(known)}")
         timeout = request.get("timeout", DEFAULT_TIMEOUT)
         number = isinstance(timeout, int | float) and not isinstance(timeout, bool)
         if not number or not 0 < timeout <= MAX_TIMEOUT:
@@ -83,7 +83,7 @@ class ClientBase(Closable):
         return float(timeout)
 
     def serve(self, lines: IO[str], out: IO[str]) -> None:
-        """Answer every line until the input ends, then wait for the operations that still run."""
+        """Answer every line until the input ends, then wait for the operations in progress."""
         lock = threading.Lock()
 
         def handle(request: Any) -> None:
@@ -105,7 +105,7 @@ class ClientBase(Closable):
 
 
 def run(make: Callable[[Mapping[str, str]], ClientBase], options: Mapping[str, str]) -> int:
-    """Run a client program. Exit code 0 after the end of its input, 2 when it cannot open what it works on."""
+    """Run a client program. Returns the exit code: 0 at the end of its input, or 2 if it fails to start."""
     try:
         client = make(options)
     except (LailaError, OSError, ValueError) as error:
@@ -118,9 +118,9 @@ def run(make: Callable[[Mapping[str, str]], ClientBase], options: Mapping[str, s
 
 
 def describe(error: BaseException) -> dict[str, Any]:
-    """An error as JSON: its class, its message, and whether the operation may have taken effect."""
+    """Convert an error to JSON: its class, its message, and whether the operation may have taken effect."""
     if isinstance(error, TimeoutError) and not isinstance(error, LailaError):
-        error = DeadlineExceeded(str(error) or "it took too long")
+        error = DeadlineExceeded(str(error) or "the operation timed out")
     number = error.errno if isinstance(error, OSError) else None
     return {
         "code": type(error).__name__,
@@ -147,7 +147,7 @@ def string_field(request: Request, key: str) -> str:
 
 
 def has_artifact(store: Any, how: str, name: str) -> bool:
-    """Whether a shared or replicated store has an artifact, by its method `how`. Raises BadValue for another one."""
+    """Whether a shared or replicated store has an artifact, according to its method `how`. Raises BadValue."""
     if how == "exists":
         return bool(store.exists(name))
     if how == "names":
@@ -167,6 +167,6 @@ def encode_name(value: str) -> str:
 
 
 def decode_name(name: str) -> str:
-    """Decode a name that `encode_name` made."""
+    """Decode a name produced by `encode_name`."""
     found = re.sub(rb"_([0-9a-f]{2})", lambda hit: bytes([int(hit[1], 16)]), name.encode())
     return found.decode("utf-8", "replace").removeprefix("x")

@@ -1,4 +1,4 @@
-"""Files of a directory on a node, and the artifacts in them: the kind `files`.
+"""The `files` client: it works on the files and artifacts in a directory of a node.
 
 The program reads, copies, damages and forges files, and carries out the steps of a volume check. It
 needs no link to its node: it works as the node's user, with the node's identity and secret. The text of each version
@@ -30,7 +30,7 @@ FILLER = 2048
 
 
 class FilesClient(ClientBase):
-    """Option: `directory`. No operation can leave it."""
+    """A client for the files under the option `directory`. Paths outside it are rejected."""
 
     ops = (
         *("stat", "names", "copy", "flip", "cut", "remove"),
@@ -74,7 +74,7 @@ class FilesClient(ClientBase):
         return _stat(target)
 
     def flip(self, request: Request, timeout: float) -> dict[str, Any]:
-        """Change one bit, in place. `at` is an offset, negative from the end."""
+        """Flip one bit in place. `at` is a byte offset; a negative one counts from the end."""
         path, at = self.path(request), int(_number(request, "at"))
         with path.open("r+b") as file:
             size = os.fstat(file.fileno()).st_size
@@ -107,7 +107,7 @@ class FilesClient(ClientBase):
         return {"print": _fingerprint(content), "path": os.path.relpath(path, self.root)}
 
     def load(self, request: Request, timeout: float) -> dict[str, Any]:
-        """Load an artifact by `store.load` or `store.load_cached` (`how`), and describe it."""
+        """Load an artifact with `store.load` or `store.load_cached` (`how`), and describe it."""
         store, how = self._store(request), string_field(request, "how")
         if how not in ("load", "load_cached"):
             raise BadValue(f"`how` must be load or load_cached, not {how!r}")
@@ -124,7 +124,7 @@ class FilesClient(ClientBase):
         }
 
     def forget(self, request: Request, timeout: float) -> dict[str, Any]:
-        """Remove an artifact by `store.remove`."""
+        """Remove an artifact with `store.remove`."""
         self._store(request).remove(string_field(request, "name"))
         return {}
 
@@ -188,7 +188,7 @@ class FilesClient(ClientBase):
         return {"sections": sections, "size": len(data)}
 
     def probe(self, request: Request, timeout: float) -> dict[str, Any]:
-        """One step of a check of the volume, as `laila volume probe` does it."""
+        """Run one step of a volume check, as `laila volume probe` does."""
         return dict(self._steps.run(request["step"]))
 
 
@@ -202,7 +202,7 @@ def _stat(path: Path) -> dict[str, Any]:
 
 
 def _number(request: Request, key: str, default: float | None = None) -> float:
-    """A number of the request, or its default. Raises BadValue."""
+    """Return a numeric field of the request, or its default. Raises BadValue."""
     value = request.get(key, default)
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise BadValue(f"`{key}` must be a number, not {value!r}")

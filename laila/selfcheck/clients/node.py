@@ -1,4 +1,4 @@
-"""The memory of the node that this program runs on, and of other nodes through it: the kinds `node` and `memory`.
+"""The `node` and `memory` clients: they work on the memory of the local node, and of other nodes through it.
 
 The program connects to its own node over loopback, as a peer. `at` names another node, whose memory it then works on
 *through its own node*. docs/lab/guide.md describes the protocol.
@@ -57,7 +57,7 @@ class NodeClient(ClientBase):
         self.own = self._dial(options.get("connect") or own_address(), secret, until)
 
     def _dial(self, address: str, secret: str, until: float) -> str:
-        """Connect to the node. Tries again until `until`, because a node that has just started may not listen yet."""
+        """Connect to the node. Retries until `until`, because a node that has just started may not be listening yet."""
         while True:
             try:
                 return str(self.policy.communication.add_tcpip_peer(*split_address(address), secret))
@@ -86,8 +86,8 @@ class NodeClient(ClientBase):
         return {"ids": [entry.global_id for entry in entries], "prints": prints, "seconds": seconds}
 
     def send(self, request: Request, timeout: float) -> dict[str, Any]:
-        """Begin a `memorize` of one entry, `nickname`, at another node. Return when the own node has sent it on, and
-        whether the call has `ended` by then. `wait` gives its outcome.
+        """Begin a `memorize` of one entry, `nickname`, at another node. Return once the local node has
+        forwarded it; `ended` tells whether the call has already finished. `wait` returns its outcome.
         """
         entry = constant(None, nickname=string_field(request, "nickname"))
         self._sent = self.node(string_field(request, "at")).memorize(
@@ -133,13 +133,13 @@ class NodeClient(ClientBase):
         return {"rtt": self.node(request.get("at")).ping()}
 
     def status(self, request: Request, timeout: float) -> dict[str, Any]:
-        """The status that the program's own node gives on its status port."""
+        """Return the status that the local node reports on its status port."""
         found = json.loads(self._get("/status.json", timeout))
         found["peers"] = [item for item in found.get("peers", []) if item.get("peer_name") != CLIENT_NAME]
         return {"status": found}
 
     def metrics(self, request: Request, timeout: float) -> dict[str, Any]:
-        """The own node's metrics whose name starts with `prefix`: `name{labels}` to number."""
+        """Return the local node's metrics whose names start with `prefix`, as a mapping of `name{labels}` to value."""
         prefix = str(request.get("prefix", "laila_"))
         samples = {}
         for line in self._get("/metrics", timeout).decode("utf-8").splitlines():
@@ -156,9 +156,9 @@ class NodeClient(ClientBase):
 
 
 class MemoryClient(NodeClient):
-    """The durable pools of all nodes, with each key in one of them.
+    """A key-value client that shards its keys across the durable pools of all nodes.
 
-    More options: `nodes` (their names, comma-separated), `own` (the node that this program runs on) and `pool`.
+    Additional options: `nodes` (their names, comma-separated), `own` (the node that this program runs on) and `pool`.
     """
 
     ops = ("read", "write", "peers")

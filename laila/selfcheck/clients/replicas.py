@@ -1,7 +1,7 @@
-"""A replicated store, through a program that is a peer of every node: registers, sets, and a replica's files.
+"""The `replicas` client: registers and sets in a replicated store, and access to a replica's files.
 
-The program reaches the same nodes as its own node, and none when its node is cut off. It signs with the identity of its
-node.
+The program is a peer of every node. It reaches the same nodes as its own node, and none when its node is cut off. It
+signs with the identity of its node.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ from laila.selfcheck.clients.base import (
 from laila.selfcheck.clients.node import CLIENT_NAME, own_address
 
 JOIN_TIMEOUT = 40.0
-"""Seconds until the links must be up."""
+"""Seconds to wait for the links to come up."""
 _CHECKPOINT_TIMEOUT = 2.0
 """Seconds that `digest` waits for a checkpoint."""
 
 
 class _Stopped(Exception):
-    """Ends a change of the members halfway."""
+    """Aborts a membership change halfway."""
 
 
 class ReplicasClient(ClientBase):
@@ -52,7 +52,7 @@ class ReplicasClient(ClientBase):
         nodes: NAME=HOST:PORT, comma-separated. The address of the program's own node may be empty.
         links: How many of them must be connected first; by default a majority.
         replicas: The locations of the replicas, comma-separated.
-        timeout: Seconds for one operation.
+        timeout: The timeout in seconds of one operation.
         directory: The directory of the node's own replica.
         background: With `no`, the program delivers no hints, so that only nodes repair.
     """
@@ -144,7 +144,7 @@ class ReplicasClient(ClientBase):
         return {}
 
     def reach(self, request: Request, timeout: float) -> dict[str, Any]:
-        """Keep links to these `nodes` only. So the caller chooses the quorum of the next operations."""
+        """Keep links only to these `nodes`, which lets the caller choose the quorum of the next operations."""
         nodes = request["nodes"]
         for peer in list(self._communication.peers.values()):
             if peer.name not in nodes:
@@ -176,7 +176,7 @@ class ReplicasClient(ClientBase):
         return {}
 
     def repair(self, request: Request, timeout: float) -> dict[str, Any]:
-        """Let every replica verify all its files, and repair all names. Returns both reports as text."""
+        """Make every replica verify all its files, and repair all names. Returns both reports as text."""
         return {"scrub": str(self._store.scrub()), "repair": str(self._store.repair())}
 
     def change(self, request: Request, timeout: float) -> dict[str, Any]:
@@ -207,7 +207,7 @@ class ReplicasClient(ClientBase):
         return {"steps": steps}
 
     def exchange(self, request: Request, timeout: float) -> dict[str, Any]:
-        """Replace the directory of the node's own replica by an empty one, as the exchange of a disk does."""
+        """Replace the directory of the node's own replica with an empty one, to simulate a disk replacement."""
         old = self._directory.rename(self._directory.with_name(f"lab-check-old-disk-{os.getpid()}"))
         self._directory.mkdir(exist_ok=True)  # a put that was in progress may have made it
         sync_directory(self._directory.parent)
@@ -223,7 +223,7 @@ class ReplicasClient(ClientBase):
             time.sleep(0.005)
         return {"names": [path.stem for path in self._directory.glob("*.maif")]}
 
-    # -- inside
+    # -- helpers
 
     def _save(self, name: str, value: str) -> None:
         artifact = create_maif("lab-check")

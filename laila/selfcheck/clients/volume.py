@@ -1,4 +1,4 @@
-"""Client programs on a shared volume: artifacts, locks with values that only they protect, agents."""
+"""Client programs on a shared volume: for artifacts, for locks and the values they protect, and for agents."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ LOCK_TIMEOUT = 4.0
 
 
 class SharedClient(ClientBase):
-    """Option: `directory`, on the volume. Reads use the cache every other time."""
+    """A client for a shared store in the option `directory`. Every second read uses the cache."""
 
     ops = ("read", "write", "cas")
 
@@ -102,7 +102,7 @@ class LocksClient(ClientBase):
         return {"token": hold.token}
 
     def release(self, request: Request, timeout: float) -> dict[str, Any]:
-        """Release the lock. Raises RequestRefused when it was lost before."""
+        """Release the lock. Raises RequestRefused if it had already been lost."""
         with self._lock:
             hold = self._holds.pop(string_field(request, "key"), None)
         if hold is None:
@@ -110,7 +110,7 @@ class LocksClient(ClientBase):
         loss = hold.loss
         hold.release()
         if loss:
-            raise RequestRefused(f"it was lost: {loss}")
+            raise RequestRefused(f"the lock was lost: {loss}")
         return {}
 
     def read(self, request: Request, timeout: float) -> dict[str, Any]:
@@ -137,7 +137,7 @@ class LocksClient(ClientBase):
 
 
 class AgentsClient(ClientBase):
-    """Option: `directory`, on the volume. Each element of the set `key` is an agent that has published a result."""
+    """A client for agents in the option `directory`. Each element of the set `key` is an agent with a result."""
 
     ops = ("add", "list", "register", "heartbeat", "active")
 

@@ -33,7 +33,7 @@ READY: tuple[Step, ...] = (
     ),
     _step(
         "links",
-        "every directed link shakes hands",
+        "every directed link connects",
         links.shake_hands,
         "Every node must list every other node as connected. A missing link means that a node was not reachable at "
         "its advertised address, or that the two did not accept each other's secret.",
@@ -77,7 +77,7 @@ PEERING: tuple[Step, ...] = (
 ON_THE_VOLUME: tuple[Step, ...] = (
     _step(
         "volume",
-        "locks on the volume exclude",
+        "locks on the volume are exclusive",
         volume.locks_exclude,
         "Nodes can share files only if locks exclude each other and loads see all writes. An UNSAFE volume is not "
         "the nodes' fault: use another volume, or add a lock service, as the reason says.",
@@ -90,7 +90,7 @@ ON_THE_VOLUME: tuple[Step, ...] = (
     ),
     _step(
         "read-only",
-        "read-only readers read",
+        "read-only mounts serve reads",
         volume.readers_read_and_change_nothing,
         "A reader on a read-only mount must be able to load all versions, including new ones, and to change none.",
     ),
@@ -145,7 +145,7 @@ ON_MEMBERS: tuple[Step, ...] = (
     ),
     _step(
         "disk",
-        "exchange a disk under load",
+        "replace a disk under load",
         members.exchange_under_load,
         "A replica with an empty disk must not count until it is rebuilt. Otherwise acknowledged saves appear lost.",
     ),
@@ -153,7 +153,7 @@ ON_MEMBERS: tuple[Step, ...] = (
 INSIDE: tuple[Step, ...] = (
     _step(
         "inside",
-        "no node crashed inside",
+        "no node logged a crash",
         links.no_node_crashed_inside,
         "A node keeps running after an unexpected error, but may have dropped the operation. Its log has the details.",
         always=True,

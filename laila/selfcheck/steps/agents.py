@@ -1,6 +1,6 @@
 """The step on agents: wall clocks have no effect on which agents are active.
 
-No finding depends on the speed of the machine. Agents that must stay have an expiry that is longer than the step and
+No finding depends on the speed of the machine. Agents that must stay active have an expiry that is longer than the step and
 shorter than the jump. Agents that must expire have the shortest expiry, and the step waits for them.
 """
 
@@ -25,7 +25,7 @@ _KEY = "alive"
 
 
 def clocks_do_not_count(session: LailaSession) -> str:
-    """The clock of one node jumps ahead by a day, that of another one back, and both return.
+    """One node's clock jumps a day forward and another's a day back; then both are restored.
 
     Agents register before and during the jump. Every node lists the active ones before, during and after it: with a
     reader that has been open since the beginning, and with a new one.
@@ -51,14 +51,14 @@ def clocks_do_not_count(session: LailaSession) -> str:
             session,
             before.values(),
             (),
-            f"while the clock of {ahead} was a day ahead, and that of {behind} behind",
+            f"while the clock of {ahead} was a day ahead, and that of {behind} a day behind",
         )
         for node, agent in before.items():
             session.must(session.programs.at(node, "agents"), "heartbeat", value=agent)
         live = [*before.values(), *_register(session, "during", LONG).values()]
         silent = _register(session, "silent", SHORT).values()
         _judge(session, live, (), f"after heartbeats with the wrong clocks of {ahead} and {behind}")
-    _judge(session, live, silent, f"after the clocks of {ahead} and {behind} were set right")
+    _judge(session, live, silent, f"after the clocks of {ahead} and {behind} were corrected")
     return (
         f"the clocks of {ahead} and {behind} jumped by a day and back: {len(live)} agents stayed active on all nodes, "
         f"and {len(silent)} without heartbeats expired"
@@ -77,7 +77,7 @@ def _register(session: LailaSession, kind: str, expiry: float) -> dict[str, str]
 
 
 def _judge(session: LailaSession, live: Collection[str], silent: Collection[str], when: str) -> None:
-    """Fail when a list lacks a live agent, or when lists still have silent ones after a while."""
+    """Fail if a reader omits a live agent, or still lists a silent one after the timeout."""
 
     def overdue() -> list[str]:
         lists = session.each(

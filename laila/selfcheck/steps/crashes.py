@@ -7,7 +7,7 @@ that was sent and "no" after the loss, and no write that ended with "no" is ther
 
 The refusal of the stranger has four proofs: the nodes count it, no node lists the stranger, the stranger lists no peer,
 and a client on the stranger gets AuthenticationFailed from every node. The nodes are undisturbed when no link went
-down or was made again, and every operation between them succeeded while the stranger was there.
+down or reconnected, and every operation between them succeeded while the stranger was there.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ LINK_ERRORS = frozenset({"PeerLost", "Unreachable", "UnknownPeer"})
 GRACE_AFTER_HEALING = 1.0
 """Seconds after healing in which a call may still fail: a proxy may hold the old link an instant longer."""
 _MEASURING_MARGIN = 2 * POLL_INTERVAL + 0.5
-"""Seconds that measuring adds to the configured time: two polls, and a busy machine."""
+"""Seconds allowed on top of the configured time, for two polls and a busy machine."""
 _BATCH = 500
 _MAX_LISTED = 5
 """The maximum number of lost entries that are listed; the history has all of them."""
@@ -51,12 +51,12 @@ class Load:
     """Steady writes and reads on the memory of other nodes; `done` grows meanwhile.
 
     An entry is the `key` of its operations. Values are fingerprints: `value` is the written one, `result` the one that
-    was read. An operation that ended with any error is a failed one here.
+    was read. Any operation that ends with an error counts as failed.
     """
 
     session: LailaSession
     pool: str = ""
-    """Empty: the first pool of each node."""
+    """The pool to use; if empty, the first pool of each node."""
     pause: float = 0.0
     """Seconds between a worker's rounds."""
     done: list[Op] = field(default_factory=list)
@@ -83,12 +83,12 @@ class Load:
         return sum(op.ok and op.node == owner and op.start > moment for op in tuple(self.done))
 
     def wait_for(self, enough: Callable[[], bool]) -> None:
-        """Wait for `load_for` seconds, and on a slow machine for up to `heal_within` more, until there is `enough`."""
+        """Wait for `load_for` seconds, and on a slow machine for up to `heal_within` more, until `enough()` is true."""
         time.sleep(self.session.thresholds.load_for)
         wait_until(enough, self.session.thresholds.heal_within, interval=0.05)
 
     def _work(self, number: int, client: str, owners: Sequence[str]) -> None:
-        """One write, then one read of something that was acknowledged before, again and again."""
+        """Alternate between writing a new entry and reading one that was acknowledged earlier."""
         rng = random.Random(f"{client} {number}")  # noqa: S311  repeatable on purpose
         mine: list[Op] = []
         while not self._over.wait(self.pause):
@@ -148,7 +148,7 @@ def kill_and_heal(session: LailaSession) -> str:
         stack.enter_context(load.work(workers))
         moments, lost, calls = _die_and_return(session, victim, survivors, load)
         load.phase = "after"
-        session.set_status(f"{victim} is back; working on")
+        session.set_status(f"{victim} is back; the load continues")
         load.wait_for(lambda: load.succeeded_since(victim, moments.healed) >= session.thresholds.least_after)
     slowest, healed = max(lost.values()), moments.healed - moments.starting
     cut = sum(op.error.startswith("PeerLost") for op in load.done)
@@ -157,14 +157,14 @@ def kill_and_heal(session: LailaSession) -> str:
     _judge_executed(session, load, victim, calls)
     return (
         f"{victim} killed under {len(load.done)} operations: loss seen in {slowest:.2f} s (allowed "
-        f"{session.topology.dead_after:g}), {cut} times PeerLost, healed {healed:.1f} s after its start"
+        f"{session.topology.dead_after:g}), {cut} PeerLost errors, healed {healed:.1f} s after its restart"
     )
 
 
 def _die_and_return(
     session: LailaSession, victim: str, survivors: Sequence[str], load: Load
 ) -> tuple[Moments, dict[str, float], dict[str, Outcome]]:
-    """Return the times, the seconds until each survivor saw the loss, and two calls by the `executed` that is right.
+    """Return the times, the seconds until each survivor saw the loss, and two calls keyed by their expected `executed`.
 
     The victim is paused just before the kill, if the driver can, so that one call is sent and certainly not answered.
     """
@@ -238,12 +238,12 @@ def _judge(session: LailaSession, load: Load, victim: str, moments: Moments) -> 
     if not cut:
         raise LabError("no call was in flight when the node died, so there is no verdict; use more workers")
     if after < session.thresholds.least_after:
-        raise LabError(f"only {after} operations went through after {victim} was back: too few to judge")
+        raise LabError(f"only {after} operations succeeded after {victim} was back: too few to judge")
     session.findings["cut_calls"] = cut
 
 
 def _judge_executed(session: LailaSession, load: Load, victim: str, calls: Mapping[str, Outcome]) -> None:
-    """A caller repeats a call that cannot have run. So a wrong "no" runs it twice, and a wrong "maybe" gives it up."""
+    """Callers retry calls that cannot have run, so a wrong "no" runs one twice, and a wrong "maybe" abandons it."""
     when = {
         "maybe": f"that was sent to {victim} and not answered",
         "no": f"after the loss of {victim} was seen",
@@ -346,7 +346,7 @@ def stranger_is_refused(session: LailaSession) -> str:
 
 
 def _settled(session: LailaSession) -> dict[tuple[str, str], Observation]:
-    """Return the links between nodes when none changes any more.
+    """Return the links between nodes once they have stopped changing.
 
     If two nodes dial each other at the same time, one of the two links closes soon after.
     """
@@ -406,7 +406,7 @@ def _dial_with_wrong_secret(session: LailaSession, name: str) -> None:
             wrong.append(f"{node} accepted a client with the wrong secret")
         elif not lines or "AuthenticationFailed" not in lines[-1]:
             wrong.append(
-                f"{node}: no AuthenticationFailed, but {lines[-1:] or 'nothing'} (exit {output.code})"
+                f"{node}: expected AuthenticationFailed, got {lines[-1:] or 'nothing'} (exit {output.code})"
             )
     session.fail_on(wrong, "a client with the wrong secret was not refused as it should be")
 
@@ -432,4 +432,4 @@ def _undisturbed(session: LailaSession, before: Mapping[tuple[str, str], object]
     wrong += [f"an operation failed: {done}" for done in work if not done.ok or done.result != done.value][:5]
     session.fail_on(wrong, "the stranger disturbed the others")
     if len(work) < len(before):
-        session.fail(f"only {len(work)} operations were done on the stranger")
+        session.fail(f"only {len(work)} operations ran while the stranger was present")

@@ -35,12 +35,12 @@ def both_ends_list(session: LailaSession) -> str:
         views_of_node = {"itself": session.must(name, "peers")["peers"]}
         views_of_node["its status page"] = session.must(name, "status")["status"]["peers"]
         for other in expected:
-            views_of_node[f"asked through {other}"] = session.must(other, "peers", at=name)["peers"]
+            views_of_node[f"a query through {other}"] = session.must(other, "peers", at=name)["peers"]
         for source, found in views_of_node.items():
             views += 1
             listed = sorted(str(item.get("peer_name")) for item in found if item.get("state") == "up")
             if listed != expected:
-                wrong.append(f"{name}, by {source}, lists {listed or 'nobody'} instead of {expected}")
+                wrong.append(f"{name}, according to {source}, lists {listed or 'nobody'} instead of {expected}")
     session.fail_on(wrong, f"{len(wrong)} of {views} views are wrong")
     return f"{views} views agree: the node's own, its status page's, and through every other node"
 
@@ -60,7 +60,7 @@ def no_node_crashed_inside(session: LailaSession) -> str:
             session.history.event("bad", f"{name} logged a crash", node=name)
     session.fail_on(found, "a node logged unexpected errors")
     if not lines:
-        raise LabError("no node has written a line, so its log cannot be judged")
+        raise LabError("no node has written a line, so the logs cannot be checked")
     return f"{lines} lines of their logs, no crash"
 
 
@@ -91,7 +91,7 @@ def work_in_every_direction(session: LailaSession) -> str:
             entries += len(described)
             nbytes += sum(value.get("nbytes", 0) for value in described)
     if not entries:
-        session.fail("no pool was worked on")
+        session.fail("no pool was exercised")
     size = f", {nbytes >> 20} MiB of arrays" if nbytes else ""
     kinds = len(values.TYPED) + 2
     return f"{len(pairs)} pairs, {entries} entries of {kinds} kinds{size}: stored, read, replaced, forgotten"
@@ -121,12 +121,12 @@ def _one_direction(
     stored = store(owner, described)
     ids = stored["ids"]
     got = session.must(worker, "remember", at=owner, ids=ids, **fields)
-    compare(f"remembered other values than {owner} stored", stored["prints"], got["prints"])
+    compare(f"the remembered values differ from those that {owner} stored", stored["prints"], got["prints"])
 
     replaced = store(worker, [_other(value) for value in described])
     seen = session.must(owner, "remember", ids=replaced["ids"], **fields)
     if replaced["ids"] != ids:
-        session.fail(f"{description}: the same nicknames have other ids on the other node")
+        session.fail(f"{description}: the same nicknames have different ids on the other node")
     compare(f"{owner} does not see {worker}'s replacements", replaced["prints"], seen["prints"])
 
     session.must(worker, "forget", at=owner, ids=ids, **fields)
@@ -139,7 +139,7 @@ def _one_direction(
 
 
 def _other(value: dict[str, Any]) -> dict[str, Any]:
-    """Return the replacement of a value: another value, and for typed ones a value of another type."""
+    """Return a different value to replace this one; for a typed value, one of a different type."""
     if value["kind"] == "typed":
         number = values.TYPED.index(value["name"]) + 7
         return {"kind": "typed", "name": values.TYPED[number % len(values.TYPED)]}
@@ -147,8 +147,8 @@ def _other(value: dict[str, Any]) -> dict[str, Any]:
 
 
 def _loads(session: LailaSession, owner: str) -> Iterator[tuple[str, str, Described]]:
-    """Entries that go together in one call: small ones and all types in every pool of the owner, the large array in its
-    first.
+    """Yield the batches to store: small and typed values for every pool of the owner, and the large array for its
+    first pool.
     """
     thresholds, pools = session.thresholds, laila_node(session.topology, owner).pools
     for pool in pools:
@@ -160,7 +160,7 @@ def _loads(session: LailaSession, owner: str) -> Iterator[tuple[str, str, Descri
 
 
 def array_size(topology: Topology, thresholds: LailaThresholds) -> int:
-    """Bytes of the array. It fits into a memory pool: those of a node share a quarter of its memory."""
+    """Return the array's size in bytes. It must fit in a memory pool; a node's pools share a quarter of its memory."""
     return min(thresholds.array_bytes, (topology.resources.memory_mib << 20) // 16)
 
 

@@ -59,7 +59,7 @@ class _Load:
                 return
 
     def served(self, when: str) -> None:
-        """Wait until every client has completed a new write and a new read; the step fails when one does not."""
+        """Wait until every client has completed a new write and a new read; the step fails if one does not."""
         since, within = self.session.history.now(), self.session.thresholds.heal_within
 
         def waiting() -> list[str]:
@@ -97,11 +97,11 @@ def _under_load(session: LailaSession) -> Iterator[_Load]:
     load.judge()
 
 
-# -- a change of the members
+# -- a membership change
 
 
 def change_under_load(session: LailaSession) -> str:
-    """A member leaves and joins again. No acknowledged save is lost, and the store works all the time.
+    """A member leaves and joins again. No acknowledged save is lost, and the store stays available.
 
     The change stops halfway, as if its program had died. Then a program with the old membership must be refused by a
     quorum of the old members alone. Before the change ends, it must copy a save that one of the next members missed.
@@ -126,7 +126,7 @@ def change_under_load(session: LailaSession) -> str:
                     load.served("during the change")
                 before, after = _around_catch_up(change("remove" if attempt else "resume", leaving, key=name))
             if not after:
-                wrong.append(f"the change went on though only {other} of the two next members had {name}")
+                wrong.append(f"the change continued although only {other} of the two remaining members had {name}")
             load.served(f"without {leaving}")
             change("add", leaving)
             changes += 2
@@ -137,7 +137,7 @@ def change_under_load(session: LailaSession) -> str:
         session.fail_on(wrong, f"acknowledged saves could be lost while {leaving} left the store")
     if before:
         raise LabError(
-            f"{_ATTEMPTS} times, nodes repaired {behind} before the change had to, so it showed nothing"
+            f"in all {_ATTEMPTS} attempts, background repair updated {behind} before the change could; no verdict"
         )
     return (
         f"{changes} changes during {len(load.done)} linearizable operations: the old quorum alone was refused, and "
@@ -146,7 +146,7 @@ def change_under_load(session: LailaSession) -> str:
 
 
 def _change(session: LailaSession, host: str, how: str, node: str, **fields: str) -> Steps:
-    """Let the program on a node change the members. Return its steps."""
+    """Change the members through the program on a node, and return the steps of the change."""
     program, timeout = replicas.store_at(session, host), session.thresholds.converge_within
     response = session.must(
         program, "change", how=how, at=replicas.replica_at(node), timeout=timeout, **fields
@@ -164,11 +164,11 @@ def _around_catch_up(steps: Steps) -> tuple[bool, bool]:
     raise LabError(f"the change had no step {_CATCH_UP!r}, so it could not be stopped there")
 
 
-# -- an exchanged disk
+# -- a replaced disk
 
 
 def exchange_under_load(session: LailaSession) -> str:
-    """The replica of a running node is replaced by an empty directory. It counts only after it was rebuilt.
+    """The replica of a running node is replaced by an empty directory. It counts only once it is rebuilt.
 
     Some saves were acknowledged by a quorum with that replica. A reader asks that replica and the ones that missed the
     saves: it must find the names, or report that it has no quorum. The replica must have all names when it counts.

@@ -25,14 +25,14 @@ from laila.selfcheck.session import LailaSession
 _MAX_PADDING = 2000
 """The maximum number of characters that pad a value."""
 _POLL_INTERVAL = 0.2
-"""Seconds between two reads of the files, and so the precision of the measured times."""
+"""Seconds between two reads of the files, which is also the precision of the measured times."""
 _MAX_LINES = 8
 """The maximum number of lines about one finding in the history and the report."""
 _BY_THEMSELVES = "by themselves"
 _ASIDE = "lab-check-aside"
 """The directory for older versions during the check, next to the replica."""
 _ROUNDS = 2
-"""How often every node loads every name after the damage."""
+"""How many times every node loads every name after the damage."""
 _TURNS = 2
 """How many replicas miss saves and forgets, one after another. A node's own repair may hide one case."""
 LOOKUPS = ("exists", "load", "names")
@@ -48,7 +48,7 @@ def store_at(session: LailaSession, node: str, number: int = 0) -> ProgramClient
 
 
 def _new_value(rng: random.Random, unique: str) -> str:
-    """Return a unique value of any length."""
+    """Return a unique value of random length."""
     return f"{unique} {rng.getrandbits(32):08x} {'x' * rng.randrange(_MAX_PADDING)}"
 
 
@@ -70,7 +70,7 @@ def _settle(
     def missing() -> list[str]:
         found = digests_of_all(session)
         return [
-            f"{node} has {'other bytes' if name in there else 'nothing'} as {name}"
+            f"{node} has {'different bytes' if name in there else 'no file'} for {name}"
             for node, there in found.items()
             for name in _CASES
             if name not in there or there[name] != wanted(found).get(name)
@@ -148,7 +148,7 @@ def missed(session: LailaSession, writer: ProgramClient, node: str, *, forget: b
             session.must(writer, "forget", key=name, timeout=op_timeout(session))
         if has(session, node, name) == forget:
             return name
-    raise LabError(f"for {within:g} s, {node} got every change of a writer without a link to it")
+    raise LabError(f"for {within:g} s, {node} received every change from a writer that has no link to it")
 
 
 def _finds(session: LailaSession, reader: ProgramClient, how: str, name: str, **fields: str) -> bool:
@@ -166,7 +166,7 @@ def op_timeout(session: LailaSession) -> float:
 
 
 def what_was_read_stays(session: LailaSession) -> str:
-    """A version that `load`, `exists` or `names` has reported stays: later reads never return an older one.
+    """A version that `load`, `exists` or `names` has reported persists: later reads never return an older one.
 
     A writer is killed when only one replica has its version. A reader that reports this version must first have written
     it to a quorum. To prove that, a reader without a link to that replica must report it too.
@@ -188,7 +188,7 @@ def what_was_read_stays(session: LailaSession) -> str:
 
 
 def _left_by_a_writer(session: LailaSession, node: str, later: ProgramClient) -> list[str]:
-    """Leave versions on this node alone, read each, and read it with the `later` program; return the violations."""
+    """Leave versions on this node only, read each there and then with the `later` program; return the violations."""
     names, reader = {how: f"{how}-once-{node}" for how in LOOKUPS}, store_at(session, node)
     old, new = (_new_value(session.rng, which) for which in ("old", "new"))
     session.must(reader, "write", key=names["load"], value=old, timeout=op_timeout(session))
@@ -289,7 +289,7 @@ def damage_is_repaired(session: LailaSession) -> str:
     lost = [name for name in (_FLIPPED, _TRUNCATED) if not any(file.startswith(f"{name}.") for file in kept)]
     session.fail_on(
         [f"{name}: {_CASES[name]}" for name in lost],
-        f"{len(lost)} damaged files of {victim} were thrown away instead of put into quarantine",
+        f"{len(lost)} damaged files of {victim} were discarded instead of quarantined",
     )
     facts |= {"seconds": seconds, "by": by}
     return (
@@ -307,7 +307,7 @@ def _save_everywhere(
     before: Mapping[str, str] = {}
 
     def newest(found: Digests) -> dict[str, str]:
-        """After a save most replicas have the new version. So it is on all nodes when all of them are equal."""
+        """A majority has the new version after a save, so all nodes have it once they all agree."""
         return {name: digest for name, digest in found[victim].items() if digest != before.get(name)}
 
     for turn in ("older", "newer"):

@@ -1,5 +1,5 @@
-"""Steps on the shared volume: do its locks exclude, and does it serve only good versions, even when it is full,
-read-only or damaged?
+"""Steps on the shared volume: its locks must be exclusive, and it must serve only valid versions, even when it is full,
+read-only or damaged.
 
 The check of the volume is the same as `laila volume check`, with programs on the nodes. After SAFE the check
 continues, UNSAFE is a failure of the named volume, and UNKNOWN gives no verdict. The verdict is saved on the volume,
@@ -32,7 +32,7 @@ STORE = "lab-check/store"
 """The directory of the checks' store on the volume."""
 LOADS = ("load", "load_cached")
 WRITER, READER = 0, 1
-"""The numbers of programs on a node. Damage is done by writers."""
+"""The indexes of the two programs on a node. Writers also damage files."""
 _VERSIONS = 3
 _FULL = ("ENOSPC", "EDQUOT")
 """The errors of a full volume."""
@@ -125,7 +125,7 @@ class _Artifact:
         return str(self.session.must(program, "create", store=self.store, name=self.name, seed=seed)["print"])
 
     def refused(self, right: Callable[[Outcome], bool]) -> tuple[str, list[str]]:
-        """Try to create with every reader. Returns the errors, and the outcomes that are not `right`."""
+        """Try to create with every reader. Returns the errors, and the outcomes that `right` rejects."""
         errors, wrong = set(), []
         for program in self.readers():
             outcome = self._op(program, "create", seed=self.session.rng.randrange(1 << 40))
@@ -171,7 +171,7 @@ def full_loses_nothing(session: LailaSession) -> str:
     kept = _Artifact(session, "kept", "store", spec.name)
     programs, missed = kept.readers(), "not every node loads the last acknowledged version"
     first = kept.create(programs[0])
-    session.fail_on(kept.not_loaded(first), f"{missed} before")
+    session.fail_on(kept.not_loaded(first), f"{missed} before the volume is filled")
     fault_context = FaultContext(
         session.driver,
         names,
@@ -184,11 +184,11 @@ def full_loses_nothing(session: LailaSession) -> str:
         session.fail_on(wrong, "a create on a full volume was not refused as it should be")
         session.fail_on(kept.not_loaded(first), f"{missed} while it is full")
     again = [kept.create(program) for program in programs]
-    session.fail_on(kept.not_loaded(again[-1]), f"{missed} after there was room again")
+    session.fail_on(kept.not_loaded(again[-1]), f"{missed} after space was freed")
     session.programs.dismiss(*programs)
     return (
         f"{turns[0].proof.partition(';')[0]}: {len(programs)} creates refused ({refused}), the old version loaded on "
-        f"{len(names)} nodes; with room again {len(again)} creates went through"
+        f"{len(names)} nodes; after space was freed, {len(again)} creates succeeded"
     )
 
 
@@ -198,7 +198,7 @@ def full_loses_nothing(session: LailaSession) -> str:
 def readers_read_and_change_nothing(session: LailaSession) -> str:
     """Readers on a read-only mount load old and new versions, and change nothing.
 
-    The same volume is mounted a second time, read-only. The system's refusal of a plain write proves that. Then another
+    The same volume is mounted a second time, read-only. A plain write must fail there with EROFS. Then another
     node publishes, and every read-only reader must load the new version at once.
     """
     session.require_safe_volume()
@@ -255,7 +255,7 @@ def removed_artifacts_are_gone(session: LailaSession) -> str:
             for reader, how in itertools.product(readers, methods)
             if session.must(reader, "find", how=how, **fields)["found"] != there
         ]
-    session.fail_on(wrong, f"{len(wrong)} answers on whether an artifact exists were wrong")
+    session.fail_on(wrong, f"{len(wrong)} answers about whether an artifact exists were wrong")
     return f"each of {len(readers)} nodes created and removed a name; {', '.join(methods)} were right on all nodes"
 
 
@@ -263,14 +263,14 @@ def removed_artifacts_are_gone(session: LailaSession) -> str:
 
 
 class _Case(NamedTuple):
-    """One kind of damage to the file: the operation that does it, and the errors that are right for it."""
+    """One kind of damage to the file: the operation that does it, and the errors that it should cause."""
 
     what: str
     op: str
     fields: dict[str, Any]
     errors: tuple[str, ...]
     cached: tuple[str, ...] = ()
-    """More errors that are right for `load_cached`, which reads only the head of a file."""
+    """Additional errors that are acceptable for `load_cached`, which reads only the head of a file."""
 
 
 def damage_is_refused(session: LailaSession) -> str:

@@ -1,6 +1,6 @@
 """The locks of a store: one per artifact, from the lock service that the store was given, or flock on its own volume.
 
-Guarantees when locks on the volume exclude (`laila volume check` says SAFE):
+Guarantees when locks on the volume are exclusive (`laila volume check` says SAFE):
 
 - flock on the volume (the default): one exclusive holder at a time. A stopped holder keeps its lock, so no other
   process overtakes it. It can be overtaken only if it loses its lock (a replaced lock file, a file system that dropped

@@ -234,7 +234,7 @@ def test_those_that_their_owner_removed_are_no_trouble(tmp_path: Path, container
 def test_without_a_client_it_says_what_to_do(lab: Lab) -> None:
     with pytest.raises(BadConfig, match=r"a client in Python: lab.run\('register', client=Client\)"):
         lab.run("register")
-    with pytest.raises(BadConfig, match="say which workload"):
+    with pytest.raises(BadConfig, match="specify which workload"):
         lab.run(client=Client)
 
 

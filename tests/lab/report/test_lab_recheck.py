@@ -115,11 +115,11 @@ def test_each_judgement_may_have_a_step_of_its_own(bad: Made) -> None:
 
 
 def test_what_no_history_tells_stays_as_the_run_saw_it(good: Made) -> None:
-    step = {"key": "inside", "title": "no node crashed inside", "state": "failed", "detail": "node2 did"}
+    step = {"key": "inside", "title": "no node logged a crash", "state": "failed", "detail": "node2 did"}
     change(good.path / "result.json", lambda saved: saved["steps"].append(step))
     found = recheck(good.path)
     assert (found.verdict, found.same) == (RunVerdict.FAILED, True)
-    assert "no node crashed inside: node2 did" in found.text
+    assert "no node logged a crash: node2 did" in found.text
 
 
 def test_judgements_that_the_run_never_made_and_those_that_are_gone_are_reported(good: Made) -> None:

@@ -75,7 +75,7 @@ def test_a_topology_without_a_shared_volume_says_nothing_of_one(tmp_path: Path) 
 
 def result(**facts: Any) -> RunResult:
     steps = (
-        StepResult("volume", "locks on the volume exclude", "ok", "SAFE", 0.0, 1.0),
+        StepResult("volume", "locks on the volume are exclusive", "ok", "SAFE", 0.0, 1.0),
         StepResult("full", "a full volume loses nothing", "skipped", "no root", 1.0, 0.0, excused=True),
     )
     summary = summarize(facts, ("a", "b"), (), "judgements" in facts)
