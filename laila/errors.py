@@ -106,7 +106,12 @@ class BadValue(LailaError, ValueError):
 
 
 class UnsupportedType(BadValue, TypeError):
-    """A type cannot be encoded. `path` locates it within the value, such as `value["a"][3]`."""
+    """A type cannot be encoded.
+
+    Attributes:
+        path: Its location within the value, such as `value["a"][3]`.
+        type_name: The name of the type.
+    """
 
     def __init__(self, message: str, *, path: str = "value", type_name: str = "") -> None:
         super().__init__(message)
@@ -119,7 +124,13 @@ class Immutable(BadValue, AttributeError):
 
 
 class LimitExceeded(BadValue):
-    """A named limit was exceeded. `limit` is its name, `allowed` its value, `got` the requested value."""
+    """A named limit was exceeded.
+
+    Attributes:
+        limit: The name of the limit.
+        allowed: Its value.
+        got: The value that was requested.
+    """
 
     def __init__(self, message: str, *, limit: str = "", allowed: int = 0, got: int = 0) -> None:
         super().__init__(message)
@@ -149,7 +160,11 @@ class Corrupt(LailaError):
 
 
 class ArtifactError(LailaError):
-    """An artifact must not be used, or cannot be written. `path` is its location, or "" if it has none."""
+    """An artifact must not be used, or cannot be written.
+
+    Attributes:
+        path: Its location, or "" if it has none.
+    """
 
     def __init__(self, message: str, *, path: str = "") -> None:
         super().__init__(message)
@@ -165,7 +180,11 @@ class UnsupportedVersion(ArtifactError):
 
 
 class ArtifactCorrupt(ArtifactError, Corrupt):
-    """The artifact is damaged. `findings` lists the first few problems, each with its offset."""
+    """The artifact is damaged.
+
+    Attributes:
+        findings: The first few problems, each with its offset.
+    """
 
     def __init__(self, message: str, *, path: str = "", findings: tuple[str, ...] = ()) -> None:
         super().__init__(message, path=path)
@@ -177,7 +196,11 @@ class Unsigned(ArtifactError):
 
 
 class UntrustedSigner(ArtifactError):
-    """A valid signature by a key that this reader does not trust. `signer` is the public key in hex."""
+    """The signature is valid, but this reader does not trust its key.
+
+    Attributes:
+        signer: The public key, in hex.
+    """
 
     def __init__(self, message: str, *, path: str = "", signer: str = "") -> None:
         super().__init__(message, path=path)
@@ -193,7 +216,12 @@ class NotFound(LailaError, LookupError):
 
 
 class EntryNotFound(NotFound, KeyError, RuntimeError):
-    """No entry has this id. `missing` lists the first few missing ids, and `pool` is the pool that was searched."""
+    """No entry has this id.
+
+    Attributes:
+        missing: The first few missing ids.
+        pool: The pool that was searched.
+    """
 
     def __init__(self, message: str, *, missing: tuple[str, ...] = (), pool: str = "") -> None:
         super().__init__(message)
@@ -230,7 +258,11 @@ class AuthenticationFailed(Denied):
 
 
 class StorageError(LailaError, OSError):
-    """A pool could not read or write. `reason` is the system's error name, such as ENOSPC."""
+    """A pool could not read or write.
+
+    Attributes:
+        reason: The system's name for the error, such as ENOSPC.
+    """
 
     retryable = True
 
@@ -256,7 +288,11 @@ class LockError(LailaError):
 
 
 class LockTimeout(LockError, TimeoutError):
-    """The lock was not acquired before the timeout. `holder` identifies who holds it, if that is known."""
+    """The lock was not acquired before the timeout.
+
+    Attributes:
+        holder: Who holds the lock, or "" if that is unknown.
+    """
 
     retryable = True
 
@@ -290,7 +326,11 @@ class Unreachable(LinkError):
 
 
 class PeerLost(LinkError):
-    """The link was lost. `executed` is "no" if the request cannot have run, and "maybe" otherwise."""
+    """The link was lost.
+
+    Attributes:
+        executed: "no" if the request cannot have run, so that it is safe to retry; otherwise "maybe".
+    """
 
     def __init__(self, message: str, *, executed: str = "maybe") -> None:
         super().__init__(message)
@@ -361,7 +401,12 @@ class MixedReplicas(ReplicaError):
 
 
 class MembershipStale(ReplicaError):
-    """The other side knows a newer membership. `number` is its number, and `document` its signed artifact, as bytes."""
+    """The other side knows a newer membership.
+
+    Attributes:
+        number: The number of that membership.
+        document: Its signed artifact, as bytes.
+    """
 
     retryable = True
 
@@ -394,7 +439,11 @@ class Closed(LailaError):
 
 
 class RemoteError(LailaError):
-    """The other node raised an error that has no class here; `kind` is its class name there."""
+    """The other node raised an error that has no class here.
+
+    Attributes:
+        kind: The name of its class on that node.
+    """
 
     def __init__(self, message: str, *, kind: str = "") -> None:
         super().__init__(message)

@@ -54,7 +54,7 @@ def from_toml(text: str, *, source: str = "topology") -> Topology:
     name = table.pop("system", "")
     if not isinstance(name, str):
         raise BadConfig(f"{source}: `system` must be a string, not {name!r}")
-    name = name or (System.name if _says_what_runs(table) else "")
+    name = name or (System.name if _describes_own_nodes(table) else "")
     needs_services = name in ("", LailaSystem.name) or not table.get("nodes")
     services = topology_file.services_of(table) if needs_services else {}
     if name == LailaSystem.name or (not name and (not services or own.runs_laila(table, services))):
@@ -68,7 +68,7 @@ def recorded_system(name: str) -> System:
     return _BUILT_IN.get(name, System)()
 
 
-def _says_what_runs(table: Mapping[str, Any]) -> bool:
+def _describes_own_nodes(table: Mapping[str, Any]) -> bool:
     nodes = table.get("nodes")
     commands = isinstance(nodes, list) and any(isinstance(node, dict) and "command" in node for node in nodes)
     return commands or "client" in table

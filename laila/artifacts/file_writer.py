@@ -157,6 +157,13 @@ class FileIdentity:
 class Saved:
     """The result of `Artifact.save`. It can be used wherever a path is expected.
 
+    Example:
+        >>> import tempfile
+        >>> from laila.artifacts import Artifact
+        >>> saved = Artifact("analyst").save(tempfile.mkdtemp() + "/report.maif")
+        >>> saved.path.endswith("report.maif"), saved.sequence
+        (True, 0)
+
     Attributes:
         path: The file that was written.
         root: Its Merkle root, in hex.

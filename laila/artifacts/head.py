@@ -55,6 +55,8 @@ class Head(Versioned):
         size: The file's size in bytes.
         root: The Merkle root, in hex.
         version: The latest version in the lineage, or None.
+        signer: The public key that the file names, in hex, or None.
+        end: The last entries of the provenance, as raw bytes.
     """
 
     header: bytes
@@ -65,9 +67,7 @@ class Head(Versioned):
     root: str = field(compare=False)
     version: Version | None = field(compare=False)
     signer: str | None = field(compare=False)
-    """The key that the file names, hex."""
     end: bytes = field(default=b"", compare=False)
-    """The end of the provenance: its last entries."""
 
     @property
     def digest(self) -> str:

@@ -196,6 +196,15 @@ _FIELDS = {"name": str, "sequence": int, "parent": str, "fence": int, "at": int,
 class Version:
     """One version in an artifact's lineage, as found in `Artifact.version` and `Artifact.history`.
 
+    Example:
+        >>> import tempfile
+        >>> from laila.artifacts import Artifact
+        >>> artifact = Artifact("analyst")
+        >>> artifact.name_as("report", sequence=1)
+        >>> saved = artifact.save(tempfile.mkdtemp() + "/report.maif")
+        >>> artifact.version.name, artifact.version.sequence
+        ('report', 1)
+
     Attributes:
         name: The artifact's name.
         sequence: The version number, starting at 1.
@@ -203,6 +212,8 @@ class Version:
         fence: The fencing token under which the version was published.
         at: The time of the save in seconds since the epoch, by the writer's clock.
         certificate_hex: The certificate of the signer's key in hex, or empty if there is none.
+        root: The version's Merkle root; set only when it was read from a file.
+        tombstone: Whether this version is a tombstone: the name was forgotten, and there is no content.
     """
 
     name: str
@@ -212,9 +223,7 @@ class Version:
     at: float = 0.0
     certificate_hex: str = ""
     root: str = ""
-    """The version's Merkle root; set only when it was read from a file."""
     tombstone: bool = False
-    """Whether this version is a tombstone: the name was forgotten, and there is no content."""
 
     def __post_init__(self) -> None:
         check_name("artifact", self.name)

@@ -34,15 +34,20 @@ UNUSUAL = "unusual"
 class Finding:
     """One problem or unusual feature found by `Artifact.check`. `str()` gives a readable sentence.
 
+    Example:
+        >>> from laila.artifacts import Artifact
+        >>> [finding.kind for finding in Artifact("analyst").check()]
+        ['unsigned']
+
     Attributes:
+        kind: One of structure, footer, index, hash, chain, root, signature, provenance, lineage, unsigned, untrusted,
+            unusual.
         where: The part of the file, such as "block 3".
         what: What is wrong with it.
         offset: Its position, in bytes from the start of the file.
     """
 
     kind: str
-    """One of structure, footer, index, hash, chain, root, signature, provenance, lineage, unsigned, untrusted, unusual.
-    """
     where: str
     what: str
     offset: int

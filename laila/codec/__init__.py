@@ -49,7 +49,18 @@ _FIRST = MARK[0]
 
 
 class Encoded(NamedTuple):
-    """An encoded value: a msgpack head, and the large buffers that the head refers to by number."""
+    """An encoded value: a msgpack head, and the large buffers that the head refers to by number.
+
+    Example:
+        >>> from laila import codec
+        >>> encoded = codec.encode([1, 2])
+        >>> encoded.nbytes, encoded.buffers
+        (3, ())
+
+    Attributes:
+        head: The value as msgpack, with references in place of its large buffers.
+        buffers: The large buffers, in the order of their numbers.
+    """
 
     head: bytes
     buffers: tuple[Buffer, ...] = ()

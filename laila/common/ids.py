@@ -101,7 +101,7 @@ def is_random_id(text: str) -> bool:
     return bool(re.fullmatch(_UUID, text)) and text[14] == "4"
 
 
-def ids_meant(references: Sequence[str], *, nicknames: bool) -> Sequence[str]:
+def resolve_ids(references: Sequence[str], *, nicknames: bool) -> Sequence[str]:
     """The references, and the ids that they may stand for: calls keep their order if they share one of these."""
     names = [split_reference(one)[0] for one in references if "@" in one]
     if nicknames and len(references) <= MAX_NICKNAMES:

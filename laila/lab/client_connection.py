@@ -84,7 +84,7 @@ class RemoteClient(JsonLineClient):
             raise LabError(f"{op} on {self.node}: {outcome}{self.last_stderr()}")
         return outcome.result
 
-    def greet(
+    def handshake(
         self, what: str, timeout: float, *, optional: bool = False, wanted: Callable[[], bool] = lambda: True
     ) -> dict[str, Any]:
         """Send `hello` and return the result, waiting only while `wanted()` is true.
@@ -118,7 +118,7 @@ class AgentClient(RemoteClient):
     def __init__(self, channel: LineChannel, node: str) -> None:
         super().__init__(channel, node)
         self._closed = threading.Event()
-        self.lease = float(self.greet(f"the fault agent of {node}", AGENT_START)["lease"])
+        self.lease = float(self.handshake(f"the fault agent of {node}", AGENT_START)["lease"])
         if self.lease:
             threading.Thread(target=self._renew, name=f"lease of {node}", daemon=True).start()
 

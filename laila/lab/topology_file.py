@@ -114,7 +114,9 @@ def nodes_of(services: Table) -> list[dict[str, Any]]:
     """Return the table of a node for each service that can be one."""
     selected = compose_file.default_nodes(services)
     if len(selected) > MAX_NODES:
-        raise BadConfig(f"{len(selected)} services are too many to use as nodes: name at most {MAX_NODES} in [[nodes]]")
+        raise BadConfig(
+            f"{len(selected)} services are too many to use as nodes: name at most {MAX_NODES} in [[nodes]]"
+        )
     return [{"name": node_name(name), "service": name} for name in selected]
 
 

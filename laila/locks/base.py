@@ -32,12 +32,23 @@ __all__ = ["Deadline", "Hold", "Holder", "Lock", "LockCapabilities", "LockServic
 
 @dataclass(frozen=True, slots=True)
 class LockCapabilities:
-    """The guarantees of a lock backend, available as `service.capabilities`."""
+    """The guarantees of a lock backend, available as `service.capabilities`.
+
+    Example:
+        >>> import tempfile
+        >>> from laila.locks import connect
+        >>> with connect(tempfile.mkdtemp()) as service:
+        ...     service.capabilities.leased
+        False
+
+    Attributes:
+        leased: Whether a hold expires unless it is renewed, so that a dead or disconnected holder blocks others only
+            briefly.
+        survives_holder_pause: Whether a holder keeps its lock while it is paused, as by SIGSTOP or a suspended machine.
+    """
 
     leased: bool
-    """Whether a hold expires unless it is renewed, so that a dead or disconnected holder blocks others only briefly."""
     survives_holder_pause: bool
-    """Whether a holder keeps its lock while it is paused, as by SIGSTOP or a suspended machine."""
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False, repr=False)

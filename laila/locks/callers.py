@@ -33,6 +33,13 @@ MAX_PURPOSE = 60
 class Holder:
     """The process that holds a lock exclusively, as returned by `Lock.holder`. The holder itself supplied the values.
 
+    Example:
+        >>> import tempfile
+        >>> from laila.locks import connect
+        >>> with connect(tempfile.mkdtemp()) as service, service.lock("report").acquire(purpose="indexing"):
+        ...     service.lock("report").holder().purpose
+        'indexing'
+
     Attributes:
         node: The name of its node.
         host: Its host name.
@@ -95,10 +102,16 @@ def shares_thread(owner: object) -> bool:
 
 
 class Deadline:
-    """The time that a caller has left. `timeout` is in seconds; None means no limit, and 0 a single attempt.
+    """The time that a caller has left to wait for a lock.
 
-    Any thread may set the event `cancelled`, which interrupts `sleep` and makes `expired` true. Raises BadValue if the
-    timeout is negative or not a number.
+    Example:
+        >>> Deadline(0).expired, Deadline(None).expired
+        (True, False)
+
+    Args:
+        timeout: Seconds from now; None means no limit, and 0 a single attempt. A negative number or NaN raises
+            BadValue.
+        cancelled: An event that any thread may set to interrupt `sleep` and make `expired` true.
     """
 
     __slots__ = ("_cancelled", "deadline", "timeout")

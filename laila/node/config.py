@@ -245,7 +245,7 @@ class NodeConfig:
         Limits,
         settings.limits,
         "NAME=VALUE,…",
-        "named limits, each a number or a size like 64MiB; in a file, the table [limits]; docs/operate/node.md lists them",
+        "named limits, as numbers or sizes like 64MiB; in a file, the table [limits]; docs/operate/node.md lists them",
     )
     places: Mapping[str, str] = field(default_factory=dict)
 

@@ -163,7 +163,7 @@ class PeerSurvey:
     """For each peer that did not answer, the reason."""
 
     @property
-    def objection(self) -> str | None:
+    def refusal_reason(self) -> str | None:
         """Why a blank replica cannot be taken for part of a new cluster; None if it can."""
         if self.holder is not None:
             return (
@@ -237,7 +237,7 @@ class ServedReplica:
         """
         self._survey = survey
         # Not left to the thread, so that a node without peers is ready as soon as it logs that.
-        self._blank_reason = survey().objection
+        self._blank_reason = survey().refusal_reason
         self.service.peer_with_store = lambda: survey().holder
         self._secrets = tuple(dict.fromkeys(secrets))
         self.service.taken = self._record_hints
@@ -337,7 +337,7 @@ class ServedReplica:
                     self._open(open_store)
                     pause = 0.0
                 else:
-                    self._blank_reason = self._survey().objection
+                    self._blank_reason = self._survey().refusal_reason
                     pause = POLL_INTERVAL
                 self._last_error = None
             except Exception as error:  # the thread must survive every error

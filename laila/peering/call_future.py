@@ -196,7 +196,9 @@ class CallFuture(Future):
                 raise ProtocolError("the other side's answer to remember cannot be read")
             records = join_records(value[0], value[1], buffers)
             if len(records) != len(self.ids):
-                raise ProtocolError("the other side answered with a different number of entries than was requested")
+                raise ProtocolError(
+                    "the other side answered with a different number of entries than was requested"
+                )
             return records
         if not _is_valid_answer(self.op, value, len(self.ids)):
             raise ProtocolError(f"the other side's answer to {self.op.name.lower()} is invalid")

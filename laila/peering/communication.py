@@ -422,9 +422,7 @@ class Communication(Completable):
         source = self._links.get(link)
         allow = source.protocol.allow if isinstance(source, ServerSocket) else None
         if allow is not None and link.peer_id not in allow:
-            raise AuthenticationFailed(
-                f"node {link.peer_id} is not in this node's list of allowed nodes"
-            )
+            raise AuthenticationFailed(f"node {link.peer_id} is not in this node's list of allowed nodes")
 
     def hello_received(self, link: Link, hello: Hello) -> None:
         source = self._links.get(link)

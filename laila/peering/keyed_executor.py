@@ -224,7 +224,7 @@ class KeyedExecutor:
                 stack.callback(self._run, task)
 
     def _try_submit(self, call: Callable[[], object]) -> bool:
-        """Give a call to the workers. False when the program is ending, or when there is no worker."""
+        """Hand a call to the workers. Returns False if the program is exiting or there is no worker."""
         try:
             self._workers.submit(call)
         except RuntimeError:

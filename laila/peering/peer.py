@@ -13,7 +13,7 @@ from typing import Any, NoReturn, Protocol
 from laila.codec import Buffer, Encoded
 from laila.common.display.formatting import plain, size
 from laila.common.display.prompt import Facts, HtmlRepr
-from laila.common.ids import has_name, ids_meant
+from laila.common.ids import has_name, resolve_ids
 from laila.common.limits import Limits
 from laila.common.mutex import new_mutex
 from laila.errors import (
@@ -150,7 +150,7 @@ class RemoteMemory(MemoryApi):
         if future.op is MEMORIZE:
             heads, counts, buffers = split_records(arguments[1])
             arguments = (future.ids, heads, counts)
-        ids = ids_meant(future.ids, nicknames=future.op is not MEMORIZE)
+        ids = resolve_ids(future.ids, nicknames=future.op is not MEMORIZE)
         timeout = self.communication.limits.request_timeout
         while True:
             future.driver = link

@@ -24,7 +24,7 @@ from laila.codec import Encoded
 from laila.common.buffers import copy
 from laila.common.closable import Closable
 from laila.common.display.prompt import Facts
-from laila.common.ids import has_name, ids_meant
+from laila.common.ids import has_name, resolve_ids
 from laila.common.system.forks import unlocked_in_child
 from laila.errors import BadValue, Closed, EntryNotFound, UnknownPeer
 from laila.futures import Future
@@ -302,7 +302,7 @@ class Policy(MemoryApi, Closable):
         else:
             nickname, store = pool.nickname or pool.global_id, pool
         if may_block(store) or future.persist:
-            ids = ids_meant(future.ids, nicknames=future.op is not Opcode.MEMORIZE)
+            ids = resolve_ids(future.ids, nicknames=future.op is not Opcode.MEMORIZE)
             keys = [("", store.global_id, key) for key in ids]
             grouped = store.commits_groups and future.op is Opcode.MEMORIZE and len(keys) == 1
             put = Put(store, future.ids[0], arguments[1][0], future.stored) if grouped else None

@@ -22,7 +22,7 @@ from typing import Any
 from laila.codec import Buffer, Encoded
 from laila.common.activity import Abandoned, Activity
 from laila.common.buffers import MAP_FROM, counted
-from laila.common.ids import ids_meant
+from laila.common.ids import resolve_ids
 from laila.common.limits import Limits
 from laila.common.stats import Stats
 from laila.errors import Busy, Closed, LailaError, LimitExceeded, PeerLost, ProtocolError, UnknownPeer
@@ -123,16 +123,16 @@ class RequestHandler:
         op, pool, _, arguments = call
         try:
             peer = self.peers.named(target)
-            onward = peer.link_for_calls
-            if onward is None:
+            next_hop = peer.link_for_calls
+            if next_hop is None:
                 raise PeerLost(
                     f"{peer.name or target} is not connected to {self.name or 'the relay'}", executed="no"
                 )
-            if onward is link:
+            if next_hop is link:
                 raise UnknownPeer(f"{target!r} is the caller itself; name another node")
             envelope = pack_call(op, pool, arguments, ["from", link.peer_id, link.peer.name])
             # Without ids: the asking node keeps the order of its own calls.
-            onward.submit(envelope, request.buffers, relay, self.limits.request_timeout)
+            next_hop.submit(envelope, request.buffers, relay, self.limits.request_timeout)
         except LailaError as error:
             link.reply(request.request_id, error)
 
@@ -290,7 +290,7 @@ def _keys_of(op: Opcode, arguments: Any) -> Sequence[str]:
         arguments = arguments[0] if type(arguments) is list and arguments else []
     if type(arguments) is not list or not all(type(key) is str for key in arguments):
         return ()
-    return ids_meant(arguments, nicknames=op is not MEMORIZE)
+    return resolve_ids(arguments, nicknames=op is not MEMORIZE)
 
 
 class AnswerBudget:

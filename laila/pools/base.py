@@ -51,16 +51,23 @@ _upstream_lock = unlocked_in_child(threading.Lock())
 
 @dataclass(frozen=True, slots=True)
 class PoolCapabilities:
-    """The guarantees of a kind of pool."""
+    """The guarantees of a kind of pool, available as `pool.capabilities`.
+
+    Example:
+        >>> from laila.pools import MemoryPool
+        >>> MemoryPool.capabilities.durable
+        False
+
+    Attributes:
+        durable: An acknowledged write is on disk and survives kill -9 and power loss. It is false if that depends on a
+            server's settings, as with Redis and S3 (docs/operate/servers.md).
+        blocking: An operation may wait for a disk or a network: do not call it in an event loop.
+        shared: Several processes may open the same store at once.
+    """
 
     durable: bool
-    """An acknowledged write is on disk and survives kill -9 and power loss. It is false if that depends on a server's
-    settings, as with Redis and S3 (docs/operate/servers.md).
-    """
     blocking: bool
-    """An operation may wait for a disk or a network: do not call it in an event loop."""
     shared: bool
-    """Several processes may open the same store at once."""
 
 
 def check_key(key: str) -> bytes:

@@ -136,13 +136,15 @@ class LailaSession(SystemSession):
         if at is not None and at != client:
             fields["at"] = at
         outcome = program.client.call(op, timeout=timeout or self.thresholds.op_timeout, **fields)
-        brief: dict[str, Any] = {key: fields[key] for key in ("name", "path", "pool") if key in fields}
+        details: dict[str, Any] = {key: fields[key] for key in ("name", "path", "pool") if key in fields}
         if "key" in fields:
-            brief["name"] = fields["key"]
+            details["name"] = fields["key"]
         if several := fields.get("ids") or fields.get("entries"):
-            brief["count"] = len(several)
+            details["count"] = len(several)
         node = at if at and isinstance(client, str) else program.client.node
-        self.history.op(op, outcome, client=program.name, at=node, phase=phase or self.context.step, **brief)
+        self.history.op(
+            op, outcome, client=program.name, at=node, phase=phase or self.context.step, **details
+        )
         return outcome
 
     def must(self, client: str | ProgramClient, op: str, **fields: Any) -> dict[str, Any]:
@@ -161,7 +163,7 @@ class LailaSession(SystemSession):
         timeout, runs = self.thresholds.ready_within, self.context.is_running
         try:
             client = RemoteClient(self.driver.open(name, command("node", wait=f"{timeout:g}")), name)
-            client.greet(f"the client on {name}", timeout + START_TIMEOUT, wanted=lambda: runs(name))
+            client.handshake(f"the client on {name}", timeout + START_TIMEOUT, wanted=lambda: runs(name))
         except LabError as error:
             what = f"{error}; {name} says" if runs(name) else f"{name} exited right after it started"
             lines = self.driver.logs(name).decode("utf-8", "replace").strip().splitlines()

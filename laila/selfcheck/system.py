@@ -152,19 +152,19 @@ class LailaSystem(System):
     def steps(self, topology: Topology) -> Sequence[Step]:
         found, shared = steps.READY[2:], topology.common_volume
         if shared is not None:
-            found += steps.ON_THE_VOLUME
+            found += steps.VOLUME_STEPS
         if shared is not None and not shared.networked:
-            found += steps.ON_A_PLAIN_VOLUME
+            found += steps.PLAIN_VOLUME_STEPS
         if shared is None or not shared.networked:
             found += steps.PEERING
         if serves_a_store(topology):
-            found += steps.ON_REPLICAS
+            found += steps.REPLICA_STEPS
             if not topology.attach:  # the members and the data of a running project do not belong to the lab
-                found += steps.ON_MEMBERS
+                found += steps.MEMBERSHIP_STEPS
         return found
 
     def final_steps(self, topology: Topology) -> Sequence[Step]:
-        return steps.INSIDE
+        return steps.FINAL_STEPS
 
     def defaults(self, topology: Topology) -> Defaults | None:
         if (shared := topology.common_volume) is not None:

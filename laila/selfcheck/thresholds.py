@@ -14,14 +14,14 @@ class LailaThresholds(Thresholds):
     small: int = 20
     array_bytes: int = 64 << 20
     workers: int = 4
-    load_for: float = 2.0
+    load_duration: float = 2.0
     """The minimum time for which the load runs undisturbed before a node is killed, and again after it is back."""
-    least_writes: int = 50
+    min_writes: int = 50
     """Durable writes that must have been acknowledged before the kill; with fewer there is no verdict."""
-    least_after: int = 20
+    min_ops_after_heal: int = 20
     array_timeout: float = 60.0
-    stranger_stays: float = 2.0
-    volume_for: float = 4.0
+    stranger_duration: float = 2.0
+    volume_check_duration: float = 4.0
     """The time for all repeated parts of the volume check."""
     replica_timeout: float = 5.0
     """The timeout of one operation on the replicated store."""
@@ -35,8 +35,8 @@ class LailaThresholds(Thresholds):
 SHARED = LailaThresholds(array_bytes=16 << 20)
 """For a volume on one machine. The larger arrays are used only when peering alone is checked."""
 NETWORKED = LailaThresholds(
-    volume_for=6.0,
-    least_tried=3,
+    volume_check_duration=6.0,
+    min_operations=3,
     file_timeout=120.0,
     op_timeout=90.0,
     heal_within=240.0,

@@ -19,7 +19,7 @@ from laila.lab.report.run_folder import REPORT
 from laila.lab.run.client import Client, ObjectClient, describe_error
 from laila.lab.run.lab import ALREADY_RUNNING, LabController
 from laila.lab.run.manual import ManualActions
-from laila.lab.run.plan import NONE, Plan, RunOptions, equip
+from laila.lab.run.plan import NONE, Plan, RunOptions, prepare_for_faults
 from laila.lab.run.steps import Step
 from laila.lab.run.system import system_of
 from laila.lab.topology import Topology
@@ -93,7 +93,7 @@ class Lab:
         """
         topology = topologies.load(topology, nodes) if isinstance(topology, str) else topology
         plan = Plan(faults=faults, trial=faults is not None)
-        topology = equip(equip(topology, Plan(faults=topology.faults)), plan)
+        topology = prepare_for_faults(prepare_for_faults(topology, Plan(faults=topology.faults)), plan)
         with cls._starting(topology, RunOptions(seed, out, driver=driver)) as lab:
             lab.roles, lab.hooks = dict(roles or {}), dict(hooks or {})
             lab.controller.validate(

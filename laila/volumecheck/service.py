@@ -69,7 +69,7 @@ def answer(runner: ProbeRunner, line: bytes) -> dict[str, Any]:
 
 def _parse_request(line: bytes) -> dict[str, Any]:
     if len(line) > MAX_LINE:
-        raise BadValue(f"a line is longer than {MAX_LINE} bytes")
+        raise BadValue(f"a line has over {MAX_LINE} bytes")
     try:
         request = json.loads(line)
     except (ValueError, RecursionError) as error:

@@ -207,7 +207,7 @@ class ProbeRunner:
     def read(self, file: str, text: str = "", wait: float = 0.0, lock: str = "", how: str = FLOCK) -> Answer:
         """Read `file` until it contains `text`, at most `wait` seconds, under a lock as for `write`.
 
-        Answers the last content, None when there is no file, and the `seconds` it took.
+        Returns the last content (None if there is no file) and the `seconds` it took.
         """
         started = time.monotonic()
         with self._locked(lock, how):

@@ -13,7 +13,7 @@ import pytest
 from laila.lab import run_registry
 from laila.lab.run import trial_steps as trials
 from laila.lab.run.plan import Plan
-from laila.selfcheck.steps import INSIDE, ON_MEMBERS, ON_REPLICAS, PEERING, READY
+from laila.selfcheck.steps import FINAL_STEPS, MEMBERSHIP_STEPS, PEERING, READY, REPLICA_STEPS
 from laila.selfcheck.topologies import replicated
 from tests.support.effort import amount
 from tests.support.labs import QUICK, collects, command, interrupted, lab, run_check, typed
@@ -37,7 +37,7 @@ def test_the_main_job_in_containers(engine: Any, tmp_path: Path) -> None:
         shape,
         Plan(amount(("register", "set", "convergence"), ()), default_faults=("kill", "isolate", "reset")),
     )
-    steps = (*READY, *PEERING, *ON_REPLICAS, *ON_MEMBERS, *trial, *INSIDE)
+    steps = (*READY, *PEERING, *REPLICA_STEPS, *MEMBERSHIP_STEPS, *trial, *FINAL_STEPS)
     result, folder = run_check(shape, "docker", tmp_path, steps=steps, thresholds=QUICK)
     assert not (bad := [step for step in result.steps if step.state != "ok"]), "\n".join(map(str, bad))
     assert result.summary.details["crash"]["lost_seen"]

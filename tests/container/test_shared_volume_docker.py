@@ -16,7 +16,7 @@ import pytest
 from laila.lab.checkers.locks import NOT_INCREASING, OVERLAP
 from laila.lab.run import trial_steps as trials
 from laila.lab.run.plan import Plan
-from laila.selfcheck.steps import INSIDE, ON_THE_VOLUME, READY
+from laila.selfcheck.steps import FINAL_STEPS, READY, VOLUME_STEPS
 from laila.selfcheck.thresholds import NETWORKED
 from laila.selfcheck.topologies import shared_volume
 from tests.support.effort import amount
@@ -63,10 +63,10 @@ def test_three_containers_on_strict_glusterfs(engine: Any, tmp_path: Path) -> No
     struck = trials.steps(shape, Plan(("register", "lock"), few))
     # By themselves: beside other clients one registration took up to 51 s, and each phase of a trial waits for three.
     agents = trials.steps(shape, Plan(("registrations",), "none"))
-    on_it = [step for step in ON_THE_VOLUME if step.key != "full"]  # that step fills another volume
-    steps = (*READY, *on_it, *amount((), agents), *struck, *INSIDE)
+    on_it = [step for step in VOLUME_STEPS if step.key != "full"]  # that step fills another volume
+    steps = (*READY, *on_it, *amount((), agents), *struck, *FINAL_STEPS)
     result, _ = run_check(
-        shape, "docker", tmp_path, steps=steps, thresholds=replace(NETWORKED, volume_for=3.0)
+        shape, "docker", tmp_path, steps=steps, thresholds=replace(NETWORKED, volume_check_duration=3.0)
     )
     assert not (bad := [step for step in result.steps if step.state != "ok"]), "\n".join(map(str, bad))
     verdict = result.summary.details["volume"]

@@ -133,5 +133,5 @@ def test_must_says_where_and_why() -> None:
 def test_a_program_that_is_not_wanted_any_more_is_not_waited_for() -> None:
     made, end = client()
     with pytest.raises(LabError, match=r"the client did not start \(last words\)"):
-        made.greet("the client", 600, wanted=lambda: False)
+        made.handshake("the client", 600, wanted=lambda: False)
     assert end.closed

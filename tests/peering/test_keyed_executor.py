@@ -56,7 +56,7 @@ def test_without_any_worker_it_is_refused_and_never_done(
     done: list[str] = []
     no_threads(monkeypatch)
     for _ in range(3):
-        with pytest.raises(Busy, match="can't start new thread; ask again"):
+        with pytest.raises(Busy, match="can't start new thread; try again"):
             executor.submit(lambda: done.append("refused"), ["key"])
     monkeypatch.undo()
     later = threading.Event()

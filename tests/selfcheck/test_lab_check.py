@@ -18,7 +18,7 @@ from laila.lab import run_registry
 from laila.lab.report.result import RunVerdict
 from laila.lab.run import persistent_labs
 from laila.selfcheck.session import LailaSession
-from laila.selfcheck.steps import ON_THE_VOLUME
+from laila.selfcheck.steps import VOLUME_STEPS
 from laila.selfcheck.system import LailaSystem
 from laila.selfcheck.topologies import replicated, shared_volume
 from tests.support.labs import (
@@ -47,7 +47,7 @@ ALL = ("prepare", "start", "links", "lists", "memory", "stranger", "crash", "dur
 
 def test_the_main_job_passes_and_leaves_its_folder_and_nothing_else(tmp_path: Path) -> None:
     """The load has no time of its own here: as on a slow machine, it must go on until it has done enough."""
-    at_once = replace(QUICK, load_for=0.0)
+    at_once = replace(QUICK, load_duration=0.0)
     result, folder = run_check(replicated(), "process", tmp_path, steps=MAIN_JOB, thresholds=at_once)
     assert states(result) == dict.fromkeys(ALL, "ok"), result
     assert result.verdict is RunVerdict.OK
@@ -61,7 +61,7 @@ def test_the_main_job_passes_and_leaves_its_folder_and_nothing_else(tmp_path: Pa
     assert {"op", "link", "lost", "healed", "kill", "refused", "up"} <= {record["what"] for record in records}
     worked = {(r["client"], r["at"]) for r in records if r["what"] == "op" and r["op"] == "remember"}
     assert worked >= set(replicated().directed_links())
-    assert result.summary.details["acknowledged"] >= QUICK.least_writes
+    assert result.summary.details["acknowledged"] >= QUICK.min_writes
     assert result.summary.details["cut_calls"] > 0
 
 
@@ -75,7 +75,7 @@ def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
     keys = {
         kind: [step.key for step in check_steps(shared_volume(kind=kind))] for kind in ("docker", "glusterfs")
     }
-    volume = [step.key for step in ON_THE_VOLUME]
+    volume = [step.key for step in VOLUME_STEPS]
     peering = ["memory", "stranger", "crash", "durable"]
     replicas = ["reads", "missed", "hurt", "members", "disk"]
     tried = [f"judge-{name}" for name in ("peering", "sessions", "register", "set", "convergence")]
@@ -193,7 +193,7 @@ def test_a_node_that_cannot_start_makes_it_unknown_with_the_nodes_own_words(tmp_
 
 
 def test_a_run_that_did_too_little_says_nothing(tmp_path: Path) -> None:
-    too_many = replace(QUICK, least_writes=10**6, heal_within=0.1)
+    too_many = replace(QUICK, min_writes=10**6, heal_within=0.1)
     result, _ = run_check(replicated(2), "process", tmp_path, thresholds=too_many, steps=only("crash"))
     assert result.verdict is RunVerdict.UNKNOWN
     assert "are needed for a verdict" in evidence(result, "crash")

@@ -13,9 +13,9 @@ from laila.lab.checkers.operations import FAIL, OK, Op
 from laila.lab.client_connection import Outcome
 from laila.lab.drivers.capabilities import Unsupported
 from laila.lab.run.steps import CheckFailed
-from laila.selfcheck.steps.crashes import Load, Moments, _judge_executed, find_fault
+from laila.selfcheck.steps.crashes import CrashTimes, Load, _judge_executed, find_violation
 
-MOMENTS = Moments(killing=100.0, dead=100.2, starting=103.0, healed=105.0)
+CRASH_TIMES = CrashTimes(killing=100.0, dead=100.2, starting=103.0, healed=105.0)
 
 
 def done(
@@ -55,7 +55,7 @@ def done(
     ],
 )
 def test_each_outcome_is_judged(case: Op, fault: str) -> None:
-    assert find_fault(case, "victim", MOMENTS) == fault
+    assert find_violation(case, "victim", CRASH_TIMES) == fault
 
 
 def judge_executed(there: bool, no_pause: str = "", **calls: Outcome) -> None:

@@ -12,7 +12,7 @@ from laila.lab.history.record import History
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.steps import CheckFailed
 from laila.lab.run.system import open_context
-from laila.selfcheck.steps import INSIDE
+from laila.selfcheck.steps import FINAL_STEPS
 from laila.selfcheck.topologies import replicated
 
 CALM = json.dumps({"level": "info", "event": "ready", "note": 'a value with "crashed" in it'})
@@ -35,7 +35,7 @@ class Said:
 
 def look(tmp_path: Path, **logs: str) -> str:
     with History(tmp_path / "history.jsonl") as history:
-        return INSIDE[0].run(open_context(Said(**logs), history, ProgressDisplay(), 1))  # type: ignore[arg-type]  # see Said
+        return FINAL_STEPS[0].run(open_context(Said(**logs), history, ProgressDisplay(), 1))  # type: ignore[arg-type]  # see Said
 
 
 def test_calm_logs_pass(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from laila.lab.report.result import RunVerdict
 from laila.lab.run.plan import Plan
 from laila.lab.topology import Topology
 from laila.selfcheck.clients.replicas import ReplicasClient
-from laila.selfcheck.steps import INSIDE, ON_MEMBERS, ON_REPLICAS, READY
+from laila.selfcheck.steps import FINAL_STEPS, MEMBERSHIP_STEPS, READY, REPLICA_STEPS
 from laila.selfcheck.topologies import replicated
 from tests.support.labs import (
     QUICK,
@@ -30,7 +30,7 @@ from tests.support.labs import (
 
 pytestmark = pytest.mark.real
 
-KEYS = tuple(step.key for step in (*ON_REPLICAS, *ON_MEMBERS))
+KEYS = tuple(step.key for step in (*REPLICA_STEPS, *MEMBERSHIP_STEPS))
 
 
 def swift() -> Topology:
@@ -40,7 +40,7 @@ def swift() -> Topology:
 
 @pytest.mark.long
 def test_correct_replicas_pass_every_step(tmp_path: Path) -> None:
-    steps = (*READY[:2], *ON_REPLICAS, *ON_MEMBERS, *INSIDE)
+    steps = (*READY[:2], *REPLICA_STEPS, *MEMBERSHIP_STEPS, *FINAL_STEPS)
     result, folder = run_check(replicated(), "process", tmp_path, thresholds=QUICK, steps=steps)
     assert {key: states(result)[key] for key in (*KEYS, "inside")} == dict.fromkeys((*KEYS, "inside"), "ok")
     assert result.verdict is RunVerdict.OK

@@ -23,20 +23,20 @@ from laila.lab.run.plan import Plan
 from laila.lab.run.steps import Step
 from laila.lab.topology import VolumeSpec
 from laila.selfcheck.commands import TRIAL_DIRECTORY
-from laila.selfcheck.steps import ON_THE_VOLUME, READY, volume
+from laila.selfcheck.steps import READY, VOLUME_STEPS, volume
 from laila.selfcheck.system import NETWORK_VOLUME_TRIAL, READ_ONLY, SMALL
 from laila.selfcheck.topologies import shared_volume
 from tests.support.labs import QUICK, break_nodes, check_steps, evidence, lab, processes_of, run_check, states
 
 pytestmark = pytest.mark.real
 
-SWIFT = replace(QUICK, volume_for=1.0)
+SWIFT = replace(QUICK, volume_check_duration=1.0)
 NEED_ROOT = ("full", "read-only")
 
 
 def on_the_volume(*keys: str) -> tuple[Step, ...]:
     """Nodes that see each other, and then these steps on their volume."""
-    return (*READY[:2], *(step for step in ON_THE_VOLUME if step.key in keys))
+    return (*READY[:2], *(step for step in VOLUME_STEPS if step.key in keys))
 
 
 def trial(workload: str, faults: str = "none") -> tuple[Step, ...]:
@@ -49,14 +49,14 @@ def check_volume(out: Path, steps: Sequence[Step], nodes: int = 2) -> tuple[RunR
 
 
 def test_everything_on_a_volume_passes(tmp_path: Path) -> None:
-    result, folder = check_volume(tmp_path, (*READY, *ON_THE_VOLUME), nodes=3)
+    result, folder = check_volume(tmp_path, (*READY, *VOLUME_STEPS), nodes=3)
     found = states(result)
     for key in NEED_ROOT:
         if found[key] == "skipped":  # no right to mount here: said, and in CI a failure
             assert os.geteuid() != 0 or "mount" in evidence(result, key)
             found[key] = "ok"
     assert found == dict.fromkeys(
-        ("prepare", *(step.key for step in (*READY, *ON_THE_VOLUME)), "remove"), "ok"
+        ("prepare", *(step.key for step in (*READY, *VOLUME_STEPS)), "remove"), "ok"
     ), result
     assert processes_of(result.run_id) == []
     assert run_registry.runs() == []

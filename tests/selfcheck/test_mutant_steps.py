@@ -51,7 +51,7 @@ def run_steps(topology: Topology, keys: set[str], out: Path, **changes: float) -
     if "alive" in keys and (why := clock_shift.unavailable_reason()):
         pytest.skip(why)
     steps = [step for step in check_steps(topology) if step.key in ("start", "links", *keys)]
-    thresholds = replace(QUICK, load_for=0.0, **changes)
+    thresholds = replace(QUICK, load_duration=0.0, **changes)
     return run_check(replace(topology, clocks="alive" in keys), "process", out, steps, thresholds=thresholds)[
         0
     ]
@@ -86,7 +86,7 @@ def test_without_clocks_that_can_be_shifted_the_step_is_skipped() -> None:
         need_safe=lambda: None, driver=Mock(require=Mock(side_effect=capabilities.Unsupported("no compiler")))
     )
     with pytest.raises(SkipStep, match="no compiler"):
-        agents.clocks_do_not_count(context)  # type: ignore[arg-type]  # all that it asks for
+        agents.clock_jumps_are_ignored(context)  # type: ignore[arg-type]  # all that it asks for
 
 
 @pytest.mark.long

@@ -34,21 +34,21 @@ from laila.lab.run.steps import Step
 from laila.lab.topology import Topology
 from laila.selfcheck import commands
 from laila.selfcheck.nodes import PoolSpec, laila_node
-from laila.selfcheck.steps import INSIDE, PEERING, READY
+from laila.selfcheck.steps import FINAL_STEPS, PEERING, READY
 from laila.selfcheck.system import LailaSystem
 from laila.selfcheck.thresholds import LailaThresholds
 from laila.selfcheck.topologies import replicated
 
 MUTANTS = Path(__file__).parents[1] / "selfcheck" / "mutants"
-MAIN_JOB = (*READY, *PEERING, *INSIDE)
+MAIN_JOB = (*READY, *PEERING, *FINAL_STEPS)
 QUICK = LailaThresholds(
     small=3,
     array_bytes=1 << 20,
-    load_for=0.8,
-    least_writes=20,
-    least_after=10,
+    load_duration=0.8,
+    min_writes=20,
+    min_ops_after_heal=10,
     ready_within=120.0,
-    stranger_stays=0.3,
+    stranger_duration=0.3,
 )
 FORGETFUL = (PoolSpec("scratch", "memory"), PoolSpec("durable", "memory"))
 """A node that calls a pool durable and keeps it in memory."""

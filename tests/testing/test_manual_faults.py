@@ -126,7 +126,7 @@ def test_a_node_that_a_healing_has_started_is_not_down_any_more(lab: Lab) -> Non
     with lab.fault("pause@node1"):
         lab.nodes["node1"].kill()
         assert lab.manual.idle() == {"node1"}
-    assert (lab.nodes["node1"].state, lab.manual.lasting) == ("running", [])
+    assert (lab.nodes["node1"].state, lab.manual.active_faults) == ("running", [])
 
 
 def test_a_block_has_no_fault_that_begins_later(lab: Lab) -> None:

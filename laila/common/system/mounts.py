@@ -122,7 +122,8 @@ def mount_of(path: str | os.PathLike[str] | int) -> Mount:
     found = mounts.get(number) or _by_prefix(mounts, str(where.resolve()))
     if found is None:
         raise StorageError(
-            f"the mount of {path} is not in {MOUNTINFO}; does /proc belong to another namespace?", reason="ENOENT"
+            f"the mount of {path} is not in {MOUNTINFO}; does /proc belong to another namespace?",
+            reason="ENOENT",
         )
     if found.fstype.startswith("fuse"):
         hidden = _client_options(found.point) | _translators(found)

@@ -167,12 +167,12 @@ class _Listings:
         if not missed:
             return []
         missed = {one: missed[one] for _, one in due if one in missed}
-        why, lost = self._lacking(missed, missed)
+        why, lost = self._explain_missing(missed, missed)
         if lost and why.anomaly != LOST_WRITE:
-            return [why, self._lacking(lost, missed)[0]]
+            return [why, self._explain_missing(lost, missed)[0]]
         return [why]
 
-    def _lacking(
+    def _explain_missing(
         self, some: Collection[Hashable], missed: dict[Hashable, Op]
     ) -> tuple[Explanation, list[Hashable]]:
         """Explain the first list that lacks one of `some` missed elements. Also returns all that are lost."""

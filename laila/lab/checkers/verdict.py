@@ -137,7 +137,7 @@ def excused(what: str, count: int) -> str:
     return f"{what}: {count:,}" if count else ""
 
 
-def all_excuses(judgements: Iterable[Judgement]) -> str:
+def format_excuses(judgements: Iterable[Judgement]) -> str:
     """Format the excuses of these judgements as a suffix for a summary; empty if there are none."""
     return "".join(f"; {one.name}: {one.excuses}" for one in judgements if one.excuses)
 

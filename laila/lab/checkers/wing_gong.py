@@ -121,7 +121,7 @@ class _Search:
         self.initial, self.step, self.bounds = initial, step, bounds
         self.starts = [call.start for call in self.closed]
         self.ends = [call.end for call in self.closed]
-        self.whats = [call.what for call in self.closed]
+        self.actions = [call.what for call in self.closed]
         self.read_only = [call.read_only for call in self.closed]
         self.previous_twin = _previous_twins(self.opened)
         self.farthest, self.blocked, self.ordered = -math.inf, -1, 0
@@ -157,7 +157,13 @@ class _Search:
 
     def _settle(self, point: _Point) -> bool:
         """Order the calls that change nothing, and find the branches; False when all closed calls are ordered."""
-        starts, ends, whats, read_only, step = self.starts, self.ends, self.whats, self.read_only, self.step
+        starts, ends, actions, read_only, step = (
+            self.starts,
+            self.ends,
+            self.actions,
+            self.read_only,
+            self.step,
+        )
         base, mask, state, count = point.base, point.mask, point.state, len(starts)
         again = True
         while again:
@@ -174,7 +180,7 @@ class _Search:
                 if not mask >> (number - base) & 1:
                     if ends[number] < first_end:
                         first_end, first = ends[number], number
-                    after = step(state, whats[number])
+                    after = step(state, actions[number])
                     if after is not IMPOSSIBLE:
                         if read_only[number]:
                             mask |= 1 << (number - base)
@@ -214,14 +220,17 @@ class _Search:
                     possible.append((-1 - number, after))
         number = point.base
         while number < len(self.starts) and self.starts[number] <= point.until:
-            if not point.mask >> (number - point.base) & 1 and step(state, self.whats[number]) is IMPOSSIBLE:
-                impossible.append(self.whats[number])
+            if (
+                not point.mask >> (number - point.base) & 1
+                and step(state, self.actions[number]) is IMPOSSIBLE
+            ):
+                impossible.append(self.actions[number])
             number += 1
-        helpful = [
+        enabling = [
             one for one in possible if any(step(one[1], what) is not IMPOSSIBLE for what in impossible)
         ]
-        helpful.reverse()
-        return helpful
+        enabling.reverse()
+        return enabling
 
     def _has_unused_twin(self, point: _Point, number: int) -> bool:
         """Whether an identical earlier open call is unused."""

@@ -49,7 +49,12 @@ _NO_NETWORK_VOLUMES = {
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """The name of the selected driver, and a human-readable reason for selecting it."""
+    """The driver that was selected for a topology.
+
+    Attributes:
+        name: The name of the driver.
+        reason: A human-readable reason for selecting it.
+    """
 
     name: str
     reason: str

@@ -369,7 +369,7 @@ class NodeFault(Fault):
     """A fault that is injected into each of its nodes, and proven for each."""
 
     masked_by: ClassVar[tuple[str, ...]] = ("pids",)  # proofs start programs on the node
-    sudden: ClassVar[bool] = False
+    abrupt: ClassVar[bool] = False
     """The client programs on its nodes are not closed first; they keep working until their node dies."""
     may_stop_nodes: ClassVar[bool] = False
     """Its nodes may be down or paused during the fault, so healing waits until they are ready."""
@@ -384,7 +384,7 @@ class NodeFault(Fault):
         """Measure all nodes, then inject the fault into one after another without pausing."""
         self._baseline = {name: self._snapshot(name) for name in self.nodes}
         self.save_facts(nodes=list(self.nodes), **self._facts())
-        for name in self.nodes if self.kills_clients and not self.sudden else ():
+        for name in self.nodes if self.kills_clients and not self.abrupt else ():
             self.context.close_clients(name)
         self._inject_all()
 

@@ -76,7 +76,7 @@ def groups_of(context: FaultContext, spec: FaultSpec) -> Groups:
 def between(context: FaultContext, spec: FaultSpec) -> LinkSelection:
     """Both directions between the groups; a single group is separated from all other nodes."""
     groups = groups_of(context, spec)
-    pairs = itertools.combinations(_opposed(context, groups), 2)
+    pairs = itertools.combinations(_opposing_groups(context, groups), 2)
     return of(
         context.names,
         both(route for pair in pairs for route in itertools.product(*pair)),
@@ -89,11 +89,11 @@ def towards(context: FaultContext, spec: FaultSpec) -> LinkSelection:
     groups = groups_of(context, spec)
     if spec.groups != ((ALL,),) and len(groups) > 2:
         raise BadConfig(f"{spec}: this fault takes at most two groups; write @NODE/NODE.NODE")
-    selection = _opposed(context, groups)
+    selection = _opposing_groups(context, groups)
     return of(context.names, itertools.product(selection[0], selection[1]), groups[0])
 
 
-def _opposed(context: FaultContext, groups: Groups) -> Groups:
+def _opposing_groups(context: FaultContext, groups: Groups) -> Groups:
     """Oppose a single group to all other nodes; without other nodes, each node becomes a group."""
     if len(groups) > 1:
         return groups

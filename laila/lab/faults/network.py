@@ -134,8 +134,8 @@ class PacketControl:
 
     def require_rules(self, but: Sequence[str] = ()) -> None:
         """Raise LabError if a node that has a network now, other than those in `but`, has lost the fault's rules."""
-        having = [node for node, (_, rules) in self._rules.copy().items() if rules and node not in but]
-        nodes = sorted(self._alive(having))
+        with_rules = [node for node, (_, rules) in self._rules.copy().items() if rules and node not in but]
+        nodes = sorted(self._alive(with_rules))
         left = in_parallel(lambda node: self._context.agent(node).must("left", timeout=30)["faults"], nodes)
         if lost := [node for node in nodes if self._fault not in left[node]]:
             raise LabError(f"its rules are gone from the network of {', '.join(lost)}")

@@ -41,7 +41,7 @@ class PowerLoss(NodeFault, kind="power-loss"):
     Healing restarts them with whatever is on their disks.
     """
 
-    kills_clients = sudden = may_stop_nodes = True
+    kills_clients = abrupt = may_stop_nodes = True
     capability = Disks
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:

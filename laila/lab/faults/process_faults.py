@@ -113,7 +113,7 @@ def restart_exited(driver: Driver, facts: Mapping[str, Any], kind: str) -> None:
 class Kill(NodeFault, kind="kill"):
     """Nodes are killed with SIGKILL; healing restarts them."""
 
-    kills_clients = sudden = may_stop_nodes = True
+    kills_clients = abrupt = may_stop_nodes = True
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)

@@ -110,7 +110,7 @@ def run_turn(
             turn.begin([spec for spec in specs if spec.timing.when == HEALED])
             turn.finish()
     except BaseException as failure:
-        for error in turn.undo(turn.lasting):
+        for error in turn.undo(turn.active_faults):
             failure.add_note(f"could not undo a fault: {error}")
         raise
 
@@ -151,7 +151,7 @@ class _Turn:
     """For the role of each event `new-ROLE`, the last nodes that had it when a wait began."""
 
     @property
-    def lasting(self) -> list[ScheduledFault]:
+    def active_faults(self) -> list[ScheduledFault]:
         return [record for record in self.records if not record.healing]
 
     def begin(self, specs: Sequence[FaultSpec]) -> None:
@@ -184,9 +184,9 @@ class _Turn:
                 self._inject([first])
             else:
                 self._inject(self._take(lambda wait: wait.record is None and wait.spec.kind != HOOK, first))
-        if lasting := self.lasting:
+        if active_faults := self.active_faults:
             time.sleep(max(0.0, self.records[-1].injected + self.duration - time.monotonic()))
-            self._heal(lasting)
+            self._heal(active_faults)
 
     def _take(self, alike: Callable[[_Wait], bool], first: _Wait) -> list[_Wait]:
         """Remove the waits that are due together with the first."""
@@ -236,7 +236,7 @@ class _Turn:
 
     @property
     def _affected(self) -> set[str]:
-        return {node for record in self.lasting if record.kind != HOOK for node in record.nodes}
+        return {node for record in self.active_faults if record.kind != HOOK for node in record.nodes}
 
     def _rank(self, wait: _Wait, taken: Sequence[FaultSpec], node: str) -> tuple[bool, bool, float]:
         """The order of the nodes that have a role: a deposed leader may still claim it alongside its successor."""
@@ -327,7 +327,7 @@ class _Turn:
             record.count_traffic()
         if errors := self.undo(records):
             raise LabError(f"could not undo a fault: {errors[0]}") from errors[0]
-        for record in () if self.lasting else reversed(self.records):
+        for record in () if self.active_faults else reversed(self.records):
             record.proof_of_healing = record.proof_of_healing or record.fault.prove_healed()
 
     def undo(self, records: Sequence[ScheduledFault]) -> list[LailaError]:

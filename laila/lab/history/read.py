@@ -55,7 +55,7 @@ def judge_history(lines: Iterable[str | bytes]) -> list[Judgement]:
     found = [replace(one, workload=name) for name, judgements in judged for one in judgements]
     if saved.damaged:
         why = f"line {saved.damaged[0][0]} cannot be read and may hold the missing operation; without it"
-        found = [*(doubted(one, why) for one in found), *_damaged_lines(saved.damaged)]
+        found = [*(mark_uncertain(one, why) for one in found), *_damaged_lines(saved.damaged)]
     if saved.incomplete:
         return as_incomplete(found)
     return found or [conclude(CHECK, "", 0, reason="it contains no workload operations")]
@@ -64,8 +64,8 @@ def judge_history(lines: Iterable[str | bytes]) -> list[Judgement]:
 def as_incomplete(found: Iterable[Judgement]) -> list[Judgement]:
     """Return the judgements of an incomplete history: one that says so, and the others without a certain violation."""
     reason = f"the history is incomplete, because its run was killed or the file was truncated: {INCOMPLETE}"
-    doubtful = (doubted(one, f"{INCOMPLETE}; without them") for one in found)
-    return [conclude(CHECK, "last line", 0, reason=reason), *doubtful]
+    uncertain = (mark_uncertain(one, f"{INCOMPLETE}; without them") for one in found)
+    return [conclude(CHECK, "last line", 0, reason=reason), *uncertain]
 
 
 def read(lines: Iterable[str | bytes]) -> SavedHistory:
@@ -144,7 +144,7 @@ def _judge(workload: str, saved: SavedHistory) -> list[Judgement]:
     return judge.judge(ops)
 
 
-def doubted(one: Judgement, because: str) -> Judgement:
+def mark_uncertain(one: Judgement, because: str) -> Judgement:
     """Turn an illegal verdict into an unknown one, because the history is incomplete."""
     if one.why is None:
         return one

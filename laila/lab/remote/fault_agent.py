@@ -170,7 +170,7 @@ class Tables:
     def __init__(self, spare: str = "", journal: str = "") -> None:
         address, _, port = spare.rpartition(",")
         self._journal = journal
-        self._spared = (ipaddress.ip_address(address).version if address else 0, [
+        self._exempt_rules = (ipaddress.ip_address(address).version if address else 0, [
             f"-p tcp -s {address} --dport {port} {EXEMPT}", f"-p tcp -d {address} --sport {port} {EXEMPT}"
         ])  # fmt: skip
         self._programs = {
@@ -191,8 +191,8 @@ class Tables:
                 continue
             if not program:
                 raise AgentError(f"{TABLES[version]} is not installed; install iptables")
-            if version == self._spared[0]:
-                mine = [*self._spared[1], *mine]
+            if version == self._exempt_rules[0]:
+                mine = [*self._exempt_rules[1], *mine]
             lines = [f"-A {chain} {rule}" for rule in mine]
             if (program, table) in existing:
                 lines = [f"-F {chain}", *lines]

@@ -57,7 +57,7 @@ def recheck(directory: str | Path, *, write: bool = False) -> Rechecked:
         found = tuple(one for one in judged if one.operations or one.name or one.check != saved_history.CHECK)
         if run.interrupted:
             why = f"{saved_history.INCOMPLETE}; without them"
-            found = tuple(saved_history.doubted(one, why) for one in found)
+            found = tuple(saved_history.mark_uncertain(one, why) for one in found)
         if not found:
             text = (
                 "unknown: nothing in this history can be judged again; "

@@ -47,15 +47,16 @@ class ClientResult:
         outcome: `ok`, `fail` or `unknown`.
         value: The result of a successful operation.
         error: Why the operation failed, or why its outcome is unknown.
+        invalid: Set by the lab: why the answer is invalid, such as a success with a result that the operation cannot
+            have.
+        died: Set by the lab: why the client exited or hung, with the end of its stderr.
     """
 
     outcome: str
     value: Any = None
     error: str = ""
     invalid: str = ""
-    """Set by the lab: why the answer is invalid, such as a success with a result that the operation cannot have."""
     died: str = ""
-    """Set by the lab: why the client exited or hung, with the end of its stderr."""
 
 
 def ok(value: Any = None) -> ClientResult:

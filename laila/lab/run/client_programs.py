@@ -68,7 +68,7 @@ class Programs:
 
     def _start(self, key: ProgramKey, timeout: float) -> ProgramClient:
         client = self.launch(key)
-        hello = client.greet(f"the client on {key.node}", timeout, optional=True)
+        hello = client.handshake(f"the client on {key.node}", timeout, optional=True)
         pid, ops = hello.get("pid"), hello.get("ops")
         offers = tuple(str(op) for op in ops) if isinstance(ops, list) else ()
         name = f"{key.node}/{key.variant or key.kind}/{key.number}"

@@ -71,10 +71,10 @@ class ExitWatch:
         """Return the exits noticed at or after a time on the monotonic clock."""
         return [one for one in self.exits if one.at >= moment]
 
-    def covers(self, node: str, began: float, ended: float, aftermath: float) -> bool:
+    def covers(self, node: str, began: float, ended: float, grace: float) -> bool:
         """Whether an exit of the node explains the failure of one of its clients in this interval."""
         return any(
-            one.node == node and began <= one.back + aftermath and one.at - POLL_INTERVAL <= ended
+            one.node == node and began <= one.back + grace and one.at - POLL_INTERVAL <= ended
             for one in self.exits
         )
 

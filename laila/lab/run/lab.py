@@ -55,7 +55,7 @@ class LabController:
                 print(result.verdict, result.directory)
 
     Args:
-        topology: The nodes. Pass it through `equip` first if the plans inject disk or clock faults.
+        topology: The nodes. Pass it through `prepare_for_faults` first if the plans inject disk or clock faults.
         options: The seed, the output directory and the driver.
         progress: Displays the steps as they run. By default nothing is displayed.
         mode: `up` marks the nodes so that `laila lab gc` spares them even if their record is lost.
@@ -285,7 +285,7 @@ class LabController:
                 elif state is NodeState.EXITED and name in idle:
                     context.down.add(name)
             if reachable := [name for name in context.names if name not in idle]:
-                context.session.attach(reachable, healthy=not self.manual.lasting)
+                context.session.attach(reachable, healthy=not self.manual.active_faults)
             return f"{len(reachable)} of {len(context.names)} nodes"
 
         return [Step("attach", "connect to the running nodes", attach)]

@@ -58,18 +58,18 @@ class ManualActions:
     # -- trials
 
     @property
-    def lasting(self) -> list[FaultRecord]:
+    def active_faults(self) -> list[FaultRecord]:
         """The faults that have not been healed."""
         return [one for one in (*self.injected, *self._stopped.values()) if not one.healed]
 
     def idle(self) -> set[str]:
         """Return the nodes that the test currently keeps stopped or paused."""
-        return {node for record in self.lasting for node in record.idle}
+        return {node for record in self.active_faults for node in record.idle}
 
     @contextmanager
     def during(self, trial: Trial) -> Iterator[None]:
         """Report the active faults, and those injected inside the block, to a trial."""
-        for record in self.lasting:
+        for record in self.active_faults:
             trial.fault_injected(record)
         before = {name: getattr(self.context, name) for name in _TRIAL_CALLBACKS}
         self._trial = trial

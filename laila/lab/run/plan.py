@@ -149,7 +149,7 @@ class Plan:
         return replace(self, faults=topology.faults) if self.faults is None and topology.faults else self
 
 
-def equip(topology: Topology, plan: Plan) -> Topology:
+def prepare_for_faults(topology: Topology, plan: Plan) -> Topology:
     """Return the topology with the separate disks and shiftable clocks that a plan's faults need."""
     kinds = plan.kinds()
     if not topology.state_mib and NEED_DISK & kinds:
@@ -168,7 +168,7 @@ def plan_check(topology: Topology, trial: Plan | None = None) -> tuple[Topology,
     if plan is None and (defaults := system.defaults(topology)) is not None:
         plan = Plan(defaults.workloads, default_faults=defaults.faults)
     plan = (plan or Plan(trial=bool(topology.faults))).with_faults_of(topology)
-    topology = equip(system.for_check(topology), plan)
+    topology = prepare_for_faults(system.for_check(topology), plan)
     if trial is None:
         plan = replace(plan, steps=tuple(system.steps(topology)))
     return topology, replace(plan, final_steps=(*plan.final_steps, *system.final_steps(topology)))

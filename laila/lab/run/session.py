@@ -26,13 +26,13 @@ class Thresholds:
         ready_within: Seconds that a node may take to become ready.
         heal_within: Seconds that the system may take to recover from a fault.
         op_timeout: Seconds that one operation may take.
-        least_tried: Operations of each workload that must begin in each fault-free phase of a trial.
+        min_operations: Operations of each workload that must begin in each fault-free phase of a trial.
     """
 
     ready_within: float = 60.0
     heal_within: float = 30.0
     op_timeout: float = 10.0
-    least_tried: int = 10
+    min_operations: int = 10
 
 
 class SystemSession:

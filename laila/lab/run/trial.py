@@ -50,7 +50,7 @@ _TRAFFIC_WAIT = 5.0
 """Maximum seconds by which a network fault is extended while none has hit the system's traffic. Nodes may exchange
 only heartbeats, laila's every 2 s, and a short fault would miss them by chance.
 """
-AFTERMATH = 5.0
+RECOVERY_GRACE = 5.0
 """Seconds after a fault in which it may still cause client failures, except for clients that have worked since."""
 SETTLE = 5.0
 """The default settling time in seconds."""
@@ -119,7 +119,7 @@ class Trial:
                 self._set_up()
                 with in_threads({one.client_id.name: one.run for one in self._clients}, self._over):
                     self._inject_faults()
-                    for record in self.lasting:  # manual faults that outlast the trial
+                    for record in self.active_faults:  # manual faults that outlast the trial
                         record.prove_again()
                 self._final_reads()
                 self._count_traffic()
@@ -145,13 +145,13 @@ class Trial:
         self._event("fault", record.spec, record, record.injecting)
 
     @property
-    def lasting(self) -> list[FaultRecord]:
+    def active_faults(self) -> list[FaultRecord]:
         """The faults that have not been healed."""
         return [record for record in self.records if not record.healed]
 
     def idle(self) -> set[str]:
         """Return the nodes that faults currently keep stopped or paused."""
-        return {node for record in self.lasting for node in record.idle}
+        return {node for record in self.active_faults for node in record.idle}
 
     def wait_for_traffic(self) -> None:
         """Before healing, wait briefly if network faults are active and none has hit the system's traffic yet."""
@@ -210,7 +210,7 @@ class Trial:
 
     def _set_up(self) -> None:
         """Run the setup of each workload on one client."""
-        affected = {node for record in self.lasting for node in record.nodes}
+        affected = {node for record in self.active_faults for node in record.nodes}
         clients = sorted(self._reachable_clients(), key=lambda client: client.client_id.node in affected)
         first = {client.workload.name: client for client in reversed(clients)}
         for name, client in first.items():
@@ -229,21 +229,21 @@ class Trial:
         if self._aborted is not None and not isinstance(self._aborted, Unrecovered):
             return
         self.context.progress("final reads")
-        clients, hopeless = self._reachable_clients(), bool(self._aborted or self.lasting)
-        within = _SHORT_FINAL_READS if hopeless else self.progress_timeout
+        clients, best_effort = self._reachable_clients(), bool(self._aborted or self.active_faults)
+        within = _SHORT_FINAL_READS if best_effort else self.progress_timeout
         pool = ThreadPoolExecutor(len(clients) or 1)
         try:
             read = pool.map(lambda one: one.once(one.workload.finish, "closing", within), clients)
             failed = [client for client, done in zip(clients, read, strict=True) if not done]
         finally:
             pool.shutdown(wait=False)  # an interrupt must not wait for the reads
-        if failed and not hopeless and not self.lasting:
+        if failed and not best_effort and not self.active_faults:
             self._raise_if_refused(failed, within)
             raise LabError(
                 f"{len(failed)} clients could not make their final reads within {within:g} s: "
                 f"{', '.join(sorted(one.client_id.name for one in failed)[:4])}{self._last_failure()}"
             )
-        if not hopeless and not self.lasting:
+        if not best_effort and not self.active_faults:
             self.exits.settle(self.progress_timeout)
             self._require_running(self.context.names)
 
@@ -285,7 +285,7 @@ class Trial:
             time.sleep(self.settle)
             self.exits.settle(self.progress_timeout)
             self._wait_for_progress("at the end", time.monotonic())
-            if self.lasting or not self.exits.since(since):
+            if self.active_faults or not self.exits.since(since):
                 return
         raise Unrecovered(
             f"the nodes do not keep running for {self.settle:g} s with no fault active: {self.exits.summary()}"
@@ -307,17 +307,17 @@ class Trial:
 
     def _count_traffic(self) -> bool:
         """Count the system's traffic that the active faults hit. Returns whether there is no need to wait for more."""
-        lasting = self.lasting
-        for record in lasting:
+        active_faults = self.active_faults
+        for record in active_faults:
             record.count_traffic()
-        return self._met_traffic() or not any(record.traffic for record in lasting)
+        return self._met_traffic() or not any(record.traffic for record in active_faults)
 
     def _met_traffic(self) -> bool:
         return any(any(record.traffic.values()) for record in self.records)
 
     def _recover(self, what: str, records: Sequence[FaultRecord]) -> None:
         """Wait until the system works again. These faults count as healed only when it has settled."""
-        if not self.lasting:
+        if not self.active_faults:
             self.settled()
         now = time.monotonic()
         for record in records:
@@ -340,15 +340,17 @@ class Trial:
         every client has completed one. Raises LabError on timeout.
         """
         deadline = time.monotonic() + self.progress_timeout
-        if not self.lasting:
+        if not self.active_faults:
             self._all_served(phase, since)
             self._every_kind_served(since)
             self._require_running(self.context.names)
         for workload in self.workloads:
             while True:
                 count = self._begun(workload.name, since - self.history.began)
-                needed = _MIN_OPERATIONS_IN_FAULT if self.lasting else self.min_operations
-                if count >= needed or (self.lasting and (self.exits.exits or not self._any_node_works())):
+                needed = _MIN_OPERATIONS_IN_FAULT if self.active_faults else self.min_operations
+                if count >= needed or (
+                    self.active_faults and (self.exits.exits or not self._any_node_works())
+                ):
                     break  # after an exit, perhaps no client can work until the fault is healed
                 if time.monotonic() > deadline:
                     raise LabError(
@@ -366,7 +368,7 @@ class Trial:
         began = time.monotonic()
         for client in self._clients:
             first_refusal = math.inf
-            while client.served < since and not self.lasting:
+            while client.served < since and not self.active_faults:
                 self._defects.check()
                 now, timeout = time.monotonic(), self.progress_timeout
                 late = now > began + timeout
@@ -387,7 +389,7 @@ class Trial:
         has not recovered. Raises Unrecovered.
         """
         began = time.monotonic()
-        while not self.lasting and (refused := self._only_refused(since - self.history.began)):
+        while not self.active_faults and (refused := self._only_refused(since - self.history.began)):
             waits_for_lock = all(
                 op.op == "acquire" and op.outcome == FAIL for op in refused
             )  # somebody has the lock
@@ -482,12 +484,12 @@ class Trial:
 
         A fault does so if it was active at the time, or shortly before and the client has not worked since.
         """
-        return self.exits.covers(failure.node, failure.began, failure.ended, AFTERMATH) or any(
+        return self.exits.covers(failure.node, failure.began, failure.ended, RECOVERY_GRACE) or any(
             record.injecting < failure.ended
             and (
                 failure.began < (record.healed or math.inf)
                 or (
-                    failure.began < record.healed + AFTERMATH
+                    failure.began < record.healed + RECOVERY_GRACE
                     and not record.healed <= failure.worked < math.inf
                 )
             )

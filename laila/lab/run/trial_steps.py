@@ -11,7 +11,7 @@ from functools import partial
 
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab import idle_links, workloads
-from laila.lab.checkers.verdict import Verdict, all_excuses
+from laila.lab.checkers.verdict import Verdict, format_excuses
 from laila.lab.faults.base import FaultContext, Unrecovered
 from laila.lab.faults.schedule import HOOK
 from laila.lab.report import causes
@@ -158,7 +158,7 @@ def _make_trial(context: StepContext, plan: Plan, key_suffix: str) -> Trial:
         settle=plan.settling_time,
         durations=(plan.duration, plan.duration) if plan.duration else topology.durations,
         during=plan.during,
-        min_operations=thresholds.least_tried,
+        min_operations=thresholds.min_operations,
         progress_timeout=max(PROGRESS_TIMEOUT, thresholds.heal_within, thresholds.ready_within),
         settled=session.wait_settled,
         alive=lambda node: node not in context.down and context.is_running(node),
@@ -204,8 +204,8 @@ def _summarize(trial: Trial) -> str:
     parts = []
     if healed := [one.kind for one in trial.records if one.healed and one.kind != HOOK]:
         parts.append(f"{counted(healed)}, each proven to take effect and to heal")
-    if lasting := ", ".join(one.spec for one in trial.lasting):
-        parts.append(f"{lasting} lasted to the end")
+    if active_faults := ", ".join(one.spec for one in trial.active_faults):
+        parts.append(f"{active_faults} lasted to the end")
     parts = parts or ["no faults were injected"]
     if hooks := [one.spec.partition("@")[0] for one in trial.records if one.kind == HOOK]:
         parts.append(f"{counted(hooks)} ran")
@@ -216,7 +216,7 @@ def _summarize(trial: Trial) -> str:
     counts = Counter(op.outcome for ops in trial.ops.values() for op in ops)
     return (
         f"{counts.total()} operations of {len(trial.workloads)} workloads through {len(trial.context.names)} nodes, "
-        f"{counts['unknown']} of them without an answer{all_excuses(trial.judgements)}; {'; '.join(parts)}"
+        f"{counts['unknown']} of them without an answer{format_excuses(trial.judgements)}; {'; '.join(parts)}"
     )
 
 
@@ -236,7 +236,7 @@ def verdict_of(workload: str, client_kind: str, context: StepContext) -> str:
     if undecided := [str(one) for one in found if one.verdict is Verdict.UNKNOWN]:
         raise LabError("; ".join(undecided)[:500])
     names = ", ".join(dict.fromkeys(one.check for one in found))
-    return f"{sum(one.operations for one in found)} operations judged: {names}{all_excuses(found)}"
+    return f"{sum(one.operations for one in found)} operations judged: {names}{format_excuses(found)}"
 
 
 def _require_no_skipped_faults(context: StepContext) -> str:

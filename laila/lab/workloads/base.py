@@ -21,16 +21,30 @@ from laila.lab.checkers.verdict import Judgement
 
 @dataclass(frozen=True, slots=True)
 class Invocation:
-    """A request for one operation. `fields` holds any fields besides `op`, `key` and `value`."""
+    """A request for one operation, which a workload generates and the lab passes to a client's `invoke`.
+
+    Example:
+        def invoke(self, op):
+            if op.op == "write":
+                self.connection.set(op.key, op.value)
+                return ok()
+            return ok(self.connection.get(op.key))
+
+    Attributes:
+        op: The name of the operation, such as "read" or "write".
+        key: The key that it applies to.
+        value: Its argument, such as the value to write.
+        timeout: Its timeout in seconds; 0 means the run's default.
+        fields: Any further fields of the request.
+        pause: Seconds to wait before the request, to set the pace. The wait is not part of the operation.
+    """
 
     op: str
     key: str
     value: Any = None
     timeout: float = 0.0
-    """Seconds; 0 means the run's default."""
     fields: Mapping[str, Any] = field(default_factory=dict)
     pause: float = 0.0
-    """Seconds to wait before the request, to set the pace. The wait is not part of the operation."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,7 +34,7 @@ READY: tuple[Step, ...] = (
     _step(
         "links",
         "every directed link connects",
-        links.shake_hands,
+        links.all_links_connect,
         "Every node must list every other node as connected. A missing link means that a node was not reachable at "
         "its advertised address, or that the two did not accept each other's secret.",
         vital=True,
@@ -42,7 +42,7 @@ READY: tuple[Step, ...] = (
     _step(
         "lists",
         "both ends list each other",
-        links.both_ends_list,
+        links.peer_lists_agree,
         "Peering is symmetric: when one node lists another, the other must list it too, whichever node is asked.",
     ),
 )
@@ -74,7 +74,7 @@ PEERING: tuple[Step, ...] = (
         "An acknowledged write into a durable pool must survive kill -9.",
     ),
 )
-ON_THE_VOLUME: tuple[Step, ...] = (
+VOLUME_STEPS: tuple[Step, ...] = (
     _step(
         "volume",
         "locks on the volume are exclusive",
@@ -91,7 +91,7 @@ ON_THE_VOLUME: tuple[Step, ...] = (
     _step(
         "read-only",
         "read-only mounts serve reads",
-        volume.readers_read_and_change_nothing,
+        volume.read_only_mount_works,
         "A reader on a read-only mount must be able to load all versions, including new ones, and to change none.",
     ),
     _step(
@@ -101,7 +101,7 @@ ON_THE_VOLUME: tuple[Step, ...] = (
         "Changed bytes, versions signed with an unknown key and old versions that were put back must never be served.",
     ),
 )
-ON_A_PLAIN_VOLUME: tuple[Step, ...] = (
+PLAIN_VOLUME_STEPS: tuple[Step, ...] = (
     _step(
         "removed",
         "removed artifacts are gone",
@@ -111,15 +111,15 @@ ON_A_PLAIN_VOLUME: tuple[Step, ...] = (
     _step(
         "alive",
         "clock jumps change no agent's state",
-        agents.clocks_do_not_count,
+        agents.clock_jumps_are_ignored,
         "Only the time since an agent's last heartbeat decides whether it is active, not the clock of a machine.",
     ),
 )
-ON_REPLICAS: tuple[Step, ...] = (
+REPLICA_STEPS: tuple[Step, ...] = (
     _step(
         "reads",
         "reads never return an older version",
-        replicas.what_was_read_stays,
+        replicas.reads_are_monotonic,
         "Once a version has been read, no later read may return an older one, even if its writer died halfway.",
     ),
     _step(
@@ -135,7 +135,7 @@ ON_REPLICAS: tuple[Step, ...] = (
         "Bytes that a disk damaged must never be served, must be detected, and must be repaired from other replicas.",
     ),
 )
-ON_MEMBERS: tuple[Step, ...] = (
+MEMBERSHIP_STEPS: tuple[Step, ...] = (
     _step(
         "members",
         "change the members under load",
@@ -146,15 +146,15 @@ ON_MEMBERS: tuple[Step, ...] = (
     _step(
         "disk",
         "replace a disk under load",
-        members.exchange_under_load,
+        members.replace_disk_under_load,
         "A replica with an empty disk must not count until it is rebuilt. Otherwise acknowledged saves appear lost.",
     ),
 )
-INSIDE: tuple[Step, ...] = (
+FINAL_STEPS: tuple[Step, ...] = (
     _step(
         "inside",
         "no node logged a crash",
-        links.no_node_crashed_inside,
+        links.no_crash_logged,
         "A node keeps running after an unexpected error, but may have dropped the operation. Its log has the details.",
         always=True,
     ),

@@ -1,7 +1,7 @@
 """The step on agents: wall clocks have no effect on which agents are active.
 
-No finding depends on the speed of the machine. Agents that must stay active have an expiry that is longer than the step and
-shorter than the jump. Agents that must expire have the shortest expiry, and the step waits for them.
+No finding depends on the speed of the machine. Agents that must stay active have an expiry that is longer than the step
+and shorter than the jump. Agents that must expire have the shortest expiry, and the step waits for them.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _KEY = "alive"
 """The directory of these agents."""
 
 
-def clocks_do_not_count(session: LailaSession) -> str:
+def clock_jumps_are_ignored(session: LailaSession) -> str:
     """One node's clock jumps a day forward and another's a day back; then both are restored.
 
     Agents register before and during the jump. Every node lists the active ones before, during and after it: with a

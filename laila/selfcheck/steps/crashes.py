@@ -63,7 +63,7 @@ class Load:
     unsent: list[str] = field(default_factory=list)
     """The ids of the writes whose errors say that they cannot have run."""
     phase: str = ""
-    _over: threading.Event = field(default_factory=threading.Event)
+    _stop: threading.Event = field(default_factory=threading.Event)
 
     def work(self, workers: Sequence[tuple[str, Sequence[str]]]) -> AbstractContextManager[None]:
         """Work for the duration of the block, with one thread for each client and the nodes that it works on."""
@@ -71,7 +71,7 @@ class Load:
             f"load {client} {number}": partial(self._work, number, client, owners)
             for number, (client, owners) in enumerate(workers)
         }
-        return in_threads(tasks, self._over)
+        return in_threads(tasks, self._stop)
 
     def acknowledged(self, owner: str) -> dict[str, str]:
         """The writes on a node that were acknowledged: id → fingerprint."""
@@ -83,22 +83,22 @@ class Load:
         return sum(op.ok and op.node == owner and op.start > moment for op in tuple(self.done))
 
     def wait_for(self, enough: Callable[[], bool]) -> None:
-        """Wait for `load_for` seconds, and on a slow machine for up to `heal_within` more, until `enough()` is true."""
-        time.sleep(self.session.thresholds.load_for)
+        """Wait for `load_duration` seconds, then for up to `heal_within` more until `enough()` is true."""
+        time.sleep(self.session.thresholds.load_duration)
         wait_until(enough, self.session.thresholds.heal_within, interval=0.05)
 
     def _work(self, number: int, client: str, owners: Sequence[str]) -> None:
         """Alternate between writing a new entry and reading one that was acknowledged earlier."""
         rng = random.Random(f"{client} {number}")  # noqa: S311  repeatable on purpose
-        mine: list[Op] = []
-        while not self._over.wait(self.pause):
+        own_writes: list[Op] = []
+        while not self._stop.wait(self.pause):
             value = {"kind": "small", "seed": rng.randrange(1 << 48)}
             entry = {"nickname": f"load-{client}-{number}-{value['seed']}", "value": value}
             written = self._do(client, rng.choice(owners), "memorize", entries=[entry])
             if written.ok:
-                mine.append(written)
-            known = rng.choice(mine) if mine else written
-            read = self._do(client, known.node, "remember", known, ids=[known.key]) if mine else written
+                own_writes.append(written)
+            known = rng.choice(own_writes) if own_writes else written
+            read = self._do(client, known.node, "remember", known, ids=[known.key]) if own_writes else written
             if not (written.ok and read.ok):
                 time.sleep(0.05)  # its node is down: try again, but do not use all of the CPU
 
@@ -119,7 +119,7 @@ class Load:
 
 
 @dataclass(frozen=True, slots=True)
-class Moments:
+class CrashTimes:
     """Times around the death of the victim, in seconds since the run began."""
 
     killing: float
@@ -146,14 +146,16 @@ def kill_and_heal(session: LailaSession) -> str:
             lambda: session.acknowledged.update(load.acknowledged(victim))
         )  # even if this step fails
         stack.enter_context(load.work(workers))
-        moments, lost, calls = _die_and_return(session, victim, survivors, load)
+        times, lost, calls = _kill_and_restart(session, victim, survivors, load)
         load.phase = "after"
         session.set_status(f"{victim} is back; the load continues")
-        load.wait_for(lambda: load.succeeded_since(victim, moments.healed) >= session.thresholds.least_after)
-    slowest, healed = max(lost.values()), moments.healed - moments.starting
+        load.wait_for(
+            lambda: load.succeeded_since(victim, times.healed) >= session.thresholds.min_ops_after_heal
+        )
+    slowest, healed = max(lost.values()), times.healed - times.starting
     cut = sum(op.error.startswith("PeerLost") for op in load.done)
     session.findings["crash"] = {"victim": victim, "lost_seen": lost, "healed": healed}
-    _judge(session, load, victim, moments)
+    _judge(session, load, victim, times)
     _judge_executed(session, load, victim, calls)
     return (
         f"{victim} killed under {len(load.done)} operations: loss seen in {slowest:.2f} s (allowed "
@@ -161,20 +163,21 @@ def kill_and_heal(session: LailaSession) -> str:
     )
 
 
-def _die_and_return(
+def _kill_and_restart(
     session: LailaSession, victim: str, survivors: Sequence[str], load: Load
-) -> tuple[Moments, dict[str, float], dict[str, Outcome]]:
+) -> tuple[CrashTimes, dict[str, float], dict[str, Outcome]]:
     """Return the times, the seconds until each survivor saw the loss, and two calls keyed by their expected `executed`.
 
     The victim is paused just before the kill, if the driver can, so that one call is sent and certainly not answered.
     """
     thresholds, caller = session.thresholds, survivors[0]
     session.set_status(f"{len(survivors) * thresholds.workers} workers write to and read from {victim}")
-    load.wait_for(lambda: len(load.acknowledged(victim)) >= thresholds.least_writes)
-    if (count := len(load.acknowledged(victim))) < thresholds.least_writes:
+    load.wait_for(lambda: len(load.acknowledged(victim)) >= thresholds.min_writes)
+    if (count := len(load.acknowledged(victim))) < thresholds.min_writes:
         raise LabError(
-            f"only {count} durable writes were acknowledged in {thresholds.load_for + thresholds.heal_within:g} s; "
-            f"{thresholds.least_writes} are needed for a verdict"
+            f"only {count} durable writes were acknowledged in "
+            f"{thresholds.load_duration + thresholds.heal_within:g} s; "
+            f"{thresholds.min_writes} are needed for a verdict"
         )
     load.phase = "down"
     pausing = time.monotonic()
@@ -188,7 +191,7 @@ def _die_and_return(
     dead = time.monotonic()
     session.history.event("kill", f"{victim} killed with SIGKILL under load", node=victim, at=killing)
     session.detach(victim)
-    lost = _loss_seen(session, victim, survivors, killing)
+    lost = _detection_times(session, victim, survivors, killing)
     calls = {"maybe": session.op(caller, "wait")} if in_flight else {}
     calls["no"] = session.op(caller, "exists", at=victim, pool="durable", ids=[nickname_id("after-the-loss")])
     time.sleep(0.5)  # some calls after all peers have seen the loss
@@ -198,29 +201,29 @@ def _die_and_return(
     session.history.event("up", f"{victim} started again on the same state", node=victim, at=starting)
     session.join(victim)
     session.wait_for_links(thresholds.heal_within, f" after {victim} was back", victim)
-    moments = (moment - session.history.began for moment in (pausing, dead, starting, time.monotonic()))
-    return Moments(*moments), lost, calls
+    times = (moment - session.history.began for moment in (pausing, dead, starting, time.monotonic()))
+    return CrashTimes(*times), lost, calls
 
 
-def _loss_seen(
+def _detection_times(
     session: LailaSession, victim: str, survivors: Sequence[str], killing: float
 ) -> dict[str, float]:
     """Seconds until each survivor itself listed the victim as gone."""
     allowed = session.topology.dead_after + _MEASURING_MARGIN
 
-    def unaware() -> list[str]:
+    def still_listing() -> list[str]:
         return [f"{name} still lists {victim}" for name in survivors if session.links.up(name, victim)]
 
-    late = wait_until(unaware, killing + allowed - time.monotonic(), interval=0.02, done=operator.not_)
+    late = wait_until(still_listing, killing + allowed - time.monotonic(), interval=0.02, done=operator.not_)
     session.fail_on(late, f"{allowed:.1f} s after {victim} died, not all peers saw it")
     seen = session.links.matrix()
     return {name: max(0.0, seen[name, victim].seen - killing) for name in survivors if (name, victim) in seen}
 
 
-def _judge(session: LailaSession, load: Load, victim: str, moments: Moments) -> None:
+def _judge(session: LailaSession, load: Load, victim: str, times: CrashTimes) -> None:
     findings: dict[str, list[Op]] = {}
     for op in load.done:
-        if finding := find_fault(op, victim, moments):
+        if finding := find_violation(op, victim, times):
             findings.setdefault(finding, []).append(op)
     if findings:
         wrong = [op for found in findings.values() for op in found]
@@ -232,12 +235,12 @@ def _judge(session: LailaSession, load: Load, victim: str, moments: Moments) -> 
             "bad", f"the first: {first}", node=first.node, at=session.history.began + first.end
         )
         session.fail(f"{len(wrong)} of {len(load.done)} operations had a wrong outcome", lines)
-    there = [op for op in load.done if op.node == victim]
-    cut = sum(op.start < moments.dead and op.error.startswith("PeerLost") for op in there)
-    after = load.succeeded_since(victim, moments.healed)
+    on_victim = [op for op in load.done if op.node == victim]
+    cut = sum(op.start < times.dead and op.error.startswith("PeerLost") for op in on_victim)
+    after = load.succeeded_since(victim, times.healed)
     if not cut:
         raise LabError("no call was in flight when the node died, so there is no verdict; use more workers")
-    if after < session.thresholds.least_after:
+    if after < session.thresholds.min_ops_after_heal:
         raise LabError(f"only {after} operations succeeded after {victim} was back: too few to judge")
     session.findings["cut_calls"] = cut
 
@@ -249,15 +252,15 @@ def _judge_executed(session: LailaSession, load: Load, victim: str, calls: Mappi
         "no": f"after the loss of {victim} was seen",
     }
     wrong = [
-        f"a call {when[right]} ended with executed={call.executed!r} instead of {right!r}: {call}"
-        for right, call in calls.items()
-        if call.error == "PeerLost" and call.executed != right
+        f"a call {when[expected]} ended with executed={call.executed!r} instead of {expected!r}: {call}"
+        for expected, call in calls.items()
+        if call.error == "PeerLost" and call.executed != expected
     ]
     for begin in range(0, len(load.unsent), _BATCH):
         ids = load.unsent[begin : begin + _BATCH]
         exists = session.must(victim, "exists", ids=ids, pool="durable")["exists"]
-        there = [one for one, yes in zip(ids, exists, strict=True) if yes]
-        wrong += [f"the write of {one} ended with executed='no', and {victim} has it" for one in there]
+        stored = [one for one, present in zip(ids, exists, strict=True) if present]
+        wrong += [f"the write of {one} ended with executed='no', and {victim} has it" for one in stored]
     session.fail_on(wrong[:_MAX_LISTED], f"PeerLost.executed was wrong for {len(wrong)} calls")
     if "maybe" not in calls and not unsupported_reason(session.driver, Pausing):
         raise LabError(
@@ -265,7 +268,7 @@ def _judge_executed(session: LailaSession, load: Load, victim: str, calls: Mappi
         )
 
 
-def find_fault(op: Op, victim: str, moments: Moments) -> str:
+def find_violation(op: Op, victim: str, times: CrashTimes) -> str:
     """Describe what is wrong with an outcome; empty if nothing is."""
     error = op.error.partition(":")[0]
     if op.ok and op.result != op.value:
@@ -277,13 +280,13 @@ def find_fault(op: Op, victim: str, moments: Moments) -> str:
     if op.node != victim:
         return "" if op.ok else "work between survivors was disturbed"
     if op.ok:
-        dead_all_along = op.start > moments.dead and op.end < moments.starting
+        dead_all_along = op.start > times.dead and op.end < times.starting
         return "an answer for a dead node" if dead_all_along else ""
-    if op.end < moments.killing:
+    if op.end < times.killing:
         return "a failure before the kill"
-    if op.start > moments.healed + GRACE_AFTER_HEALING:
+    if op.start > times.healed + GRACE_AFTER_HEALING:
         return "a failure after healing"
-    if op.start < moments.dead:
+    if op.start < times.dead:
         return "" if error == "PeerLost" else "a call in flight that did not end with PeerLost"
     return "" if error in LINK_ERRORS else "a call to a dead node that did not end with a link error"
 
@@ -298,9 +301,11 @@ def nothing_is_lost(session: LailaSession) -> str:
     for begin in range(0, len(ids), _BATCH):
         part = ids[begin : begin + _BATCH]
         exists = session.must(victim, "exists", ids=part, pool="durable")["exists"]
-        there = [one for one, yes in zip(part, exists, strict=True) if yes]
-        prints = session.must(victim, "remember", ids=there, pool="durable")["prints"] if there else []
-        now = dict(zip(there, prints, strict=True))
+        stored = [one for one, present in zip(part, exists, strict=True) if present]
+        fingerprints = (
+            session.must(victim, "remember", ids=stored, pool="durable")["prints"] if stored else []
+        )
+        now = dict(zip(stored, fingerprints, strict=True))
         lost += [
             f"{one} {'changed' if one in now else 'is gone'}" for one in part if now.get(one) != known[one]
         ]
@@ -311,7 +316,7 @@ def nothing_is_lost(session: LailaSession) -> str:
         session.history.event("bad", f"{len(lost)} acknowledged writes are not on {victim}", node=victim)
         why = f"{len(lost)} of {len(ids)} acknowledged durable writes are lost or changed"
         session.fail(why, [*lost[:_MAX_LISTED], *more])
-    if len(ids) < session.thresholds.least_writes:
+    if len(ids) < session.thresholds.min_writes:
         raise LabError(f"only {len(ids)} durable writes were acknowledged: too few to judge")
     return f"all {len(ids)} acknowledged durable writes are on {victim}, byte for byte"
 
@@ -335,13 +340,13 @@ def stranger_is_refused(session: LailaSession) -> str:
             session.join(name)
             times = _wait_until_counted(session, name, refused_before)
             _dial_with_wrong_secret(session, name)
-            time.sleep(session.thresholds.stranger_stays)
-            _nobody_listed(session, name)
+            time.sleep(session.thresholds.stranger_duration)
+            _check_not_listed(session, name)
         finally:
             session.detach(name)
     session.driver.stop(name, grace=5)
     session.history.event("down", f"{name} stopped", node=name)
-    _undisturbed(session, links_before, load.done)
+    _check_undisturbed(session, links_before, load.done)
     return f"refused {times} times, listed by no node; {len(load.done)} operations succeeded meanwhile"
 
 
@@ -411,7 +416,7 @@ def _dial_with_wrong_secret(session: LailaSession, name: str) -> None:
     session.fail_on(wrong, "a client with the wrong secret was not refused as it should be")
 
 
-def _nobody_listed(session: LailaSession, name: str) -> None:
+def _check_not_listed(session: LailaSession, name: str) -> None:
     wrong = [f"{node} lists {name}" for node in session.names if _lists(session, node, name)]
     if found := session.must(name, "peers")["peers"]:
         wrong.append(f"{name} lists {', '.join(str(item.get('peer_name')) for item in found)}")
@@ -422,7 +427,9 @@ def _lists(session: LailaSession, node: str, name: str) -> bool:
     return any(item.get("peer_name") == name for item in session.must(node, "peers")["peers"])
 
 
-def _undisturbed(session: LailaSession, before: Mapping[tuple[str, str], object], work: Sequence[Op]) -> None:
+def _check_undisturbed(
+    session: LailaSession, before: Mapping[tuple[str, str], object], work: Sequence[Op]
+) -> None:
     now = session.links.matrix()
     wrong = [
         f"the link {a}→{b} changed while the stranger was there"

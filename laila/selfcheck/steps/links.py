@@ -20,14 +20,14 @@ CRASH = re.compile(r'"event": ?"crashed"|^Traceback \(most recent call last\)|^F
 """Log lines that must not occur in any run."""
 
 
-def shake_hands(session: LailaSession) -> str:
+def all_links_connect(session: LailaSession) -> str:
     links = session.topology.directed_links()
     session.wait_for_links(session.thresholds.ready_within)
     last = max(session.links.matrix()[link].seen for link in links) - session.history.began
     return f"{len(links)} of {len(links)} directed links up, the last one {last:.1f} s into the run"
 
 
-def both_ends_list(session: LailaSession) -> str:
+def peer_lists_agree(session: LailaSession) -> str:
     """Compare three views of each node's peers: its own, its status page, and the view through every other node."""
     wrong, views = [], 0
     for name in session.names:
@@ -40,7 +40,9 @@ def both_ends_list(session: LailaSession) -> str:
             views += 1
             listed = sorted(str(item.get("peer_name")) for item in found if item.get("state") == "up")
             if listed != expected:
-                wrong.append(f"{name}, according to {source}, lists {listed or 'nobody'} instead of {expected}")
+                wrong.append(
+                    f"{name}, according to {source}, lists {listed or 'nobody'} instead of {expected}"
+                )
     session.fail_on(wrong, f"{len(wrong)} of {views} views are wrong")
     return f"{views} views agree: the node's own, its status page's, and through every other node"
 
@@ -48,7 +50,7 @@ def both_ends_list(session: LailaSession) -> str:
 # -- the nodes' logs
 
 
-def no_node_crashed_inside(session: LailaSession) -> str:
+def no_crash_logged(session: LailaSession) -> str:
     """Search all log lines of all nodes for crashes."""
     found, lines = [], 0
     for name in (*session.names, session.stranger):
@@ -56,7 +58,7 @@ def no_node_crashed_inside(session: LailaSession) -> str:
         lines += len(log)
         crashes = [line for line in log if CRASH.search(line)]
         if crashes:
-            found.append(f"{name}, {len(crashes)} times; the first: {_brief(crashes[0])}")
+            found.append(f"{name}, {len(crashes)} times; the first: {_summary(crashes[0])}")
             session.history.event("bad", f"{name} logged a crash", node=name)
     session.fail_on(found, "a node logged unexpected errors")
     if not lines:
@@ -64,7 +66,7 @@ def no_node_crashed_inside(session: LailaSession) -> str:
     return f"{lines} lines of their logs, no crash"
 
 
-def _brief(line: str) -> str:
+def _summary(line: str) -> str:
     """The last line of a traceback that is logged as JSON, else the line."""
     try:
         return str(json.loads(line)["error"]).strip().splitlines()[-1]
@@ -74,7 +76,7 @@ def _brief(line: str) -> str:
 
 # -- the memory of other nodes
 
-Described = list[dict[str, Any]]
+Descriptions = list[dict[str, Any]]
 """Descriptions of values, for `values.make`."""
 
 
@@ -85,11 +87,11 @@ def work_in_every_direction(session: LailaSession) -> str:
     pairs = session.topology.directed_links()
     entries = nbytes = 0
     for number, (worker, owner) in enumerate(pairs, 1):
-        for what, pool, described in _loads(session, owner):
+        for what, pool, descriptions in _batches(session, owner):
             session.set_status(f"pair {number} of {len(pairs)}: {worker} works on {owner}: {what} in {pool}")
-            _one_direction(session, worker, owner, what, pool, described)
-            entries += len(described)
-            nbytes += sum(value.get("nbytes", 0) for value in described)
+            _check_direction(session, worker, owner, what, pool, descriptions)
+            entries += len(descriptions)
+            nbytes += sum(value.get("nbytes", 0) for value in descriptions)
     if not entries:
         session.fail("no pool was exercised")
     size = f", {nbytes >> 20} MiB of arrays" if nbytes else ""
@@ -97,8 +99,8 @@ def work_in_every_direction(session: LailaSession) -> str:
     return f"{len(pairs)} pairs, {entries} entries of {kinds} kinds{size}: stored, read, replaced, forgotten"
 
 
-def _one_direction(
-    session: LailaSession, worker: str, owner: str, what: str, pool: str, described: Described
+def _check_direction(
+    session: LailaSession, worker: str, owner: str, what: str, pool: str, descriptions: Descriptions
 ) -> None:
     """`owner` stores; `worker` reads, replaces and forgets through its own node; `owner` sees each change."""
     thresholds, description = session.thresholds, f"{worker} on {owner}, {what} in {pool}"
@@ -106,9 +108,9 @@ def _one_direction(
         "pool": pool,
         "timeout": thresholds.array_timeout if what == "array" else thresholds.op_timeout,
     }
-    labels = [str(value.get("name") or f"{what} {number}") for number, value in enumerate(described)]
+    labels = [str(value.get("name") or f"{what} {number}") for number, value in enumerate(descriptions)]
 
-    def store(client: str, made: Described) -> dict[str, Any]:
+    def store(client: str, made: Descriptions) -> dict[str, Any]:
         names = [f"{worker}-{owner}-{pool}-{what}-{number}" for number in range(len(made))]
         entries = [{"nickname": name, "value": value} for name, value in zip(names, made, strict=True)]
         return session.must(client, "memorize", at=owner, entries=entries, **fields)
@@ -118,12 +120,12 @@ def _one_direction(
         if wrong or len(expected) != len(got):
             session.fail(f"{description}: {message}", [f"{len(got)} of {len(expected)} answers", *wrong])
 
-    stored = store(owner, described)
+    stored = store(owner, descriptions)
     ids = stored["ids"]
     got = session.must(worker, "remember", at=owner, ids=ids, **fields)
     compare(f"the remembered values differ from those that {owner} stored", stored["prints"], got["prints"])
 
-    replaced = store(worker, [_other(value) for value in described])
+    replaced = store(worker, [_replacement(value) for value in descriptions])
     seen = session.must(owner, "remember", ids=replaced["ids"], **fields)
     if replaced["ids"] != ids:
         session.fail(f"{description}: the same nicknames have different ids on the other node")
@@ -131,14 +133,14 @@ def _one_direction(
 
     session.must(worker, "forget", at=owner, ids=ids, **fields)
     left = session.must(owner, "exists", ids=ids, **fields)["exists"]
-    there = [label for label, yes in zip(labels, left, strict=True) if yes]
-    session.fail_on(there, f"{description}: still there after forget")
+    remaining = [label for label, present in zip(labels, left, strict=True) if present]
+    session.fail_on(remaining, f"{description}: still there after forget")
     after = session.op(worker, "remember", at=owner, ids=ids[:1], **fields)
     if after.error != "EntryNotFound":
         session.fail(f"{description}: remember after forget gave {after} instead of EntryNotFound")
 
 
-def _other(value: dict[str, Any]) -> dict[str, Any]:
+def _replacement(value: dict[str, Any]) -> dict[str, Any]:
     """Return a different value to replace this one; for a typed value, one of a different type."""
     if value["kind"] == "typed":
         number = values.TYPED.index(value["name"]) + 7
@@ -146,7 +148,7 @@ def _other(value: dict[str, Any]) -> dict[str, Any]:
     return {**value, "seed": value["seed"] + 1}
 
 
-def _loads(session: LailaSession, owner: str) -> Iterator[tuple[str, str, Described]]:
+def _batches(session: LailaSession, owner: str) -> Iterator[tuple[str, str, Descriptions]]:
     """Yield the batches to store: small and typed values for every pool of the owner, and the large array for its
     first pool.
     """

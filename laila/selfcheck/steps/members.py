@@ -41,7 +41,7 @@ class _Load:
     def __init__(self, session: LailaSession) -> None:
         self.session, self.key = session, f"{session.context.step}-load-{session.rng.getrandbits(32):08x}"
         self.done: list[Op] = []
-        self.over = threading.Event()
+        self.stop = threading.Event()
 
     def work(self, node: str) -> None:
         session, program = self.session, self.session.programs.at(node, "replicas")
@@ -55,10 +55,10 @@ class _Load:
             times = start, math.inf if outcome == UNKNOWN else end
             result, error = response.result.get("value"), "" if response.ok else str(response)
             self.done.append(Op(program.name, node, op, self.key, value, result, *times, outcome, error))
-            if self.over.wait(_PAUSE):
+            if self.stop.wait(_PAUSE):
                 return
 
-    def served(self, when: str) -> None:
+    def wait_served(self, when: str) -> None:
         """Wait until every client has completed a new write and a new read; the step fails if one does not."""
         since, within = self.session.history.now(), self.session.thresholds.heal_within
 
@@ -90,10 +90,10 @@ def _under_load(session: LailaSession) -> Iterator[_Load]:
     """Run the load during the block and a little longer, then judge it."""
     load = _Load(session)
     session.each(lambda node: (replicas.store_at(session, node), session.programs.at(node, "replicas")))
-    with in_threads({f"load {node}": partial(load.work, node) for node in session.names}, load.over):
-        load.served("before the step began")
+    with in_threads({f"load {node}": partial(load.work, node) for node in session.names}, load.stop):
+        load.wait_served("before the step began")
         yield load
-        load.served("afterwards")
+        load.wait_served("afterwards")
     load.judge()
 
 
@@ -123,11 +123,13 @@ def change_under_load(session: LailaSession) -> str:
                     )
                     if late.error != "QuorumLost":
                         wrong.append(f"halfway, a save without {behind} gave {late} instead of QuorumLost")
-                    load.served("during the change")
+                    load.wait_served("during the change")
                 before, after = _around_catch_up(change("remove" if attempt else "resume", leaving, key=name))
             if not after:
-                wrong.append(f"the change continued although only {other} of the two remaining members had {name}")
-            load.served(f"without {leaving}")
+                wrong.append(
+                    f"the change continued although only {other} of the two remaining members had {name}"
+                )
+            load.wait_served(f"without {leaving}")
             change("add", leaving)
             changes += 2
             if not before:
@@ -167,7 +169,7 @@ def _around_catch_up(steps: Steps) -> tuple[bool, bool]:
 # -- a replaced disk
 
 
-def exchange_under_load(session: LailaSession) -> str:
+def replace_disk_under_load(session: LailaSession) -> str:
     """The replica of a running node is replaced by an empty directory. It counts only once it is rebuilt.
 
     Some saves were acknowledged by a quorum with that replica. A reader asks that replica and the ones that missed the
@@ -175,8 +177,8 @@ def exchange_under_load(session: LailaSession) -> str:
     """
     nodes = session.rng.sample(session.names, len(session.names))
     behind, victim = nodes[0], nodes[len(nodes) // 2]
-    program, wrong, asked, over = replicas.store_at(session, victim), set(), [], threading.Event()
-    everywhere = set.intersection(*map(set, replicas.digests_of_all(session).values()))
+    program, wrong, asked, stop = replicas.store_at(session, victim), set(), [], threading.Event()
+    on_all_nodes = set.intersection(*map(set, replicas.digests_of_all(session).values()))
     with _under_load(session) as load, replicas.two_quorums(session, nodes) as (writer, reader):
         names = {how: replicas.missed(session, writer, behind) for how in reversed(replicas.LOOKUPS)}
 
@@ -186,7 +188,7 @@ def exchange_under_load(session: LailaSession) -> str:
                 asked.append(how)
                 if not response.result.get("found") and response.error != "QuorumLost":
                     wrong.add(f"{how} did not find {name}{'' if response.ok else f': {response}'}")
-                if len(asked) >= len(names) and over.wait(_PAUSE):
+                if len(asked) >= len(names) and stop.wait(_PAUSE):
                     return
 
         session.op(reader, "find", how="exists", key=load.key)  # a program trusts an identity for a second
@@ -195,13 +197,15 @@ def exchange_under_load(session: LailaSession) -> str:
         session.history.event(
             "damage", f"{victim}: the replica is replaced by an empty directory", node=victim
         )
-        with in_threads({"reader": ask}, over):
-            there = session.must(program, "rebuilt", timeout=session.thresholds.converge_within)["names"]
+        with in_threads({"reader": ask}, stop):
+            rebuilt_names = session.must(program, "rebuilt", timeout=session.thresholds.converge_within)[
+                "names"
+            ]
             seconds = time.monotonic() - exchanged.ended
-        if missing := sorted({*everywhere, *names.values()} - set(there)):
+        if missing := sorted({*on_all_nodes, *names.values()} - set(rebuilt_names)):
             wrong.add(f"the replica counted again while it lacked {len(missing)} names, such as {missing[0]}")
         session.fail_on(sorted(wrong), f"the empty disk of {victim} counted before it was rebuilt")
     return (
-        f"{victim} was rebuilt with {len(there)} names in {seconds:.1f} s, during {len(load.done)} linearizable "
-        f"operations; {len(asked)} reads through it missed no save"
+        f"{victim} was rebuilt with {len(rebuilt_names)} names in {seconds:.1f} s, during {len(load.done)} "
+        f"linearizable operations; {len(asked)} reads through it missed no save"
     )

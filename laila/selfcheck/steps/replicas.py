@@ -28,8 +28,8 @@ _POLL_INTERVAL = 0.2
 """Seconds between two reads of the files, which is also the precision of the measured times."""
 _MAX_LINES = 8
 """The maximum number of lines about one finding in the history and the report."""
-_BY_THEMSELVES = "by themselves"
-_ASIDE = "lab-check-aside"
+_UNAIDED = "by themselves"
+_BACKUPS = "lab-check-aside"
 """The directory for older versions during the check, next to the replica."""
 _ROUNDS = 2
 """How many times every node loads every name after the damage."""
@@ -70,14 +70,14 @@ def _settle(
     def missing() -> list[str]:
         found = digests_of_all(session)
         return [
-            f"{node} has {'different bytes' if name in there else 'no file'} for {name}"
-            for node, there in found.items()
+            f"{node} has {'different bytes' if name in stored else 'no file'} for {name}"
+            for node, stored in found.items()
             for name in _CASES
-            if name not in there or there[name] != wanted(found).get(name)
+            if name not in stored or stored[name] != wanted(found).get(name)
         ]
 
     if not (late := wait_until(missing, within, interval=_POLL_INTERVAL, done=operator.not_)):
-        return time.monotonic() - began, _BY_THEMSELVES
+        return time.monotonic() - began, _UNAIDED
     session.set_status(f"{what}: {len(late)} are missing after {within:g} s; requesting a scrub and a repair")
     for line in late[:_MAX_LINES]:
         session.history.event("note", f"{what}: not within {within:g} s by themselves: {line}")
@@ -90,7 +90,7 @@ def _settle(
     )
     return (
         time.monotonic() - began,
-        f"all but {len(late)} within {within:g} s {_BY_THEMSELVES}, the rest by one explicit scrub and repair",
+        f"all but {len(late)} within {within:g} s {_UNAIDED}, the rest by one explicit scrub and repair",
     )
 
 
@@ -165,7 +165,7 @@ def op_timeout(session: LailaSession) -> float:
 # -- reads
 
 
-def what_was_read_stays(session: LailaSession) -> str:
+def reads_are_monotonic(session: LailaSession) -> str:
     """A version that `load`, `exists` or `names` has reported persists: later reads never return an older one.
 
     A writer is killed when only one replica has its version. A reader that reports this version must first have written
@@ -177,7 +177,7 @@ def what_was_read_stays(session: LailaSession) -> str:
         session.set_status(f"a writer dies on {node}; later reads must not go back")
         others = [other for other in session.names if other != node]
         with reaching(session, others[0], others) as later:
-            wrong += _left_by_a_writer(session, node, later)
+            wrong += _check_partial_writes(session, node, later)
     if wrong:
         session.history.event("bad", wrong[0])
         session.fail(f"{len(wrong)} reads gave an older version than an earlier read", wrong)
@@ -187,7 +187,7 @@ def what_was_read_stays(session: LailaSession) -> str:
     )
 
 
-def _left_by_a_writer(session: LailaSession, node: str, later: ProgramClient) -> list[str]:
+def _check_partial_writes(session: LailaSession, node: str, later: ProgramClient) -> list[str]:
     """Leave versions on this node only, read each there and then with the `later` program; return the violations."""
     names, reader = {how: f"{how}-once-{node}" for how in LOOKUPS}, store_at(session, node)
     old, new = (_new_value(session.rng, which) for which in ("old", "new"))
@@ -231,8 +231,8 @@ def missed_changes_count(session: LailaSession) -> str:
             session.must(store_at(session, nodes[1]), "repair", timeout=2 * session.thresholds.file_timeout)
         wrong += [
             f"{node} has {name} after a repair"
-            for node, there in digests_of_all(session).items()
-            if name in there
+            for node, stored in digests_of_all(session).items()
+            if name in stored
         ]
     session.fail_on(
         wrong, f"{len(wrong)} saves or forgets did not count, because one replica had missed them"
@@ -318,7 +318,7 @@ def _save_everywhere(
         if turn == "older":
             before = digests_of_all(session)[victim]
             for name in _CASES:
-                session.must(editor, "copy", path=f"{directory}/{name}.maif", to=f"{_ASIDE}/{name}")
+                session.must(editor, "copy", path=f"{directory}/{name}.maif", to=f"{_BACKUPS}/{name}")
     return values
 
 
@@ -335,7 +335,7 @@ def _damage(session: LailaSession, editor: ProgramClient, name: str, file: str) 
     elif name == _REMOVED:
         session.must(editor, "remove", path=file)
     else:
-        session.must(editor, "copy", path=f"{_ASIDE}/{name}", to=file)
+        session.must(editor, "copy", path=f"{_BACKUPS}/{name}", to=file)
 
 
 def _load_everywhere(session: LailaSession, good: Mapping[str, str]) -> list[str]:

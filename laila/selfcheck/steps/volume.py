@@ -38,7 +38,7 @@ _FULL = ("ENOSPC", "EDQUOT")
 """The errors of a full volume."""
 _NAME = "damaged"
 _FILE = f"{STORE}/{_NAME}.maif"
-_ASIDE = "lab-check/aside"
+_BACKUPS = "lab-check/aside"
 """The directory for good, old and forged files during the check, outside the store."""
 _CORRUPT = ("ArtifactCorrupt", "NotAnArtifact", "UnsupportedVersion")
 
@@ -79,7 +79,7 @@ def locks_exclude(session: LailaSession) -> str:
     verdict = check.run(
         session.driver.files.volume_path(session.names[0], spec.name),
         list(nodes.values()),
-        seconds=session.thresholds.volume_for,
+        seconds=session.thresholds.volume_check_duration,
         progress=lambda line: session.set_status(line.strip()),
     )
     session.findings["volume"] = {"name": spec.name, "kind": spec.kind, **verdict.to_dict()}
@@ -124,13 +124,13 @@ class _Artifact:
         seed = self.session.rng.randrange(1 << 40)
         return str(self.session.must(program, "create", store=self.store, name=self.name, seed=seed)["print"])
 
-    def refused(self, right: Callable[[Outcome], bool]) -> tuple[str, list[str]]:
+    def refused(self, is_expected: Callable[[Outcome], bool]) -> tuple[str, list[str]]:
         """Try to create with every reader. Returns the errors, and the outcomes that `right` rejects."""
         errors, wrong = set(), []
         for program in self.readers():
             outcome = self._op(program, "create", seed=self.session.rng.randrange(1 << 40))
             errors.add(f"{outcome.error} {outcome.reason}".strip())
-            if not right(outcome):
+            if not is_expected(outcome):
                 wrong.append(f"create by {program.name} gave {outcome}")
         return ", ".join(sorted(errors)), wrong
 
@@ -195,7 +195,7 @@ def full_loses_nothing(session: LailaSession) -> str:
 # -- a read-only mount
 
 
-def readers_read_and_change_nothing(session: LailaSession) -> str:
+def read_only_mount_works(session: LailaSession) -> str:
     """Readers on a read-only mount load old and new versions, and change nothing.
 
     The same volume is mounted a second time, read-only. A plain write must fail there with EROFS. Then another
@@ -225,8 +225,8 @@ def readers_read_and_change_nothing(session: LailaSession) -> str:
     session.fail_on(
         wrong, f"{len(wrong)} of {loads} loads through read-only mounts did not give the newest version"
     )
-    right = ("StorageError", "LockUnavailable")
-    errors, wrong = read_only.refused(lambda outcome: outcome.error in right)
+    expected_errors = ("StorageError", "LockUnavailable")
+    errors, wrong = read_only.refused(lambda outcome: outcome.error in expected_errors)
     wrong += [f"afterwards {line}" for line in artifact.not_loaded(expected)]
     session.fail_on(wrong, "a reader on a read-only mount could publish, or got the wrong error")
     session.programs.dismiss(*readers)
@@ -244,16 +244,16 @@ def removed_artifacts_are_gone(session: LailaSession) -> str:
     session.require_safe_volume()
     artifact, methods = _Artifact(session, "removed"), ("exists", "names", *LOADS)
     readers, wrong, fields = artifact.readers(), [], {"store": artifact.store, "name": artifact.name}
-    for node, there in itertools.product(session.names, (True, False)):
-        if there:
+    for node, exists in itertools.product(session.names, (True, False)):
+        if exists:
             artifact.create(_files(session, node))
         else:
             session.must(_files(session, node), "forget", **fields)
         wrong += [
-            f"{how} by {reader.name} {'did not find' if there else 'found'} it after {node} "
-            f"{'created' if there else 'removed'} it"
+            f"{how} by {reader.name} {'did not find' if exists else 'found'} it after {node} "
+            f"{'created' if exists else 'removed'} it"
             for reader, how in itertools.product(readers, methods)
-            if session.must(reader, "find", how=how, **fields)["found"] != there
+            if session.must(reader, "find", how=how, **fields)["found"] != exists
         ]
     session.fail_on(wrong, f"{len(wrong)} answers about whether an artifact exists were wrong")
     return f"each of {len(readers)} nodes created and removed a name; {', '.join(methods)} were right on all nodes"
@@ -286,9 +286,9 @@ def damage_is_refused(session: LailaSession) -> str:
     editor, artifact = _files(session, node), _Artifact(session, _NAME)
     for _ in range(_VERSIONS - 1):
         artifact.create(editor)
-    session.must(editor, "copy", path=_FILE, to=f"{_ASIDE}/old")
+    session.must(editor, "copy", path=_FILE, to=f"{_BACKUPS}/old")
     newest = artifact.create(editor)
-    good = session.must(editor, "copy", path=_FILE, to=f"{_ASIDE}/good")["digest"]
+    good = session.must(editor, "copy", path=_FILE, to=f"{_BACKUPS}/good")["digest"]
     session.fail_on(artifact.not_loaded(newest), "a node cannot load the version just created")
     findings: list[str] = []
     done: list[dict[str, Any]] = []
@@ -296,8 +296,8 @@ def damage_is_refused(session: LailaSession) -> str:
     for number, case in enumerate(cases, 1):
         session.set_status(f"{number} of {len(cases)}: {case.what}")
         session.must(editor, case.op, **case.fields)
-        done.append(_one_case(session, case, good, newest, findings))
-        session.must(editor, "copy", path=f"{_ASIDE}/good", to=_FILE)
+        done.append(_check_case(session, case, good, newest, findings))
+        session.must(editor, "copy", path=f"{_BACKUPS}/good", to=_FILE)
         findings += [f"after the good file was put back: {line}" for line in artifact.not_loaded(newest)]
     session.findings["damage"] = {"cases": done, "wrong": len(findings)}
     session.fail_on(findings, f"{len(findings)} loads of damaged, forged or old files had a wrong outcome")
@@ -337,12 +337,12 @@ def _cases(session: LailaSession, editor: ProgramClient) -> list[_Case]:
         ("old", "the version before it replaces it", "RolledBack"),
     ):
         if kind != "old":
-            session.must(editor, "forge", path=_FILE, to=f"{_ASIDE}/{kind}", kind=kind)
-        found.append(_Case(what, "copy", {"path": f"{_ASIDE}/{kind}", "to": _FILE}, (error,)))
+            session.must(editor, "forge", path=_FILE, to=f"{_BACKUPS}/{kind}", kind=kind)
+        found.append(_Case(what, "copy", {"path": f"{_BACKUPS}/{kind}", "to": _FILE}, (error,)))
     return found
 
 
-def _one_case(
+def _check_case(
     session: LailaSession, case: _Case, good: str, newest: str, findings: list[str]
 ) -> dict[str, Any]:
     """Load the damaged file on every node; return the case for the report, and add what was wrong to `findings`."""
@@ -359,15 +359,15 @@ def _one_case(
         for node, got in _Artifact(session, _NAME).load(how).items():
             cached = how == "load_cached"
             same = got.result.get("print") == newest
-            fine = (
+            acceptable = (
                 cached and same if got.ok else got.error in (*case.errors, *(case.cached if cached else ()))
             )
-            verdict = got.error or ("its own good copy" if fine else "served: other content")
-            if got.ok and same and not fine:
+            verdict = got.error or ("its own good copy" if acceptable else "served: other content")
+            if got.ok and same and not acceptable:
                 verdict = "served: the newest version"
-            served += got.ok and not fine
-            outcomes[node].append({"how": how, "said": verdict, "good": fine})
-            if not fine:
+            served += got.ok and not acceptable
+            outcomes[node].append({"how": how, "said": verdict, "good": acceptable})
+            if not acceptable:
                 findings.append(f"{case.what}: {how} on {node} gave {verdict if got.ok else got}")
                 session.history.event("bad", findings[-1], node=node)
     proof = f"sha256 {good[:8]}… became {next(iter(digests.values()))[:8] or 'nothing'}… on every node"

@@ -129,7 +129,7 @@ class Results:
         return sorted(found)
 
     def read(self, path: Path, task_id: str, agent_id: str = "") -> ResultFile | None:
-        """The result in one file; None when there is no file. `agent_id` empty: of any agent. Raises StorageError."""
+        """Read one result, or None if it is missing. An empty `agent_id` matches any agent. Raises StorageError."""
         try:
             signed = self._files.read(path)
             return None if signed is None else self._verified(signed, path, task_id, agent_id)

@@ -3,7 +3,7 @@
 laila itself does not need it. It updates the file for public MAIF programs, and reads the registrations that they
 wrote. Texts that laila wrote have a `sequence`, the others have none.
 
-The format cannot append: to add a text, the whole file is written, hashed and signed. So each registration makes a
+The format cannot append: to add an item, the whole file is written, hashed and signed. So each registration makes a
 marker, an empty file named after agent and sequence, and the next holder of the lock merges all marked registrations
 into one new version (a group commit). An agent whose marker is gone is in the summary, and need not write.
 
@@ -60,7 +60,7 @@ _ATTEMPTS = 5  # a program that takes no lock may save between the last check an
 
 @dataclass(frozen=True, slots=True)
 class Contents:
-    """The contents of a summary: a text per agent, and all other texts. `signed` None: there is no summary."""
+    """The contents of a summary: one text item per agent, and all others. `signed` is None if it is missing."""
 
     agents: Mapping[str, Text] = field(default_factory=dict)
     others: tuple[Text, ...] = ()

@@ -16,7 +16,7 @@ from tests.support.effort import amount
 pytestmark = pytest.mark.real
 
 ROOT = Path(__file__).parents[3]
-LINES, MOMENTS = amount(250, 1100), amount(80, 200)
+LINES, CRASH_TIMES = amount(250, 1100), amount(80, 200)
 
 
 def kills(how: str, shared: Path, count: int) -> list[dict[str, Any]]:
@@ -56,14 +56,14 @@ def test_killed_after_the_rename(shared: Path) -> None:
 
 def test_killed_at_random_moments_of_writing(shared: Path) -> None:
     """Each acknowledged version is there; at most one that was not acknowledged is."""
-    outcomes = kills("moments", shared, MOMENTS)
+    outcomes = kills("moments", shared, CRASH_TIMES)
     assert all(outcome["killed"] for outcome in outcomes)
     before = 1
     for outcome in outcomes:
         assert outcome.get("whole"), outcome
         assert outcome["sequence"] - before - outcome["acknowledged"] in (0, 1), outcome
         before = outcome["sequence"]
-    assert sum(outcome["acknowledged"] for outcome in outcomes) >= MOMENTS // 4
+    assert sum(outcome["acknowledged"] for outcome in outcomes) >= CRASH_TIMES // 4
 
 
 def test_the_seeds_store_is_torn_by_a_kill(shared: Path) -> None:

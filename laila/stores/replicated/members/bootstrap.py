@@ -166,7 +166,7 @@ class Bootstrap:
                     MembershipDiffers,
                     stacklevel=4,
                 )
-            self._enrol(members)
+            self._enroll(members)
         except BaseException:
             used = members.replicas.by_id.values()
             members.replicas.close(grace=0.0)
@@ -435,7 +435,7 @@ class Bootstrap:
                         members.take(state.document)
         members.take(members.document)
 
-    def _enrol(self, members: MemberConnections) -> None:
+    def _enroll(self, members: MemberConnections) -> None:
         """Enrol the members that answer. The others are enrolled when they are asked again."""
         replicas = members.replicas.by_id
         there = [key for key, replica in replicas.items() if id(replica) in self._answered]

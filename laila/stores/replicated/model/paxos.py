@@ -337,10 +337,10 @@ def _phase(
 
 def _lost(answers: Responses[Answer], groups: Groups, number: int, where: Mapping[str, str]) -> QuorumLost:
     abstaining = {id: answer.reason for id, answer in answers.got.items() if isinstance(answer, Abstains)}
-    outbid = [id for id, answer in answers.got.items() if isinstance(answer, Rejected)]
-    refusing = abstaining | dict.fromkeys(outbid, "it has joined another process's ballot")
-    helpful = {id: answer for id, answer in answers.got.items() if id not in refusing}
-    reasons = failure_reasons(replace(answers, got=helpful), groups, where)
+    preempted = [id for id, answer in answers.got.items() if isinstance(answer, Rejected)]
+    refusing = abstaining | dict.fromkeys(preempted, "it has joined another process's ballot")
+    granted = {id: answer for id, answer in answers.got.items() if id not in refusing}
+    reasons = failure_reasons(replace(answers, got=granted), groups, where)
     reasons |= {where.get(id, id): reason for id, reason in refusing.items()}
     needed = max(len(group) // 2 + 1 for group in groups)
     all_members = {id for group in groups for id in group}

@@ -124,7 +124,7 @@ def follow(name: str, artifact: Artifact, newest: VersionInfo | None, signer: Si
         )
     if version.tombstone:
         raise BadValue(f"this is the tombstone of {name!r}; create a new artifact, or use forget()")
-    if newest is not None and not _comes_from(artifact, newest):
+    if newest is not None and not _descends_from(artifact, newest):
         what = "it was forgotten" if newest.gone else f"version {newest.sequence} was saved"
         raise AlreadyPublished(
             f"this artifact is version {version.sequence} of {name!r}, and {what} since: load it again and add to "
@@ -141,7 +141,7 @@ def tombstone(name: str, newest: VersionInfo) -> Artifact:
     return artifact
 
 
-def _comes_from(artifact: Artifact, newest: VersionInfo) -> bool:
+def _descends_from(artifact: Artifact, newest: VersionInfo) -> bool:
     """Return whether the newest version is this artifact's own, in its history, or its predecessor."""
     if (artifact.sequence, artifact.root) == (newest.sequence, newest.root):
         return artifact.digest == newest.tag.digest
