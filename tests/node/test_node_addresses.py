@@ -183,7 +183,7 @@ def test_a_blank_node_does_not_become_the_member_whose_address_leads_to_it(clust
         id = view.members[0].id
 
         def is_refused() -> bool:
-            members.vet_again()
+            members.expire_identities()
             try:
                 members.verify_identity(view, id, members.replicas.by_id[id])
             except LinkError:
@@ -214,7 +214,7 @@ def test_the_original_of_a_moved_node_does_not_count_at_its_old_address(cluster:
         cluster.all[0].kill()
         listening(original.start())
         for _ in range(3):  # the first call would find it, and the next ones would use it
-            running._members.vet_again()
+            running._members.expire_identities()
             assert running.status()["fit"] == 2
 
 

@@ -327,7 +327,7 @@ def disk(tmp_path: Path) -> Iterator[tuple[Path, Callable[[], None], Callable[[]
     """The place of a pool on a disk of its own, and the functions that cut its power and that mount it again."""
     made, place = disks.LoopDisks(tmp_path / "disks", 32), tmp_path / "disk"
     place.mkdir()
-    assert made.place({"disk": place})["kind"] == disks.EXT4
+    assert made.provision({"disk": place})["kind"] == disks.EXT4
     yield (
         place / "pool",
         lambda: made.cut("disk", place),

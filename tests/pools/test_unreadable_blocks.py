@@ -27,7 +27,7 @@ pytestmark = [
 def disk(tmp_path: Path) -> Iterator[tuple[disks.LoopDisks, Path]]:
     made, place = disks.LoopDisks(tmp_path / "disks", 64), tmp_path / "disk"
     place.mkdir()
-    assert made.place({"disk": place})["kind"] == disks.EXT4
+    assert made.provision({"disk": place})["kind"] == disks.EXT4
     yield made, place
     assert made.remove() == []
 
@@ -36,7 +36,7 @@ def lose_the_end(made: disks.LoopDisks, place: Path) -> None:
     """Of the disk: what lies there cannot be read any more."""
     made.unmount("disk")
     made.mount("disk", place)  # so that nothing of it is in memory
-    (image,) = [path for path in made.below.rglob("*") if path.is_file()]
+    (image,) = [path for path in made.directory.rglob("*") if path.is_file()]
     os.truncate(image, 24 * MIB)
 
 

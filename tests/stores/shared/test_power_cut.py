@@ -49,7 +49,7 @@ with filesystem.FilesystemPool(sys.argv[1]) as pool:
 def disk(tmp_path: Path) -> Iterator[tuple[disks.LoopDisks, Path]]:
     made, place = disks.LoopDisks(tmp_path / "disks", 32), tmp_path / "disk"
     place.mkdir()
-    assert made.place({"disk": place})["kind"] == disks.EXT4
+    assert made.provision({"disk": place})["kind"] == disks.EXT4
     yield made, place
     assert made.remove() == []
 
