@@ -57,6 +57,13 @@ def test_the_options_reach_the_listener() -> None:
             other.add_peer(listener.address, SECRET)
 
 
+@pytest.mark.parametrize("option", ["allow", "also_accept"])
+def test_a_string_is_not_taken_for_a_list_of_its_characters(option: str) -> None:
+    with laila.Policy() as policy, pytest.raises(BadConfig, match=f"{option} must be a list") as raised:
+        policy.listen("127.0.0.1:0", SECRET, **{option: SECRET})
+    assert SECRET not in str(raised.value)
+
+
 @pytest.mark.parametrize(
     ("address", "secret", "error", "message"),
     [

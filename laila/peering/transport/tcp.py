@@ -68,7 +68,7 @@ class Listener:
         advertise: The "host:port" that other nodes should dial, if it differs from the bound address.
 
     Raises:
-        BadConfig: The host or the port is invalid.
+        BadConfig: The host or the port is invalid, or `also_accept` or `allow` is a string instead of a list.
         WeakSecret: A secret is too easy to guess.
     """
 
@@ -83,6 +83,9 @@ class Listener:
         advertise: str | None = None,
     ) -> None:
         check_address(host, port, min_port=0)
+        for name, value in (("also_accept", also_accept), ("allow", allow)):
+            if isinstance(value, str):
+                raise BadConfig(f"{name} must be a list, not a string; write {name}=[...]")
         self.host = host
         self.port = port
         self.peer_secret_key = new_secret() if peer_secret_key is None else check_secret(peer_secret_key)
