@@ -62,6 +62,10 @@ _listening: weakref.WeakValueDictionary[str, Communication] = weakref.WeakValueD
 
 
 def _split_uri(uri: str, example: str, *, any_port: bool = False) -> tuple[str, int]:
+    if "@" in uri:  # not shown, because it contains a secret
+        raise BadConfig(
+            f"an address cannot contain credentials; write it like {example!r}, and then the secret"
+        )
     scheme, _, address = uri.rpartition("://")
     if scheme not in ("", "tcp", "tls", "ws", "wss"):
         raise BadConfig(
@@ -171,6 +175,8 @@ class Communication(Completable):
         if not isinstance(address, str) or ":" not in address:  # not shown, because it may be the secret
             raise BadConfig("listen takes an address like '0.0.0.0:7400', and then the secret")
         host, port = _split_uri(address, "0.0.0.0:7400", any_port=True)
+        if advertise is not None:
+            split_address(str(advertise))
         return self.add_connection(
             Listener(host, port, secret, also_accept=also_accept, allow=allow, advertise=advertise)
         )
@@ -495,7 +501,7 @@ class Communication(Completable):
         if chosen is None:
             return False
         error = Busy(f"more than {self.limits.max_unauthenticated} connections have not proved the secret")
-        chosen.fail(error, "crowded")
+        chosen.fail(error, "overloaded")
         return True
 
     def _accepted(self, sock: socket.socket, address: str, listener: ServerSocket) -> None:

@@ -57,10 +57,23 @@ def test_the_options_reach_the_listener() -> None:
             other.add_peer(listener.address, SECRET)
 
 
+def test_the_advertised_address_needs_a_port() -> None:
+    with laila.Policy() as policy, pytest.raises(BadConfig, match="'n1' has no port"):
+        policy.listen("127.0.0.1:0", SECRET, advertise="n1")
+
+
+@pytest.mark.parametrize("method", ["listen", "add_peer"])
+def test_credentials_in_an_address_are_refused_and_not_shown(method: str) -> None:
+    with laila.Policy() as policy, pytest.raises(BadConfig, match="cannot contain credentials") as raised:
+        getattr(policy, method)(f"tcp://user:{SECRET}@127.0.0.1:7400", SECRET)
+    assert SECRET not in str(raised.value)
+
+
 @pytest.mark.parametrize("option", ["allow", "also_accept"])
-def test_a_string_is_not_taken_for_a_list_of_its_characters(option: str) -> None:
+@pytest.mark.parametrize("value", [SECRET, 5], ids=["string", "number"])
+def test_an_option_that_is_not_a_list_is_refused(option: str, value: object) -> None:
     with laila.Policy() as policy, pytest.raises(BadConfig, match=f"{option} must be a list") as raised:
-        policy.listen("127.0.0.1:0", SECRET, **{option: SECRET})
+        policy.listen("127.0.0.1:0", SECRET, **{option: value})
     assert SECRET not in str(raised.value)
 
 

@@ -83,9 +83,9 @@ class Listener:
         advertise: str | None = None,
     ) -> None:
         check_address(host, port, min_port=0)
-        for name, value in (("also_accept", also_accept), ("allow", allow)):
-            if isinstance(value, str):
-                raise BadConfig(f"{name} must be a list, not a string; write {name}=[...]")
+        for name, value in (("also_accept", also_accept), ("allow", () if allow is None else allow)):
+            if isinstance(value, str | bytes) or not isinstance(value, Collection):
+                raise BadConfig(f"{name} must be a list, not {type(value).__name__}; write {name}=[...]")
         self.host = host
         self.port = port
         self.peer_secret_key = new_secret() if peer_secret_key is None else check_secret(peer_secret_key)
