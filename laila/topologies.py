@@ -19,8 +19,6 @@ from laila.lab.topology import Topology
 from laila.selfcheck import topologies as own
 from laila.selfcheck.system import LailaSystem
 
-_BUILT_IN: Mapping[str, type[System]] = {system.name: system for system in (System, LailaSystem)}
-
 
 def load(name_or_file: str, nodes: int | None = None) -> Topology:
     """Return a built-in topology by its name, or the topology in a `.toml` file.
@@ -63,11 +61,6 @@ def from_toml(text: str, *, source: str = "topology") -> Topology:
     return replace(topology_file.from_services(table, services, source), system=system).completed()
 
 
-def recorded_system(name: str) -> System:
-    """Return the system with the name in a run's record. The generic one stands in for a user's own class."""
-    return _BUILT_IN.get(name, System)()
-
-
 def _describes_own_nodes(table: Mapping[str, Any]) -> bool:
     nodes = table.get("nodes")
     commands = isinstance(nodes, list) and any(isinstance(node, dict) and "command" in node for node in nodes)
@@ -80,7 +73,9 @@ def _load_system(reference: str, directory: Path) -> System:
     path = (directory / file).resolve()
     spec = importlib.util.spec_from_file_location(f"_laila_system_{path.stem}", path)
     if not file.endswith(".py") or spec is None or spec.loader is None:
-        raise BadConfig(f"`system` must be {', '.join(_BUILT_IN)} or FILE.py:CLASS, not {reference!r}")
+        raise BadConfig(
+            f"`system` must be {System.name}, {LailaSystem.name} or FILE.py:CLASS, not {reference!r}"
+        )
     module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)  # dataclasses look it up there
     try:
         spec.loader.exec_module(module)

@@ -13,12 +13,11 @@ from typing import Any, ClassVar
 
 from laila.errors import BadConfig
 from laila.lab import workloads
-from laila.lab.drivers.base import Driver
 from laila.lab.run.session import SystemSession
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import DEFAULT_FAULTS, Defaults, System
 from laila.lab.topology import MAX_NODES, NodeSpec, PackageSpec, Topology, VolumeSpec
-from laila.selfcheck import status, steps
+from laila.selfcheck import SYSTEM_NAME, steps
 from laila.selfcheck.nodes import STORE, LailaNode, as_command, as_service, laila_node
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.thresholds import NETWORKED, SHARED, LailaThresholds
@@ -74,7 +73,7 @@ class LailaSystem(System):
         fixed_thresholds: Thresholds to use instead of those that suit the topology.
     """
 
-    name: ClassVar[str] = "laila"
+    name: ClassVar[str] = SYSTEM_NAME
     nodes: Mapping[str, LailaNode] = field(default_factory=dict)
     default: LailaNode = field(default_factory=LailaNode)
     stranger: LailaNode = field(default_factory=lambda: LailaNode(secret=STRANGER))
@@ -194,9 +193,6 @@ class LailaSystem(System):
 
     def session(self, context: StepContext) -> SystemSession:
         return LailaSession(context, self.thresholds(context.topology))
-
-    def node_status(self, driver: Driver, node: str) -> dict[str, Any]:
-        return status.node_status(driver, node)
 
 
 def serves_a_store(topology: Topology) -> bool:

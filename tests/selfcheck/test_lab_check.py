@@ -18,8 +18,8 @@ from laila.lab import run_registry
 from laila.lab.report.result import RunVerdict
 from laila.lab.run import persistent_labs
 from laila.selfcheck.session import LailaSession
+from laila.selfcheck.status import node_status
 from laila.selfcheck.steps import VOLUME_STEPS
-from laila.selfcheck.system import LailaSystem
 from laila.selfcheck.topologies import replicated, shared_volume
 from tests.support.labs import (
     MAIN_JOB,
@@ -263,13 +263,13 @@ def test_a_lab_that_stays_is_served_by_other_commands(monkeypatch: pytest.Monkey
         with monkeypatch.context() as patch:  # no command is started while the pages answer
             patch.setattr("laila.selfcheck.status.PAGE_TIMEOUT", 60.0)
             patch.setattr(type(driver), "exec", None)
-            assert [node["peers"] for node in persistent_labs.view(driver, LailaSystem())] == [
+            assert [node["peers"] for node in persistent_labs.view(driver, node_status)] == [
                 ("node2",),
                 ("node1",),
             ]
         with monkeypatch.context() as patch:
             patch.setattr(type(driver), "reach", lambda *_: "127.0.0.1:1")
-            assert [node["peers"] for node in persistent_labs.view(driver, LailaSystem())] == [
+            assert [node["peers"] for node in persistent_labs.view(driver, node_status)] == [
                 ("node2",),
                 ("node1",),
             ]

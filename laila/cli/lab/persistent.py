@@ -16,7 +16,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
 from typing import Any
 
-from laila import topologies
 from laila.cli.output import print_result, show
 from laila.common.display.formatting import table
 from laila.errors import BadConfig, LabError
@@ -30,14 +29,16 @@ from laila.lab.faults.roles import Roles
 from laila.lab.faults.schedule import HOOK, LONGEST, FaultSpec
 from laila.lab.run import persistent_labs
 from laila.lab.signals import interruptible
+from laila.selfcheck import SYSTEM_NAME
 
 
 def status(options: argparse.Namespace) -> None:
     run = persistent_labs.find(options.run_id)
+    from laila.selfcheck.status import node_status  # the other commands need no HTTP client
+
+    runs_laila = run.topology.get("system") == SYSTEM_NAME
     with persistent_labs.attached(run) as driver:
-        nodes = persistent_labs.view(
-            driver, topologies.recorded_system(driver.run.topology.get("system", ""))
-        )
+        nodes = persistent_labs.view(driver, node_status if runs_laila else None)
     rows = [
         [one["name"], one["state"], one["address"], ", ".join(one["peers"]) or "-", one["page"]]
         for one in nodes

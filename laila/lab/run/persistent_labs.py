@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any
@@ -13,7 +13,6 @@ from laila.lab import drivers, run_registry, topology_file
 from laila.lab.drivers.base import ALIVE, Driver
 from laila.lab.faults import fault_journal, healing
 from laila.lab.process_id import ProcessId
-from laila.lab.run.system import System
 from laila.lab.signals import uninterruptible
 from laila.lab.topology import NodeSpec, Topology
 
@@ -47,8 +46,13 @@ def down(run: run_registry.Run) -> None:
             raise LabError(f"could not remove {', '.join(left)}; try again")
 
 
-def view(driver: Driver, system: System) -> list[dict[str, Any]]:
-    """Return the state of every node for `laila lab status`, including what the system reports about it."""
+def view(
+    driver: Driver, details: Callable[[Driver, str], dict[str, Any]] | None = None
+) -> list[dict[str, Any]]:
+    """Return the state of every node for `laila lab status`.
+
+    `details` returns the `page` (a URL) and the `peers` of a node that is running or paused.
+    """
 
     def describe(name: str) -> dict[str, Any]:
         state = driver.state(name)
@@ -57,7 +61,8 @@ def view(driver: Driver, system: System) -> list[dict[str, Any]]:
             with suppress(LabError):  # it is on no network
                 address = driver.address(name)
                 node["address"] = str(address) if address.port else address.host
-            node |= system.node_status(driver, name)
+            if details is not None:
+                node |= details(driver, name)
         return node
 
     return list(in_parallel(describe, driver.topology.names).values())

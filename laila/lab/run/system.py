@@ -113,13 +113,6 @@ class System:
         """Return the object that holds the system's state during one run."""
         return SystemSession(context.driver, context.thresholds)
 
-    def node_status(self, driver: Driver, node: str) -> dict[str, Any]:
-        """Return the `page` (a URL) and the `peers` that `laila lab status` shows for a running or paused node.
-
-        Called only for built-in systems: commands on a persistent lab do not load a user's class.
-        """
-        return {"page": "", "peers": ()}
-
 
 def system_of(topology: Topology) -> System:
     """Return the system that a topology names, or the generic one."""
