@@ -70,7 +70,7 @@ def test_a_program_that_does_not_read_is_given_up(opened: Open, monkeypatch: pyt
     outcome = client.call("write", timeout=1.0, value="x" * 500_000)
     assert (outcome.error, client.gone) == ("ClientGone", True)
     assert "did not read" in outcome.message
-    with pytest.raises(LabError, match="gone"):
+    with pytest.raises(LabError, match="has exited"):
         client._channel.send(b"more")
     client.close(0.1)
 
@@ -126,7 +126,7 @@ def test_the_complaint_of_a_program_that_ended_before_the_request_is_read() -> N
 
     channel = LineChannel(Ended(["/bin/sh", "-c", "echo no such file >&2"], {}))
     client = JsonLineClient(channel, "east")
-    with pytest.raises(PeerLost, match="is gone"):
+    with pytest.raises(PeerLost, match="has exited"):
         client.exchange({}, 60)
     stderr = channel.stderr()
     client.close()

@@ -60,11 +60,11 @@ def test_three_containers_on_strict_glusterfs(engine: Any, tmp_path: Path) -> No
     """
     shape = shared_volume(kind="glusterfs")
     few = "kill-holder:node=1:within=60,kill-client:workload=register:times=1"
-    struck = trials.steps(shape, Plan(("register", "lock"), few))
+    trial = trials.steps(shape, Plan(("register", "lock"), few))
     # By themselves: beside other clients one registration took up to 51 s, and each phase of a trial waits for three.
     agents = trials.steps(shape, Plan(("registrations",), "none"))
     on_it = [step for step in VOLUME_STEPS if step.key != "full"]  # that step fills another volume
-    steps = (*READY, *on_it, *amount((), agents), *struck, *FINAL_STEPS)
+    steps = (*READY, *on_it, *amount((), agents), *trial, *FINAL_STEPS)
     result, _ = run_check(
         shape, "docker", tmp_path, steps=steps, thresholds=replace(NETWORKED, volume_check_duration=3.0)
     )

@@ -1,4 +1,4 @@
-"""What every cluster of ours has, one function for each point; each is shown to bite in test_broken_manifests.py."""
+"""The policies that our manifests follow, one function each. test_broken_manifests.py shows that each can fail."""
 
 from __future__ import annotations
 

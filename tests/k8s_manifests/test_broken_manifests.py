@@ -1,4 +1,4 @@
-"""The policies bite: each way to break a manifest is refused by the policy that is about it."""
+"""Each way to break a manifest is rejected by the policy that covers it."""
 
 from __future__ import annotations
 
@@ -255,5 +255,5 @@ def test_a_broken_manifest_is_refused(
         POLICIES[policy](broken)
 
 
-def test_every_policy_is_seen_to_bite() -> None:
+def test_every_policy_rejects_some_manifest() -> None:
     assert {policy for policy, _, _ in BROKEN} == set(POLICIES)

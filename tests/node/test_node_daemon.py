@@ -484,14 +484,14 @@ def test_readable_secret_file_gives_a_warning(nodes: Nodes) -> None:
 def test_dribbling_clients_do_not_hold_up_health(nodes: Nodes) -> None:
     """200 clients that send a byte now and then: /healthz answers at once all the while."""
     node = nodes.node("n1").start().ready()
-    stop, crowded = threading.Event(), threading.Event()
+    stop, saturated = threading.Event(), threading.Event()
 
     def dribble() -> None:
         socks: list[socket.socket] = []
         while not stop.wait(0.05):
             while len(socks) < 200:
                 socks.append(socket.create_connection(("127.0.0.1", node.status_port), 60))
-            crowded.set()
+            saturated.set()
             for sock in list(socks):
                 try:
                     sock.sendall(b"G")
@@ -504,7 +504,7 @@ def test_dribbling_clients_do_not_hold_up_health(nodes: Nodes) -> None:
     thread = threading.Thread(target=dribble)
     thread.start()
     try:
-        assert crowded.wait(60)
+        assert saturated.wait(60)
         waits = []
         for _ in range(20):
             started = time.monotonic()

@@ -150,7 +150,7 @@ def test_silent_clients_beyond_the_bound_make_room() -> None:
         server.close()
 
 
-def test_a_crowd_does_not_push_out_a_request_that_has_arrived() -> None:
+def test_many_connections_do_not_evict_a_request_that_has_arrived() -> None:
     """The server is busy while a client sends its request, and silent ones follow it."""
     busy, gate = threading.Event(), threading.Event()
 

@@ -45,7 +45,7 @@ def test_line_is_one_json_object(stream: io.StringIO) -> None:
     assert len(line["long"]) == logs.MAX_FIELD + 1
 
 
-def test_secret_is_struck_out_wherever_it_is(stream: io.StringIO) -> None:
+def test_secret_is_redacted_everywhere(stream: io.StringIO) -> None:
     """In the event, in a field, in an exception."""
     log = logging.getLogger("laila.x")
     log.warning("it is %s", SECRET, extra={"field": f"<{SECRET}>"})
@@ -72,14 +72,14 @@ def test_thousand_refusals_are_one_line(stream: io.StringIO) -> None:
     events = Events()
     watch = LinkLog(events)
     for number in range(1000):
-        events.emit("refused", address=f"10.0.0.1:{number}", reason="crowded", error="too many")
+        events.emit("refused", address=f"10.0.0.1:{number}", reason="overloaded", error="too many")
     events.emit("refused", address="10.0.0.1:1", reason="SelfPeer", error="me")
     watch.flush()
     watch.flush()
     (line,) = lines(stream)
     assert (line["event"], line["reason"], line["count"], line["address"]) == (
         "refused",
-        "crowded",
+        "overloaded",
         1000,
         "10.0.0.1:0",
     )

@@ -93,7 +93,7 @@ def test_a_place_that_cannot_be_used_stops_the_start(nodes: Nodes, tmp_path: Pat
     assert "replicas (--replicas): replica 'store' cannot be opened: " in node.log_text()
 
 
-def test_whoever_any_of_the_secrets_vouches_for_is_believed() -> None:
+def test_a_key_certified_by_any_of_the_secrets_is_trusted() -> None:
     """So versions outlive the change from one secret to another."""
     me, other, stranger = Identity.ephemeral(), Identity.ephemeral(), Identity.ephemeral()
     own, old = new_secret(), new_secret()

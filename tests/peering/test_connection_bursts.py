@@ -1,4 +1,4 @@
-"""Many who want in at once: those who know the secret all get in, and nobody who is in has to wait for them."""
+"""Many peers connect at once: all that know the secret are admitted, and established links are not delayed."""
 
 from __future__ import annotations
 

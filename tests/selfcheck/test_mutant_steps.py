@@ -83,7 +83,8 @@ def test_correct_stores_and_agents_on_a_volume_pass(tmp_path: Path) -> None:
 
 def test_without_clocks_that_can_be_shifted_the_step_is_skipped() -> None:
     context = SimpleNamespace(
-        need_safe=lambda: None, driver=Mock(require=Mock(side_effect=capabilities.Unsupported("no compiler")))
+        require_safe_volume=lambda: None,
+        driver=Mock(require=Mock(side_effect=capabilities.Unsupported("no compiler"))),
     )
     with pytest.raises(SkipStep, match="no compiler"):
         agents.clock_jumps_are_ignored(context)  # type: ignore[arg-type]  # all that it asks for

@@ -147,7 +147,7 @@ class DriverConformance:
         assert channel.close() == 0
         end.join(60)
         assert not end.is_alive()
-        with pytest.raises(LabError, match="gone"):
+        with pytest.raises(LabError, match="has exited"):
             channel.send(b"too late")
 
     def test_a_program_that_ignores_the_end_of_its_input_is_ended(self, driver: Driver, node: str) -> None:

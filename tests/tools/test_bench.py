@@ -137,7 +137,7 @@ def test_servers_that_are_not_there_are_left_out_with_a_remark(tmp_path: Path) -
     assert len(results.remarks) == 2
 
 
-def test_values_are_put_and_got_by_one_and_by_a_crowd(tmp_path: Path) -> None:
+def test_values_are_put_and_got_by_one_thread_and_by_many(tmp_path: Path) -> None:
     contender = BareReplicas(ReplicaPlace(tmp_path, (), ""))
     contender.connect()
     try:
@@ -245,8 +245,9 @@ def test_an_older_build_does_the_same_work_with_its_own_code(
 
 @pytest.mark.parametrize("group", GROUPS, ids=lambda group: group.name)
 def test_every_bar_is_measured_in_every_repetition_and_the_builds_take_turns(
-    group: Group, tmp_path: Path
+    group: Group, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(command_group, "_has_image", lambda: False)
     done: list[tuple[tuple[str, ...], bool]] = []
 
     def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, float]:

@@ -52,7 +52,7 @@ class Limited(Workload):
             minimum, maximum = _LIMITS.get(name, (0, math.inf))
             if isinstance(value, int | float) and not minimum <= value <= maximum:
                 raise BadConfig(
-                    f"{self.name}: {name} must be between {minimum:g} and {maximum:g}, not {value:g}"
+                    f"{self.name}: {name} must be between {minimum:.10g} and {maximum:.10g}, not {value:.10g}"
                 )
 
 

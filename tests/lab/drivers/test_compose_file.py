@@ -227,7 +227,7 @@ def test_the_table_that_was_read_stays_as_it_was() -> None:
     )
 
 
-def test_services_stand_after_those_that_they_need() -> None:
+def test_services_come_after_their_dependencies() -> None:
     needs = {"condition": "service_started", "required": True}
     services = {
         "a": {"depends_on": {"c": needs}},

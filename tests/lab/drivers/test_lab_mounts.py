@@ -34,11 +34,11 @@ def below(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_a_small_volume_is_full_soon_and_a_read_only_one_takes_nothing(below: Path) -> None:
-    hindrances = volume_mounts.create_volumes(below, VOLUMES)
-    if os.geteuid() != 0 or hindrances:
-        assert set(hindrances) == {"again", "small"}
-        assert all(hindrances.values())
-        pytest.skip(f"this user may not mount: {hindrances['small']}")
+    reasons = volume_mounts.create_volumes(below, VOLUMES)
+    if os.geteuid() != 0 or reasons:
+        assert set(reasons) == {"again", "small"}
+        assert all(reasons.values())
+        pytest.skip(f"this user may not mount: {reasons['small']}")
     with pytest.raises(OSError, match="No space") as full:
         (below / "small" / "file").write_bytes(b"x" * (2 << 20))
     assert full.value.errno == errno.ENOSPC

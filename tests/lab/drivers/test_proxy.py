@@ -468,8 +468,8 @@ def test_bandwidth_is_of_the_link_and_not_of_a_connection(links: Carried) -> Non
 
 def test_a_word_waits_for_its_turn_on_a_narrow_link_and_not_for_all_other_data(links: Carried) -> None:
     links.rule("narrow", BOTH[:1], kbit=1000)
-    crowd, (near, far) = [links.pair() for _ in range(3)], links.pair()
-    for one, _ in crowd:
+    busy, (near, far) = [links.pair() for _ in range(3)], links.pair()
+    for one, _ in busy:
         one.sendall(bytes(250_000))  # two seconds for each
     time.sleep(0.5)
     waits = []

@@ -1,4 +1,4 @@
-"""Faults of disks, with plain processes: they bite and heal, also when a controller is killed; what they refuse."""
+"""Disk faults with plain processes: they take effect and heal, even if the controller is killed."""
 
 from __future__ import annotations
 

@@ -364,7 +364,7 @@ def test_a_wrong_schedule_is_refused_before_anything_happens(
     assert cluster.log == []
 
 
-def test_options_stand_before_or_after_the_nodes() -> None:
+def test_options_come_before_or_after_the_nodes() -> None:
     expected = FaultSpec("latency", {"ms": "200"}, (("a",), ("b",)), Timing(lasts=30.0, repeat=2))
     for text in ("latency:ms=200@a/b:for=30:repeat=2", "latency:repeat=2:for=30@a/b:ms=200"):
         assert FaultSpec.parse(text) == expected
@@ -402,7 +402,7 @@ def test_a_topology_has_a_schedule_roles_and_hooks() -> None:
 @pytest.mark.parametrize(
     ("before", "after", "message"),
     [
-        ("duration = -1\n", "", "duration must be 0 to"),
+        ("duration = -1\n", "", "duration must be between 0 and"),
         ("roles = 1\n", "", "roles of Topology is Mapping"),
         ("", '[roles]\na = "x"', "give the role 'a' another name"),
         ("", '[roles]\nnew-boss = "x"', "give the role 'new-boss' another name"),

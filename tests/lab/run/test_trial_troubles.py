@@ -27,7 +27,7 @@ from tests.support.labs import no_exits
 
 LASTS = 0.15
 NOW = {"faults": 0, "broken": False}
-"""How many faults have struck, and whether one lasts."""
+"""How many faults were injected, and whether one lasts."""
 
 
 @dataclass

@@ -109,7 +109,7 @@ class Doubtful(Store):
         return super().do(asked)
 
 
-class Liar(Store):
+class FaultyStore(Store):
     """Says of every third write that it refused what it has done."""
 
     def __init__(self) -> None:
@@ -200,7 +200,7 @@ def test_what_nobody_knows_accuses_nobody(tmp_path: Path) -> None:
 
 
 def test_a_client_that_says_refused_of_what_was_done_is_seen(tmp_path: Path) -> None:
-    done = play(tmp_path, Liar(), seconds=1.5)
+    done = play(tmp_path, FaultyStore(), seconds=1.5)
     assert Verdict.ILLEGAL in {one.verdict for one in done.judgements}
 
 

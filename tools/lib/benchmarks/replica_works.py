@@ -15,7 +15,7 @@ from .works import Numbers, check
 
 SIZE = 1024
 NAMES = 16  # that are put again and again
-CROWD = 16
+THREADS = 16
 FEWEST = 5
 START_TIMEOUT = 60.0
 
@@ -77,7 +77,7 @@ def durable(contender: ReplicaContender, settings: Settings) -> Numbers:
 
 
 def run_concurrently(contender: ReplicaContender, settings: Settings) -> Numbers:
-    """Puts and gets per second of CROWD threads, each with a name of its own; `new`: puts of a new name each time."""
+    """Puts and gets per second of THREADS threads, each with a name of its own; `new`: puts of a new name each time."""
     value, turns = os.urandom(SIZE), itertools.count()
 
     def put(number: int) -> object:
@@ -96,10 +96,10 @@ def run_concurrently(contender: ReplicaContender, settings: Settings) -> Numbers
 
 
 def at_once(operation: Operation, seconds: float) -> float:
-    """Calls per second of CROWD threads together; each thread gives its own number."""
-    go = threading.Barrier(CROWD + 1)
-    calls, errors = [0] * CROWD, []
-    ends = [0.0] * CROWD
+    """Calls per second of THREADS threads together; each thread gives its own number."""
+    go = threading.Barrier(THREADS + 1)
+    calls, errors = [0] * THREADS, []
+    ends = [0.0] * THREADS
 
     def work(number: int) -> None:
         try:
@@ -114,7 +114,7 @@ def at_once(operation: Operation, seconds: float) -> float:
             errors.append(error)
             go.abort()
 
-    threads = [threading.Thread(target=work, args=(number,), daemon=True) for number in range(CROWD)]
+    threads = [threading.Thread(target=work, args=(number,), daemon=True) for number in range(THREADS)]
     for thread in threads:
         thread.start()
     try:
