@@ -2,4 +2,4 @@ rules:
   unpinned-uses:
     config:
       policies:
-        "*": ref-pin # major version tags, for the reason at the head of tests.yml
+        "*": ref-pin # major version tags; the comment at the top of tests.yml explains why

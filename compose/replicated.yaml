@@ -1,4 +1,4 @@
-# Three peers, each with a volume of its own. Needs nothing but a secret:
+# Three peers, each with its own volume. Only a secret is required:
 #
 #   laila secret new > compose/secret.txt && chmod 644 compose/secret.txt
 #   docker compose -f compose/replicated.yaml up --wait
@@ -6,14 +6,15 @@
 #   docker compose -f compose/replicated.yaml exec node1 laila replicas status    once a store has used them
 #   docker compose -f compose/replicated.yaml down --volumes
 #
-# The file is mounted as it is, with its owner and mode, and the nodes read it as uid 10001. Stricter than 644, as root:
-# chown 10001 compose/secret.txt && chmod 400 compose/secret.txt. Another place: LAILA_SECRET_FILE=/path. Another image:
-# LAILA_IMAGE=name. The network is internal: nothing is published on the host, and nodes reach nobody but each other.
+# The secret file is mounted with its owner and mode unchanged, and the nodes read it as uid 10001. For a stricter mode
+# than 644, run as root: chown 10001 compose/secret.txt && chmod 400 compose/secret.txt
+# Set LAILA_SECRET_FILE to use another file, and LAILA_IMAGE to use another image.
+# The network is internal: no port is published on the host, and the nodes can only reach each other.
 name: laila-replicated
 
 x-node: &node
   image: ${LAILA_IMAGE:-laila-node:dev}
-  build: # only when the image is absent; without a registry make it by tools/image node, or set LAILA_BASE_IMAGE
+  build: # only if the image is missing; without a registry, run tools/image node or set LAILA_BASE_IMAGE
     context: ..
     dockerfile: images/node/Dockerfile
     args: {BASE_IMAGE: "${LAILA_BASE_IMAGE:-python:3.13-slim}"}
@@ -26,12 +27,12 @@ x-node: &node
   tmpfs: ["/tmp:size=64m,mode=1777"]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  healthcheck: # a node with an empty volume is healthy when it is rebuilt, or when all peers are empty too
+  healthcheck: # a node with an empty volume is healthy once it is rebuilt, or if all peers are empty too
     test: ["CMD", "laila", "health"]
     interval: 10s
-    timeout: 10s # a node that is only slow on a busy machine is not ill
+    timeout: 10s # a slow node on a busy machine is not unhealthy
     retries: 3
-    start_period: 20s # no start_interval: compose refuses it on podman 4 and before Docker 25
+    start_period: 20s # no start_interval: compose rejects it on podman 4 and before Docker 25
   deploy:
     resources:
       limits: {cpus: "1.0", memory: 512M, pids: 256}

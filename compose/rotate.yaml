@@ -1,5 +1,5 @@
-# While the secret changes: every node accepts a second one. Laid over replicated.yaml or shared-volume.yaml; docs/operate/compose.md
-# has the steps.
+# For secret rotation: every node also accepts a second secret. Use it as an override file for replicated.yaml or
+# shared-volume.yaml; docs/operate/compose.md has the steps.
 services:
   node1: &both
     environment: {LAILA_ALSO_ACCEPT: /run/secrets/laila_other_secret}

@@ -1,5 +1,5 @@
-# The nodes of replicated.yaml, and beside their own volumes one that all three share, at /mnt/shared.
-# Secret, image and commands: as the head of replicated.yaml says.
+# The nodes of replicated.yaml, with an additional volume that all three share at /mnt/shared.
+# The comment at the top of replicated.yaml describes the secret, the image and the commands.
 name: laila-shared-volume
 
 services:

@@ -1,4 +1,4 @@
-# A namespace that admits nothing but restricted pods, which ours are. Optional: any namespace will do.
+# A namespace that only admits restricted pods, such as laila's. Optional: any namespace works.
 #   kubectl apply -f k8s/namespace.yaml && kubectl config set-context --current --namespace laila
 apiVersion: v1
 kind: Namespace

@@ -1,4 +1,5 @@
-# Images for amd64 and arm64, with SBOM and provenance, all times that of the commit. A pull request builds and pushes nothing.
+# Builds amd64 and arm64 images with an SBOM and provenance, using the commit's timestamp. Pull requests build the
+# images but do not push them.
 name: images
 
 on:
@@ -35,7 +36,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - name: Names
+      - name: Compute the image name and labels
         id: name
         run: |
           echo "name=${REGISTRY}/${GITHUB_REPOSITORY,,}/node" >>"$GITHUB_OUTPUT"
@@ -52,7 +53,7 @@ jobs:
           registry: ${{ env.REGISTRY }}
           username: ${{ github.actor }}
           password: ${{ github.token }}
-      - name: The base's digest
+      - name: Resolve the base image digest
         id: base
         run: |
           digest=$(docker buildx imagetools inspect "$BASE_IMAGE" --format '{{.Manifest.Digest}}')
@@ -86,7 +87,7 @@ jobs:
           labels: ${{ steps.metadata.outputs.labels }}
           sbom: true
           provenance: mode=max
-          # Also what removals leave behind gets the commit's time here, so the same commit gives the same layers.
+          # rewrite-timestamp also covers whiteouts, so the same commit always gives the same layers.
           outputs: type=image,push=${{ github.event_name != 'pull_request' }},rewrite-timestamp=true
         env:
           SOURCE_DATE_EPOCH: ${{ steps.name.outputs.epoch }}
@@ -114,7 +115,7 @@ jobs:
           registry: ${{ env.REGISTRY }}
           username: ${{ github.actor }}
           password: ${{ github.token }}
-      - name: Known vulnerabilities of Python packages, and what could not be asked
+      - name: Scan for known vulnerabilities
         run: |
           tools/setup --no-containers
           docker pull --quiet "$IMAGE"

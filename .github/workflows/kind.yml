@@ -1,4 +1,4 @@
-# The manifests on a real cluster: kind on the runner, the overlay for it, and tests/k8s.
+# Tests the manifests on a real cluster: starts kind on the runner, applies the kind overlay, and runs tests/k8s.
 name: kind
 
 on:
@@ -30,14 +30,14 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      - name: Environment and image
+      - name: Set up the environment and build the images
         run: tools/setup && tools/image faults
       - uses: helm/kind-action@v1
         with:
           cluster_name: ${{ env.CLUSTER }}
-      - name: The images, on every node of the cluster
+      - name: Load the images into the cluster
         run: kind load docker-image laila-node:dev laila-faults:dev --name "$CLUSTER"
-      - name: The overlay for kind
+      - name: Apply the kind overlay
         run: |
           k8s/new-secret
           kubectl apply -k k8s/overlays/kind
@@ -46,7 +46,7 @@ jobs:
         run: |
           kind get kubeconfig --name "$CLUSTER" >"$RUNNER_TEMP/kubeconfig"
           CI=true LAILA_TEST_KUBECONFIG=$RUNNER_TEMP/kubeconfig .venv/bin/python -m pytest tests/k8s
-      - name: What the cluster says
+      - name: Show the cluster's state and logs
         if: failure()
         run: |
           kubectl get all,pvc,events --all-namespaces --output wide

@@ -1,5 +1,6 @@
-# A tag vX.Y.Z goes to PyPI by trusted publishing: no password or token is kept anywhere. Once, on PyPI, the project is told to
-# trust this workflow (owner, repository, release.yml, environment pypi); on GitHub, the environment `pypi` may ask for approval.
+# Publishes a vX.Y.Z tag to PyPI with trusted publishing, so no password or token is stored. One-time setup: add this
+# workflow as a trusted publisher on PyPI (owner, repository, release.yml, environment pypi). On GitHub, the `pypi`
+# environment can require approval.
 name: release
 
 on:
@@ -10,7 +11,7 @@ permissions: {}
 
 concurrency:
   group: release-${{ github.ref }}
-  cancel-in-progress: false # half a release is worse than two
+  cancel-in-progress: false # never interrupt a release halfway
 
 jobs:
   tests:
@@ -31,17 +32,17 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      - name: Tag, version and changelog agree
+      - name: Check that the tag, the version and the changelog agree
         run: |
           version=$(sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml | head -n1)
-          [[ $GITHUB_REF_NAME == "v$version" ]] || { echo "::error::the tag is $GITHUB_REF_NAME, the version $version"; exit 1; }
-          grep -q "^## $version" CHANGELOG.md || { echo "::error::CHANGELOG.md says nothing of $version"; exit 1; }
+          [[ $GITHUB_REF_NAME == "v$version" ]] || { echo "::error::tag $GITHUB_REF_NAME is not v$version"; exit 1; }
+          grep -q "^## $version" CHANGELOG.md || { echo "::error::CHANGELOG.md has no section for $version"; exit 1; }
       - name: Build
         run: |
           python -m pip install build twine
           SOURCE_DATE_EPOCH=$(git log -1 --format=%ct) python -m build
           python -m twine check --strict dist/*
-      - name: The wheel works by itself
+      - name: Test the wheel in a clean environment
         run: |
           python -m venv "$RUNNER_TEMP/fresh"
           "$RUNNER_TEMP/fresh/bin/pip" install dist/*.whl
@@ -55,7 +56,7 @@ jobs:
   images:
     needs: build
     uses: $/.github/workflows/images.yml
-    permissions: # what the jobs of that workflow ask for
+    permissions: # the permissions that its jobs need
       contents: read
       packages: write
       id-token: write
@@ -67,7 +68,7 @@ jobs:
     timeout-minutes: 15
     environment: pypi
     permissions:
-      id-token: write # what PyPI trusts, and what signs the attestations
+      id-token: write # for trusted publishing, and to sign the attestations
       attestations: write
       contents: read
     steps:

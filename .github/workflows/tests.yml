@@ -1,8 +1,8 @@
-# Everything that must hold, for each Python that laila is for. The container engine is the runner's own.
+# Runs all checks and tests on each supported Python version, using the runner's container engine.
 #
-# In all workflows here: actions are named by the tag of their major version, which their makers move to each fix, so that
-# a fix needs no commit of ours; Dependabot (.github/dependabot.yml) tells of new majors. A team that must not trust these tags
-# replaces them by hashes (`zizmor --fix=all` does it) and lets Dependabot move those.
+# All workflows pin actions to their major version tag, which maintainers move with each fix, so fixes need no commit
+# here. Dependabot (.github/dependabot.yml) reports new major versions. If you cannot trust these tags, replace them
+# with hashes (`zizmor --fix=all` does that), and let Dependabot update those.
 name: tests
 
 on:
@@ -42,8 +42,8 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      # Tests that miss one of these are skipped and say so: tools/lib/debian-packages has the reasons.
-      - name: What tests use beside Python
+      # Tests that need a missing package are skipped; tools/lib/debian-packages says what each one is for.
+      - name: Install system packages
         run: |
           sudo apt-get update
           sudo apt-get install --yes --no-install-recommends e2fsprogs etcd-server fonts-dejavu-core gcc iproute2 iptables \
@@ -84,7 +84,7 @@ jobs:
           name: coverage
           path: htmlcov
 
-  # The scripts in tools/ need Linux, and these runners have no container engine: so pip and pytest, without the lab.
+  # The scripts in tools/ need Linux, and these runners have no container engine, so run pytest without the lab.
   macos:
     name: macOS, Python ${{ matrix.python }}
     runs-on: macos-15

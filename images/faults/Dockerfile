@@ -1,11 +1,11 @@
-# The side container of a fault agent (laila/lab/remote/fault_agent.py), for engines whose containers this machine cannot enter:
-# Docker Desktop, an engine elsewhere, a person who is not root. It shares the network of a node, has NET_ADMIN, and
-# holds the programs that the agent needs; the agent itself is put in when it is made, so that it is always today's.
+# The sidecar for a fault agent (laila/lab/remote/fault_agent.py), used when the lab cannot enter a container's
+# namespaces: on Docker Desktop, on a remote engine, or without root. It shares a node's network, has NET_ADMIN, and
+# contains the programs that the agent needs. The agent itself is copied in when the container is created, so it is
+# always current.
 #
-#   docker build -t laila-faults:dev images/faults        (tools/image faults does it with the right base)
+#   docker build -t laila-faults:dev images/faults        (tools/image faults also selects the base image)
 #
-# Where BASE_IMAGE has the packages already, as the one has that tools/image faults makes without a registry, apt is not
-# asked.
+# apt is not run if BASE_IMAGE already has the packages, like the base that tools/image builds without a registry.
 ARG BASE_IMAGE=python:3.13-slim
 FROM ${BASE_IMAGE}
 COPY packages /usr/local/share/laila-faults/packages
@@ -21,6 +21,6 @@ CMD ["sleep", "infinity"]
 ARG BASE_IMAGE
 LABEL org.opencontainers.image.base.name="${BASE_IMAGE}" \
       org.opencontainers.image.title="laila fault agent" \
-      org.opencontainers.image.description="For the lab: shares a node's network and breaks it" \
+      org.opencontainers.image.description="For the lab: shares a node's network and injects faults into it" \
       org.opencontainers.image.documentation="docs/lab/faults.md" \
       org.opencontainers.image.licenses="MIT"

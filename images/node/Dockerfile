@@ -1,19 +1,19 @@
 # check=skip=SecretsUsedInArgOrEnv
-# (LAILA_SECRET_FILE is the path of a secret, which is the opposite of a secret in the environment.)
+# (LAILA_SECRET_FILE is the path to a secret, not the secret itself.)
 #
 # The node: `laila node` as PID 1, one volume at /var/lib/laila, a secret file, two ports.
 #
-# Two thirds of this file are cache order: requirements, then third-party packages, then laila itself, so that an
-# edited line of laila rebuilds a layer of a few hundred kilobytes in seconds. The final stage has neither pip nor a
-# compiler. There is no frontend line at the top on purpose: it would have to be pulled from a registry.
+# The stages are ordered for caching: requirements, then third-party packages, then laila itself. Editing laila thus
+# rebuilds one layer of a few hundred kilobytes, in seconds. The final stage has neither pip nor a compiler. There is
+# deliberately no `syntax` directive, because that frontend would have to be pulled from a registry.
 #
-#   docker build -f images/node/Dockerfile -t laila-node:dev .        (tools/image node does it with the right base)
+#   docker build -f images/node/Dockerfile -t laila-node:dev .        (tools/image node also selects the base image)
 #
-# Two builds give the same layers, but for the one that takes pip away (docs/operate/images.md): bytecode carries no time, and SETTLE
-# gives all that a layer brings the first time that zip files know.
+# Builds are reproducible, except for the layer that removes pip (docs/operate/images.md): bytecode has no timestamps,
+# and SETTLE sets the mtime of every added file to 1980-01-01, the earliest date that zip supports.
 #
-# Networks with their own certificate authority or package index give two optional build secrets, pip_conf and ca;
-# neither ends up in a layer.
+# On a network with a private certificate authority or package index, pass the optional build secrets `ca` and
+# `pip_conf`. Neither ends up in a layer.
 ARG BASE_IMAGE=python:3.13-slim
 ARG SETTLE="import os, sys; [os.utime(os.path.join(d, n), (315532800,) * 2, follow_symlinks=False) \
 for top in sys.argv[1:] for d, ds, fs in os.walk(top) for n in ['', *ds, *fs]]"
@@ -32,8 +32,8 @@ COPY --from=wanted /requirements.txt /build.txt /
 RUN --mount=type=secret,id=pip_conf,target=/etc/pip.conf --mount=type=secret,id=ca,target=/run/ca.crt \
     /pip/bin/pip install --disable-pip-version-check --no-cache-dir -r /build.txt && \
     /pip/bin/pip wheel --disable-pip-version-check --no-cache-dir -w /wheels -r /requirements.txt
-# numpy is here for lab clients that check arrays beside the node; its tests, headers and typing files are not.
-# Bytecode is made now: a read-only root could never keep it, and every start and health check would compile again.
+# numpy is included for lab clients that check arrays next to the node; its tests, headers and type stubs are removed.
+# Compile bytecode now: a read-only root cannot cache it, so every start and health check would compile it again.
 RUN /pip/bin/pip --python /opt/laila/bin/python install --no-index --no-compile --find-links /wheels -r /requirements.txt && \
     for numpy in /opt/laila/lib/python3*/site-packages/numpy; do \
       rm -rf "$numpy"/tests "$numpy"/*/tests "$numpy"/*/*/tests "$numpy"/f2py "$numpy"/_core/include "$numpy"/_core/lib \
@@ -54,11 +54,11 @@ RUN /pip/bin/pip wheel --disable-pip-version-check --no-deps --no-build-isolatio
     python3 -c "$SETTLE" /out/opt/laila
 
 FROM ${BASE_IMAGE}
-# The base's own pip goes, in a layer of its own: what marks a file as gone bears the time of the build.
+# Remove the base image's pip in a separate layer, because whiteout files get the time of the build.
 RUN rm -rf /usr/local/lib/python3*/site-packages/pip* /usr/local/lib/python3*/ensurepip /usr/local/bin/pip* \
            /usr/lib/python3*/ensurepip /usr/share/python-wheels
-# The official images of Python bring no bytecode, and a read-only root keeps none: every start and health check would compile
-# what it imports of the standard library, 0.2 s of processor time each.
+# The official Python images ship no bytecode, and a read-only root cannot cache it. Every start and health check would
+# spend 0.2 s of CPU time compiling the standard library modules that it imports.
 RUN if python3 -B -c "import importlib.util, os, sys; sys.exit(os.path.exists(importlib.util.cache_from_source(os.__file__)))"; then \
       PYTHONHASHSEED=0 python3 -B -m compileall -q --invalidation-mode unchecked-hash \
         -x '/(test|idlelib|tkinter|turtledemo|ensurepip|pydoc_data|site-packages)/' "$(python3 -B -c 'import os; print(os.path.dirname(os.__file__))')"; \
@@ -90,7 +90,7 @@ ENTRYPOINT ["laila"]
 CMD ["node"]
 
 ARG BASE_IMAGE
-# Version, revision, time and source are known to whoever builds: tools/lib/images.sh and the workflow add their labels.
+# The version, revision, time and source labels are added at build time, by tools/lib/images.sh or the workflow.
 LABEL org.opencontainers.image.base.name="${BASE_IMAGE}" \
       org.opencontainers.image.title="laila node" \
       org.opencontainers.image.description="A peer: its memory is served to other peers over mutual TLS" \

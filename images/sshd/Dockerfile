@@ -1,15 +1,15 @@
-# A machine with sshd, a Python for laila, and what faults need: for tests of the ssh driver.
+# A host for testing the ssh driver, with sshd, a Python environment for laila, and the tools that faults need.
 #
-# Its Python (/opt/laila/bin/python) has all that laila requires and looks for laila itself in /opt/checkout, where whoever
-# runs it puts the one that is to be tested.
+# Its Python (/opt/laila/bin/python) has laila's dependencies, and imports laila itself from /opt/checkout. Copy the
+# version under test there.
 #
-# It has no host keys and lets nobody in until somebody brings both: /etc/ssh/lab/host_key, and for each of its two users
-# (root, and `lab`, who may use sudo) /etc/ssh/lab/NAME.keys, as root's own and for root alone to write.
+# It has no host key and accepts no logins until you provide /etc/ssh/lab/host_key, and /etc/ssh/lab/NAME.keys for each
+# of its two users (root, and `lab`, who may use sudo). These files must be owned by root and writable only by root.
 #
-#   docker build -t laila-sshd:dev images/sshd        (tools/image sshd does it with the right base)
+#   docker build -t laila-sshd:dev images/sshd        (tools/image sshd also selects the base image)
 #
-# Where BASE_IMAGE has the packages already, as the one has that tools/image sshd makes without a registry, apt is not
-# asked. Both images must stand on the same base, whose Python the environment in /opt/laila names.
+# apt is not run if BASE_IMAGE already has the packages, like the base that tools/image builds without a registry.
+# NODE_IMAGE must be built on the same base, because the environment in /opt/laila refers to its Python.
 ARG BASE_IMAGE=python:3.13-slim
 ARG NODE_IMAGE=laila-node:dev
 
@@ -23,7 +23,7 @@ RUN if [ ! -x /usr/sbin/sshd ]; then \
       DEBIAN_FRONTEND=noninteractive xargs --arg-file=/tmp/packages apt-get install -y --no-install-recommends && \
       rm -rf /var/lib/apt/lists/* /tmp/packages /etc/ssh/ssh_host_*; \
     fi
-# Maintainer scripts do this elsewhere. A user without a password is locked to sshd, unless it is `*`.
+# Maintainer scripts normally do this. sshd treats an account without a password as locked, unless the field is `*`.
 RUN for name in iptables iptables-save iptables-restore; do \
       [ -e /usr/sbin/$name ] || ln -s xtables-nft-multi /usr/sbin/$name; \
     done && \
@@ -35,7 +35,7 @@ RUN for name in iptables iptables-save iptables-restore; do \
     printf '%s\n' 'Defaults env_reset, secure_path=/usr/sbin:/usr/bin:/sbin:/bin' 'root ALL=(ALL:ALL) ALL' 'lab ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers && \
     chmod 0440 /etc/sudoers && chmod 4755 /usr/bin/sudo
 COPY sshd_config /etc/ssh/sshd_config
-# Tests fail to log in on purpose. From OpenSSH 9.8 on, sshd would then drop the connections of the tests that follow.
+# Some tests fail to log in on purpose. OpenSSH 9.8 and later would then drop the connections of subsequent tests.
 RUN if grep -qi persourcepenalties /usr/sbin/sshd; then echo 'PerSourcePenalties no' >>/etc/ssh/sshd_config; fi
 COPY --from=node /opt/laila /opt/laila
 RUN for place in /opt/laila/lib/python3*/site-packages; do \

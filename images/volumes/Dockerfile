@@ -1,16 +1,15 @@
 # check=skip=SecretsUsedInArgOrEnv
-# (LAILA_SECRET_FILE is the path of a secret, which is the opposite of a secret in the environment.)
+# (LAILA_SECRET_FILE is the path to a secret, not the secret itself.)
 #
-# The node for lab runs on network volumes: laila, and the programs of GlusterFS, sshfs and s3fs beside it.
+# The node for lab runs on network volumes: laila, plus GlusterFS, sshfs and s3fs.
 #
-# It is a tool of tests, not an image to run in earnest: root mounts the volume, and only then the node starts as
-# uid 10001, as in images/node. laila is copied from the node's image in the last layers, so an edited line of laila
-# costs seconds. Both images must stand on the same base, whose Python laila's environment names.
+# This image is for testing, not for production: root mounts the volume, and then the node starts as uid 10001, as in
+# images/node. laila is copied from the node image in the last layers, so a rebuild after editing laila takes seconds.
+# NODE_IMAGE must be built on the same base, because laila's environment refers to its Python.
 #
-#   docker build -t laila-volumes:dev images/volumes        (tools/image volumes does it with the right base)
+#   docker build -t laila-volumes:dev images/volumes        (tools/image volumes also selects the base image)
 #
-# Where BASE_IMAGE has the packages already, as the one has that tools/image volumes makes without a registry, apt is
-# not asked.
+# apt is not run if BASE_IMAGE already has the packages, like the base that tools/image builds without a registry.
 ARG BASE_IMAGE=python:3.13-slim
 ARG NODE_IMAGE=laila-node:dev
 
@@ -24,15 +23,15 @@ RUN if ! command -v glusterd >/dev/null; then \
       DEBIAN_FRONTEND=noninteractive xargs --arg-file=/tmp/packages apt-get install -y --no-install-recommends && \
       rm -rf /var/lib/apt/lists/* /tmp/packages; \
     fi
-# The root is read-only, and what a file system writes goes to /run, /var/log and the node's own volume at /srv/volume.
-# GlusterFS's geo-replication is not used here and would start a Python with every command.
-# sshd lets in only whom a shell belongs to, though nobody gets one.
+# The root is read-only, so the file system daemons write to /run, /var/log and the node's own volume at /srv/volume.
+# GlusterFS's geo-replication is not used here, and would start Python for every command.
+# sshd only accepts users that have a login shell, even though no shell is ever started.
 RUN rm -rf /var/run /var/lock /var/lib/glusterd /usr/lib/*/glusterfs/gsyncd* /usr/lib/*/glusterfs/python && \
     ln -s /run /var/run && ln -s /run/lock /var/lock && ln -s /srv/volume/glusterd /var/lib/glusterd && \
     grep -q '^sshd:' /etc/passwd || echo 'sshd:x:110:65534::/run/sshd:/usr/sbin/nologin' >>/etc/passwd && \
     echo 'laila:x:10001:0:laila node:/var/lib/laila:/bin/sh' >>/etc/passwd && \
     install -d -o 10001 -g 0 -m 0770 /var/lib/laila /mnt/shared && install -d /srv/volume
-# The bytecode of the standard library, as in images/node: without it every health check compiles what it imports.
+# Compile the standard library, as in images/node; otherwise every health check compiles what it imports.
 RUN if python3 -B -c "import importlib.util, os, sys; sys.exit(os.path.exists(importlib.util.cache_from_source(os.__file__)))"; then \
       PYTHONHASHSEED=0 python3 -B -m compileall -q --invalidation-mode unchecked-hash \
         -x '/(test|idlelib|tkinter|turtledemo|ensurepip|pydoc_data|site-packages)/' "$(python3 -B -c 'import os; print(os.path.dirname(os.__file__))')"; \

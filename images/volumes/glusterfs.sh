@@ -1,23 +1,23 @@
-# shellcheck shell=bash disable=SC2154  # sourced by laila-volume-node, which sets the capitals
-# A replicated GlusterFS volume: the first three nodes hold a brick each, all nodes mount it by the FUSE client.
+# shellcheck shell=bash disable=SC2154  # sourced by laila-volume-node, which sets the uppercase variables
+# A replicated GlusterFS volume: the first three nodes each hold a brick, and all nodes mount it with the FUSE client.
 #
-# The strict kind turns off every cache on both sides of the FUSE client, so that what one node has written and closed
-# is what the next one reads, and the eager lock, which keeps a written file from the other nodes for up to a second
-# (three nodes that replace one file: 3 times a second each with it, 24 without). The default kind is how GlusterFS
-# comes: its locks exclude, its caches answer from the past. Both refuse a minority: with fewer than two of three bricks
-# nothing is read or written.
+# The strict kind disables every cache on both sides of the FUSE client, so a file that one node has written and closed
+# is immediately visible to the others. It also disables the eager lock, which blocks other nodes from a written file
+# for up to a second (three nodes replacing one file each manage 3 replacements per second with it, and 24 without).
+# The default kind keeps GlusterFS's defaults: locks are exclusive, but caches serve stale data. Both kinds need a
+# quorum: with fewer than two of the three bricks, reads and writes fail.
 NAME=shared
 SERVERS=("${NODES[@]:0:3}")
 CACHES=(quick-read io-cache write-behind open-behind stat-prefetch read-ahead readdir-ahead flush-behind)
 
-# One that finds its daemon busy or gone must not take all the time there is.
+# A command must not use up the whole wait when its daemon is busy or gone.
 gluster() { timeout 20 gluster --mode=script "$@"; }
 
 mount_volume() {
   if holds_a_brick; then
-    serve_brick || die "no GlusterFS here; glusterd says: $(last_words glusterd.log)"
+    serve_brick || die "cannot start GlusterFS; glusterd log: $(last_words glusterd.log)"
   fi
-  mount_client || die "GlusterFS cannot be mounted; its client says: $(last_words client.log)"
+  mount_client || die "cannot mount GlusterFS; client log: $(last_words client.log)"
   if holds_a_brick; then wait_for_the_others; fi
 }
 
@@ -25,18 +25,18 @@ holds_a_brick() { [[ " ${SERVERS[*]} " == *" $VOLUME_NODE "* ]]; }
 
 serve_brick() {
   mkdir -p "$STORAGE"/glusterd "$STORAGE"/brick
-  rm -rf /run/gluster # sockets and pid files of a life before
+  rm -rf /run/gluster # sockets and pid files from a previous run
   glusterd --pid-file /run/glusterd.pid --log-file /var/log/glusterfs/glusterd.log --log-level WARNING || return
   until_done "glusterd to answer" gluster peer status || return
   if serves && ! started 2>/dev/null; then create || return; fi
   until_done "$FIRST to start the volume" started || return
-  # The others know the first one by the address it came from; by its name they find it again at another address.
+  # The others know the first node only by its IP address. Probe it by name, so they find it if the address changes.
   serves || until_done "$FIRST to be known by its name" gluster peer probe "$FIRST"
 }
 
 started() { gluster volume info "$NAME" | grep -qx 'Status: Started'; }
 
-# Every command is asked again: servers that have just met still tell each other of the third one, and refuse meanwhile.
+# Every command is retried: servers that have just joined reject commands while they exchange peer information.
 create() {
   local server cache bricks=() options=(network.ping-timeout 5 cluster.quorum-type auto)
   for server in "${SERVERS[@]}"; do
@@ -47,9 +47,9 @@ create() {
     for cache in "${CACHES[@]}"; do options+=("performance.$cache" off); done
     options+=(cluster.eager-lock off)
   fi
-  until_done "all servers to be one cluster" clustered || return
-  until_done "the volume to be made" made "${bricks[@]}" || return
-  until_done "the volume to have its options" gluster volume set "$NAME" "${options[@]}" || return
+  until_done "all servers to form a cluster" clustered || return
+  until_done "the volume to be created" made "${bricks[@]}" || return
+  until_done "the volume options to be set" gluster volume set "$NAME" "${options[@]}" || return
   until_done "the volume to start" begun
 }
 
@@ -63,21 +63,21 @@ mount_client() {
   for server in "${SERVERS[@]}"; do options+=(--volfile-server "$server"); done
   [[ $VOLUME_KIND == glusterfs-default ]] ||
     options+=(--direct-io-mode=enable --fopen-keep-cache=no --attribute-timeout=0 --entry-timeout=0 --negative-timeout=0)
-  until_done "a server to know the volume" mounted "${options[@]}" || return
+  until_done "the volume to be mounted" mounted "${options[@]}" || return
   until_done "enough bricks to answer" timeout 10 stat "$VOLUME_AT" || return
   until_done "the volume to be writable" owned
 }
 
 mounted() { timeout 10 mountpoint -q "$VOLUME_AT" || glusterfs "$@" "$VOLUME_AT"; }
 
-# Any node may be the first that mounts it.
+# Any node may be the first to mount the volume.
 owned() {
   [[ $(timeout 10 stat -c %u:%g:%a "$VOLUME_AT") == "$OWNER:770" ]] ||
     { timeout 10 chown "$OWNER" "$VOLUME_AT" && timeout 10 chmod 0770 "$VOLUME_AT"; }
 }
 
-# The others' clients look for a brick that was away every three seconds, and until they have found it and it has caught
-# up, the loss of another one makes a minority. So a node says that it is there only then; without them it goes on too.
+# Clients try to reconnect to a missing brick every three seconds. Until they have, and the brick has healed, losing
+# another brick loses the quorum. So wait for both before starting the node, but continue after a timeout.
 wait_for_the_others() {
   VOLUME_WAIT=15 until_done "the other nodes to find this brick again" found || return 0
   VOLUME_WAIT=15 until_done "this brick to catch up" healed || return 0
@@ -92,7 +92,7 @@ found() {
 }
 
 healed() {
-  local entries # of each brick that answers: a number
+  local entries # one count for each reachable brick
   entries=$(gluster volume heal "$NAME" info | grep -E '^Number of entries: [0-9]') && ! grep -q '[1-9]' <<<"$entries"
 }
 

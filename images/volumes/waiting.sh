@@ -1,18 +1,18 @@
 # shellcheck shell=bash
-# Sourced by the entry point: every wait is bounded, and says on what it waited.
+# Sourced by the entry point. Every wait has a timeout, and reports what it was waiting for.
 
 # say goes to stderr, which is the container's log.
 say() { printf 'laila-volume-node: %s\n' "$*" >&2; }
 
 die() { say "$*"; exit 1; }
 
-# until_done WHAT COMMAND... : asks until the command succeeds, VOLUME_WAIT seconds at most. A command that could hang
-# is given its own `timeout` by the caller.
+# until_done WHAT COMMAND... : retries the command until it succeeds, for at most VOLUME_WAIT seconds. The caller must
+# wrap a command that could hang in `timeout`.
 until_done() {
   local what=$1 start=$SECONDS
   shift
   until "$@" >/dev/null 2>&1; do
-    ((SECONDS - start < VOLUME_WAIT)) || { say "waited $VOLUME_WAIT s for $what"; return 1; }
+    ((SECONDS - start < VOLUME_WAIT)) || { say "timed out after $VOLUME_WAIT s waiting for $what"; return 1; }
     sleep 0.1
   done
 }

@@ -1,4 +1,4 @@
-# The objects of every cluster. Not applied by itself: overlays/ bring the Secret `laila-secret` and what the nodes keep.
+# Resources common to every cluster. Do not apply this directly: overlays/ add the Secret `laila-secret` and the stores.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 
@@ -9,13 +9,13 @@ resources:
   - poddisruptionbudget.yaml
   - networkpolicy.yaml
 
-# Only on the objects themselves: selectors and claims can never be changed, so they are written where they are used.
+# These label only the resources themselves. Selectors and claims are immutable, so their labels are written inline.
 labels:
   - pairs:
       app.kubernetes.io/name: laila
       app.kubernetes.io/part-of: laila
 
-# Its name ends in a hash of what is in it: a changed setting is a new ConfigMap, and that a rolling update.
+# The name ends in a content hash, so changing a setting creates a new ConfigMap and triggers a rolling update.
 configMapGenerator:
   - name: laila-node
     envs: [node.env]

@@ -1,6 +1,6 @@
-# In: links of nodes and of pods that carry the label `laila.peer: allowed`; scrapes of the status port by Prometheus.
-# Out: links to nodes, and DNS. Whatever else a node needs (a database that a pool is in) is a policy of its own beside this
-# one: policies add up. Kubelets' probes and `kubectl exec` and `port-forward` are not concerned.
+# Ingress: links from nodes and from pods labelled `laila.peer: allowed`, and Prometheus scrapes of the status port.
+# Egress: links to nodes, and DNS. Policies are additive, so add another one for anything else that a node needs, such
+# as a pool's database. Kubelet probes, `kubectl exec` and `kubectl port-forward` are not affected.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -23,7 +23,7 @@ spec:
       ports:
         - port: 7400
           protocol: TCP
-    - from: # the status port says nothing secret, but who is where
+    - from: # the status port exposes no secrets, but it does reveal node names and addresses
         - namespaceSelector:
             matchLabels:
               kubernetes.io/metadata.name: monitoring

@@ -1,4 +1,4 @@
-# Drains and evictions take one node at a time, so that a majority of three replicas or more stays. A node that comes
+# Drains and evictions remove one node at a time, so three or more replicas keep their majority. A node that comes
 # back with an empty volume is not ready until it is rebuilt, so the next eviction waits for that.
 apiVersion: policy/v1
 kind: PodDisruptionBudget

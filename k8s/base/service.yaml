@@ -1,5 +1,5 @@
-# Headless: gives every pod a name (laila-0.laila-peers) and nodes the list of all of them. Pods that are not ready are in
-# it too: a node that starts needs its peers, and its peers need it, before either is ready.
+# A headless Service: it gives every pod a DNS name (laila-0.laila-peers), and lets nodes discover each other. It also
+# publishes pods that are not ready, because nodes need to reach each other before they can become ready.
 apiVersion: v1
 kind: Service
 metadata:

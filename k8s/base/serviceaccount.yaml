@@ -1,4 +1,4 @@
-# Nodes ask nothing of the API server, so they have no token.
+# Nodes do not use the API server, so no token is mounted.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

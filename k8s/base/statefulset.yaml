@@ -1,4 +1,4 @@
-# Three nodes, each with a name, an address and a volume that stay its own over restarts, moves and updates.
+# Three nodes, each with a name, an address and a volume that persist across restarts, rescheduling and updates.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -12,10 +12,10 @@ spec:
       app.kubernetes.io/component: node
   podManagementPolicy: Parallel # nodes start in any order; after an outage none waits for another
   updateStrategy:
-    type: RollingUpdate # one node at a time, and the next only when this one is ready …
-  minReadySeconds: 15 # … for so long: time to link to its peers and to be brought what it missed
+    type: RollingUpdate # one node at a time; the next only after this one has been ready for minReadySeconds
+  minReadySeconds: 15 # time to connect to its peers and catch up
   revisionHistoryLimit: 5
-  persistentVolumeClaimRetentionPolicy: # data is deleted by people
+  persistentVolumeClaimRetentionPolicy: # never delete data automatically
     whenDeleted: Retain
     whenScaled: Retain
   template:
@@ -33,15 +33,15 @@ spec:
       serviceAccountName: laila
       automountServiceAccountToken: false
       enableServiceLinks: false # variables such as LAILA_PEERS_PORT of other services look like settings
-      # Longer than LAILA_GRACE and the seconds in which links say goodbye and pools close. There is no preStop hook: nothing
-      # balances load over the nodes that would have to be told first, and SIGTERM is what begins to drain.
+      # Longer than LAILA_GRACE plus the time to close links and pools. There is no preStop hook: no load balancer has
+      # to be notified first, and SIGTERM starts the drain.
       terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
         runAsGroup: 10001
-        fsGroup: 10001 # may write to the volumes, and read the secret
-        fsGroupChangePolicy: OnRootMismatch # once; later it would give the group rights that nodes took away from it
+        fsGroup: 10001 # lets the node write to the volumes and read the secret
+        fsGroupChangePolicy: OnRootMismatch # only once, or it would restore group permissions that nodes removed
         seccompProfile:
           type: RuntimeDefault
       nodeSelector:
@@ -78,7 +78,7 @@ spec:
           envFrom:
             - configMapRef:
                 name: laila-node
-          env: # in this order: what is used comes before what uses it
+          env: # order matters: a variable must be defined before it is referenced
             - name: POD_NAMESPACE
               valueFrom:
                 fieldRef:
@@ -96,8 +96,8 @@ spec:
             - name: status
               containerPort: 7480
               protocol: TCP
-          # These two do not depend on peers: a node that is cut off is well, and restarting it would not mend the network.
-          # /healthz answers from the start on, also while pools and replicas are being opened.
+          # These two probes do not depend on peers: a partitioned node is healthy, and a restart would not fix the
+          # network. /healthz responds from startup, even while pools and replicas are being opened.
           startupProbe:
             httpGet:
               path: /healthz
@@ -112,7 +112,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6 # a node on a busy machine is slow, not dead
-          # /readyz tries the pools, and says by itself after 5 seconds that a disk hangs. A node whose replica is
+          # /readyz checks the pools, and reports a hung disk after 5 seconds. A node whose replica is
           # empty or being rebuilt is not ready, so that the PodDisruptionBudget keeps the other nodes running.
           readinessProbe:
             httpGet:
@@ -121,7 +121,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 7
             failureThreshold: 2
-          # Why a node could not start is its last line, and so is in the pod's status.
+          # A node that fails to start logs the reason last, so it appears in the pod's status.
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
@@ -137,8 +137,8 @@ spec:
               ephemeral-storage: 64Mi
             limits:
               cpu: "1"
-              memory: 512Mi # the files in /tmp count
-              ephemeral-storage: 1Gi # the log counts
+              memory: 512Mi # includes the files in /tmp
+              ephemeral-storage: 1Gi # includes the log
           volumeMounts:
             - name: state
               mountPath: /var/lib/laila
@@ -152,7 +152,7 @@ spec:
           secret:
             secretName: laila-secret
             defaultMode: 0440 # root and fsGroup
-            optional: true # without it the node starts, says in one line that it is missing, and ends
+            optional: true # if it is missing, the node starts, logs a one-line error, and exits
         - name: tmp
           emptyDir:
             medium: Memory

@@ -1,5 +1,5 @@
-# The rights of a program that takes locks by laila.locks.connect("kubernetes://NAMESPACE"): Leases of its own namespace.
-# No list and no delete: a lock's Lease stays when nobody holds it. Without watch it works too, by asking twice a second.
+# Permissions for a program that uses laila.locks.connect("kubernetes://NAMESPACE"): the Leases in its own namespace.
+# `list` and `delete` are not needed, because a Lease is kept after release. Without `watch`, it polls twice a second.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

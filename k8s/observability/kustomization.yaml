@@ -1,7 +1,7 @@
-# For clusters with the Prometheus operator (its kinds ServiceMonitor and PrometheusRule) and Grafana's sidecar for dashboards:
+# For clusters with the Prometheus operator (ServiceMonitor and PrometheusRule) and Grafana's dashboard sidecar:
 #   kubectl apply -k k8s/observability        in the namespace of the nodes
-# Without the operator: pods have prometheus.io/scrape annotations, the rules are what is below `groups`, and dashboard.json can
-# be imported by hand. The scraper must be let in, see base/networkpolicy.yaml.
+# Without the operator, use the pods' prometheus.io/scrape annotations, copy `groups` from prometheusrule.yaml, and
+# import dashboard.json by hand. The network policy must admit the scraper; see base/networkpolicy.yaml.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 
@@ -18,6 +18,6 @@ configMapGenerator:
   - name: laila-dashboard
     files: [laila.json=dashboard.json]
     options:
-      disableNameSuffixHash: true # Grafana's sidecar takes a new one for another dashboard
+      disableNameSuffixHash: true # Grafana's sidecar would treat a new name as another dashboard
       labels:
         grafana_dashboard: "1"

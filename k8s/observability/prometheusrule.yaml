@@ -1,4 +1,4 @@
-# Alerts: critical ones wake somebody, warnings can wait until the morning. Metrics: docs/operate/node.md, Status port.
+# Critical alerts should page someone; warnings can wait until morning. Metrics: docs/operate/node.md, Status port.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
@@ -12,10 +12,10 @@ spec:
           for: 2m
           labels: {severity: warning}
           annotations:
-            summary: "{{ $labels.pod }} does not answer on its status port"
-            action: "kubectl describe pod, kubectl logs --previous: its last line says why it ended"
+            summary: "{{ $labels.pod }} is not responding on its status port"
+            action: "run kubectl describe pod and kubectl logs --previous; the last log line says why it exited"
         - alert: LailaMajorityDown
-          # A pod that does not answer has no laila_ready, and its `up` is 0.
+          # A pod that does not respond has no laila_ready, and its `up` is 0.
           expr: |
             (sum by (namespace) (laila_ready) or 0 * count by (namespace) (up{job="laila"}))
               <= count by (namespace) (up{job="laila"}) / 2
@@ -23,9 +23,9 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "half or more of the nodes in {{ $labels.namespace }} are down or not ready"
-            action: "kubectl get pods; kubectl exec POD -- laila health: the reasons"
+            action: "run kubectl get pods, then kubectl exec POD -- laila health for the reasons"
         - alert: LailaNoTargets
-          # The first part finds one cluster of several, for a day. The second part holds for as long as there is none.
+          # The first clause fires for a day when one of several clusters disappears, the second while none exists.
           expr: |
             (count by (namespace) (max_over_time(up{job="laila"}[1d])) unless count by (namespace) (up{job="laila"}))
               or absent(up{job="laila"})
@@ -33,21 +33,21 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "no node is scraped, so no other alert can fire (namespace: {{ $labels.namespace }})"
-            action: "kubectl get pods: they are gone or Pending, or the Service or the ServiceMonitor does not select them"
+            action: "run kubectl get pods; they are gone, Pending, or not selected by the Service or ServiceMonitor"
         - alert: LailaNodeNotReady
           expr: laila_ready == 0
           for: 5m
           labels: {severity: warning}
           annotations:
             summary: "{{ $labels.pod }} is not ready"
-            action: "kubectl exec POD -- laila status: the reasons"
+            action: "run kubectl exec POD -- laila status for the reasons"
         - alert: LailaPoolUnusable
           expr: laila_pool_usable == 0
           for: 2m
           labels: {severity: critical}
           annotations:
             summary: "{{ $labels.pod }} cannot use its pool {{ $labels.pool }}"
-            action: "the disk is full, read-only or gone, or the server behind the pool is away"
+            action: "the disk is full, read-only or missing, or the pool's server is unreachable"
         - alert: LailaLinksMissing
           expr: |
             sum by (namespace, pod) (laila_links{state="up"})
@@ -57,14 +57,14 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "{{ $labels.pod }} has fewer links than there are other nodes"
-            action: "kubectl exec POD -- laila peers: who is missing, and why"
+            action: "run kubectl exec POD -- laila peers to see which peers are missing, and why"
         - alert: LailaHandshakesRefused
           expr: sum by (namespace, pod, reason) (increase(laila_refused_handshakes_total[10m])) > 0
           for: 10m
           labels: {severity: warning}
           annotations:
-            summary: "{{ $labels.pod }} keeps refusing somebody: {{ $labels.reason }}"
-            action: "a node or a program has another secret, or somebody tries the door"
+            summary: "{{ $labels.pod }} keeps refusing handshakes: {{ $labels.reason }}"
+            action: "a node or a client has a different secret, or someone is probing the port"
         - alert: LailaRequestsFail
           expr: |
             sum by (namespace, pod) (rate(laila_requests_total{direction="in", outcome="error"}[5m]))
@@ -72,8 +72,8 @@ spec:
           for: 10m
           labels: {severity: warning}
           annotations:
-            summary: "more than one in twenty requests to {{ $labels.pod }} fails"
-            action: "laila_errors_total says of which kind"
+            summary: "more than 5% of the requests to {{ $labels.pod }} fail"
+            action: "see laila_errors_total for the kinds of errors"
         - alert: LailaVolumeFillsUp
           expr: |
             kubelet_volume_stats_available_bytes{persistentvolumeclaim=~"(state-)?laila-.*"}
@@ -82,7 +82,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: "{{ $labels.persistentvolumeclaim }} is nearly full"
-            action: "grow the claim, or forget what nobody needs"
+            action: "expand the claim, or delete data that is no longer needed"
     - name: laila-replicas
       rules:
         - alert: LailaNoQuorum
@@ -90,10 +90,10 @@ spec:
           for: 1m
           labels: {severity: critical}
           annotations:
-            summary: "{{ $labels.pod }} sees too few replicas of {{ $labels.store }} that count"
-            action: "bring nodes back; if a majority has lost its volumes for good: laila replicas recover"
+            summary: "{{ $labels.pod }} cannot reach a quorum of the replicas of {{ $labels.store }}"
+            action: "bring nodes back; if a majority has lost its volumes permanently, run laila replicas recover"
         - alert: LailaStoreErased
-          # Nodes that are all blank are ready, like those of a new cluster. Only their past tells the difference.
+          # If all nodes are blank, they are ready, as in a new cluster. Only past metrics show the difference.
           expr: |
             (count by (namespace, store) (max_over_time(laila_replica_membership[1d]))
               unless count by (namespace, store) (laila_replica_membership))
@@ -102,46 +102,46 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "no running node has the store {{ $labels.store }} any more"
-            action: "the volumes were deleted or exchanged; put them back, or restore the backup"
+            action: "the volumes were deleted or replaced; reattach them, or restore the backup"
         - alert: LailaReplicaRebuilding
           expr: max by (namespace, store) (laila_replica_members{state=~"blank|rebuilding"}) > 0
           for: 1m
           labels: {severity: warning}
           annotations:
-            summary: "a replica of {{ $labels.store }} lost its data and does not count yet"
-            action: "stop no other node until it is ready; laila replicas status shows the progress"
+            summary: "a replica of {{ $labels.store }} lost its data and is not yet part of the quorum"
+            action: "do not stop another node until it is ready; laila replicas status shows the progress"
         - alert: LailaQuorumFailures
           expr: sum by (namespace, store) (increase(laila_replica_quorum_failures_total[10m])) > 0
           for: 5m
           labels: {severity: warning}
           annotations:
-            summary: "too few replicas of {{ $labels.store }} answer at times"
-            action: "laila replicas status"
+            summary: "operations on {{ $labels.store }} sometimes fail to reach a quorum"
+            action: "run laila replicas status"
         - alert: LailaReplicaUnreachable
           expr: max by (namespace, store) (laila_replica_members{state="unreachable"}) > 0
           for: 10m
           labels: {severity: warning}
           annotations:
-            summary: "a replica of {{ $labels.store }} has not answered for ten minutes"
-            action: "laila replicas status; one that will never come back: laila replicas members replace OLD NEW --lost"
+            summary: "a replica of {{ $labels.store }} has not responded for ten minutes"
+            action: "run laila replicas status; if it is gone for good: laila replicas members replace OLD NEW --lost"
         - alert: LailaReplicaBehind
           expr: laila_replica_lag > 0
           for: 15m
           labels: {severity: warning}
           annotations:
-            summary: "{{ $labels.pod }} lacks {{ $value }} newest versions of {{ $labels.store }}"
-            action: "laila replicas repair"
+            summary: "{{ $labels.pod }} is missing the latest version of {{ $value }} names in {{ $labels.store }}"
+            action: "run laila replicas repair"
         - alert: LailaReplicaNotCompared
           expr: time() - laila_replica_compared_timestamp_seconds > 900
           for: 5m
           labels: {severity: warning}
           annotations:
-            summary: "{{ $labels.pod }} has not compared the replicas of {{ $labels.store }} for long"
-            action: "its log says what hinders it"
+            summary: "{{ $labels.pod }} has not compared the replicas of {{ $labels.store }} for over 15 minutes"
+            action: "check the node's log for the cause"
         - alert: LailaReplicaDamaged
           expr: laila_replica_suspect > 0 or laila_replica_quarantined > 0
           for: 5m
           labels: {severity: warning}
           annotations:
             summary: "{{ $labels.pod }} has damaged copies in {{ $labels.store }}"
-            action: "a disk may be failing; look at .laila/quarantine, then remove what you have seen"
+            action: "a disk may be failing; inspect the files in .laila/quarantine, then remove them"

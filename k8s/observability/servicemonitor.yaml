@@ -1,4 +1,4 @@
-# Every pod behind the headless Service, ready or not: a node that is not ready is worth looking at.
+# Scrapes every pod behind the headless Service, including those that are not ready.
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:

@@ -1,5 +1,5 @@
-# The Secret `laila-secret` from two files beside this one, which k8s/new-secret makes and git ignores. Its name ends in a
-# hash: a changed secret is a new Secret and a rolling update, and nodes that are not updated yet keep the one they know.
+# Generates the Secret `laila-secret` from two files that k8s/new-secret creates here and git ignores. Its name ends in
+# a hash, so a change creates a new Secret and triggers a rolling update; nodes not yet updated keep the old secret.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 

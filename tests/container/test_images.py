@@ -199,7 +199,7 @@ def test_its_contents_can_be_listed(engine: Any) -> None:
 
 
 def test_a_scan_says_what_it_could_not_ask(engine: Any) -> None:
-    """Nothing found, something found, or what was not asked: never silence."""
+    """Nothing found, something found, or what was not scanned: never silence."""
     done = subprocess.run(
         [str(ROOT / "tools/release/scan"), NODE],
         capture_output=True,
@@ -207,6 +207,6 @@ def test_a_scan_says_what_it_could_not_ask(engine: Any) -> None:
         timeout=500,
         stdin=subprocess.DEVNULL,
     )
-    beginning = {0: "nothing found", 1: "FOUND: ", 3: "not asked: "}
+    beginning = {0: "nothing found", 1: "FOUND: ", 3: "not scanned: "}
     assert done.returncode in beginning, done.stderr
     assert done.stdout.startswith(beginning[done.returncode])

@@ -225,13 +225,13 @@ def secret(tmp_path: Path) -> Path:
         ({"VOLUME_KIND": "s3fs", "VOLUME_NODES": "a,b"}, "node1, is not in VOLUME_NODES=a,b"),
         (
             {"VOLUME_KIND": "s3fs", "VOLUME_NODES": "far,node1", "VOLUME_WAIT": "1"},
-            "waited 1 s for far to serve the bucket",
+            "timed out after 1 s waiting for far to serve the bucket",
         ),
         (
             {"VOLUME_KIND": "glusterfs", "VOLUME_NODES": "node1,far,away", "VOLUME_WAIT": "1"},
-            "waited 1 s for far to join",
+            "timed out after 1 s waiting for far to join",
         ),
-        ({"VOLUME_KIND": "sshfs", "VOLUME_NODES": "node1"}, "there is no key"),
+        ({"VOLUME_KIND": "sshfs", "VOLUME_NODES": "node1"}, "cannot read the key"),
     ],
     ids=["kind", "name", "server", "peer", "key"],
 )

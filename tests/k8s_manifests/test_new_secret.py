@@ -99,9 +99,9 @@ def name_of(k8s: Path) -> str:
 @pytest.mark.parametrize(
     ("before", "word", "reason"),
     [
-        ([], "switch", "nothing is announced"),
-        (["announce"], "announce", "under way"),
-        (["announce", "switch"], "announce", "under way"),
+        ([], "switch", "no new secret has been announced"),
+        (["announce"], "announce", "in progress"),
+        (["announce", "switch"], "announce", "in progress"),
     ],
 )
 def test_a_round_out_of_turn_is_refused(fresh: Path, before: list[str], word: str, reason: str) -> None:

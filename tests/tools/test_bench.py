@@ -336,9 +336,9 @@ def test_a_damaged_cache_keeps_its_size_and_times(tmp_path: Path) -> None:
     [
         (["nonsense"], "'nonsense' is not one of peers, artifacts, locks, replicas, checkers"),
         (["locks", "--pin", "apart"], "select only the group `peers`"),
-        (["locks", "--only", "grpc"], "no contender of --only"),
+        (["locks", "--only", "grpc"], "no contender in --only"),
         (["artifacts", "--maif", "/nowhere"], "not a checkout of the public MAIF"),
-        (["locks", "--against", "no-such-commit"], "git finds no such commit"),
+        (["locks", "--against", "no-such-commit"], "no such commit"),
         (["locks", "--against", "HEAD", "--only", "bare"], "add laila to --only"),
         (["replicas", "--names", "2"], "--names must be at least 3"),
     ],

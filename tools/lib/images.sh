@@ -1,23 +1,23 @@
 # shellcheck shell=bash
-# Sourced by tools/image: names, fingerprints, locks, labels, and the step that builds.
+# Sourced by tools/image: names, fingerprints, locks, labels, and the build step.
 #
-# An image is built again only when its sources have changed; a label keeps their fingerprint. Builds of the same sources
-# are equal: all times are that of the last commit (SOURCE_DATE_EPOCH, when set, counts).
+# An image is only rebuilt when its sources have changed; a label stores their fingerprint. Builds are reproducible:
+# timestamps are set to SOURCE_DATE_EPOCH, which defaults to the time of the last commit.
 #
-#   LAILA_IMAGE_TAG       the tag of everything that is built (dev): another one leaves other checkouts' images alone
-#   LAILA_BUILD_OPTIONS   further options of `docker build`, such as --no-cache
-#   LAILA_SOURCE_URL      where the source is published, for the label `source` (the remote origin, when that is https)
+#   LAILA_IMAGE_TAG       the tag of all built images (default: dev); set it to keep checkouts from sharing images
+#   LAILA_BUILD_OPTIONS   extra options for `docker build`, such as --no-cache
+#   LAILA_SOURCE_URL      the source URL for the `source` label (default: the remote `origin`, if it uses https)
 
 TAG=${LAILA_IMAGE_TAG:-dev}
 export DOCKER_BUILDKIT=1
 [[ -n ${SOURCE_DATE_EPOCH:-} ]] || SOURCE_DATE_EPOCH=$(git log -1 --format=%ct 2>/dev/null || date +%s)
 export SOURCE_DATE_EPOCH
 
-# label IMAGE NAME : empty when there is no such image, or no such label.
+# label IMAGE NAME : prints a label's value, or nothing if the image or the label does not exist.
 label() { docker image inspect -f "{{index .Config.Labels \"$2\"}}" "$1" 2>/dev/null || true; }
 identity() { docker image inspect -f '{{.Id}}' "$1"; }
 
-# begin NAME : the image is laila-NAME; one program builds it at a time.
+# begin NAME : selects the image laila-NAME, and takes a lock so that only one process builds it at a time.
 begin() {
   NAME=$1 IMAGE=laila-$1:$TAG MARK=dev.laila.$1
   mkdir -p .build
@@ -25,7 +25,7 @@ begin() {
   flock 9
 }
 
-# made_from BASE PATH... : ends the tool when the image was made from exactly these.
+# made_from BASE PATH... : prints the image's name and exits if it was built from exactly these sources.
 made_from() {
   local base=$1
   shift
@@ -36,8 +36,8 @@ made_from() {
   [[ $(label "$IMAGE" "$MARK") != "$sources" ]] || { echo "$IMAGE"; exit; }
 }
 
-# with_packages BASE : prints a base that has the packages of images/*/packages, or BASE itself where the Dockerfile's apt
-# can get them. The local base has no apt. So these images share a second local base, and Python is unpacked once.
+# with_packages BASE : prints a base image with the packages in images/*/packages, or BASE itself if the Dockerfile can
+# install them with apt. The local base has no apt, so these images share a second local base that includes them.
 with_packages() {
   local base=$1 own=laila-tools-base:$TAG recipe wanted
   [[ $base == laila-base:* ]] || { echo "$base"; return; }
@@ -52,13 +52,13 @@ with_packages() {
   echo "$own"
 }
 
-# Only a published address, and never one that carries a name or a password.
+# Prints only an https URL, and never one that contains credentials.
 source_url() {
   local url=${LAILA_SOURCE_URL:-$(git config --get remote.origin.url 2>/dev/null || true)}
   [[ $url =~ ^https://[^@]+$ ]] && echo "${url%.git}"
 }
 
-# build BASE ARGUMENT... : `docker build`, with the labels that are known only now, and this machine's proxies.
+# build BASE ARGUMENT... : runs `docker build` with the build-time labels and this machine's proxy settings.
 build() {
   local base=$1 arguments=() options=() name url digest version
   shift
@@ -76,7 +76,7 @@ build() {
   read -r -a options <<<"${LAILA_BUILD_OPTIONS:-}"
   step "$NAME-image" "build $IMAGE" docker build --progress plain -t "$IMAGE" --build-arg "BASE_IMAGE=$base" \
     --build-arg SOURCE_DATE_EPOCH --label "$MARK=$sources" "${arguments[@]}" "${options[@]}" "$@" || exit 3
-  # The image that had this name before is an orphan now; running containers keep theirs.
+  # Remove the previous image with this name, which is now dangling. Images that containers use are kept.
   docker image prune -f --filter "label=$MARK" >/dev/null
   echo "$IMAGE"
 }

@@ -1,10 +1,10 @@
 # shellcheck shell=bash
-# Sourced by the other tools: one headline per step on the terminal, everything else in a log file.
+# Sourced by the other tools. Each step prints one line on the terminal, and everything else goes to a log file.
 #
-# A newcomer sees what is being done and how long it took; who needs the details finds them in .build/logs/.
-# When a step fails, the end of its log is shown, because nobody looks for a log before they know it exists.
+# The terminal shows what is being done and how long it took; the details are in .build/logs/. When a step fails, the
+# last lines of its log are shown as well.
 
-if [[ $(uname -s) != Linux ]]; then # they use bash 4, flock and GNU's programs; macOS has bash 3.2 and BSD's
+if [[ $(uname -s) != Linux ]]; then # the scripts use bash 4, flock and GNU tools; macOS has bash 3.2 and BSD tools
   echo "not possible here: the scripts in tools/ need Linux; docs/library/platforms.md has the commands for macOS" >&2
   exit 3
 fi
@@ -12,13 +12,13 @@ fi
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 LOGS="$ROOT/.build/logs"
 
-# Without bytecode every program that is started here compiles laila anew, which doubles the time that its start takes.
+# Without cached bytecode, every process recompiles laila, which doubles its startup time.
 unset PYTHONDONTWRITEBYTECODE
 
-# All headlines go to stderr: stdout belongs to answers (an image name, pytest's summary).
+# Progress messages go to stderr; stdout is reserved for results (an image name, pytest's summary).
 say() { printf '%s\n' "$*" >&2; }
 
-die() { # die MESSAGE [EXIT CODE]; 3 means: not available on this machine, which callers may handle
+die() { # die MESSAGE [EXIT CODE]; code 3 means "not available on this machine", which callers may handle
   if [[ ${2:-1} == 3 ]]; then say "not possible here: $1"; else say "error: $1"; fi
   exit "${2:-1}"
 }
@@ -37,12 +37,13 @@ step() {
     printf 'ok %4ds\n' "$((SECONDS - start))" >&2
     return 0
   fi
-  printf 'FAILED after %ds (exit %d), the end of %s:\n' "$((SECONDS - start))" "$status" "$LOGS/$name.log" >&2
+  printf 'FAILED after %ds (exit %d), last lines of %s:\n' "$((SECONDS - start))" "$status" "$LOGS/$name.log" >&2
   tail -n 25 "$LOGS/$name.log" | sed 's/^/    | /' >&2
   return "$status"
 }
 
-# beside NAME COMMAND... : runs in the background. joined NAME : waits for it, shows what it said, and has its exit code.
+# beside NAME COMMAND... : runs the command in the background.
+# joined NAME : waits for that command, prints its output, and returns its exit code.
 declare -A BESIDE=()
 beside() {
   mkdir -p "$LOGS"
@@ -73,9 +74,9 @@ for name in sys.argv[2:]:
 PY
 }
 
-# install_python ENVIRONMENT ARGUMENT... : `pip install` into that virtual environment, by the uv of .venv, which takes 10 s
-# where pip takes 90 (measured). uv does not read pip's configuration, so it gets the index from here. Where uv cannot be
-# had or fails, pip installs.
+# install_python ENVIRONMENT ARGUMENT... : runs `pip install` in that virtual environment using the uv in .venv, which
+# takes 10 s where pip takes 90 (measured). uv does not read pip's configuration, so the index is passed explicitly.
+# Falls back to pip if uv is unavailable or fails.
 install_python() {
   local python=$1/bin/python pip=("$ROOT/.venv/bin/python" -m pip --disable-pip-version-check) index
   shift

@@ -1,5 +1,5 @@
-# Where the cluster chooses uid and gid for each namespace (OpenShift's restricted-v2) ours must not be asked for. Any uid
-# will do: the image needs none in particular. DNS there listens elsewhere.
+# OpenShift's restricted-v2 policy assigns the uid and gid per namespace, so the pods must not request their own. The
+# image works with any uid. OpenShift's DNS also uses a different namespace and port.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 

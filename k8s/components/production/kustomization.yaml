@@ -1,4 +1,4 @@
-# Settings for production: no two nodes on one machine, zones evenly, memory that is its own, more room.
+# Production settings: one node per machine, an even spread across zones, reserved memory, and more storage.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 

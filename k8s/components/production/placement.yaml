@@ -1,4 +1,4 @@
-# A machine that fails takes one replica with it. A pod that finds no machine or zone of its own waits, and its event says so.
+# A machine failure loses at most one replica. A pod that cannot be placed stays Pending, and its events say why.
 - op: replace
   path: /spec/template/spec/affinity/podAntiAffinity
   value:
@@ -8,7 +8,7 @@
           matchLabels:
             app.kubernetes.io/name: laila
             app.kubernetes.io/component: node
-# Machines need the label topology.kubernetes.io/zone, as clouds give it; where yours have none, take this patch out.
+# Machines need the label topology.kubernetes.io/zone, which cloud providers set. If yours lack it, remove this patch.
 - op: test
   path: /spec/template/spec/topologySpreadConstraints/0/topologyKey
   value: topology.kubernetes.io/zone

@@ -1,4 +1,4 @@
-# Memory that is asked for and memory that is allowed are the same, so that nodes are the last to be evicted for it.
+# The memory request equals the limit, so nodes are among the last pods to be evicted under memory pressure.
 - op: replace
   path: /spec/template/spec/containers/0/resources
   value:

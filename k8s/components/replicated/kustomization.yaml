@@ -1,4 +1,4 @@
-# Every node serves a replica of the store `store` (docs/library/replication.md), on the volume that it has anyway.
+# Every node serves a replica of the store `store` (docs/library/replication.md), on its existing volume.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 
@@ -7,12 +7,12 @@ configMapGenerator:
     behavior: merge
     literals:
       - LAILA_REPLICAS=store=/var/lib/laila/replica
-      # A pod that is Pending is not in the DNS. A node with an empty volume must know that it exists, and wait for it.
+      # A Pending pod has no DNS record. A node with an empty volume must know that the pod exists, and wait for it.
       - "LAILA_PEERS=dns:laila-peers:7400,laila-0.laila-peers:7400,laila-1.laila-peers:7400,laila-2.laila-peers:7400"
     options:
       immutable: true
 
-# For `kubectl exec laila-0 -- laila replicas …`. Some of the members are enough, so it stays when there are more nodes.
+# For `kubectl exec laila-0 -- laila replicas …`. A subset of the members is enough, so adding nodes needs no change.
 patches:
   - target: {kind: StatefulSet, name: laila}
     patch: |

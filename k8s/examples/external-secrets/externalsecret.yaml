@@ -1,5 +1,6 @@
-# `laila secret new` makes what belongs into the store under laila/cluster, property `secret`; the property `also-accept` is
-# empty but for the time of a change. This Secret keeps its name, so after a change: kubectl rollout restart statefulset laila
+# Store the output of `laila secret new` under the key laila/cluster, property `secret`. The property `also-accept` is
+# empty except during a rotation. This Secret's name does not change, so after updating it, run:
+#   kubectl rollout restart statefulset laila
 apiVersion: external-secrets.io/v1 # v1beta1 before External Secrets 0.14
 kind: ExternalSecret
 metadata:
@@ -15,7 +16,7 @@ spec:
   target:
     name: laila-secret
     creationPolicy: Owner
-    deletionPolicy: Retain # a store that is away takes nobody's secret
+    deletionPolicy: Retain # keep the Secret if it disappears from the store
   data:
     - secretKey: secret
       remoteRef:

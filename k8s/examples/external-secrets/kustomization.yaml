@@ -1,5 +1,5 @@
-# Production with the secret from a secret store (Vault, AWS, Google Cloud, Azure, …) by https://external-secrets.io.
-# Any other way to make a Secret `laila-secret` with the keys `secret` and `also-accept` does as well.
+# Production, with the secret from a secret store (Vault, AWS, Google Cloud, Azure, …) via https://external-secrets.io.
+# Any other way to create a Secret `laila-secret` with the keys `secret` and `also-accept` also works.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 

@@ -1,4 +1,4 @@
-# For a laptop and for CI: one machine is enough, and the image comes from it.
+# For a laptop or CI: runs on one machine, with a locally built image.
 #   tools/image node && kind load docker-image laila-node:dev
 #   k8s/new-secret && kubectl apply -k k8s/overlays/kind
 apiVersion: kustomize.config.k8s.io/v1beta1

@@ -1,4 +1,4 @@
-# For a cluster that others rely on: copy this folder, and give it your image, secret store and storage class.
+# For production: copy this directory, and set your image, secret store and storage class.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 
@@ -6,11 +6,11 @@ resources: [../../base]
 components:
   - ../../components/replicated
   - ../../components/production
-  # From files of this checkout; take it out where a secret store has the secret (examples/external-secrets).
+  # Reads the secret from files in this checkout. Remove it if you use a secret store (examples/external-secrets).
   - ../../secret
   # - ../../components/openshift
 
-# By digest, so that what was tested is what runs. This one is nobody's: put yours here, as your registry shows it
+# Pinned by digest, so that the image you tested is the one that runs. Replace this placeholder with your digest
 # (docker buildx imagetools inspect IMAGE), or: kustomize edit set image laila-node=REGISTRY/laila-node@sha256:DIGEST
 images:
   - name: laila-node

@@ -8,7 +8,7 @@ components:
   - ../../components/replicated
   - ../../secret
 
-# Where your image is: docs/operate/kubernetes.md, Image.
+# Set your image here; see docs/operate/kubernetes.md, Image.
 images:
   - name: laila-node
     newName: laila-node

@@ -1,6 +1,6 @@
-# ReadWriteMany is not for every class: NFS, CephFS, Azure Files, EFS, Filestore have it, disks of clouds do not. Where the
-# default class has not, the claim and the pods stay Pending, and `kubectl describe pvc laila-shared` says why: name a class.
-# Then ask the volume whether its locks exclude, before anything relies on them:
+# Not every storage class supports ReadWriteMany: NFS, CephFS, Azure Files, EFS and Filestore do, but cloud block disks
+# do not. If the default class does not, the claim and the pods stay Pending, and `kubectl describe pvc laila-shared`
+# says why; set storageClassName. Before you rely on the volume's locks, check that they are exclusive:
 #   kubectl exec laila-0 -- laila volume check /mnt/shared --with laila-1.laila-peers:7400 --with laila-2.laila-peers:7400
 apiVersion: v1
 kind: PersistentVolumeClaim

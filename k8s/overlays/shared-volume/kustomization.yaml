@@ -1,4 +1,4 @@
-# Three nodes with a volume that all of them see, beside one of their own each.
+# Three nodes that share one volume, in addition to their own.
 #   k8s/new-secret && kubectl apply -k k8s/overlays/shared-volume
 # Needs a storage class with ReadWriteMany, see claim.yaml.
 apiVersion: kustomize.config.k8s.io/v1beta1

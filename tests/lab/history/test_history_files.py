@@ -379,5 +379,5 @@ def test_the_comparison_reports_each_file_whose_verdict_differs(tmp_path: Path) 
     code, text = compare("p")
     assert (code, "p: 2 histories: 1 ok, 1 illegal" in text) == (0, True), text
     code, text = compare("k")
-    assert (code, "bad/right.edn: DIFFERS: known as illegal, judged ok" in text) == (1, True), text
+    assert (code, "bad/right.edn: DIFFERS: expected illegal, got ok" in text) == (1, True), text
     assert "good/idle.edn: nothing to judge" in text

@@ -1,1 +1,1 @@
-"""laila measured beside raw sockets and the libraries that do a similar job."""
+"""Benchmarks that compare laila with raw sockets and with similar libraries."""

@@ -1,4 +1,4 @@
-"""`./tools/bench`: set up, run, print, write JSON. Exit 0: measured; 1: a contender failed; 2: cannot."""
+"""The entry point of `./tools/bench`. Exit codes: 0 success; 1 a contender failed; 2 a setup or usage error."""
 
 from __future__ import annotations
 
@@ -59,9 +59,9 @@ Measured = list[tuple[Group, Results, list[Verdict]]]
 
 
 def main() -> int:
-    """Parse, set up, run, report."""
+    """Set up and run the benchmarks, report the results, and return the exit code."""
     options = parse()
-    # both end the children on the way out, also where a shell started this in the background and ignores SIGINT
+    # Both signals stop the children on exit, even when a shell started this in the background with SIGINT ignored.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     began = time.time()
@@ -105,7 +105,7 @@ def main() -> int:
     for group, results, verdicts in measured:
         print(report(group, results, verdicts))
     if load[0] > 0.5:
-        print(f"The machine was busy before the run began (load {load[0]:.1f}): take the ratios as rough.")
+        print(f"The machine was busy before the run (load {load[0]:.1f}): the ratios are approximate.")
     write(options.json, plan, measured, {"began": began, "load": load, "against": older and older.commit})
     print(f"written: {options.json}", file=sys.stderr)
     failures = [failure for _, results, _ in measured for failure in results.failures]
@@ -113,9 +113,9 @@ def main() -> int:
 
 
 def parse() -> argparse.Namespace:
-    """Options; names are checked here."""
+    """Parse and validate the command line."""
     parser = argparse.ArgumentParser(
-        prog="tools/bench", description="Measure laila beside its peers, on this machine."
+        prog="tools/bench", description="Benchmark laila against comparable tools on this machine."
     )
     parser.add_argument(
         "groups",
@@ -137,10 +137,10 @@ def parse() -> argparse.Namespace:
         "--maif",
         type=_checkout,
         metavar="PATH",
-        help="a checkout of the public MAIF (github.com/vineethsai/maif), to measure it beside the artifacts",
+        help="a checkout of the public MAIF (github.com/vineethsai/maif), to include in the `artifacts` group",
     )
     parser.add_argument(
-        "--against", metavar="COMMIT", help="measure laila of this commit too, and show the ratios to it"
+        "--against", metavar="COMMIT", help="also measure laila at this commit, and compare with it"
     )
     parser.add_argument(
         "--reps",
@@ -149,7 +149,7 @@ def parse() -> argparse.Namespace:
         metavar="N",
         help="number of repetitions (default: 5, or 2 with --quick)",
     )
-    parser.add_argument("--quick", action="store_true", help="two repetitions of half the length")
+    parser.add_argument("--quick", action="store_true", help="run two repetitions of half the usual length")
     parser.add_argument(
         "--names",
         type=int,
@@ -161,7 +161,7 @@ def parse() -> argparse.Namespace:
         "--pin",
         choices=("free", "apart", "together"),
         default="free",
-        help="CPU affinity of the two peers: none (the default), a core each, or one core for both",
+        help="CPU affinity of the two peers: none (the default), one core each, or one core for both",
     )
     parser.add_argument(
         "--json",
@@ -171,7 +171,7 @@ def parse() -> argparse.Namespace:
         help="where to write the results",
     )
     parser.epilog = " ".join(
-        f"{name}: contenders {', '.join(group.contenders)}; works {', '.join(group.works)}."
+        f"{name}: contenders {', '.join(group.contenders)}; workloads {', '.join(group.works)}."
         for name, group in GROUPS.items()
     )
     options = parser.parse_args()
@@ -180,7 +180,7 @@ def parse() -> argparse.Namespace:
             parser.error(f"{name!r} is not one of {', '.join(GROUPS)}")
     options.reps = options.reps if options.reps is not None else 2 if options.quick else 5
     if options.reps < 1:
-        parser.error("--reps must be 1 or more")
+        parser.error("--reps must be at least 1")
     if options.names < DIFFERING:
         parser.error(f"--names must be at least {DIFFERING}, the number of names that are made to differ")
     if options.pin != "free" and options.groups != ["peers"]:
@@ -188,12 +188,12 @@ def parse() -> argparse.Namespace:
     if options.against and "laila" not in options.only:
         parser.error("--against compares two builds of laila: add laila to --only")
     if not choose(options):
-        parser.error("no contender of --only does a work of --works in the groups that were chosen")
+        parser.error("no contender in --only runs a workload in --works in the selected groups")
     return options
 
 
 def _names(known: Iterable[str]) -> Callable[[str], tuple[str, ...]]:
-    """A parser of comma-separated names that keeps the order of `known`."""
+    """Return a parser for comma-separated names, which returns them in the order of `known`."""
     allowed = tuple(known)
 
     def names(text: str) -> tuple[str, ...]:
@@ -216,7 +216,7 @@ def _checkout(text: str) -> Path:
 
 
 def choose(options: argparse.Namespace) -> list[tuple[Group, Results]]:
-    """The groups that were asked for, each with its contenders and works; those with nothing to do are left out."""
+    """Return the selected groups with their contenders and workloads, omitting groups with nothing to run."""
     chosen = []
     for name in GROUPS:
         group = GROUPS[name]
@@ -230,7 +230,7 @@ def choose(options: argparse.Namespace) -> list[tuple[Group, Results]]:
 
 
 def set_up(chosen: list[tuple[Group, Results]], say: Say) -> str | None:
-    """Make the environments; the path of a redis-server where a contender needs one. Raises SetupFailed."""
+    """Create the environments, and return the path of redis-server if a contender needs it. Raises SetupFailed."""
     facts = [group.contenders[name] for group, results in chosen for name in results.contenders]
     for environment in sorted({each.environment for each in facts}):
         ours = any(each.checkout for each in facts if each.environment == environment)
@@ -247,7 +247,7 @@ def set_up(chosen: list[tuple[Group, Results]], say: Say) -> str | None:
 
 
 def write(path: Path, plan: Plan, measured: Measured, when: dict[str, Any]) -> None:
-    """The run as JSON: the machine, versions, every value, medians, and the bars."""
+    """Write the run as JSON: the machine, versions, all values, medians, and the bars."""
     used = {
         group.contenders[name].environment for group, results, _ in measured for name in results.contenders
     }

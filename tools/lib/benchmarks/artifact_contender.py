@@ -1,7 +1,7 @@
-"""What every way to keep signed artifacts is: save, verify and append to a file, in this process.
+"""The interface for artifact contenders: save, verify and append to a signed file, in this process.
 
-"Verify" is as strict as the contender can be. A durable file is on the disk under its name when the call
-returns, also when the machine stops then; everything else is handed to the kernel.
+Verification is as strict as the contender allows. A durable save is on disk under its final name when the call returns,
+even if the machine then crashes. Other saves are only handed to the kernel.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pathlib import Path
 
 from .facts import Facts
 
-# by the name on the command line; the order is the order of the table
+# Keyed by the name on the command line, in table order.
 CONTENDERS: dict[str, Facts] = {
     "bare": Facts(
         "bare_artifacts",
@@ -33,46 +33,46 @@ CONTENDERS: dict[str, Facts] = {
 
 
 class ArtifactContender(ABC):
-    """One key that signs, and whose signatures are trusted."""
+    """A way to store signed artifacts, with one signing key that is also trusted."""
 
     @abstractmethod
     def save(self, path: Path, blocks: Sequence[bytes]) -> None:
-        """Create an artifact with these binary blocks, sign it, save it; not durable."""
+        """Create an artifact with these binary blocks, sign it, and save it without fsync."""
 
     @abstractmethod
     def save_durably(self, path: Path, text: str) -> None:
-        """Create an artifact with one text, sign it, save it; durable."""
+        """Create an artifact with one text block, sign it, and save it durably."""
 
     @abstractmethod
     def append(self, path: Path, text: str) -> None:
-        """Load the artifact, add one text, sign it, save it under the same name; durable."""
+        """Load the artifact, add one text block, sign it, and save it durably under the same name."""
 
     @abstractmethod
     def verify(self, path: Path) -> None:
-        """Load the artifact and check it. Raises when anything is wrong."""
+        """Load and verify the artifact. Raises an exception if it is invalid."""
 
     @abstractmethod
     def contents(self, path: Path) -> list[bytes]:
-        """The data of every block."""
+        """Return the data of every block."""
 
 
 class CachingContender(ArtifactContender):
-    """A store on a shared folder with a cache of its own."""
+    """A store on a shared directory, with a local cache."""
 
     @abstractmethod
     def publish(self, shared: Path, cache: Path, text: str) -> None:
-        """Make a store of the two folders and an artifact in it."""
+        """Create a store on the two directories, and save an artifact in it."""
 
     @abstractmethod
     def load_cached(self) -> object:
-        """That artifact, from the cache where it is there and good."""
+        """Load that artifact, from the cache if it has a valid copy."""
 
     @abstractmethod
     def cached_text(self) -> str:
-        """Its text, by way of the cache."""
+        """Return that artifact's text, loaded through the cache."""
 
 
 def load(name: str) -> type[ArtifactContender]:
-    """The class of a contender, in a process of that contender's environment."""
+    """Import a contender's class. Call this in a process that uses the contender's environment."""
     found: type[ArtifactContender] = CONTENDERS[name].load()
     return found

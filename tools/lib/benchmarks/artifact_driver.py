@@ -1,4 +1,4 @@
-"""The process that does a work on artifacts: `python -m benchmarks.artifact_driver NAME WORK SECONDS FOLDER`."""
+"""Runs one artifact workload: `python -m benchmarks.artifact_driver NAME WORK SECONDS FOLDER`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .processes import begin_child
 
 
 def main() -> None:
-    """Do the work that the arguments name; its numbers are one JSON line."""
+    """Run the workload given on the command line, and print its results as one JSON line."""
     begin_child()
     name, work, seconds, folder = sys.argv[1:5]
     with last_work():

@@ -1,4 +1,4 @@
-"""Signed artifacts: laila.artifacts beside the public MAIF and beside the work that the format cannot do without."""
+"""Signed artifacts: laila.artifacts compared with the public MAIF, and with the minimum that the format requires."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def _bulk(work: str, title: str) -> tuple[Table, ...]:
     peaks = ((f"{work}.save.peak", "save", ".2f"), (f"{work}.verify.peak", "verify", ".2f"))
     return (
         Table(f"64 MiB in {title}, signed, without fsync", speeds),
-        Table("its peak memory over idle, in 64 MiB (the caller's own is 1)", peaks, ratios=False),
+        Table("peak memory above idle, in units of 64 MiB (the caller's copy is 1)", peaks, ratios=False),
     )
 
 
@@ -26,7 +26,7 @@ TABLES: dict[str, tuple[Table, ...]] = {
     "large": _bulk("large", "one block"),
     "pieces": _bulk("pieces", "16 blocks"),
     "small": (Table("1 KiB of text, signed, durable", (("small.ms", "ms", ".2f"),)),),
-    "appends": (Table("1,000 times loaded, added to, saved durably", (("appends.seconds", "s", ".1f"),)),),
+    "appends": (Table("1,000 x load, append and durable save", (("appends.seconds", "s", ".1f"),)),),
     "blocks": (
         Table(
             "1,000 blocks at once",
@@ -39,13 +39,13 @@ TABLES: dict[str, tuple[Table, ...]] = {
     ),
     "cached": (
         Table(
-            "load_cached of unchanged 64 MiB, verified before", (("cached.ms", "ms", ".3f"),), ratios=False
+            "load_cached of an unchanged, verified 64 MiB file", (("cached.ms", "ms", ".3f"),), ratios=False
         ),
     ),
 }
 
-# One block's passes can only follow each other. Those of many run side by side, but the public MAIF gains by them too,
-# as its copies stay in the processor's cache.
+# The passes over a single block are sequential. Multiple blocks are processed in parallel, but the public MAIF also
+# benefits from smaller blocks, because its copies stay in the CPU cache.
 BARS: tuple[Bar, ...] = (
     Bar("large.save", 2, "maif"),
     Bar("large.verify", 2.3, "maif"),
@@ -60,22 +60,22 @@ BARS: tuple[Bar, ...] = (
 
 
 def steps(plan: Plan, results: Results) -> Iterator[Step]:
-    """Interleaved: all contenders do a work before the next begins."""
+    """Yield the steps, interleaved: all contenders run a workload before the next one starts."""
     wanted = "maif" in results.contenders and any(map(CONTENDERS["maif"].does, results.works))
     if wanted and plan.maif is None:
-        results.remarks.append("the public MAIF was left out: name a checkout of it with --maif PATH")
+        results.remarks.append("the public MAIF was skipped: pass a checkout of it with --maif PATH")
     for repetition, works, name in interleaved(CONTENDERS, plan, results):
         if name != "maif" or _with_maif(plan, works[0], repetition):
             yield repetition, works, name
 
 
 def _with_maif(plan: Plan, work: str, repetition: int) -> bool:
-    """Its appends are quadratic and no bar asks for them: done once, and not at all in a quick run."""
+    """Return whether MAIF runs this step. Its appends are quadratic, so they run once, and never with --quick."""
     return plan.maif is not None and (work != "appends" or (repetition == 0 and not plan.quick))
 
 
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
-    """One contender, one work, once, in a folder of its own."""
+    """Run one workload once for one contender, in a temporary directory."""
     with plan.folder() as folder:
         args = name, *works, plan.seconds, folder
         return plan.measure(CONTENDERS[name], "artifact_driver", *args, BENCH_MAIF=str(plan.maif or ""))
@@ -87,7 +87,7 @@ GROUP = Group(
     works=("large", "pieces", "small", "appends", "blocks", "cached"),
     tables=TABLES,
     references=(("bare", "of bare"), ("maif", "of MAIF")),
-    note="Ratios are medians of the ratio within each repetition; times are better when they are shorter.",
+    note="Each ratio is the median of the per-repetition ratios. For times, lower is better.",
     bars=BARS,
     steps=steps,
     do=do,

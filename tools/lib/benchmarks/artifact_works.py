@@ -1,4 +1,4 @@
-"""The works on artifacts, each done in a process of its own. A work returns numbers by metric; contents are checked."""
+"""The artifact workloads. Each runs in its own process, checks the contents, and returns its results by metric."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ KIB = 1024
 
 
 def record(number: int, size: int) -> str:
-    """A text of `size` characters that no other number has."""
+    """Return a string of `size` characters that is unique to `number`."""
     return f"{number:08d} ".ljust(size, "x")
 
 
@@ -41,10 +41,11 @@ def pieces(contender: ArtifactContender, folder: Path, seconds: float) -> Number
 
 
 def bulk(contender: ArtifactContender, folder: Path, work: str, count: int) -> Numbers:
-    """64 MiB: MB/s of create, sign, save without fsync, and of load and verify; peak memory of each.
+    """Measure MB/s and peak memory for saving 64 MiB (create, sign, no fsync), and for loading and verifying it.
 
-    Memory is that of the first round, over what was resident before the data was made, in units of the data: the
-    caller's own counts as 1, and so do the pages of a mapped file. Speed is the median of the rounds after it.
+    Memory is measured in the first round, relative to the resident size before the data was created, in multiples of
+    the data size. The caller's copy counts as 1, and so do the pages of a mapped file. Speed is the median of the
+    remaining rounds.
     """
     path = folder / "bulk.maif"
     contender.save(path, [bytes(KIB)])
@@ -64,7 +65,7 @@ def bulk(contender: ArtifactContender, folder: Path, work: str, count: int) -> N
 
     begin = time.perf_counter()
     for _ in range(ROUNDS):
-        path.unlink()  # not yet written back: what is measured is no disk
+        path.unlink()  # before it is written back, so that the disk is not measured
         data = [os.urandom(LARGE // count) for _ in range(count)]
         checksums = [zlib.crc32(block) for block in data]
         timed("save", functools.partial(contender.save, path, data))
@@ -77,7 +78,7 @@ def bulk(contender: ArtifactContender, folder: Path, work: str, count: int) -> N
 
 
 def small(contender: ArtifactContender, folder: Path, seconds: float) -> Numbers:
-    """1 KiB of text: milliseconds of create, sign, save, durable, each over the one before."""
+    """Measure milliseconds to create, sign and durably save 1 KiB of text, overwriting the previous file."""
     path, text = folder / "small.maif", record(0, KIB)
     contender.save_durably(path, text)
     check(contender.contents(path) == [text.encode()], "1 KiB of text")
@@ -87,7 +88,7 @@ def small(contender: ArtifactContender, folder: Path, seconds: float) -> Numbers
 
 
 def appends(contender: ArtifactContender, folder: Path, seconds: float) -> Numbers:
-    """Seconds for 1,000 texts of 200 characters, each added to what was loaded and saved durably."""
+    """Measure seconds for 1,000 cycles of loading, appending 200 characters, and saving durably."""
     path = folder / "appends.maif"
     texts = [record(number, 200) for number in range(APPENDS)]
     begin = time.perf_counter()
@@ -100,7 +101,7 @@ def appends(contender: ArtifactContender, folder: Path, seconds: float) -> Numbe
 
 
 def blocks(contender: ArtifactContender, folder: Path, seconds: float) -> Numbers:
-    """1,000 blocks of 1 KiB: blocks per second, saved at once, and then loaded and verified; and both together."""
+    """Measure blocks per second for 1,000 blocks of 1 KiB: saving them, loading and verifying them, and both."""
     path = folder / "blocks.maif"
     data = [record(number, KIB).encode() for number in range(BLOCKS)]
     contender.save(path, data)
@@ -123,7 +124,7 @@ def blocks(contender: ArtifactContender, folder: Path, seconds: float) -> Number
 
 
 def cached(contender: CachingContender, folder: Path, seconds: float) -> Numbers:
-    """Milliseconds to load an unchanged artifact of 64 MiB from the cache; then one byte of the cache is changed."""
+    """Measure milliseconds to load an unchanged 64 MiB artifact from the cache, then test a corrupted cache."""
     shared, cache = folder / "shared", folder / "cache"
     for each in (shared, cache):
         each.mkdir()
@@ -132,13 +133,13 @@ def cached(contender: CachingContender, folder: Path, seconds: float) -> Numbers
     check(contender.cached_text() == text, "64 MiB from the cache")
     number = {"cached.ms": 1000 / rate(contender.load_cached, seconds)}
     damage(cache)
-    check(contender.cached_text() == text, "64 MiB from a cache of which a byte was changed")
+    check(contender.cached_text() == text, "64 MiB from a cache with one corrupted byte")
     shutil.rmtree(shared)
     return number
 
 
 def damage(cache: Path) -> None:
-    """Change a byte in the middle of the large file in `cache`, and leave its size and times as they were."""
+    """Flip a bit in the middle of the large file in `cache`, keeping its size and timestamps."""
     found = [path for path in cache.rglob("*") if path.is_file() and path.stat().st_size >= LARGE]
     check(len(found) >= 1, "the cache holds no file of 64 MiB")
     for path in found:

@@ -1,8 +1,8 @@
-"""The floor: the bytes, hashes and signatures that a signed artifact needs, one after the other, and nothing else.
+"""The baseline: only the bytes, hashes and signatures that a signed artifact needs, computed sequentially.
 
-As many signatures as the format asks for: two for each block (itself and its provenance entry) and three for the file
-(first and last provenance entry, header). As many bytes too, of which those that are not data are zeros. It is
-no format: nobody could read provenance or metadata from it.
+It creates as many signatures as the format requires: two per block (the block and its provenance entry) and three per
+file (the first and last provenance entries, and the header). It also writes as many bytes, with zeros in place of
+metadata. The result is not a usable format.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from .artifact_contender import ArtifactContender
 
 HEAD = bytes(1980)  # file header, first and last provenance entry, security, footer
-BLOCK = bytes(1036 - 8 - 128)  # block header, provenance entry, index entry, but for what `_block` puts there
+BLOCK = bytes(1036 - 8 - 128)  # block header, provenance and index entries, minus what `_block` adds
 ENTRY = bytes(64)  # what a provenance entry's signature covers: a digest in hex
 
 
 class Bare(ArtifactContender):
-    """Blocks of: data size, two signatures, filling, data; then the head; then a digest of it all."""
+    """Writes each block as size, two signatures, padding and data; then the head; then a digest of everything."""
 
     def __init__(self) -> None:
         self.key = Ed25519PrivateKey.generate()
@@ -43,7 +43,7 @@ class Bare(ArtifactContender):
     def verify(self, path: Path) -> None:
         data = path.read_bytes()
         if hashlib.sha256(memoryview(data)[:-32]).digest() != data[-32:]:
-            raise ValueError("the file's digest")
+            raise ValueError("the file's digest does not match")
         for signatures, block in self._blocks(data):
             hashlib.sha256(block).digest()
             self.public.verify(signatures[:64], block)
@@ -59,7 +59,7 @@ class Bare(ArtifactContender):
         return [len(data).to_bytes(8, "big"), self.key.sign(data), self.key.sign(ENTRY), BLOCK, data]
 
     def _file(self, parts: list[bytes]) -> list[bytes]:
-        """The parts, the head with its three signatures, the digest; few enough for one writev."""
+        """Return the parts, the head with its three signatures, and the digest, in few enough buffers for writev."""
         if len(parts) > 100:
             parts = [b"".join(parts)]
         parts = [*parts, HEAD[: -3 * 64], *(self.key.sign(ENTRY) for _ in range(3))]
@@ -78,7 +78,7 @@ class Bare(ArtifactContender):
 
 
 def publish(path: Path, parts: list[bytes]) -> None:
-    """Write, fsync, rename, fsync of the directory."""
+    """Write a temporary file, fsync it, rename it, and fsync the directory."""
     temporary = path.with_suffix(".new")
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
     try:
@@ -91,7 +91,7 @@ def publish(path: Path, parts: list[bytes]) -> None:
 
 
 def sync(path: Path) -> None:
-    """What the kernel has of a file or directory, onto the disk."""
+    """Flush a file or directory to disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)

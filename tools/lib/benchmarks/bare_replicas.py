@@ -1,4 +1,4 @@
-"""No replicas at all: the file beside which everything else stands, written durably by this process."""
+"""The baseline without replicas: a local file that this process writes durably."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .replica_contender import Place, ReplicaContender
 
 
 class Bare(ReplicaContender):
-    """Temporary file, fsync, rename, fsync of the directory."""
+    """Writes a temporary file, fsyncs it, renames it, and fsyncs the directory."""
 
     def __init__(self, place: Place) -> None:
         super().__init__(place)

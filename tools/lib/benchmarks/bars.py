@@ -1,4 +1,4 @@
-"""What a bar is, and how it is judged: by the median of the ratio within each repetition."""
+"""Bars are performance targets. Each is evaluated on the median of its per-repetition values or ratios."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from .results import Results
 
 @dataclass(frozen=True, slots=True)
 class Bar:
-    """`contender`'s `metric`, over `reference`'s when there is one, must be at least (or at most) `bound`."""
+    """A target: `contender`'s `metric`, divided by `reference`'s if given, must be at least (or at most) `bound`."""
 
     metric: str
     bound: float
     reference: str | None = None
     at_most: bool = False
     contender: str = "laila"
-    aim: bool = False  # wished for, not required
+    aim: bool = False  # desirable, but not required
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """A judged bar: the median and range of what was measured, None when it was not."""
+    """An evaluated bar, with the median and range of the measurements. `value` is None if it was not measured."""
 
     bar: Bar
     value: float | None
@@ -38,14 +38,14 @@ class Verdict:
 
 
 def ahead(metrics: tuple[str, ...], *others: str) -> Iterator[Bar]:
-    """Bars that ask to be at least as fast as each of the others."""
+    """Yield bars that require laila to be at least as fast as each of `others`."""
     for metric in metrics:
         for other in others:
             yield Bar(metric, 1.0, other)
 
 
 def judge(results: Results, bars: Iterable[Bar]) -> list[Verdict]:
-    """Every one of `bars` of which the work and the contenders were asked for."""
+    """Evaluate the bars whose workload and contenders were selected."""
     verdicts = []
     for bar in bars:
         asked = bar.contender in results.contenders and bar.reference in (None, *results.contenders)

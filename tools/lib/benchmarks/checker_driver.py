@@ -1,4 +1,4 @@
-"""A process that judges: `python -m benchmarks.checker_driver NAME WORK COUNT FILE`; NAME `make` only writes FILE."""
+"""Runs a checker: `python -m benchmarks.checker_driver NAME WORK COUNT FILE`. NAME `make` only writes FILE."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SWAPS = 0.5
 
 
 def main() -> None:
-    """Do the work that the arguments name."""
+    """Run the workload given on the command line."""
     begin_child()
     name, work, count, file = sys.argv[1:5]
     with last_work():

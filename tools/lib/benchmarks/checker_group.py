@@ -1,8 +1,8 @@
-"""The judges of the lab: registers by zones beside the search of Wing and Gong, on the same histories.
+"""The lab's checkers: the zone-based register checker compared with the Wing-Gong search, on the same histories.
 
-`some` and `million` are operations in memory, `file` is a million lines of a history.jsonl, read and judged. In `swaps`
-half are compare-and-set, which only the search can judge. `transactions` and `anomalies` are judged for
-cycles. Memory is all that the process has resident.
+`some` and `million` check operations in memory; `file` reads and checks a history.jsonl of a million lines. In `swaps`,
+half of the operations are compare-and-set, which only the search can check. `transactions` and `anomalies` are checked
+for cycles. Memory is the resident size of the whole process.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def _table(work: str, title: str) -> tuple[Table, ...]:
     columns = (
         (f"{work}.rate", "ops/s", ",.0f"),
         (f"{work}.seconds", "s", ",.2f"),
-        (f"{work}.computing", "computing s", ",.2f"),
+        (f"{work}.computing", "CPU s", ",.2f"),
         (f"{work}.peak", "MiB", ",.0f"),
     )
     return (Table(title, columns, ratios=False),)
@@ -52,13 +52,11 @@ TABLES: dict[str, tuple[Table, ...]] = {
     "some": _table("some", "100,000 reads and writes of 4 names"),
     "million": _table("million", "1,000,000 reads and writes of 4 names"),
     "wrong": _table("wrong", "the same with stale reads through one node in the second half"),
-    "file": _table("file", "the same from the lines of a history.jsonl, with integrity"),
+    "file": _table("file", "the same, read from a history.jsonl, with the integrity check"),
     "swaps": _table("swaps", "1,000,000 reads, writes and swaps of 4 names"),
     "locks": _table("locks", "1,000,000 acquisitions and releases of 4 locks"),
-    "transactions": _table(
-        "transactions", "100,000 serializable transactions, from the lines of a history.jsonl"
-    ),
-    "anomalies": _table("anomalies", "100,000 transactions with stale reads, and so with cycles everywhere"),
+    "transactions": _table("transactions", "100,000 serializable transactions, read from a history.jsonl"),
+    "anomalies": _table("anomalies", "100,000 transactions with stale reads, which cause many cycles"),
 }
 
 _MILLIONS = (*((work, "laila") for work in ("million", "wrong", "file", "locks")), ("swaps", "search"))
@@ -71,7 +69,7 @@ BARS: tuple[Bar, ...] = (
 
 
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
-    """One contender, one work, once, in a process of its own; what makes the file is another one."""
+    """Run one workload once for one contender, in its own process. A separate process writes the history file."""
     (work,) = works
     with plan.folder() as folder:
         args = work, COUNTS[work], folder / "history.jsonl"
@@ -86,7 +84,7 @@ GROUP = Group(
     works=tuple(COUNTS),
     tables=TABLES,
     references=(),
-    note="Each work is one history, judged once per repetition. A wrong one takes the search until its bounds at most.",
+    note="Each workload is one history, checked once per repetition. An invalid one can run the search to its limits.",
     bars=BARS,
     steps=partial(interleaved, CONTENDERS),
     do=do,

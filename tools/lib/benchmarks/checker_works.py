@@ -1,7 +1,7 @@
-"""What the judges of the lab are given: histories of a right system, and how they are judged.
+"""The checker workloads: generated histories, and the functions that time the checkers on them.
 
-Each operation is done at one instant and seen as lasting around it, so about a dozen go on at once; one in a thousand
-changes is never answered. Every value is written once and carries its checksum, as the workloads write it.
+Each operation takes effect at one instant, and its recorded interval extends around that instant, so operations
+overlap. One update in a thousand never gets a response. As in the lab, every value is unique and carries a checksum.
 """
 
 from __future__ import annotations
@@ -33,23 +33,23 @@ KEYS = tuple(f"register-{number}" for number in range(4))
 NODES = ("node1", "node2", "node3")
 CLIENTS = 12
 MIB = 1024 * 1024
-PATIENT = Bounds(seconds=600.0, points=4_000_000)  # a bench measures how long it takes
+PATIENT = Bounds(seconds=600.0, points=4_000_000)  # high enough that the search always finishes
 
 Judge = Callable[[Sequence[Op]], list[Judgement]]
 
 
 def zones(ops: Sequence[Op]) -> list[Judgement]:
-    """Registers by zones."""
+    """Check registers with the zone algorithm."""
     return atomic.judge_all(ops)
 
 
 def search(ops: Sequence[Op]) -> list[Judgement]:
-    """Registers, with or without swaps, by the search for an order."""
+    """Check registers, with or without swaps, by searching for a linearization."""
     return judge_each(swaps.CHECK, ops, swaps.OPS, partial(swaps.judge, bounds=PATIENT, needs_swap=False))
 
 
 def register(count: int, share_of_swaps: float = 0.0) -> Iterator[Op]:
-    """Reads and writes of a few names, and swaps; in the order of their instants."""
+    """Yield reads, writes and swaps on a few keys, in the order in which they take effect."""
     rng = random.Random(count)  # noqa: S311  repeatable on purpose
     there: dict[str, str | None] = dict.fromkeys(KEYS)
     clients = [(f"{NODES[n % 3]}/register/{n // 3}", NODES[n % 3]) for n in range(CLIENTS)]
@@ -76,9 +76,9 @@ def register(count: int, share_of_swaps: float = 0.0) -> Iterator[Op]:
 
 
 def lists(count: int, lag: int = 0) -> Iterator[Op]:
-    """The transactions of the workload with its defaults, one after the other.
+    """Yield transactions from the default `transactions` workload, executed serially.
 
-    With a `lag`, a read misses up to so many of the last appends to its list, as under read committed.
+    A read misses up to `lag` of the latest appends to its list, as under read committed.
     """
     rng = random.Random(count)  # noqa: S311  repeatable on purpose
     script = Transactions().script(ClientId("", NODES[0], 0, CLIENTS, NODES), rng)
@@ -109,7 +109,7 @@ def lists(count: int, lag: int = 0) -> Iterator[Op]:
 
 
 def holds(count: int) -> Iterator[Op]:
-    """Acquisitions and releases of a few locks. Each client waits for the one before it."""
+    """Yield acquisitions and releases of a few locks. Each client waits for the previous holder."""
     for number in range(count // 2):
         turn, key = divmod(number, len(KEYS))
         node, got = NODES[turn % 3], turn / 1e3 + 1
@@ -119,19 +119,19 @@ def holds(count: int) -> Iterator[Op]:
 
 
 def judged_locks(work: str, count: int) -> Numbers:
-    """Operations on locks, which are in memory."""
+    """Time the lock checker on operations in memory."""
     ops = list(holds(count))
     return _timed(work, count, lambda: locks.judge_all(ops))
 
 
 def judged_anomalies(work: str, count: int) -> Numbers:
-    """Transactions with cycles everywhere, which are in memory."""
+    """Time the transaction checker on an in-memory history with many cycles."""
     ops = list(lists(count, lag=3))
     return _timed(work, count, lambda: transactions.judge(ops, "serializable"), Verdict.ILLEGAL)
 
 
 def write_lines(path: Path, count: int, workload: str = "register") -> None:
-    """Write the operations of `register` or `transactions` as a run keeps them."""
+    """Write the operations of `register` or `transactions` in the format of a run's history."""
     with path.open("w", encoding="utf-8") as file:
         for op in register(count) if workload == "register" else lists(count):
             record = {"what": "invoke", "workload": workload, **op.to_record()}
@@ -139,13 +139,13 @@ def write_lines(path: Path, count: int, workload: str = "register") -> None:
 
 
 def judged(work: str, judge: Judge, count: int, share_of_swaps: float = 0.0) -> Numbers:
-    """Operations that are in memory."""
+    """Time `judge` on register operations in memory."""
     ops = list(register(count, share_of_swaps))
     return _timed(work, count, lambda: judge(ops))
 
 
 def judged_wrong(work: str, count: int) -> Numbers:
-    """The same, but the reads through one node return the values of the middle of the history from then on."""
+    """Time the zone checker on a history in which one node's reads are stale from the midpoint on."""
     ops, stuck = list(register(count)), dict[str, Any]()
     for number in range(count // 2, count):
         if (op := ops[number]).op == "read" and op.node == NODES[0]:
@@ -154,7 +154,7 @@ def judged_wrong(work: str, count: int) -> Numbers:
 
 
 def judged_file(work: str, path: Path, count: int) -> Numbers:
-    """From the lines of a saved history, with integrity as well."""
+    """Time reading and checking a saved history, including the integrity check."""
 
     def judge() -> list[Judgement]:
         with path.open("rb") as file:
@@ -166,7 +166,7 @@ def judged_file(work: str, path: Path, count: int) -> Numbers:
 def _timed(
     work: str, count: int, judge: Callable[[], list[Judgement]], verdict: Verdict = Verdict.OK
 ) -> Numbers:
-    """The peak is all that the process had resident, with the operations that it judged."""
+    """Time `judge` and check its verdict. Peak memory covers the whole process, including the operations."""
     begin, worked = time.perf_counter(), time.process_time()
     found: Any = judge()
     seconds, computing = time.perf_counter() - begin, time.process_time() - worked

@@ -1,4 +1,4 @@
-"""The commands that people and health checks wait for: each is a new process, so imports take most of the time."""
+"""Commands that users and health checks wait for. Each starts a new process, so imports take most of the time."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ HEADINGS = {
 }
 TABLES: dict[str, tuple[Table, ...]] = {
     **{
-        work: (Table(f"{heading}: ms of processor time", ((f"{work}.processor", "ms", ".0f"),)),)
+        work: (Table(f"{heading}: ms of CPU time", ((f"{work}.processor", "ms", ".0f"),)),)
         for work, heading in HEALTH.items()
     },
     **{
@@ -40,10 +40,10 @@ TABLES: dict[str, tuple[Table, ...]] = {
 
 
 def steps(plan: Plan, results: Results) -> Iterator[Step]:
-    """Each work in each repetition; the one in a container only where the image is."""
+    """Yield each workload for each repetition, skipping the container workload if the image is missing."""
     missing = "image" in results.works and not _has_image()
     if missing:
-        results.remarks.append(f"the container was left out: there is no {IMAGE}; tools/image node builds it")
+        results.remarks.append(f"the container was skipped: {IMAGE} is missing; tools/image node builds it")
     return (
         step for step in interleaved(CONTENDERS, plan, results) if not (missing and step[1] == ("image",))
     )
@@ -55,7 +55,7 @@ def _has_image() -> bool:
 
 
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
-    """The commands of one work."""
+    """Time the commands of one workload."""
     (work,) = works
     if work != "image":
         return dict(measure(work, environments.python(CONTENDERS[name].environment), plan.settings()))
@@ -87,7 +87,7 @@ GROUP = Group(
     works=tuple(TABLES),
     tables=TABLES,
     references=(),
-    note="Times are from the start of the process to its end, with bytecode and warm caches.",
+    note="Times are from process start to exit, with cached bytecode and warm caches.",
     bars=(
         *(Bar(f"{work}.processor", 100, at_most=True) for work in HEALTH),
         *(

@@ -1,4 +1,4 @@
-"""Short commands of `laila`, timed from outside, each against real nodes, files or a lab that stays.
+"""Times short `laila` commands from the outside, against real nodes, files or a persistent lab.
 
 In a container, `python -m benchmarks.command_works` measures the health check of the package in /source.
 """
@@ -25,7 +25,7 @@ from pathlib import Path
 from .processes import Child, ChildFailed
 
 RUNS = 3
-"""Runs of a command in one repetition, after one that fills the caches; their median counts."""
+"""Timed runs of a command per repetition, after one warm-up run. The median is reported."""
 COMMANDS = {
     "status": {"help": "--help", "version": "version", "status": "status", "peers": "peers"},
     "entries": {
@@ -56,7 +56,7 @@ COMMANDS = {
         "judge": "lab judge history.edn --as register",
     },
 }
-"""The arguments of each command, by work and column."""
+"""The arguments of each command, by workload and column."""
 _NODE = "import benchmarks.processes as p, laila.cli.main as m; p.begin_child(); m.program()"
 _FILES = """import laila, laila.maif
 laila.maif.create_maif("plan").save("plan.maif")
@@ -75,14 +75,14 @@ _HISTORY = """{:process 0 :type :invoke :f :write :value 1} {:process 0 :type :o
 
 @dataclass(frozen=True, slots=True)
 class Shell:
-    """Runs programs of one Python environment in a folder."""
+    """Runs programs from one Python environment in a directory."""
 
     python: str
     folder: Path
     variables: dict[str, str]
 
     def run(self, *argv: str) -> tuple[float, float]:
-        """Milliseconds of a program on the clock, and of processor time. Raises ChildFailed."""
+        """Run a program, and return its wall-clock and CPU time in milliseconds. Raises ChildFailed."""
         before, began = resource.getrusage(resource.RUSAGE_CHILDREN), time.perf_counter()
         try:
             done = subprocess.run(
@@ -97,17 +97,17 @@ class Shell:
         return took * 1000, (after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime) * 1000
 
     def laila(self, args: str) -> tuple[float, float]:
-        """`run` for a command of laila."""
+        """Run a `laila` command; see `run`."""
         return self.run(str(Path(self.python).with_name("laila")), *args.split())
 
     def medians(self, commands: dict[str, str], which: int = 0) -> dict[str, float]:
-        """The time of each command on the clock; with `which=1` its processor time. They run in turns."""
+        """Run the commands in turn, and return the median wall-clock time of each (CPU time with `which=1`)."""
         turns = [{name: self.laila(args)[which] for name, args in commands.items()} for _ in range(1 + RUNS)]
         return {name: statistics.median(turn[name] for turn in turns[1:]) for name in commands}
 
 
 def measure(work: str, python: str, settings: dict[str, str]) -> dict[str, float]:
-    """Milliseconds of the commands of a work. `settings`: the environment variables of the run. Raises ChildFailed."""
+    """Time a workload's commands in milliseconds, with `settings` as their environment. Raises ChildFailed."""
     with tempfile.TemporaryDirectory(dir=settings["HOME"]) as name, contextlib.ExitStack() as stack:
         folder = Path(name)
         (folder / "secret").touch(mode=0o600)
@@ -132,7 +132,7 @@ def measure(work: str, python: str, settings: dict[str, str]) -> dict[str, float
 
 @contextlib.contextmanager
 def _nodes(shell: Shell, count: int) -> Iterator[None]:
-    """Run nodes that are peers and serve a replica each. The shell's commands go to the first one."""
+    """Run peered nodes that each serve a replica, and point the shell's commands at the first one."""
     with contextlib.ExitStack() as stack:
         sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2 * count)]
         addresses = [f"127.0.0.1:{one.getsockname()[1]}" for one in sockets]
@@ -168,7 +168,7 @@ def _await_health(shell: Shell, address: str) -> None:
 
 if __name__ == "__main__":
     home = tempfile.mkdtemp()
-    # The package gets its bytecode, as in the build of the image. Nothing else does: the root is read-only.
+    # Compile the package, as the image build does. Nothing else can be compiled, because the root is read-only.
     compileall.compile_dir(shutil.copytree("/source", f"{home}/laila"), quiet=1)
     path = f"{home}:{Path(__file__).parents[1]}"
     print(json.dumps(measure("image", sys.executable, {**os.environ, "HOME": home, "PYTHONPATH": path})))

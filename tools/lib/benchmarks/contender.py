@@ -1,8 +1,8 @@
-"""What every contender is: a server process and a client that stores and fetches.
+"""The interface for peer contenders: a server process, and a client that stores and fetches values.
 
-One class per contender, in a module of its own, each tuned as its own manual advises; what was chosen is in
-the module's docstring. `serve` runs in the server process; everything else runs in the client process, in
-the thread that called `connect` (some libraries tie a connection to its thread).
+Each contender is a class in its own module, tuned as its documentation recommends; the module's docstring lists the
+choices. `serve` runs in the server process. Everything else runs in the client process, in the thread that called
+`connect` (some libraries tie a connection to its thread).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SMALL_WORKS = ("seq", "pipeline", "batch")
 ALL_WORKS = (*SMALL_WORKS, "bulk", "clients", "idle")
 
 
-# by the name on the command line; the order is the order of the table
+# Keyed by the name on the command line, in table order.
 CONTENDERS: dict[str, Facts] = {
     "raw-tcp": Facts("raw_tcp", "RawTcp", "raw TCP"),
     "raw-epoll": Facts("raw_tcp", "RawEpoll", "raw TCP, epoll server", works=("clients",)),
@@ -47,7 +47,7 @@ CONTENDERS: dict[str, Facts] = {
     "grpc": Facts("grpc_peer", "Grpc", "gRPC"),
 }
 
-# 100 bytes in msgpack: what a small record of an application looks like
+# A typical small application record: 100 bytes in msgpack.
 SMALL: Record = {
     "name": "sensor-0042",
     "value": 21.75,
@@ -70,11 +70,11 @@ class Contender(ABC):
 
     @abstractmethod
     def connect(self, address: Address) -> None:
-        """Reach the server; after this every call below works."""
+        """Connect to the server. Must be called before the methods below."""
 
     @abstractmethod
     def put(self, value: Record) -> str:
-        """Store one small value and wait until it is stored; its key."""
+        """Store one small value, wait until it is stored, and return its key."""
 
     @abstractmethod
     def get(self, key: str) -> Record:
@@ -82,23 +82,23 @@ class Contender(ABC):
 
     @abstractmethod
     def get_window(self, keys: Sequence[str]) -> list[Record]:
-        """Fetch all `keys` with every request under way before the first answer is awaited."""
+        """Fetch all `keys`, sending every request before waiting for the first response."""
 
     @abstractmethod
     def get_many(self, keys: Sequence[str]) -> list[Record]:
         """Fetch all `keys` in one call."""
 
     def prepare(self, array: Any) -> Any:
-        """What the user holds before `put_array` is timed."""
+        """Convert an array to what `put_array` takes. This is not timed."""
         return array
 
     @abstractmethod
     def forget(self, key: str) -> None:
-        """Have the server drop one value, and wait until it has."""
+        """Delete one value on the server, and wait until it is deleted."""
 
     @abstractmethod
     def put_array(self, prepared: Any) -> str:
-        """Store one float64 array; its key."""
+        """Store one float64 array, and return its key."""
 
     @abstractmethod
     def get_array(self, key: str) -> Any:
@@ -106,6 +106,6 @@ class Contender(ABC):
 
 
 def load(name: str) -> type[Contender]:
-    """The class of a contender, in a process of that contender's environment."""
+    """Import a contender's class. Call this in a process that uses the contender's environment."""
     found: type[Contender] = CONTENDERS[name].load()
     return found

@@ -1,4 +1,4 @@
-"""A process that plays one trial: `python -m benchmarks.controller_driver WORK CLIENTS SECONDS`."""
+"""Runs one trial: `python -m benchmarks.controller_driver WORK CLIENTS SECONDS`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ NODES = ("node1", "node2", "node3")
 
 
 class Dictionary:
-    """A system that costs nothing. It notes both clocks at its first operation and whenever a client ends."""
+    """A nearly free system. Records wall-clock and CPU time at its first operation and when a client closes."""
 
     def __init__(self) -> None:
         self.data: dict[str, Any] = {}
@@ -45,7 +45,7 @@ class Dictionary:
 
 
 def asked(work: str, clients: int, seconds: float) -> Numbers:
-    """Play a trial with so many clients beside each node. Returns its rate, and the computing for one operation."""
+    """Run a trial with `clients` clients per node, and return its throughput and the CPU time per operation."""
     system = Dictionary()
     driver: Any = SimpleNamespace(topology=SimpleNamespace(names=()))
     context = FaultContext(driver, NODES, random.Random(1))  # noqa: S311  repeatable on purpose
@@ -64,7 +64,7 @@ def asked(work: str, clients: int, seconds: float) -> Numbers:
             settle=0,
         )
         trial.run()
-    check(worst(trial.judgements) is Verdict.OK, "a right system did not pass")
+    check(worst(trial.judgements) is Verdict.OK, "a correct system did not pass")
     count = len(trial.ops["register"])
     took, computing = (last - first for first, last in zip(system.times[0], system.times[-1], strict=True))
     return {f"{work}.rate": count / took, f"{work}.computing": computing / count * 1e6}

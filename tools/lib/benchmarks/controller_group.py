@@ -1,6 +1,6 @@
-"""The lab's controller: how many operations a second it asks of clients in Python that answer at once.
+"""The lab's controller: how many operations per second it can issue to Python clients that respond immediately.
 
-Each work is a whole trial without faults: the workload `register` without pauses, with its history on disk.
+Each workload is a complete trial without faults: `register` without pauses, with its history written to disk.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from .facts import Facts
 from .group import Group, Plan, Table, interleaved
 
 CLIENTS = {"few": 1, "many": 10}
-"""Clients beside each of three nodes."""
+"""The number of clients per node; there are three nodes."""
 CONTENDERS = {"laila": Facts("controller_driver", "asked", "laila", environment="artifacts", checkout=True)}
 TABLES: dict[str, tuple[Table, ...]] = {
     work: (
@@ -28,7 +28,7 @@ TABLES: dict[str, tuple[Table, ...]] = {
 
 
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
-    """One trial, in a process of its own."""
+    """Run one trial in its own process."""
     (work,) = works
     return plan.measure(CONTENDERS[name], "controller_driver", work, CLIENTS[work], plan.concurrent_seconds)
 
@@ -39,7 +39,7 @@ GROUP = Group(
     works=tuple(CLIENTS),
     tables=TABLES,
     references=(),
-    note="µs are computing time. The time for judging is not counted: see the group `checkers`.",
+    note="µs is CPU time per operation. Checking the history is not included; see the `checkers` group.",
     bars=tuple(Bar(f"{work}.rate", 5_000) for work in CLIENTS),
     steps=partial(interleaved, CONTENDERS),
     do=do,

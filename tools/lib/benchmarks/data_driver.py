@@ -1,4 +1,4 @@
-"""The process of the group `data`: `python -m benchmarks.data_driver NAME WORKS BYTES [ADDRESS]`."""
+"""Runs the `data` workloads: `python -m benchmarks.data_driver NAME WORKS BYTES [ADDRESS]`."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ROUNDS = 3
 
 
 class Laila:
-    """An entry and its `data`. `receive` gives the record as a link does: in writable buffers."""
+    """Creates an entry and reads its `data`. `receive` returns the record in writable buffers, as a link does."""
 
     write = staticmethod(laila.constant)
 
@@ -49,7 +49,7 @@ class Laila:
 
 
 class Pickle:
-    """`dumps` and `loads`. Buffers out of band would be views of the value, which its changes reach."""
+    """Uses `dumps` and `loads`. Out-of-band buffers are not used, because they would alias the original value."""
 
     size = staticmethod(len)
     read = read_received = staticmethod(pickle.loads)
@@ -79,7 +79,7 @@ class Safetensors(Pickle):
 
 
 def timed(call: Callable[..., Any], *arguments: Any) -> tuple[Any, float, int]:
-    """The result, the seconds, and the bytes by which resident memory rose at its peak."""
+    """Call a function, and return its result, the seconds taken, and the peak increase of resident memory in bytes."""
     gc.collect()
     ctypes.CDLL(None).malloc_trim(0)
     memory.reset_peak(os.getpid())
@@ -90,7 +90,7 @@ def timed(call: Callable[..., Any], *arguments: Any) -> tuple[Any, float, int]:
 
 
 def one_type(way: Any, work: str, size: int) -> Numbers:
-    """Medians of the times after a small round for the imports; the largest rise of memory."""
+    """Measure one data type after a small warm-up round: the median times, and the largest memory increase."""
     make, same = data_values.TYPES[work]
     way.read(way.write(make(4096)))
     value, _, _ = timed(make, size)
@@ -117,10 +117,10 @@ def one_type(way: Any, work: str, size: int) -> Numbers:
 
 
 def link(name: str, size: int, address: dict[str, Any]) -> Numbers:
-    """MB/s to a peer's memory and back. Raw TLS sends the same bytes as one array.
+    """Measure MB/s to a peer's memory and back. Raw TLS sends the same number of bytes as one array.
 
-    It also copies the array first, but that is not timed. On a virtual machine, memory that was just freed is much
-    cheaper to use than other memory, so both contenders must take and free the same amounts in the same order.
+    Raw TLS also copies the array first, but that is not timed. On a virtual machine, memory that was just freed is much
+    cheaper to use than other memory, so both contenders must allocate and free the same amounts in the same order.
     """
     client = load(name)()
     client.connect(address)

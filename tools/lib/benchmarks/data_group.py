@@ -1,4 +1,4 @@
-"""Tensors, tables and other data: laila's codec beside pickle and safetensors, and a state dict through a link."""
+"""Tensors, tables and other data: laila's codec compared with pickle and safetensors, and a state dict over a link."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from .group import Group, Plan, Step, Table
 from .results import Results
 
 TYPES = {
-    "tensor": "a torch tensor of bfloat16",
+    "tensor": "a bfloat16 torch tensor",
     "state": "a state dict of 64 tensors",
     "jax": "a JAX array",
-    "pandas": "a pandas frame of three numbers and a text",
+    "pandas": "a pandas frame with three numeric columns and a string column",
     "polars": "the same in polars",
     "arrow": "the same in Arrow",
     "xarray": "an xarray DataArray",
-    "scipy": "a CSR array of scipy",
-    "image": "an RGB image of Pillow",
+    "scipy": "a scipy CSR array",
+    "image": "a Pillow RGB image",
     "masked": "a masked array",
-    "objects": "an object array of 16,384 texts",
+    "objects": "an object array of 16,384 strings",
     "pydantic": "16,384 pydantic models",
     "namedtuple": "16,384 named tuples",
     "ordered": "an OrderedDict of 16,384 numbers",
@@ -54,7 +54,7 @@ def _table(work: str) -> Table:
 TABLES = {work: (_table(work),) for work in TYPES} | {
     "link": (
         Table(
-            "a state dict of 1 GiB through a link, MB/s",
+            "a 1 GiB state dict over a link, MB/s",
             (("link.put", "put", ",.0f"), ("link.whole", "with copy", ",.0f"), ("link.get", "get", ",.0f")),
         ),
     )
@@ -62,7 +62,7 @@ TABLES = {work: (_table(work),) for work in TYPES} | {
 
 
 def steps(plan: Plan, results: Results) -> Iterator[Step]:
-    """All types share one process, because its imports take longer than they do."""
+    """Yield the steps. All types share one process, because the imports take longer than the measurements."""
     for repetition in range(plan.repetitions):
         for batch in (TYPES, ("link",)):
             for name in results.contenders:
@@ -71,7 +71,7 @@ def steps(plan: Plan, results: Results) -> Iterator[Step]:
 
 
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
-    """The types, or the link with a server of its own."""
+    """Measure the data types, or the link with its own server."""
     facts = CONTENDERS[name]
     if works != ("link",):  # Arrow's own allocator keeps freed memory, which would hide copies
         args = name, ",".join(works), VALUE_BYTES
@@ -87,9 +87,9 @@ GROUP = Group(
     tables=TABLES,
     references=(("raw-tls", "of TLS"),),
     note=(
-        "write: the value to bytes that its later changes do not reach. read: these bytes to a value whose changes do "
-        "not reach them.\nreceived: bytes that the reader owns to a value. x: peak memory of the step, in times of the "
-        "bytes.\nput: of an entry that exists. with copy: laila.constant, which copies the tensors, and the put."
+        "write: encode a value to bytes that share no memory with it. read: decode these bytes to an independent "
+        "value.\nreceived: decode bytes that the reader owns. x: the step's peak memory, in multiples of the encoded "
+        "size.\nput: send an existing entry. with copy: also includes laila.constant, which copies the tensors."
     ),
     bars=tuple(Bar(f"link.{metric}", 0.85, "raw-tls") for metric in ("put", "whole", "get")),
     steps=steps,

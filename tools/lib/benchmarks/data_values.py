@@ -1,4 +1,4 @@
-"""The values of the group `data`. Each function takes a size in bytes, and imports only the package that it needs."""
+"""Values for the `data` group. Each function takes a size in bytes, and imports only the package that it needs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 ITEM = 4096
-"""Bytes of the size for each item of the containers, which hold far less than that."""
+"""A container gets one item per ITEM bytes of the requested size; the items themselves are much smaller."""
 
 
 class Row(NamedTuple):
@@ -30,7 +30,7 @@ def tensor(size: int) -> Any:
 
 
 def state(size: int) -> Any:
-    """Layers of a matrix and a bias: 32 of them in 64 MiB, and 128 in 1 GiB."""
+    """Return a state dict with a matrix and a bias per layer: 32 layers for 64 MiB, and 128 for 1 GiB."""
     torch = import_module("torch")
     layers, tensors = 128 if size >= 1 << 30 else 32, OrderedDict()
     count = size // 4 // layers
@@ -101,4 +101,4 @@ TYPES: dict[str, tuple[Callable[[int], Any], Callable[[Any, Any], bool]]] = {
     "ordered": (lambda size: OrderedDict((row.name, row.value) for row in rows(Row, size)), operator.eq),
     "deque": (lambda size: deque(row.value for row in rows(Row, size)), operator.eq),
 }
-"""Work -> the function that makes its value, and the one that compares two."""
+"""For each workload, a function that creates its value, and a function that compares two values."""

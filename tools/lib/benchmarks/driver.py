@@ -1,8 +1,8 @@
 """The client process: `python -m benchmarks.driver NAME WORKS SECONDS ADDRESS`.
 
-WORKS is `seq,batch` or `clients:16`. Prints the numbers as one JSON line. With `clients:N` it is one of
-several: N threads, each a client of its own, connect; then it says it is ready, waits for a line on stdin,
-and all threads get for SECONDS.
+WORKS is, for example, `seq,batch` or `clients:16`. The results are printed as one JSON line. With `clients:N`, this is
+one of several processes: it connects N clients, each in its own thread, reports that it is ready, and waits for a line
+on stdin. All threads then run gets for SECONDS.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from .works import WORKS, Settings
 
 
 def say(message: dict[str, object]) -> None:
-    """One line to the harness."""
+    """Send one JSON line to the harness."""
     print(json.dumps(message), flush=True)
 
 
 def run_concurrently(kind: type[Contender], address: Address, size: int, seconds: float) -> dict[str, object]:
-    """`size` clients at once; how many gets they did and in what time."""
+    """Run `size` clients concurrently, and return the number of gets and the elapsed time."""
     barrier = threading.Barrier(size + 1)
     go = threading.Event()
     done: list[int] = []
@@ -64,12 +64,12 @@ def run_concurrently(kind: type[Contender], address: Address, size: int, seconds
     for thread in threads:
         thread.join(seconds + 60)
     if errors or len(done) < size:
-        raise errors[0] if errors else TimeoutError(f"{size - len(done)} of {size} clients hang")
+        raise errors[0] if errors else TimeoutError(f"{size - len(done)} of {size} clients hung")
     return {"operations": sum(done), "seconds": max(ends) - begin}
 
 
 def attempt(work: str, client: Contender, settings: Settings) -> dict[str, object]:
-    """A work's numbers, or under `failed.<work>` why there are none; the works after it are still tried."""
+    """Run a workload and return its results, or the error under `failed.<work>` so that later workloads still run."""
     try:
         return dict(WORKS[work](client, settings))
     except Exception as error:  # any failure of any contender is reported
@@ -78,17 +78,17 @@ def attempt(work: str, client: Contender, settings: Settings) -> dict[str, objec
 
 @contextlib.contextmanager
 def last_work() -> Iterator[None]:
-    """Report an error of the block to the harness, which names the contender and goes on. Then end the process."""
+    """Report any error in the block to the harness, then exit the process."""
     try:
         yield
     except Exception as error:
         say({"error": f"{type(error).__name__}: {error}"})
     sys.stdout.flush()
-    os._exit(0)  # no contender's threads hold up the next
+    os._exit(0)  # do not wait for the contender's threads
 
 
 def main() -> None:
-    """Do the works that the arguments name, in their order."""
+    """Run the workloads given on the command line, in order."""
     begin_child()
     name, works, seconds, encoded = sys.argv[1:5]
     address: Address = json.loads(encoded)

@@ -1,9 +1,8 @@
-"""The virtual environments and the redis-server that the run needs, made once under `.build/bench/`.
+"""The virtual environments and the redis-server that a run needs, created once under `.build/bench/`.
 
-Each group has one, into which the checkout is installed editable, beside its peers. laila-core has another: its
-import name is `laila` too. The group `data` uses the checkout's `.venv`, where the tests have torch and the others.
-redis-server is found on PATH; as root on a Debian-like system it is
-fetched with apt, from the package that holds the program and starts no service.
+The environments contain an editable install of the checkout, and the libraries that it is compared with. laila-core has
+a separate one, because it is also imported as `laila`. redis-server is looked up on PATH. If it is missing, and we are
+root on a Debian-like system, apt installs the package that contains the program but starts no service.
 """
 
 from __future__ import annotations
@@ -33,27 +32,27 @@ Say = Callable[[str], None]
 
 
 class SetupFailed(RuntimeError):
-    """Something the run needs cannot be made; the message says what and how to go on without it."""
+    """A requirement of the run cannot be set up. The message says which, and how to continue without it."""
 
 
 def python(environment: str) -> str:
-    """The interpreter of an environment."""
+    """Return the path of an environment's interpreter."""
     return str((CHECKOUT / ".venv" if environment == "data" else BUILD / environment) / "bin" / "python")
 
 
 def ensure(environment: str, say: Say, *, checkout: bool) -> None:
-    """Make the environment unless it is there and current; install the checkout into it if asked."""
+    """Create the environment unless it is up to date, and install the checkout into it if `checkout` is true."""
     folder = BUILD / environment
     BUILD.mkdir(parents=True, exist_ok=True)
     (BUILD / ".gitignore").write_text("*\n")
     if environment == "data":
         if subprocess.run([CHECKOUT / "tools/lib/data-packages"]).returncode:
-            raise SetupFailed("tools/lib/data-packages failed: see above, or choose other groups than `data`")
+            raise SetupFailed("tools/lib/data-packages failed; see above, or omit the `data` group")
         return
     wanted = "\n".join((sys.version, *REQUIREMENTS[environment]))
     _once(folder / "stamp-peers", wanted, lambda: _make(environment, say))
     if checkout:
-        # `compat` puts the checkout on the path plainly; the default hook costs start-up time
+        # `compat` simply adds the checkout to the path; the default import hook slows down startup.
         options = ("--config-settings", "editable_mode=compat", "-e", str(CHECKOUT))
         facts = hashlib.sha256((CHECKOUT / "pyproject.toml").read_bytes()).hexdigest()
         _once(folder / "stamp-checkout", facts, lambda: _install(environment, options, say, "the checkout"))
@@ -66,7 +65,7 @@ def _once(marker: Path, wanted: str, act: Callable[[], None]) -> None:
 
 
 def _make(environment: str, say: Say) -> None:
-    say(f"making the environment {environment!r}, once")
+    say(f"creating the environment {environment!r}")
     shutil.rmtree(BUILD / environment, ignore_errors=True)
     subprocess.run([sys.executable, "-m", "venv", str(BUILD / environment)], check=True)
     _install(environment, REQUIREMENTS[environment], say, "its packages")
@@ -82,31 +81,31 @@ def _install(environment: str, what: tuple[str, ...], say: Say, description: str
 
 
 def versions(environment: str) -> dict[str, str]:
-    """What is installed, for the record."""
+    """Return the version of each installed package."""
     command = [python(environment), "-m", "pip", "list", "--format=json", "--disable-pip-version-check"]
     listed = json.loads(subprocess.run(command, capture_output=True, text=True, check=True).stdout)
     return {package["name"]: package["version"] for package in listed}
 
 
 def redis_server(say: Say) -> str:
-    """The path of a redis-server."""
+    """Return the path of redis-server, installing it if necessary. Raises SetupFailed."""
     found = shutil.which("redis-server")
     link = BUILD / "redis-server"
     if found:
         return found
     if not link.exists():
         if os.geteuid() != 0 or not shutil.which("apt-get"):
-            raise SetupFailed("there is no redis-server: install it, or leave redis out with --only")
+            raise SetupFailed("redis-server not found: install it, or exclude redis with --only")
         say("installing redis-tools with apt-get")
         _apt("update", "-qq")
         _apt("install", "-y", "-qq", "--no-install-recommends", "redis-tools")
         link.unlink(missing_ok=True)
-        # one program under several names: it serves when it is called redis-server
+        # A multi-call binary: it runs as the server when invoked as redis-server.
         link.symlink_to("/usr/bin/redis-check-rdb")
     said = subprocess.run([str(link), "--version"], capture_output=True, text=True).stdout
     if not said.startswith("Redis server"):
         raise SetupFailed(
-            "redis-tools has no server here: install redis-server, or leave redis out with --only"
+            "redis-tools does not include the server: install redis-server, or exclude redis with --only"
         )
     return str(link)
 
@@ -117,4 +116,4 @@ def _apt(*arguments: str) -> None:
     done = subprocess.run(command, capture_output=True, text=True, env=environment)
     if done.returncode:
         last = " | ".join(done.stderr.strip().splitlines()[-2:])
-        raise SetupFailed(f"apt-get {arguments[0]} failed ({last}): install redis-server, or leave redis out")
+        raise SetupFailed(f"apt-get {arguments[0]} failed ({last}): install redis-server, or exclude redis")

@@ -1,8 +1,8 @@
-"""etcd with three members, by grpcio: its own KV service, asked at the leader, which spares a hop.
+"""A three-member etcd cluster, accessed with grpcio. KV requests go straight to the leader, which saves a hop.
 
-The few messages are encoded here by hand, which is less work than a client library does; the gateway that laila.locks
-uses speaks JSON and base64 and takes about twice as long. A put is on the disks of a majority; a get is linearizable,
-as is etcd's default: the leader asks a majority whether it still leads.
+The few messages are encoded by hand, which is less work than a client library does. The gateway that laila.locks uses
+speaks JSON and base64, and takes about twice as long. A put is on the disks of a majority. A get is linearizable, which
+is etcd's default: the leader confirms its leadership with a majority.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from typing import Any
 from .replica_contender import SERVERS, Place, ReplicaContender
 
 CALL_TIMEOUT = 60.0
-# https://protobuf.dev/programming-guides/encoding: a field is its number and kind, then for bytes their count
-FIRST, SECOND = b"\x0a", b"\x12"  # fields 1 and 2, of bytes
+# https://protobuf.dev/programming-guides/encoding: a field starts with its number and wire type, then a length
+FIRST, SECOND = b"\x0a", b"\x12"  # the tags of length-delimited fields 1 and 2
 KVS, VALUE = 2, 5  # RangeResponse.kvs and mvccpb.KeyValue.value, of etcd's api/etcdserverpb/rpc.proto
 
 
@@ -57,7 +57,7 @@ class Etcd(ReplicaContender):
         return find(find(self.call_range(field(FIRST, name.encode())), KVS), VALUE)
 
     def _leader(self) -> int:
-        """The port of the member that leads."""
+        """Return the leader's client port."""
         deadline = time.monotonic() + CALL_TIMEOUT
         while True:
             for number in range(SERVERS):
@@ -71,17 +71,17 @@ class Etcd(ReplicaContender):
                 if status.get("leader") == status["header"]["member_id"]:
                     return port
             if time.monotonic() > deadline:
-                raise TimeoutError(f"the members of etcd had no leader within {CALL_TIMEOUT:.0f} s")
+                raise TimeoutError(f"etcd did not elect a leader within {CALL_TIMEOUT:.0f} s")
             time.sleep(0.1)
 
 
 def field(head: bytes, data: bytes) -> bytes:
-    """A field of bytes."""
+    """Encode a length-delimited field."""
     return head + number(len(data)) + data
 
 
 def number(value: int) -> bytes:
-    """A varint: seven bits a byte, the lowest first."""
+    """Encode a varint: seven bits per byte, least significant first."""
     out = bytearray()
     while value > 0x7F:
         out.append(value & 0x7F | 0x80)
@@ -91,12 +91,12 @@ def number(value: int) -> bytes:
 
 
 def find(message: bytes, wanted: int) -> bytes:
-    """The first field of bytes with that number. Raises KeyError."""
+    """Return the first length-delimited field with the number `wanted`. Raises KeyError."""
     at = 0
     while at < len(message):
         head, at = read_number(message, at)
         value, at = read_number(message, at)
-        if head & 7 == 2:  # bytes, and the number was their count
+        if head & 7 == 2:  # length-delimited: `value` is the length
             if head >> 3 == wanted:
                 return message[at : at + value]
             at += value
@@ -104,7 +104,7 @@ def find(message: bytes, wanted: int) -> bytes:
 
 
 def read_number(message: bytes, at: int) -> tuple[int, int]:
-    """A varint, and where it ends."""
+    """Decode a varint, and return it with the offset after it."""
     value = shift = 0
     while True:
         byte = message[at]

@@ -1,4 +1,4 @@
-"""What the harness needs to know of a contender, as data, so that the harness runs with the standard library alone."""
+"""Describes contenders as plain data, so that the harness needs only the standard library."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """Where a contender's class is, its row heading, its environment, and the works it takes part in."""
+    """A contender's module and class, its row heading, its environment, and the workloads that it runs."""
 
     module: str
     name: str
     title: str
     encrypted: bool = False
     environment: str = "peers"
-    works: tuple[str, ...] | None = None  # None: all of its group
-    checkout: bool = False  # it is this checkout that is measured
+    works: tuple[str, ...] | None = None  # None means all workloads of its group
+    checkout: bool = False  # whether it measures the code in this checkout
 
     def does(self, work: str) -> bool:
-        """Whether it takes part in `work`."""
+        """Return whether the contender runs `work`."""
         return self.works is None or work in self.works
 
     def load(self) -> Any:
-        """The class, in a process of the contender's environment."""
+        """Import the class. Call this in a process that uses the contender's environment."""
         return getattr(importlib.import_module(f"benchmarks.{self.module}"), self.name)

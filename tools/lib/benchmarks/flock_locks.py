@@ -1,4 +1,4 @@
-"""flock itself: the floor (a descriptor that stays open), and the usual way (the file is opened each time)."""
+"""Plain flock: the baseline (a descriptor that stays open), and the common pattern (the file is opened each time)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The floor of an encrypted call in Python: the least that a client and a server with TLS and msgpack have to do.
+"""The lower bound for an encrypted call in Python: the minimum that a client and a server do with TLS and msgpack.
 
-It has no framing, ids, timeouts or errors: each side makes one write and one read of a TLS record for each call. The
-raw TLS contender does more. It also receives into 256 KiB, which glibc maps and unmaps for each request at its server.
+It has no framing, ids, timeouts or errors: each side writes one TLS record and reads one per call. The raw TLS
+contender does more. Its server also receives into a 256 KiB buffer, which glibc maps and unmaps for each request.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ RECORD = 16 * 1024
 
 
 class FloorTls(raw_tls.RawTls):
-    """A request is a key, for a put followed by the value. Only sequential calls of small values work."""
+    """A request is a key, followed by the value for a put. Supports only sequential calls with small values."""
 
     def serve(self, announce: Announce) -> None:
         pem = raw_tls.certificate()

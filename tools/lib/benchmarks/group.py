@@ -1,6 +1,6 @@
-"""A group is a set of contenders that do the same works: what to run, in which order, how to print and to judge it.
+"""A group is a set of contenders that run the same workloads. It defines what to run, in which order, and the report.
 
-Groups share nothing but the harness: each module `…_group` holds one as data.
+Groups share only the harness. Each `…_group` module defines one as data.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from .processes import Child
 from .results import Results
 
 Column = tuple[str, str, str]  # metric, heading, format
-Step = tuple[int, tuple[str, ...], str]  # repetition, works that share their processes, contender
-WORK_TIMEOUT = 600.0  # seconds for a work; 1,000 appends by the public MAIF need some 160
+Step = tuple[int, tuple[str, ...], str]  # repetition, workloads that share their processes, contender
+WORK_TIMEOUT = 600.0  # seconds per workload; 1,000 appends take the public MAIF about 160
 
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """A heading and the columns under it; with `ratios`, each column is followed by those to the references."""
+    """A heading and its columns. With `ratios`, each column is followed by its ratios to the references."""
 
     heading: str
     columns: tuple[Column, ...]
@@ -35,7 +35,7 @@ class Table:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """How to run. `seconds` is for one rate, `concurrent_seconds` for many clients at once."""
+    """The options of a run. `seconds` is the time for measuring one rate, `concurrent_seconds` with many clients."""
 
     repetitions: int
     seconds: float
@@ -46,32 +46,32 @@ class Plan:
     maif: Path | None
     pin: str
     etcd: str | None = None
-    names: int = 10_000  # that a replicated store has when all of it is verified
-    build: Path | None = None  # a folder whose package `laila` is measured instead of this checkout's
+    names: int = 10_000  # the number of names in the replicated store for verify, repair and catchup
+    build: Path | None = None  # a directory whose `laila` package is measured instead of this checkout's
 
     def settings(self) -> dict[str, str]:
-        """The environment variables that every process of a contender gets."""
+        """Return the environment variables for every contender process."""
         path = os.pathsep.join(str(one) for one in (self.build, Path(__file__).resolve().parents[1]) if one)
         return {"HOME": self.home, "TMPDIR": self.home, "PYTHONPATH": path}
 
     def start(self, facts: Facts, module: str, *args: object, **variables: str) -> Child:
-        """Start a module of this package in the environment of a contender, with further environment variables."""
+        """Start a module of this package in a contender's environment, with extra environment variables."""
         command = [environments.python(facts.environment), "-m", f"benchmarks.{module}", *map(str, args)]
         return Child(command, self.settings() | variables, self.home)
 
     def measure(self, facts: Facts, module: str, *args: object, **variables: str) -> dict[str, Any]:
-        """Run a module as `start` does, and return its numbers. Raises ChildFailed."""
+        """Run a module as `start` does, and return its results. Raises ChildFailed."""
         with self.start(facts, module, *args, **variables) as child:
             return child.read(WORK_TIMEOUT)
 
     @contextlib.contextmanager
     def folder(self) -> Iterator[Path]:
-        """An empty folder for one step."""
+        """Yield an empty temporary directory for one step."""
         with tempfile.TemporaryDirectory(dir=self.home, ignore_cleanup_errors=True) as name:
             yield Path(name)
 
     def cores(self, side: str) -> dict[str, str]:
-        """The setting that keeps a side to its cores: `apart` is one core each, `together` both on one."""
+        """Return the variable that pins a side to a core: one core each for `apart`, the same one for `together`."""
         have = sorted(os.sched_getaffinity(0))
         if self.pin == "free":
             return {}
@@ -79,7 +79,7 @@ class Plan:
 
 
 def interleaved(contenders: Mapping[str, Facts], plan: Plan, results: Results) -> Iterator[Step]:
-    """Each work in each repetition: all contenders that take part do it before the next begins."""
+    """Yield the steps of each repetition, so that all contenders run a workload before the next one starts."""
     for repetition in range(plan.repetitions):
         for work in results.works:
             yield from (
@@ -89,12 +89,12 @@ def interleaved(contenders: Mapping[str, Facts], plan: Plan, results: Results) -
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """Contenders by their names on the command line; the works, tables and bars that are theirs."""
+    """Contenders, keyed by their command-line names, with their workloads, tables and bars."""
 
     name: str
     contenders: Mapping[str, Facts]
     works: tuple[str, ...]
-    tables: Mapping[str, tuple[Table, ...]]  # by work
+    tables: Mapping[str, tuple[Table, ...]]  # by workload
     references: tuple[tuple[str, str], ...]  # contender, column heading of the ratio to it
     note: str
     bars: tuple[Bar, ...]

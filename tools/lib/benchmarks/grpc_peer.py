@@ -1,6 +1,6 @@
 """gRPC without encryption: generic handlers on bytes, no generated code, no message limits.
 
-The client packs with msgpack; the server keeps the bytes it got.
+The client packs with msgpack; the server stores the bytes as received.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""laila.artifacts and laila.SharedArtifactStore, as a user would: one key, and readers that trust that key alone."""
+"""laila.artifacts and laila.SharedArtifactStore in typical use: one key, and readers that trust only that key."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""laila-core 1.0.12, the public library (import name `laila`, so it has its own environment).
+"""laila-core 1.0.12, the public library. It is also imported as `laila`, so it has its own environment.
 
-Its raw TCP transport, as its default one breaks above 0.74 MiB; `dst_policy=`, the documented way to reach a
-peer and the only one of its two that can memorize a dict there.
+Uses its raw TCP transport, because the default one fails above 0.74 MiB. Uses `dst_policy=`, the documented way to
+reach a peer, and the only one of its two ways that can memorize a dict there.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from typing import Any
 from .contender import Address, Announce, Contender, Record
 
 POOL = "store"
-SECRET = "0123456789abcdef" * 2  # it is sent in clear anyway
+SECRET = "0123456789abcdef" * 2  # it is sent in cleartext anyway
 CALL_TIMEOUT = 60
 
 
 def _module(name: str) -> Any:
-    """By name, so that type checkers do not take this `laila` for the checkout's."""
+    """Import a module by name, so that type checkers do not mistake this `laila` for the checkout's."""
     return importlib.import_module(name)
 
 

@@ -1,4 +1,4 @@
-"""laila.locks on a directory: each acquisition yields a fencing token and writes who holds it."""
+"""laila.locks on a directory. Each acquisition issues a fencing token and records the holder."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from .lock_contender import LockContender, Place
 
 
 class Laila(LockContender):
-    """The lock object is kept, as one does that locks again and again."""
+    """Reuses the lock object, as a program that locks repeatedly would."""
 
     def __init__(self, place: Place) -> None:
         from laila.locks import connect

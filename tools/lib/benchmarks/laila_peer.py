@@ -1,4 +1,4 @@
-"""laila itself: two nodes that share a secret, the client using the public verbs as a user would."""
+"""laila: two nodes that share a secret, with a client that uses the public API."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ POOL = "store"
 
 
 class Laila(Contender):
-    """A library process with a memory pool serves; the client's active policy is the proxy of that peer."""
+    """The server is a library process with a memory pool. The client's active policy is the proxy for that peer."""
 
     def serve(self, announce: Announce) -> None:
         import laila
@@ -66,7 +66,7 @@ class Laila(Contender):
         return found
 
     def prepare(self, array: Any) -> Any:
-        return self.laila.constant(array, copy=False)  # handed over, as one does with an array that is done
+        return self.laila.constant(array, copy=False)  # the array is not modified later, so skip the copy
 
     def forget(self, key: str) -> None:
         self.laila.forget(key, pool_nickname=POOL).wait()
@@ -80,7 +80,7 @@ class Laila(Contender):
 
 
 class LailaNode(Laila):
-    """The daemon, `laila node`, with a memory pool: for its memory at rest."""
+    """The `laila node` daemon with a memory pool, for measuring its idle memory."""
 
     def serve(self, announce: Announce) -> None:
         folder = Path(tempfile.mkdtemp(prefix="laila-bench-node-"))
@@ -98,7 +98,7 @@ class LailaNode(Laila):
             "LAILA_POOLS": f"{POOL}=memory",
         }
         announce({"port": port, "secret": secret})
-        os.dup2(2, 1)  # the daemon's own lines are not answers to the harness
+        os.dup2(2, 1)  # keep the daemon's output out of the harness's pipe
         program = str(Path(sys.executable).with_name("laila"))
         os.execve(program, [program, "node"], {**os.environ, **settings})  # noqa: S606  # the daemon takes this pid
 

@@ -1,6 +1,6 @@
-"""laila's ReplicatedStore over three nodes, each a `laila node` that serves a directory to its peers.
+"""laila's ReplicatedStore over three `laila node` processes, each serving a directory to its peers.
 
-A put makes a new artifact, which is signed here and verified by every replica; a get verifies what it returns. The
+A put creates a new artifact, which the client signs and every replica verifies. A get verifies what it returns. The
 client is a peer of all three nodes, with one link to each.
 """
 
@@ -22,7 +22,7 @@ CALL_TIMEOUT = 60.0
 
 
 class Laila(ReplicaContender):
-    """The store as a user has it; what `replica_quorum` measures beside it is opened on the same links."""
+    """The store as a user would open it. `replica_quorum` runs its comparisons over the same links."""
 
     def __init__(self, place: Place) -> None:
         super().__init__(place)
@@ -48,7 +48,7 @@ class Laila(ReplicaContender):
         return [sys.executable, "-m", "laila.cli.main", "node"]
 
     def directory(self, number: int) -> Path:
-        """Where a node keeps its replica."""
+        """Return the directory of a node's replica."""
         return self.place.own(number) / "replica"
 
     def connect(self) -> None:
@@ -61,7 +61,7 @@ class Laila(ReplicaContender):
 
     @cached_property
     def store(self) -> Any:
-        """The store, which its first use makes: until then a work may name the nodes in another way."""
+        """The store, created on first use. Until then, a workload may change the replica addresses."""
         from laila import ReplicatedStore
 
         return ReplicatedStore(self.wheres, secret=self.place.secret, policy=self.policy)
@@ -88,7 +88,7 @@ class Laila(ReplicaContender):
 
 
 def artifact_of(value: bytes) -> Any:
-    """A new artifact that holds it."""
+    """Return a new artifact that contains `value`."""
     from laila.maif import create_maif
 
     artifact = create_maif("bench")

@@ -1,4 +1,4 @@
-"""The lock libraries, with their own defaults for how often they ask; only timeouts that give up are lifted."""
+"""The lock libraries, with their default polling intervals. Only their timeouts are raised."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from typing import Any
 
 from .lock_contender import LockContender, Place
 
-LOCK_TIMEOUT = 60.0  # seconds; never reached, and a lock that expires must not do so while it is held
+LOCK_TIMEOUT = 60.0  # seconds; long enough that no acquire times out and no held lock expires
 
 
 class PortalockerFunction(LockContender):
-    """`portalocker.lock` on a file that stays open: flock behind the library's checks."""
+    """`portalocker.lock` on a file that stays open: flock plus the library's checks."""
 
     def __init__(self, place: Place) -> None:
         import portalocker
@@ -26,7 +26,7 @@ class PortalockerFunction(LockContender):
 
 
 class PortalockerLock(LockContender):
-    """`portalocker.Lock`: opens the file each time, asks four times a second."""
+    """`portalocker.Lock`: opens the file each time, and polls four times per second."""
 
     def __init__(self, place: Place) -> None:
         import portalocker
@@ -41,7 +41,7 @@ class PortalockerLock(LockContender):
 
 
 class Fasteners(LockContender):
-    """`fasteners.InterProcessLock`: asks after 10 ms, then 20, up to 100."""
+    """`fasteners.InterProcessLock`: polls after 10 ms, then 20 ms, up to 100 ms."""
 
     def __init__(self, place: Place) -> None:
         import fasteners
@@ -56,7 +56,7 @@ class Fasteners(LockContender):
 
 
 class FileLock(LockContender):
-    """`filelock.FileLock`: asks twenty times a second."""
+    """`filelock.FileLock`: polls twenty times per second."""
 
     def __init__(self, place: Place) -> None:
         import filelock
@@ -71,7 +71,7 @@ class FileLock(LockContender):
 
 
 class Redis(LockContender):
-    """redis-py's Lock on a real redis-server over loopback: asks ten times a second."""
+    """redis-py's Lock on a real redis-server over loopback: polls ten times per second."""
 
     def __init__(self, place: Place) -> None:
         import redis

@@ -1,8 +1,7 @@
-"""What every way to lock is: two calls, `acquire` and `release`, for one lock that other processes use too.
+"""The interface for lock contenders: `acquire` and `release` for one lock that is shared with other processes.
 
-A contender is built with the folder of its lock files (and the port of a redis-server). It is used as
-its manual advises for a lock that is taken again and again; waiting for it has no limit that is
-reached here. `acquire` returns when the lock is held.
+A contender is given the directory for its lock files (and the port of a redis-server). It is used as its documentation
+recommends for a lock that is acquired repeatedly, with timeouts that the benchmarks never reach.
 """
 
 from __future__ import annotations
@@ -16,18 +15,18 @@ from .facts import Facts
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where the processes meet."""
+    """The directory and the port that the processes share."""
 
     folder: Path
     port: int | None
 
     @property
     def file(self) -> Path:
-        """The lock file of those that have one."""
+        """The lock file, for contenders that use one."""
         return self.folder / "bench.lock"
 
 
-# by the name on the command line; the order is the order of the table
+# Keyed by the name on the command line, in table order.
 CONTENDERS: dict[str, Facts] = {
     "bare": Facts("flock_locks", "Bare", "bare flock", environment="locks"),
     "reopen": Facts("flock_locks", "Reopen", "flock, file opened each time", environment="locks"),
@@ -45,18 +44,18 @@ class LockContender(ABC):
 
     @abstractmethod
     def __init__(self, place: Place) -> None:
-        """Be ready to acquire."""
+        """Prepare the lock without acquiring it."""
 
     @abstractmethod
     def acquire(self) -> object:
-        """Wait until the lock is held, by nobody else."""
+        """Block until this process holds the lock."""
 
     @abstractmethod
     def release(self) -> object:
-        """Let go."""
+        """Release the lock."""
 
 
 def load(name: str) -> type[LockContender]:
-    """The class of a contender, in a process of that contender's environment."""
+    """Import a contender's class. Call this in a process that uses the contender's environment."""
     found: type[LockContender] = CONTENDERS[name].load()
     return found

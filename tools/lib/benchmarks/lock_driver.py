@@ -1,9 +1,9 @@
-"""A process that locks: `python -m benchmarks.lock_driver NAME WORK SECONDS FOLDER PORT`.
+"""Runs one lock workload: `python -m benchmarks.lock_driver NAME WORK SECONDS FOLDER PORT`.
 
-`alone`: nobody else wants the lock; cycles of acquire and release per second. Any other work is one of
-several processes: it says that it is ready, waits for a line with the time to begin, and until the end it
-acquires, holds, releases, and does as long something else. While it holds, it adds to a counter that all
-processes share, in two steps: when the counter ends below the cycles, two held the lock at once.
+`alone` measures uncontended acquire-release cycles per second. In the other workloads this is one of several processes.
+It reports that it is ready, and reads the start time from stdin. It then repeatedly acquires the lock, holds it,
+releases it, and pauses for as long as it held it. While holding the lock, it increments a shared counter
+non-atomically. If the counter ends up below the total number of cycles, two processes held the lock at once.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from .processes import begin_child
 from .works import Numbers, rate
 
 HELD = {"held20us": 20e-6, "held1ms": 1e-3}  # seconds
-SPIN = 100e-6  # shorter than this is spent computing, longer waiting, as for a disk
+SPIN = 100e-6  # busy-wait up to this many seconds; longer delays sleep, like waiting for a disk
 
 
 def alone(contender: LockContender, seconds: float) -> Numbers:
-    """Cycles per second where nobody else wants the lock."""
+    """Measure uncontended cycles per second."""
     acquire, release = contender.acquire, contender.release
 
     def cycle() -> None:
@@ -37,7 +37,7 @@ def alone(contender: LockContender, seconds: float) -> Numbers:
 
 
 def spend(seconds: float) -> None:
-    """Be busy for so long."""
+    """Busy-wait or sleep for `seconds`."""
     if seconds > SPIN:
         time.sleep(seconds)
         return
@@ -49,7 +49,7 @@ def spend(seconds: float) -> None:
 def contend(
     contender: LockContender, held: float, begin: float, seconds: float, counter: mmap.mmap
 ) -> Numbers:
-    """Cycles done, and the longest time between asking for the lock and having it."""
+    """Contend for the lock, and return the number of cycles and the longest wait."""
     cycles, longest = 0, 0.0
     time.sleep(max(0.0, begin - time.perf_counter()))
     end = begin + seconds
@@ -66,7 +66,7 @@ def contend(
 
 
 def shared_counter(folder: Path) -> mmap.mmap:
-    """Eight bytes that all processes of a run see."""
+    """Map the counter that all processes of a run share."""
     descriptor = os.open(folder / "counter", os.O_RDWR | os.O_CREAT, 0o600)
     os.ftruncate(descriptor, mmap.PAGESIZE)
     counter = mmap.mmap(descriptor, mmap.PAGESIZE)
@@ -75,7 +75,7 @@ def shared_counter(folder: Path) -> mmap.mmap:
 
 
 def main() -> None:
-    """Do the work that the arguments name."""
+    """Run the workload given on the command line."""
     begin_child()
     name, work, seconds, folder, port = sys.argv[1:6]
     place = Place(Path(folder), int(port) if port else None)

@@ -1,7 +1,7 @@
-"""Locks between processes: laila.locks beside bare flock and the lock libraries.
+"""Locks between processes: laila.locks compared with plain flock and with lock libraries.
 
-Four processes take turns: each holds the lock for as long as it then does without. Throughput is the cycles of all
-together; fairness is Jain's index of the cycles of each, 1 when all did as many and 1/4 when one did them all.
+Four processes contend for one lock; each holds it, then pauses for the same time. Throughput is the total number of
+cycles per second. Fairness is Jain's index of the cycles per process: 1 if all are equal, 1/4 if one process got all.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ from .results import Results
 from .works import Numbers
 
 PROCESSES = 4
-HEAD_START = 0.05  # seconds between the word to begin and the begin, so that all have it
+HEAD_START = (
+    0.05  # seconds between sending the start time and starting, so that every process receives it in time
+)
 WORK_TIMEOUT = 90.0
 CONTENDED = ("held20us", "held1ms")
 
@@ -39,7 +41,7 @@ def _contended(work: str, title: str) -> tuple[Table, ...]:
 
 
 TABLES: dict[str, tuple[Table, ...]] = {
-    "alone": (Table("lock and unlock, nobody else wants it", (("alone.cycles", "cycles/s", ",.0f"),)),),
+    "alone": (Table("lock and unlock, uncontended", (("alone.cycles", "cycles/s", ",.0f"),)),),
     "held20us": _contended("held20us", "held 20 us"),
     "held1ms": _contended("held1ms", "held 1 ms"),
 }
@@ -56,14 +58,14 @@ BARS: tuple[Bar, ...] = (
 
 
 def steps(plan: Plan, results: Results) -> Iterator[Step]:
-    """Interleaved: all contenders do a work before the next begins."""
+    """Yield the steps, interleaved: all contenders run a workload before the next one starts."""
     if "redis" in results.contenders and plan.redis is None:
-        results.remarks.append("redis-py Lock was left out: there is no redis-server")
+        results.remarks.append("redis-py Lock was skipped: redis-server is not installed")
     return (step for step in interleaved(CONTENDERS, plan, results) if step[2] != "redis" or plan.redis)
 
 
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
-    """One contender, one work, once, with lock files of its own."""
+    """Run one workload once for one contender, with fresh lock files."""
     (work,) = works
     start = partial(plan.start, CONTENDERS[name], BENCH_REDIS_SERVER=plan.redis or "")
     seconds = plan.concurrent_seconds if work in CONTENDED else plan.seconds
@@ -81,7 +83,7 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
 
 
 def run_concurrently(drivers: list[Child], work: str, seconds: float) -> Numbers:
-    """All processes are ready, then all begin at the same time; their cycles together."""
+    """Wait until all processes are ready, start them at the same time, and combine their results."""
     for driver in drivers:
         driver.read(WORK_TIMEOUT)
     begin = time.perf_counter() + HEAD_START
@@ -100,7 +102,7 @@ def run_concurrently(drivers: list[Child], work: str, seconds: float) -> Numbers
 
 
 def fairness(counts: list[int]) -> float:
-    """Jain's index."""
+    """Return Jain's fairness index."""
     return sum(counts) ** 2 / (len(counts) * sum(count**2 for count in counts))
 
 
@@ -110,7 +112,7 @@ GROUP = Group(
     works=("alone", *CONTENDED),
     tables=TABLES,
     references=(("bare", "of bare"),),
-    note="Ratios are medians of the ratio within each repetition; a longest wait is better when it is shorter.",
+    note="Each ratio is the median of the per-repetition ratios. For the longest wait, lower is better.",
     bars=BARS,
     steps=steps,
     do=do,

@@ -1,9 +1,9 @@
-"""The public MAIF library, from the checkout that `--maif` names, by its simple interface (`maif_api.MAIF`).
+"""The public MAIF library, from the checkout given with `--maif`, through its simple interface (`maif_api.MAIF`).
 
-It cannot add to what it loaded (saving would drop it), so `append` reads the texts, adds all of them and the new
-one to a fresh artifact, and saves that, as its users must. It never syncs; durable is a save followed by the
-two fsyncs that a user would add. Its verification looks at block signatures, content hashes, the chain and the
-Merkle root, and at nothing else.
+It cannot append to a loaded artifact (saving would drop the loaded blocks). So, as its users must, `append` reads the
+text blocks, adds them and the new one to a fresh artifact, and saves that. It never syncs, so a durable save is a save
+followed by the two fsyncs that a user would add. Its verification checks only block signatures, content hashes, the
+chain and the Merkle root.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ AGENT = "bench"
 
 
 class PublicMaif(ArtifactContender):
-    """Signs each file with a fresh key, which it makes itself."""
+    """Signs each file with a new key that the library generates."""
 
     def __init__(self) -> None:
         sys.path.insert(0, os.environ["BENCH_MAIF"])

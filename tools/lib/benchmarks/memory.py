@@ -1,4 +1,4 @@
-"""Resident memory of a process, now and at its peak, from /proc (Linux)."""
+"""The current and peak resident memory of a process, from /proc (Linux)."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from pathlib import Path
 
 
 def resident(pid: int) -> int:
-    """Resident bytes now."""
+    """Return the current resident size in bytes."""
     return _status(pid, "VmRSS")
 
 
 def peak(pid: int) -> int:
-    """The most resident bytes since the process began or since `reset_peak`."""
+    """Return the peak resident size in bytes since the process started, or since `reset_peak`."""
     return _status(pid, "VmHWM")
 
 
 def reset_peak(pid: int) -> None:
-    """Let the peak begin again from what is resident now (proc(5): clear_refs, 5)."""
+    """Reset the peak to the current resident size (see clear_refs in proc(5))."""
     Path(f"/proc/{pid}/clear_refs").write_text("5")
 
 

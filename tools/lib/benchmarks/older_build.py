@@ -1,4 +1,4 @@
-"""`--against COMMIT`: laila of that commit does the same works in the same run, with this checkout's benchmarks."""
+"""`--against COMMIT`: runs this checkout's benchmarks on the laila of that commit as well, in the same run."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ NAME = "against"
 
 @dataclass(frozen=True, slots=True)
 class OlderBuild:
-    """A folder with the package `laila` of a commit."""
+    """A directory that contains the `laila` package of a commit."""
 
     commit: str
     folder: Path
 
 
 def export(revision: str, repository: Path = environments.CHECKOUT) -> OlderBuild:
-    """Write `laila/` of a commit below the build folder, once. Raises SetupFailed."""
+    """Extract a commit's `laila/` into the build directory, unless it is already there. Raises SetupFailed."""
     found = _git(repository, revision, "rev-parse", "--verify", "--end-of-options", f"{revision}^{{commit}}")
     commit = found.decode().strip()
     folder = environments.BUILD / "commits" / commit
@@ -45,7 +45,7 @@ def _git(repository: Path, revision: str, *args: str) -> bytes:
         return subprocess.run(["git", "-C", repository, *args], capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError) as error:
         raise environments.SetupFailed(
-            f"--against {revision}: git finds no such commit with laila/ in {repository}; see `git log`"
+            f"--against {revision}: no such commit containing laila/ in {repository}; see `git log`"
         ) from error
 
 

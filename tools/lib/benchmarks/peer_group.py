@@ -1,6 +1,6 @@
-"""Processes that keep each other's values: laila beside raw sockets and the libraries that do a similar job.
+"""Storing values in another process: laila compared with raw sockets and with similar libraries.
 
-Each repetition does each batch of works with each contender in turn, with a server and a client of its own.
+In each repetition, the contenders take turns running each batch of workloads, with a fresh server and client.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ from .works import Numbers
 
 CLIENT_PROCESSES = 4
 CLIENTS_EACH = 16
-WORK_TIMEOUT = 150.0  # seconds for a batch of works; laila-core needs about 20
+WORK_TIMEOUT = 150.0  # seconds per batch of workloads; laila-core needs about 20
 
 TABLES: dict[str, tuple[Table, ...]] = {
     "seq": (
         Table(
-            "one after the other, a 100-byte dict",
+            "sequential calls, a 100-byte dict",
             (("seq.get", "get/s", ",.0f"), ("seq.put", "put/s", ",.0f")),
         ),
     ),
-    "pipeline": (Table("1000 gets, 32 under way", (("pipeline.get", "get/s", ",.0f"),)),),
+    "pipeline": (Table("1000 gets, 32 in flight", (("pipeline.get", "get/s", ",.0f"),)),),
     "batch": (Table("1000 gets in one call", (("batch.get", "get/s", ",.0f"),)),),
     "bulk": (
         Table("64 MiB float64 array", (("bulk.put", "put MB/s", ",.0f"), ("bulk.get", "get MB/s", ",.0f"))),
         Table(
-            "its peak memory over idle, in arrays (the caller's own is 1)",
+            "peak memory above idle, in array sizes (the caller's copy is 1)",
             (
                 ("bulk.put.client", "put, client", ".2f"),
                 ("bulk.put.server", "server", ".2f"),
@@ -45,10 +45,10 @@ TABLES: dict[str, tuple[Table, ...]] = {
             ratios=False,
         ),
     ),
-    "clients": (Table("64 clients at once", (("clients.get", "get/s", ",.0f"),)),),
+    "clients": (Table("64 concurrent clients", (("clients.get", "get/s", ",.0f"),)),),
     "idle": (
         Table(
-            "resident at rest, one peer",
+            "idle resident memory, one peer",
             (("idle.server", "server MiB", ".1f"), ("idle.client", "client MiB", ".1f")),
             ratios=False,
         ),
@@ -94,7 +94,7 @@ BARS: tuple[Bar, ...] = (
 
 
 def batches(works: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
-    """Works that share one pair of processes; those that look at memory have their own."""
+    """Yield batches of workloads that share a pair of processes. Those that measure memory get their own."""
     small = tuple(work for work in works if work in SMALL_WORKS)
     if small:
         yield small
@@ -104,7 +104,7 @@ def batches(works: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
 
 
 def steps(plan: Plan, results: Results) -> Iterator[Step]:
-    """Interleaved: all contenders do a batch before the next begins."""
+    """Yield the steps, interleaved: all contenders run a batch before the next one starts."""
     for repetition in range(plan.repetitions):
         for batch in batches(results.works):
             for name in results.contenders:
@@ -117,7 +117,7 @@ def steps(plan: Plan, results: Results) -> Iterator[Step]:
 
 
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
-    """One contender, one batch of works, once."""
+    """Run one batch of workloads once for one contender."""
     if works == ("import",):
         return dict(start_up(name, plan.home, plan.build))
     python = environments.python(CONTENDERS[name].environment)
@@ -141,7 +141,7 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
 
 
 def run_concurrently(command: list[str], settings: dict[str, str], folder: str) -> Numbers:
-    """All client processes connect, then all begin; their gets per second together."""
+    """Start all client processes once they have connected, and return their total gets per second."""
     with contextlib.ExitStack() as stack:
         drivers = [stack.enter_context(Child(command, settings, folder)) for _ in range(CLIENT_PROCESSES)]
         for driver in drivers:
@@ -158,7 +158,7 @@ GROUP = Group(
     works=(*SMALL_WORKS, "bulk", "clients", "idle", "import"),
     tables=TABLES,
     references=(("raw-tcp", "of TCP"), ("raw-tls", "of TLS")),
-    note="* encrypted links. Ratios are medians of the ratio within each repetition.",
+    note="* encrypted links. Each ratio is the median of the per-repetition ratios.",
     bars=BARS,
     steps=steps,
     do=do,

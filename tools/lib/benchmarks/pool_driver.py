@@ -1,4 +1,4 @@
-"""A process that fills one filesystem pool: `python -m benchmarks.pool_driver WORK COUNT`."""
+"""Fills one filesystem pool: `python -m benchmarks.pool_driver WORK COUNT`."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ POOL = "files"
 
 
 def node(folder: str) -> DefaultPolicy:
-    """A node with a filesystem pool in the folder."""
+    """Return a node with a filesystem pool in `folder`."""
     policy = DefaultPolicy()
     policy.memory.extend(FilesystemPool(folder), POOL)
     return policy
 
 
 def serve(folder: str) -> None:
-    """Offer the pool to a peer until standard input ends."""
+    """Serve the pool to a peer until standard input is closed."""
     secret = secrets.token_hex(32)
     port = node(folder).communication.add_connection(DefaultTCPIPProtocol(peer_secret_key=secret)).port
     say({"port": port, "secret": secret})
@@ -36,8 +36,8 @@ def serve(folder: str) -> None:
 
 
 def filled(work: str, count: int) -> Numbers:
-    """Entries a second, from the first call to the last acknowledgement."""
-    # It is removed with the run: ext4 without a journal creates files slowly for a while after many were removed.
+    """Measure entries per second, from the first call to the last acknowledgement."""
+    # Only removed at the end of the run: after many deletions, ext4 without a journal is slow to create files.
     folder = tempfile.mkdtemp(prefix="pool-")
     if work != "from-peer":
         with node(folder) as policy:
@@ -55,10 +55,10 @@ def filled(work: str, count: int) -> Numbers:
 
 
 def timed(work: str, memory: MemoryApi, count: int) -> Numbers:
-    """Memorize so many entries of about 100 bytes, and check that they are there."""
+    """Memorize `count` entries of about 100 bytes, and check that they were stored."""
     values = [{"number": number, "text": "x" * 80} for number in range(count)]
     entries = [laila.constant(value) for value in values]
-    subprocess.run(["sync", "--file-system", "."], check=True)  # what an earlier step left unwritten
+    subprocess.run(["sync", "--file-system", "."], check=True)  # flush the writes of earlier steps
     began = time.perf_counter()
     with laila.guarantee:
         for given in [entries] if work == "one-call" else entries:
@@ -66,7 +66,7 @@ def timed(work: str, memory: MemoryApi, count: int) -> Numbers:
             if work == "awaited":
                 future.wait()
     took = time.perf_counter() - began
-    check(memory.remember(entries, pool_nickname=POOL).data == values, "the pool has other entries")
+    check(memory.remember(entries, pool_nickname=POOL).data == values, "the pool returned different entries")
     return {f"{work}.rate": count / took}
 
 

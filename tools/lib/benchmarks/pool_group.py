@@ -1,4 +1,4 @@
-"""Entries of about 100 bytes into an empty filesystem pool; each is on disk when its call is answered."""
+"""Writing entries of about 100 bytes to an empty filesystem pool. Each is on disk when its call completes."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from .group import Group, Plan, Table, interleaved
 
 WORKS = {
     "one-call": (10_000, "in one call"),
-    "call-each": (10_000, "by a call each, in one guarantee block"),
-    "from-peer": (10_000, "by a call each of a peer, in one guarantee block"),
-    "awaited": (1000, "by a call each, which is awaited before the next"),
+    "call-each": (10_000, "with one call each, in one guarantee block"),
+    "from-peer": (10_000, "from a peer, with one call each, in one guarantee block"),
+    "awaited": (1000, "with one call each, waiting for each call"),
 }
 """The number of entries, and how they are memorized."""
 GROUPED = ("one-call", "call-each", "from-peer")
@@ -26,7 +26,7 @@ TABLES: dict[str, tuple[Table, ...]] = {
 
 
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
-    """One work, in a process of its own."""
+    """Run one workload in its own process."""
     (work,) = works
     return plan.measure(CONTENDERS[name], "pool_driver", work, WORKS[work][0])
 
@@ -37,7 +37,7 @@ GROUP = Group(
     works=tuple(WORKS),
     tables=TABLES,
     references=(),
-    note="The ratios in the bars are meant for a build without group commit: see docs/reference/performance.md.",
+    note="The ratio bars expect an --against build without group commit; see docs/reference/performance.md.",
     bars=tuple(
         bar
         for work in GROUPED

@@ -1,7 +1,7 @@
-"""Child processes that speak JSON lines and that end when they should.
+"""Child processes that communicate in JSON lines, and that are always cleaned up.
 
-Each child runs in a session of its own, asks the kernel to be killed when its parent dies (so nothing
-outlives a killed harness), and is ended through `Child.close`, which `with` calls on every way out.
+Each child runs in its own session, and asks the kernel to kill it when its parent dies, so nothing outlives a killed
+harness. `Child.close` stops it, and is called on leaving a `with` block.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ PR_SET_PDEATHSIG = 1
 
 
 def begin_child() -> None:
-    """Be killed when the process that started this one ends, and keep to the given cores; both survive exec."""
+    """Have this process killed when its parent exits, and pin it to BENCH_CORES. Both settings survive exec."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     cores = os.environ.get("BENCH_CORES")
     if cores:
@@ -30,11 +30,11 @@ def begin_child() -> None:
 
 
 class ChildFailed(RuntimeError):
-    """A child ended or stayed silent; the message ends with the last it wrote to stderr."""
+    """A child process failed, exited or timed out. The message ends with its error or its last lines on stderr."""
 
 
 class Child:
-    """A process with lines of JSON in both directions."""
+    """A process that exchanges JSON lines over its stdin and stdout."""
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str], folder: str) -> None:
         self.label = " ".join(command[2:4])
@@ -46,7 +46,7 @@ class Child:
             stdout=subprocess.PIPE,
             stderr=self._errors,
             env={**os.environ, **environment},
-            cwd=folder,  # `-m` puts it first on the import path, and the checkout holds another `laila` than laila-core
+            cwd=folder,  # `-m` puts it first on the import path, and the checkout's `laila` would shadow laila-core's
             start_new_session=True,
         )
 
@@ -57,17 +57,17 @@ class Child:
         self.close()
 
     def read(self, timeout: float) -> dict[str, Any]:
-        """The next line, as JSON. Raises ChildFailed after `timeout` seconds, at the end, or on `error`."""
+        """Read and parse the next line. Raises ChildFailed on timeout, at end of file, or if it reports an `error`."""
         assert self._process.stdout is not None
         descriptor = self._process.stdout.fileno()
         deadline = time.monotonic() + timeout
         while b"\n" not in self._unread:
             ready, _, _ = select.select([descriptor], [], [], max(0.0, deadline - time.monotonic()))
             if not ready:
-                raise ChildFailed(f"{self.label}: nothing within {timeout:.0f} s{self._last_words()}")
+                raise ChildFailed(f"{self.label}: no output within {timeout:.0f} s{self._last_words()}")
             chunk = os.read(descriptor, 65536)
             if not chunk:
-                raise ChildFailed(f"{self.label}: ended early{self._last_words()}")
+                raise ChildFailed(f"{self.label}: exited early{self._last_words()}")
             self._unread += chunk
         line, self._unread = self._unread.split(b"\n", 1)
         message: dict[str, Any] = json.loads(line)
@@ -76,13 +76,13 @@ class Child:
         return message
 
     def write(self, line: str) -> None:
-        """One line to the child's stdin."""
+        """Write one line to the child's stdin."""
         assert self._process.stdin is not None
         self._process.stdin.write(line.encode() + b"\n")
         self._process.stdin.flush()
 
     def close(self) -> None:
-        """End the child and whatever it started."""
+        """Stop the child and its process group."""
         for how, timeout in ((signal.SIGTERM, 1.0), (signal.SIGKILL, 10.0)):
             if self._process.poll() is None:
                 with contextlib.suppress(ProcessLookupError):
@@ -98,4 +98,4 @@ class Child:
     def _last_words(self) -> str:
         self._errors.seek(0)
         lines = self._errors.read().decode(errors="replace").strip().splitlines()
-        return "; its last output: " + " | ".join(lines[-3:]) if lines else ""
+        return "; last output: " + " | ".join(lines[-3:]) if lines else ""

@@ -1,7 +1,7 @@
-"""Pyro5 with its msgpack serializer (its default, serpent, is slower and carries bytes as base64).
+"""Pyro5 with its msgpack serializer (the default, serpent, is slower and encodes bytes as base64).
 
-Dicts travel as they are. It has no asynchronous calls, so many under way are as many threads, each with its
-proxy (its batched calls are one request, not many); many in one call are a method that takes a list.
+Dicts are passed as they are. Pyro5 has no asynchronous calls, so pipelined gets use one thread and proxy per request
+(its batched calls are a single request). A batch get is a method that takes a list.
 """
 
 from __future__ import annotations

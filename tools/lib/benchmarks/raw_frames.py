@@ -1,9 +1,9 @@
-"""The smallest protocol that does the works: what a careful programmer writes on a bare socket in a day.
+"""A minimal protocol for the workloads, as a careful programmer would write it on a raw socket in a day.
 
-Request: op (1 byte), length (u32), body. Reply: length (u32), body. Header and body leave in one send,
-replies to requests that arrived together leave together, receives are large, and a large body is received
-straight into its final buffer. Ops: g = key; p = key + value; m = keys; d = key. The server keeps bytes; the client
-packs and unpacks with msgpack.
+Request: op (1 byte), length (u32), body. Reply: length (u32), body. Header and body go out in one send, replies to
+requests that arrived together are sent together, receives are large, and a large body is received straight into its
+final buffer. Ops: g = key; p = key + value; m = keys; d = key. The server stores bytes; the client packs and unpacks
+them with msgpack.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ Part = bytes | memoryview
 
 
 def listen() -> tuple[socket.socket, int]:
-    """A listening socket on loopback and its port."""
+    """Return a listening socket on loopback, and its port."""
     listener = socket.create_server(("127.0.0.1", 0), backlog=256)
     return listener, int(listener.getsockname()[1])
 
 
 def answer(buffer: bytes, store: Store) -> tuple[list[Part], int]:
-    """Replies to every whole request in `buffer`, and how many bytes they took."""
+    """Return the replies to all complete requests in `buffer`, and the number of bytes consumed."""
     replies: list[Part] = []
     at = 0
     while len(buffer) - at >= REQUEST.size:
@@ -49,7 +49,7 @@ def answer(buffer: bytes, store: Store) -> tuple[list[Part], int]:
 
 
 def reply(op: bytes, body: Any, store: Store, replies: list[Part]) -> None:
-    """Do one request; its reply is appended in parts."""
+    """Execute one request, and append the parts of its reply to `replies`."""
     if op == b"g":
         value = store[bytes(body)]
         replies += (LENGTH.pack(len(value)), value)
@@ -66,7 +66,7 @@ def reply(op: bytes, body: Any, store: Store, replies: list[Part]) -> None:
 
 
 def send(sock: socket.socket, parts: list[Part]) -> None:
-    """All parts: joined and sent at once when small, otherwise without a copy."""
+    """Send all parts: joined into one buffer if they are small, and otherwise without copying."""
     if sum(map(len, parts)) <= LARGE * 4:
         sock.sendall(b"".join(parts))
     elif hasattr(sock, "context"):  # an SSLSocket, which has no sendmsg
@@ -81,7 +81,7 @@ def send(sock: socket.socket, parts: list[Part]) -> None:
 
 
 def receive_large(sock: socket.socket, head: bytes, length: int) -> memoryview:
-    """A body of `length` bytes of which `head` came already, in a fresh buffer."""
+    """Receive a body of `length` bytes into a new buffer. `head` is the part that has already arrived."""
     import numpy as np  # only here: an idle server needs no numpy
 
     view = np.empty(length, np.uint8).data
@@ -90,13 +90,13 @@ def receive_large(sock: socket.socket, head: bytes, length: int) -> memoryview:
     while got < length:
         count = sock.recv_into(view[got:])
         if not count:
-            raise EOFError("the other side closed inside a body")
+            raise EOFError("the connection was closed in the middle of a body")
         got += count
     return view
 
 
 def serve_socket(sock: socket.socket, store: Store) -> None:
-    """One client, until it closes."""
+    """Serve one client until it disconnects."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     buffer = b""
     while chunk := sock.recv(RECEIVE):
@@ -114,7 +114,7 @@ def serve_socket(sock: socket.socket, store: Store) -> None:
 
 
 def serve_threads(listener: socket.socket, wrap: Callable[[socket.socket], socket.socket]) -> None:
-    """A thread per client, all on one store, until the process is killed."""
+    """Serve one store with a thread per client, until the process is killed."""
     store: Store = {}
 
     def client(sock: socket.socket) -> None:
@@ -129,7 +129,7 @@ def serve_threads(listener: socket.socket, wrap: Callable[[socket.socket], socke
 
 
 class RawClient(Contender):
-    """The client's half, over whatever socket `open_socket` gives."""
+    """The client side, over the socket that `open_socket` returns."""
 
     def open_socket(self, address: Address) -> socket.socket:
         raise NotImplementedError
@@ -140,7 +140,7 @@ class RawClient(Contender):
         self.buffer = b""
 
     def take(self, count: int) -> bytes | memoryview:
-        """The next `count` bytes from the server."""
+        """Read the next `count` bytes from the server."""
         buffer = self.buffer
         while len(buffer) < count:
             if count > LARGE:
@@ -148,7 +148,7 @@ class RawClient(Contender):
                 return receive_large(self.sock, buffer, count)
             chunk = self.sock.recv(RECEIVE)
             if not chunk:
-                raise EOFError("the server closed")
+                raise EOFError("the server closed the connection")
             buffer = buffer + chunk if buffer else chunk
         self.buffer = buffer[count:]
         return buffer[:count]

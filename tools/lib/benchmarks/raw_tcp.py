@@ -1,4 +1,4 @@
-"""Plain TCP: the limit of what Python reaches on loopback, with nothing for safety."""
+"""Plain TCP, without any security: the upper limit for Python on loopback."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class RawEpoll(RawTcp):
     def _serve_ready(
         sock: socket.socket, buffers: dict[socket.socket, bytes], store: raw_frames.Store
     ) -> bool:
-        """Answer what has come; False when the client closed."""
+        """Answer the requests that have arrived. Returns False if the client has disconnected."""
         try:
             chunk = sock.recv(raw_frames.RECEIVE)
         except OSError:

@@ -1,4 +1,4 @@
-"""TLS 1.3 as Python's `ssl` gives it: an SSLSocket, a certificate on both sides, a thread per client."""
+"""TLS 1.3 with Python's `ssl` module: an SSLSocket, a certificate on both sides, and a thread per client."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .contender import Address, Announce
 
 
 def certificate() -> str:
-    """A fresh self-signed certificate for localhost with its key, as PEM."""
+    """Return a new self-signed certificate for localhost and its key, as PEM."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
@@ -36,7 +36,7 @@ def certificate() -> str:
 
 
 def context(purpose: ssl.Purpose, pem: str) -> ssl.SSLContext:
-    """TLS 1.3 only; both sides show `pem` and accept nothing else."""
+    """Return a context that requires TLS 1.3, presents `pem`, and trusts only `pem`."""
     made = ssl.create_default_context(purpose, cadata=pem)
     made.minimum_version = ssl.TLSVersion.TLSv1_3
     made.verify_mode = ssl.CERT_REQUIRED

@@ -1,6 +1,6 @@
-"""redis-py on a real redis-server: ephemeral port on loopback, nothing saved, values packed with msgpack.
+"""redis-py with a real redis-server: an ephemeral loopback port, no persistence, and values packed with msgpack.
 
-Many gets under way are a pipeline, many in one call an MGET.
+Pipelined gets use a pipeline, and a batch get uses MGET.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Redis(Contender):
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]
         announce({"port": port})
-        os.dup2(2, 1)  # its log is no answer to the harness
+        os.dup2(2, 1)  # keep its log out of the harness's pipe
         program = os.environ["BENCH_REDIS_SERVER"]
         settings = f"--bind 127.0.0.1 --port {port} --appendonly no --daemonize no --loglevel warning".split()
         os.execv(program, ["redis-server", *settings, "--save", ""])  # noqa: S606  # the server takes this pid

@@ -1,8 +1,8 @@
-"""Redis with two replicas, by redis-py: every server appends to its file with fsync always.
+"""Redis with two replicas, accessed with redis-py. Every server runs with `appendfsync always`.
 
-A put is SET and `WAIT 1` in one pipeline: the writer's and one replica's word, which is a majority. That is as durable
-as Redis 7.0 gets, and less than the others promise: a failover may choose the replica that lacks the value, and a
-get asks the first server alone, which may have been replaced without its knowing.
+A put is SET and `WAIT 1` in one pipeline, so the primary and one replica acknowledge it, which is a majority. That is
+as durable as Redis 7.0 gets, but weaker than what the others guarantee: a failover may choose the replica that lacks
+the value, and a get only asks the primary, which may not know that it has been replaced.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Redis(ReplicaContender):
             except redis.exceptions.ConnectionError:
                 pass
             if time.monotonic() > deadline:
-                raise TimeoutError(f"the replicas of redis did not follow within {CALL_TIMEOUT:.0f} s")
+                raise TimeoutError(f"the redis replicas did not sync within {CALL_TIMEOUT:.0f} s")
             time.sleep(0.05)
 
     def put(self, name: str, value: bytes) -> None:
@@ -60,7 +60,7 @@ class Redis(ReplicaContender):
         pipeline.set(name, value)
         pipeline.wait(1, WAIT)
         if pipeline.execute()[1] < 1:
-            raise TimeoutError("no replica of redis has the value")
+            raise TimeoutError("no redis replica acknowledged the write")
 
     def get(self, name: str) -> bytes:
         found: bytes = self.client.get(name)

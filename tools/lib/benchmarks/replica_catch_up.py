@@ -1,8 +1,8 @@
-"""A node of a store with many names is killed, misses saves, and comes back: the seconds until it agrees again.
+"""Measures how long a node takes to catch up after it is killed and misses saves to a store with many names.
 
-The nodes are peers of each other and do all the work: the program that saved has closed its store by then. The time
-runs from the start of the node's process. It ends when the node has every missed file and reports the same digest of
-all names as the others.
+The nodes are peers and do all the work themselves: the client has closed its store by then. Timing starts when the
+node's process starts. It ends when the node has every missed file, and reports the same digest of all names as the
+others.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ VICTIM = SERVERS - 1
 
 
 def catchup(contender: Laila, settings: Settings) -> Numbers:
-    """Seconds until the node has the missed files, and until it agrees with the others."""
+    """Measure the seconds until the node has the missed files, and until it agrees with the others."""
     place = contender.place
     contender.wheres = [f"laila://127.0.0.1:{place.port(number)}/{STORE}" for number in range(SERVERS)]
     alone = Alone(contender)
@@ -52,7 +52,7 @@ def catchup(contender: Laila, settings: Settings) -> Numbers:
         return not missed
 
     def agrees() -> bool:
-        with contextlib.suppress(LailaError):  # this program is not connected again yet
+        with contextlib.suppress(LailaError):  # the client has not reconnected yet
             contender.policy.communication.add_tcpip_peer("127.0.0.1", place.port(VICTIM), place.secret)
             return alone.replicas[VICTIM].branches([""])[0].digest == digest
         return False
@@ -66,6 +66,6 @@ def catchup(contender: Laila, settings: Settings) -> Numbers:
 
 def seconds_until(condition: Callable[[], bool], begin: float) -> float:
     while not condition():
-        check(time.perf_counter() - begin < CATCH_UP_TIMEOUT, "the node caught up")
+        check(time.perf_counter() - begin < CATCH_UP_TIMEOUT, "the node did not catch up in time")
         time.sleep(0.02)
     return time.perf_counter() - begin

@@ -1,7 +1,7 @@
-"""What every way to keep values on three servers is: a put that a majority has on disk, and a get that sees it.
+"""The interface for replica contenders: a put that is durable on a majority of three servers, and a get that sees it.
 
-Each contender is tuned as its own manual advises; what was chosen is in its module's docstring. `serve` runs in a
-process of each server and becomes it; everything else runs in the one client process.
+Each contender is tuned as its documentation recommends; its module's docstring lists the choices. `serve` runs in each
+server process, which then executes the command that it returns. Everything else runs in the single client process.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ SERVERS = 3
 DIFFERING = 3  # names that are repaired
 LOCAL = "bare"  # has no servers
 SHARED_WORKS = ("durable", "concurrent")
-OWN_WORKS = ("quorum", "stream", "verify", "repair", "catchup")  # the others have nothing like them
+OWN_WORKS = ("quorum", "stream", "verify", "repair", "catchup")  # only laila has these
 
-# by the name on the command line; the order is the order of the table
+# Keyed by the name on the command line, in table order.
 CONTENDERS: dict[str, Facts] = {
     "bare": Facts(
         "bare_replicas", "Bare", "one bare file, local", environment="replicas", works=SHARED_WORKS
@@ -42,14 +42,14 @@ CONTENDERS: dict[str, Facts] = {
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where the servers of one contender are: a folder, two loopback ports for each, and what only they know."""
+    """The configuration of a contender's servers: a directory, two loopback ports per server, and a shared secret."""
 
     folder: Path
     ports: tuple[int, ...]
     secret: str
 
     def to_json(self) -> str:
-        """As an argument of a process."""
+        """Serialize this for use as a command-line argument."""
         return json.dumps([str(self.folder), self.ports, self.secret])
 
     @classmethod
@@ -58,15 +58,15 @@ class Place:
         return cls(Path(folder), tuple(ports), secret)
 
     def port(self, number: int) -> int:
-        """Where clients reach a server."""
+        """Return a server's client port."""
         return self.ports[2 * number]
 
     def other(self, number: int) -> int:
-        """Its second port, for whatever it needs one."""
+        """Return a server's second port, whose use depends on the contender."""
         return self.ports[2 * number + 1]
 
     def own(self, number: int) -> Path:
-        """The folder of one server, made when it is asked for."""
+        """Return a server's directory, creating it if necessary."""
         folder = self.folder / f"server-{number}"
         folder.mkdir(exist_ok=True)
         return folder
@@ -80,28 +80,28 @@ class ReplicaContender(ABC):
 
     @abstractmethod
     def serve(self, number: int) -> Sequence[str]:
-        """What to run as one of the servers; `os.environ` may be changed for it."""
+        """Return the command that runs one server. May modify `os.environ` for it."""
 
     @abstractmethod
     def connect(self) -> None:
-        """Reach the servers, once all are ready; after this every call below works, from any thread."""
+        """Wait for the servers and connect to them. After that, the methods below work from any thread."""
 
     @abstractmethod
     def put(self, name: str, value: bytes) -> None:
-        """Store a value under a name that may have one, and wait until it is durable."""
+        """Store a value under a name, replacing any previous value, and wait until it is durable."""
 
     @abstractmethod
     def get(self, name: str) -> bytes:
-        """The newest value of a name."""
+        """Return the latest value of a name."""
 
 
 def load(name: str) -> type[ReplicaContender]:
-    """The class of a contender, in a process of that contender's environment."""
+    """Import a contender's class. Call this in a process that uses the contender's environment."""
     found: type[ReplicaContender] = CONTENDERS[name].load()
     return found
 
 
 def become(command: Sequence[str]) -> None:
-    """Go on as another program, whose own lines are no answers to the harness."""
+    """Replace this process with `command`, redirecting its stdout to stderr to keep it out of the harness's pipe."""
     os.dup2(2, 1)
     os.execvp(command[0], list(command))  # noqa: S606  # the server takes this pid

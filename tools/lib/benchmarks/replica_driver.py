@@ -1,6 +1,6 @@
 """The client process: `python -m benchmarks.replica_driver NAME WORKS SECONDS NAMES PLACE PIDS`.
 
-WORKS is `durable,concurrent`; PIDS are the servers'. Prints the numbers as one JSON line.
+WORKS is, for example, `durable,concurrent`, and PIDS lists the servers' pids. The results are printed as one JSON line.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from .works import Numbers
 
 
 def attempt(work: str, contender: ReplicaContender, settings: Settings) -> dict[str, object]:
-    """A work's numbers, or under `failed.<work>` why there are none; the works after it are still tried."""
+    """Run a workload and return its results, or the error under `failed.<work>` so that later workloads still run."""
     try:
         return dict(find(work)(contender, settings))
     except Exception as error:  # any failure of any contender is reported
@@ -25,16 +25,16 @@ def attempt(work: str, contender: ReplicaContender, settings: Settings) -> dict[
 
 
 def find(work: str) -> Callable[[Any, Settings], Numbers]:
-    """What does a work."""
+    """Return the function that runs a workload."""
     if work not in OWN_WORKS:
         return WORKS[work]
-    from . import replica_catch_up, replica_quorum  # they import laila, which the others' processes need not
+    from . import replica_catch_up, replica_quorum  # lazily: they import laila, and other contenders do not
 
     return {**replica_quorum.WORKS, "catchup": replica_catch_up.catchup}[work]
 
 
 def main() -> None:
-    """Do the works that the arguments name, in their order."""
+    """Run the workloads given on the command line, in order."""
     begin_child()
     name, works, seconds, names, place, pids = sys.argv[1:7]
     settings = Settings(float(seconds), tuple(map(int, pids.split(","))) if pids else (), int(names))

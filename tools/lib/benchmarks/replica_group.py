@@ -1,16 +1,16 @@
-"""Replicated stores: laila over three nodes beside etcd with three members and redis with two replicas.
+"""Replicated stores: laila on three nodes, compared with three etcd members and with redis plus two replicas.
 
-All servers are real processes on this machine's loopback, with their files on its disk. The works of ReplicatedStore
-alone hold it against its own parts, in the same process and in turns:
+All servers are real processes on loopback, with their files on the local disk. The laila-only workloads compare
+ReplicatedStore with its own building blocks, alternating between them in the same process:
 
-- `quorum`: a save of 1 KB beside the same encoded copy put to each replica alone, of which the second-fastest counts;
-  a load beside one replica's copy fetched and verified.
-- `stream`: a save of 64 MiB beside the same copy put to each replica alone, of which the slowest counts. Here, three
-  links share their processors with three nodes, so all three at once, without a store, stand beside it as well,
-  and so does the least time that signing and two puts need on these cores.
-- `verify` and `repair`: many names that agree, and then three that do not. A first look, for which each node reads and
-  verifies what it finds in its directory, comes before. Transfers are what the nodes count, and not the store. The
-  nodes are no peers of each other, so nobody but the store repairs.
+- `quorum`: a 1 KB save, compared with putting the same encoded copy to each replica separately (the second-fastest
+  counts); and a load, compared with fetching and verifying one replica's copy.
+- `stream`: a 64 MiB save, compared with putting the same copy to each replica separately (the slowest counts). Three
+  links share the CPUs with three nodes here, so it also reports three concurrent puts without a store, and the minimum
+  time that signing and two puts need on these cores.
+- `verify` and `repair`: many names that agree, and then three that do not. An initial scan comes first, in which each
+  node reads and verifies its directory. Transfers are counted by the nodes, not by the store. The nodes are not peers
+  of each other, so only the store repairs.
 - `catchup`: see replica_catch_up.py.
 
 The bars that compare with `--against` are meant for commit 6f2ba1b, the last one before saves shared their rounds.
@@ -34,29 +34,29 @@ from .processes import Child
 from .replica_contender import CONTENDERS, LOCAL, OWN_WORKS, SERVERS, SHARED_WORKS, Place
 from .results import Results
 
-WORK_TIMEOUT = 1800.0  # seconds for a batch of works; 100,000 names take a while to make
-ONCE = ("verify", "repair")  # what they count is the same in every repetition
-BATCHES = (SHARED_WORKS, ("quorum",), ("stream",), ONCE, ("catchup",))  # works that share their processes
+WORK_TIMEOUT = 1800.0  # seconds per batch of workloads; creating 100,000 names takes a while
+ONCE = ("verify", "repair")  # their counts are the same in every repetition
+BATCHES = (SHARED_WORKS, ("quorum",), ("stream",), ONCE, ("catchup",))  # each batch shares its processes
 PROGRAMS = {"etcd": "BENCH_ETCD", "redis": "BENCH_REDIS_SERVER"}
 
 TABLES: dict[str, tuple[Table, ...]] = {
     "durable": (
         Table(
-            "1 KB, one after the other",
+            "1 KB, sequential calls",
             (("durable.put", "put ms", ",.2f"), ("durable.get", "get ms", ",.2f")),
         ),
         Table("1 KB, the first get of a value", (("durable.first", "get ms", ",.2f"),)),
     ),
     "concurrent": (
         Table(
-            "1 KB, 16 threads at once",
+            "1 KB, 16 concurrent threads",
             (("concurrent.put", "put/s", ",.0f"), ("concurrent.get", "get/s", ",.0f")),
         ),
         Table("the same, each put under a new name", (("concurrent.new", "put/s", ",.0f"),)),
     ),
     "quorum": (
         Table(
-            "1 KB to three peers, beside one of them alone",
+            "1 KB to three peers, compared with a single peer",
             (
                 ("quorum.save", "save ms", ",.2f"),
                 ("quorum.put", "one put ms", ",.2f"),
@@ -68,12 +68,12 @@ TABLES: dict[str, tuple[Table, ...]] = {
             ratios=False,
         ),
         Table(
-            "16 threads only make and sign files of 1 KB", (("quorum.made", "files/s", ",.0f"),), ratios=False
+            "16 threads only create and sign 1 KB files", (("quorum.made", "files/s", ",.0f"),), ratios=False
         ),
     ),
     "stream": (
         Table(
-            "64 MiB to three peers, beside the slowest of them alone",
+            "64 MiB to three peers, compared with the slowest single peer",
             (
                 ("stream.save", "save ms", ",.0f"),
                 ("stream.link", "one put ms", ",.0f"),
@@ -85,7 +85,7 @@ TABLES: dict[str, tuple[Table, ...]] = {
             ratios=False,
         ),
         Table(
-            "its floor on these cores, by the processor time of bare signing and of a quorum's puts",
+            "the floor on these cores, from the CPU time of bare signing and of a quorum's puts",
             (
                 ("stream.signing", "signing ms", ",.0f"),
                 ("stream.computing", "a put's ms", ",.0f"),
@@ -96,28 +96,28 @@ TABLES: dict[str, tuple[Table, ...]] = {
             ratios=False,
         ),
         Table(
-            "its peak memory over idle, MiB (the caller's own artifact is 64)",
+            "peak memory above idle, MiB (the caller's own artifact is 64)",
             (("stream.client", "client", ",.0f"), ("stream.node", "node", ",.0f")),
             ratios=False,
         ),
     ),
     "verify": (
         Table(
-            "many names that agree: digests, and all questions, to one replica",
+            "many names that agree: digest exchanges and total requests per replica",
             (
                 ("verify.names", "names", ",.0f"),
                 ("verify.exchanges", "exchanges", ",.0f"),
-                ("verify.questions", "questions", ",.0f"),
+                ("verify.questions", "requests", ",.0f"),
                 ("verify.wire", "wire KB", ",.1f"),
                 ("verify.ms", "ms", ",.1f"),
-                ("verify.first", "look, s", ",.1f"),
+                ("verify.first", "scan, s", ",.1f"),
             ),
             ratios=False,
         ),
     ),
     "repair": (
         Table(
-            "three of them differ, repaired",
+            "repairing three names that differ",
             (
                 ("repair.transfers", "transfers", ",.0f"),
                 ("repair.reported", "reported", ",.0f"),
@@ -129,7 +129,7 @@ TABLES: dict[str, tuple[Table, ...]] = {
     ),
     "catchup": (
         Table(
-            "a node that was killed and missed 200 saves starts again",
+            "restarting a node that was killed and missed 200 saves",
             (
                 ("catchup.names", "names", ",.0f"),
                 ("catchup.files", "has them, s", ",.1f"),
@@ -165,11 +165,11 @@ BARS: tuple[Bar, ...] = (
 
 
 def steps(plan: Plan, results: Results) -> Iterator[Step]:
-    """Interleaved: all contenders do a batch before the next begins."""
+    """Yield the steps, interleaved: all contenders run a batch before the next one starts."""
     missing = {name for name in PROGRAMS if name in results.contenders and not program(plan, name)}
     for name in sorted(missing):
         results.remarks.append(
-            f"{CONTENDERS[name].title} was left out: there is no server; tools/setup installs it"
+            f"{CONTENDERS[name].title} was skipped: no server found; run tools/lib/debian-packages install"
         )
     for repetition in range(plan.repetitions):
         for batch in BATCHES:
@@ -180,12 +180,12 @@ def steps(plan: Plan, results: Results) -> Iterator[Step]:
 
 
 def program(plan: Plan, name: str) -> str | None:
-    """The server's program of a contender."""
+    """Return the path of a contender's server program, or None if it is not installed."""
     return {"etcd": plan.etcd, "redis": plan.redis}[name]
 
 
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
-    """One contender, one batch of works, once, with servers of its own."""
+    """Run one batch of workloads once for one contender, with fresh servers."""
     folder = Path(tempfile.mkdtemp(prefix="replicas-", dir=plan.home))
     place = Place(folder, free_ports(2 * SERVERS), secrets.token_hex(32))
     python = environments.python(CONTENDERS[name].environment)
@@ -208,7 +208,7 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
 
 
 def free_ports(count: int) -> tuple[int, ...]:
-    """Loopback ports that were free a moment ago, each another."""
+    """Return `count` distinct loopback ports that were free a moment ago."""
     with contextlib.ExitStack() as stack:
         probes = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
         return tuple(int(probe.getsockname()[1]) for probe in probes)
@@ -220,8 +220,8 @@ GROUP = Group(
     works=(*SHARED_WORKS, *OWN_WORKS),
     tables=TABLES,
     references=(("bare", "of bare"), ("etcd", "of etcd"), ("redis", "of redis")),
-    note="* encrypted links. Ratios are medians of the ratio within each repetition; times are better when they are "
-    "shorter. redis promises less than the others: see redis_replicas.py.",
+    note="* encrypted links. Each ratio is the median of the per-repetition ratios. For times, lower is better. "
+    "redis gives weaker guarantees than the others; see redis_replicas.py.",
     bars=BARS,
     steps=steps,
     do=do,

@@ -1,6 +1,6 @@
 """The internals of the replicated store that the benchmarks use.
 
-`--against` runs these benchmarks with the package of an older commit, which may keep all these modules in one folder.
+`--against` runs these benchmarks with the package of an older commit, which may keep these modules in one directory.
 """
 
 from __future__ import annotations

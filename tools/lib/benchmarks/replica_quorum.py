@@ -1,7 +1,8 @@
-"""What ReplicatedStore costs beside its own parts: the same copies given to the same peers one at a time.
+"""Compares ReplicatedStore with its building blocks: the same copies, sent to the same peers one at a time.
 
-It is the same links, in turns: `quorum` saves once and puts one copy to each peer alone, in all orders, because a save
-returns before its third peer has answered, which the call after it feels. Artifacts and copies are made between turns.
+Both use the same links, in turns. `quorum` does one save, and one put to each peer, in every possible order, because a
+save returns before the third peer has responded, which slows down the next call. Artifacts and copies are created
+between turns.
 """
 
 from __future__ import annotations
@@ -36,13 +37,13 @@ from .works import MIB, Numbers, check
 LARGE = 64 * MIB
 ROUNDS = 3
 PUTS = re.compile(r'^laila_replica_puts_total\{store="store"\} (\S+)$', re.MULTILINE)
-FIRST_LOOK = 300.0  # seconds for what a node does when it is asked for its names for the first time
-LATE = 0.5  # seconds for what a repair left to others
-SLOW_ROUNDS = 12.0  # seconds after which no further round begins
+FIRST_LOOK = 300.0  # timeout in seconds for a node's initial scan, when it is first asked for its names
+LATE = 0.5  # seconds to wait for transfers that finish after a repair returns
+SLOW_ROUNDS = 12.0  # seconds after which no new round is started
 
 
 class Alone:
-    """The replicas of a store, each by itself, and whoever signs for them."""
+    """Direct access to the individual replicas of a store, with a signer for new versions."""
 
     def __init__(self, contender: Laila) -> None:
         secret = contender.place.secret
@@ -53,7 +54,7 @@ class Alone:
         self.number = contender.store.view.number
 
     def copy(self, name: str, sequence: int, value: bytes) -> VersionFile:
-        """A version, encoded once for all replicas."""
+        """Return a version that is encoded once for all replicas."""
         artifact = artifact_of(value)
         artifact.name_as(name, sequence=sequence)
         return VersionFile.encode(name, artifact, self.signer, self.trust)
@@ -67,12 +68,12 @@ class Alone:
         return copy
 
     def found(self, name: str) -> list[Any]:
-        """What each has under the name."""
+        """Return what each replica has under `name`."""
         return [replica.stat([name], self.number)[0] for replica in self.replicas]
 
 
 def quorum(contender: Laila, settings: Settings) -> Numbers:
-    """Milliseconds of a save, and of the second-fastest replica's put alone; of a load, and of a copy from one."""
+    """Compare a save with the second-fastest single put, and a load with a single fetch, in milliseconds."""
     alone, store, value = Alone(contender), contender.store, os.urandom(SIZE)
     prepared: dict[str, Any] = {}
 
@@ -118,14 +119,14 @@ def quorum(contender: Laila, settings: Settings) -> Numbers:
 
 
 def second(times: dict[str, list[float]], which: Any) -> float:
-    """The second-smallest of the medians: with that one, a majority has answered."""
+    """Return the second-smallest median, which is when a majority has responded."""
     return sorted(middle(times[name]) for name in which)[1]
 
 
 def stream(contender: Laila, settings: Settings) -> Numbers:
-    """Milliseconds of 64 MiB to all, beside each alone; peak MiB over idle while it is saved, in the first round."""
+    """Compare saving 64 MiB with single puts, in milliseconds, and measure the first save's peak MiB above idle."""
     alone, store = Alone(contender), contender.store
-    store.save("stream", artifact_of(os.urandom(MIB)))  # warm: imports, links
+    store.save("stream", artifact_of(os.urandom(MIB)))  # warm up imports and links
     gc.collect()
     pids = (os.getpid(), *settings.pids)
     idle = [memory.resident(pid) for pid in pids]
@@ -183,8 +184,9 @@ def stream(contender: Laila, settings: Settings) -> Numbers:
 
 
 def signing(value: bytes) -> None:
-    """The passes of the MAIF format over a block, without laila. Each covers the result of the one before: the content
-    hash, the block's signature, and the footer's hash.
+    """Run the MAIF format's three passes over a block, without laila.
+
+    The passes are the content hash, the block's signature and the footer's hash. Each depends on the previous one.
     """
     hashlib.sha256(value).digest()
     Ed25519PrivateKey.generate().sign(value)
@@ -192,19 +194,20 @@ def signing(value: bytes) -> None:
 
 
 def floor(signed: float, put: float, cores: int) -> float:
-    """The least time of a save: that of signing, or the processor time of signing and of a quorum's puts if it is
-    spread evenly over all cores.
+    """Return the minimum time of a save.
+
+    That is the larger of the signing time, and the CPU time of signing and a quorum's puts spread over all cores.
     """
     return max(signed, (signed + (SERVERS // 2 + 1) * put) / cores)
 
 
 def processor_time(pid: int) -> float:
-    """Seconds of all threads of a process. The clock's id is the one that clock_getcpuclockid(3) makes on Linux."""
+    """Return a process's CPU time in seconds, using the clock id that clock_getcpuclockid(3) computes on Linux."""
     return time.clock_gettime(~pid << 3 | 2)
 
 
 def settle(alone: Alone, name: str) -> None:
-    """Wait until all replicas have what a majority has: a save does not wait for the last one."""
+    """Wait until all replicas have the same version, because a save does not wait for the last one."""
     deadline = time.monotonic() + 60
     while len(set(alone.found(name))) > 1:
         check(time.monotonic() < deadline, "a replica did not get the version that the others have")
@@ -212,14 +215,14 @@ def settle(alone: Alone, name: str) -> None:
 
 
 def together(alone: Alone, copy: VersionFile) -> None:
-    """The copy to all replicas at once, until the last one has it."""
+    """Put the copy to all replicas concurrently, and wait for all of them."""
     with ThreadPoolExecutor(SERVERS) as threads:
         for done in [threads.submit(alone.put, number, copy) for number in range(SERVERS)]:
             done.result()
 
 
 def memorize(contender: Laila, value: bytes) -> None:
-    """The same bytes to one node's memory: what the link alone takes, without files and signatures."""
+    """Send the same bytes to one node's memory, to measure the link without files and signatures."""
     import laila
 
     with laila.using(contender.peers[0]):
@@ -229,7 +232,7 @@ def memorize(contender: Laila, value: bytes) -> None:
 
 
 def taken(contender: Laila) -> int:
-    """Copies that came to the nodes since they started, from whomever, whether they were news or not."""
+    """Return the number of copies that the nodes have received since they started, including duplicates."""
     came = 0
     for number in range(SERVERS):
         url = f"http://127.0.0.1:{contender.place.other(number)}/metrics"
@@ -241,7 +244,7 @@ def taken(contender: Laila) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Wire:
-    """What has been asked and sent on the links until now, each way."""
+    """The number of requests sent on each link so far, and the total bytes in both directions."""
 
     questions: tuple[int, ...]
     bytes: int
@@ -255,7 +258,7 @@ class Wire:
 
 
 def fill(contender: Laila, alone: Alone, names: int) -> float:
-    """Give every replica the same version of each name, by its file; seconds until all have looked at them."""
+    """Write the same file for each name into every replica, and return the seconds that their initial scan takes."""
     if not (contender.directory(0) / f"{name_of(names - 1)}.maif").exists():
         for number in range(names):
             name = name_of(number)
@@ -266,7 +269,7 @@ def fill(contender: Laila, alone: Alone, names: int) -> float:
     begin = time.perf_counter()
     with ThreadPoolExecutor(SERVERS) as threads:
         trees = list(threads.map(lambda replica: replica.branches([""])[0], alone.replicas))
-    check(len({tree.digest for tree in trees}) == 1 and trees[0].count >= names, "the replicas agree")
+    check(len({tree.digest for tree in trees}) == 1 and trees[0].count >= names, "the replicas do not agree")
     return time.perf_counter() - begin
 
 
@@ -276,7 +279,7 @@ def name_of(number: int) -> str:
 
 @contextlib.contextmanager
 def exchanges() -> Iterator[Counter[str]]:
-    """How often this process asks each replica for digests meanwhile, by where it is."""
+    """Count the digest requests that this process sends to each replica, keyed by its address."""
     asked: Counter[str] = Counter()
     plain = PeerReplica.branches
 
@@ -289,14 +292,14 @@ def exchanges() -> Iterator[Counter[str]]:
 
 
 def verify(contender: Laila, settings: Settings) -> Numbers:
-    """All names agree: exchanges of digests and all questions to a replica, KB on all links together, milliseconds."""
+    """Measure a repair when all names agree: digest exchanges and requests per replica, total KB, and milliseconds."""
     first = fill(contender, Alone(contender), settings.names)
-    contender.store.exists(name_of(0))  # a store that is in use knows that its members are who they were
+    contender.store.exists(name_of(0))  # a store in use has already confirmed its members
     with exchanges() as asked:
         before, begin = Wire.now(contender), time.perf_counter()
         report = contender.store.repair()
         took, after = time.perf_counter() - begin, Wire.now(contender)
-    check(report.ok and report.transferred == 0, f"nothing to repair: {report}")
+    check(report.ok and report.transferred == 0, f"expected nothing to repair: {report}")
     return {
         "verify.names": settings.names,
         "verify.exchanges": max(asked.values()),
@@ -310,7 +313,7 @@ def verify(contender: Laila, settings: Settings) -> Numbers:
 
 
 def repair(contender: Laila, settings: Settings) -> Numbers:
-    """Each replica lacks the newest version of another name: copies sent, KB on all links together, milliseconds."""
+    """Measure a repair when each replica is behind on a different name: copies sent, total KB, and milliseconds."""
     alone = Alone(contender)
     fill(contender, alone, settings.names)
     differing = [name_of(number * settings.names // DIFFERING) for number in range(DIFFERING)]
@@ -325,7 +328,7 @@ def repair(contender: Laila, settings: Settings) -> Numbers:
     time.sleep(LATE)
     for name in differing:
         found = alone.found(name)
-        check(len(set(found)) == 1 and found[0].sequence == 2, f"{name} is repaired: {found}")
+        check(len(set(found)) == 1 and found[0].sequence == 2, f"{name} was not repaired: {found}")
     return {
         "repair.transfers": taken(contender) - came,
         "repair.reported": report.transferred,

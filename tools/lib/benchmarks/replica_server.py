@@ -1,4 +1,4 @@
-"""One server of a contender: `python -m benchmarks.replica_server NAME NUMBER PLACE`; its pid is one JSON line."""
+"""Runs one server: `python -m benchmarks.replica_server NAME NUMBER PLACE`. Prints its pid as one JSON line."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .replica_contender import Place, become, load
 
 
 def main() -> None:
-    """Become the server; it is ended with the harness."""
+    """Execute the server, which is killed when the harness exits."""
     begin_child()
     name, number, place = sys.argv[1:4]
     command = load(name)(Place.from_json(place)).serve(int(number))

@@ -1,4 +1,4 @@
-"""Works that every contender does: durable puts and gets of 1 KB, one after the other and by many threads at once."""
+"""Workloads for every replica contender: durable 1 KB puts and gets, sequentially and from many threads."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from .replica_contender import ReplicaContender
 from .works import Numbers, check
 
 SIZE = 1024
-NAMES = 16  # that are put again and again
+NAMES = 16  # the number of names that are overwritten repeatedly
 THREADS = 16
 FEWEST = 5
 START_TIMEOUT = 60.0
 
-Operation = Callable[[int], object]  # is given the number of the turn
+Operation = Callable[[int], object]  # takes the number of the turn
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """How long to measure each rate, in seconds; the servers' process ids; how many names a store has."""
+    """The seconds to measure each rate for, the servers' pids, and the number of names in the store."""
 
     seconds: float
     pids: tuple[int, ...]
@@ -36,10 +36,10 @@ def in_turns(
     seconds: float,
     prepare: Operation = lambda turn: None,
 ) -> dict[str, list[float]]:
-    """Each operation once, again and again in every order, for that long together; seconds of every call.
+    """Run the operations in turns for `seconds`, cycling through every order, and return the duration of each call.
 
-    So what else the machine does, and what the call before left behind, meets all of them alike. `prepare` goes before
-    each turn, untimed. The first turn warms up and is not counted.
+    This way, background load and the effects of the previous call affect all operations equally. `prepare` runs before
+    each turn and is not timed. The first turn is a warm-up and is not counted.
     """
     times: dict[str, list[float]] = {name: [] for name in operations}
     end = 0.0
@@ -56,7 +56,7 @@ def in_turns(
 
 
 def durable(contender: ReplicaContender, settings: Settings) -> Numbers:
-    """Milliseconds of a put and of a get, one after the other; `first` is the first get after a put."""
+    """Measure milliseconds per sequential put and get. `first` is the first get after a put."""
     names = [f"durable-{number}" for number in range(NAMES)]
     values = [os.urandom(SIZE) for _ in names]
     for name, value in zip(names, values, strict=True):
@@ -77,7 +77,7 @@ def durable(contender: ReplicaContender, settings: Settings) -> Numbers:
 
 
 def run_concurrently(contender: ReplicaContender, settings: Settings) -> Numbers:
-    """Puts and gets per second of THREADS threads, each with a name of its own; `new`: puts of a new name each time."""
+    """Measure puts and gets per second from THREADS threads, each with its own name. `new` puts to fresh names."""
     value, turns = os.urandom(SIZE), itertools.count()
 
     def put(number: int) -> object:
@@ -96,7 +96,7 @@ def run_concurrently(contender: ReplicaContender, settings: Settings) -> Numbers
 
 
 def at_once(operation: Operation, seconds: float) -> float:
-    """Calls per second of THREADS threads together; each thread gives its own number."""
+    """Return the total calls per second of THREADS threads. Each passes its own number to `operation`."""
     go = threading.Barrier(THREADS + 1)
     calls, errors = [0] * THREADS, []
     ends = [0.0] * THREADS
@@ -125,12 +125,12 @@ def at_once(operation: Operation, seconds: float) -> float:
     for thread in threads:
         thread.join(seconds + START_TIMEOUT)
     if errors or 0.0 in ends:
-        raise errors[0] if errors else TimeoutError("a call hangs")
+        raise errors[0] if errors else TimeoutError("a call hung")
     return sum(calls) / (max(ends) - begin)
 
 
 def middle(times: list[float]) -> float:
-    """The median."""
+    """Return the median."""
     return statistics.median(times)
 
 

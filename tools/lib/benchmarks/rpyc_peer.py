@@ -1,9 +1,8 @@
-"""RPyC: a threaded server with a service of its own.
+"""RPyC: a threaded server with a custom service.
 
-Values travel packed, by value: a dict by reference would cost a round trip per item. Many under way are
-`async_` calls. Three of its defaults cost it dearly and are changed: Nagle's algorithm is on (40 ms per
-window), large messages are compressed, and sending a large message in 64 kB pieces copies what is left of it
-each time.
+Values are packed and passed by value, because a dict passed by reference would cost a round trip per item. Pipelined
+gets are `async_` calls. Three expensive defaults are changed: Nagle's algorithm (40 ms per window), compression of
+large messages, and sending large messages in 64 kB chunks, which copies the remainder each time.
 """
 
 from __future__ import annotations

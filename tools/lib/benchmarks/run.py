@@ -1,4 +1,4 @@
-"""One run of a group: its steps one after the other, each in fresh processes, interleaved by repetition."""
+"""Runs a group's steps sequentially, each in fresh processes, interleaved by repetition."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Progress = Callable[[str], None]
 def run(
     group: Group, plan: Plan, results: Results, progress: Progress, older: OlderBuild | None = None
 ) -> None:
-    """Do every step; a step that fails is noted and the run goes on."""
+    """Run every step. A failed step is recorded, and the run continues."""
     steps = list(group.steps(plan, results))
     if older is not None:
         steps, results.contenders = list(_doubled(steps)), (*results.contenders, NAME)
@@ -40,12 +40,12 @@ def run(
 
 
 def _doubled(steps: Iterable[Step]) -> Iterator[Step]:
-    """Add the older build to each step of laila. Each goes first in turn, because the second finds warm caches."""
+    """Add a step for the older build to each laila step. They take turns going first, as the second has warm caches."""
     for repetition, works, name in steps:
         names = (name,) if name != "laila" else (NAME, name) if repetition % 2 else (name, NAME)
         yield from ((repetition, works, one) for one in names)
 
 
 def shorter(value: float | str) -> str:
-    """A number for the progress line; a reason as it is."""
+    """Format a number for the progress line. Strings are returned unchanged."""
     return value if isinstance(value, str) else f"{value:,.0f}" if value >= 100 else f"{value:.2f}"

@@ -1,4 +1,4 @@
-"""The server process of one contender: `python -m benchmarks.server NAME`; its address is one JSON line."""
+"""Runs a contender's server: `python -m benchmarks.server NAME`. Prints its address as one JSON line."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .processes import begin_child
 
 
 def main() -> None:
-    """Serve until killed, or until the harness is gone."""
+    """Serve until this process is killed or the harness exits."""
     begin_child()
 
     def announce(address: Address) -> None:

@@ -1,4 +1,4 @@
-"""What `import laila` costs: an interpreter that does it beside one that does nothing, in turns."""
+"""The cost of `import laila`, measured by alternating with an interpreter that imports nothing."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ print(json.dumps([len(sys.modules) - bare, "numpy" in sys.modules]))
 
 
 def start_up(contender: str, home: str, build: Path | None) -> Numbers:
-    """Milliseconds of bare Python and of `import laila`, their ratio, the modules it brings. `build`: see Plan."""
+    """Time bare Python and `import laila` in milliseconds, and count the imported modules. For `build`, see Plan."""
     python = environments.python("laila-core" if contender == "laila-core" else "peers")
     environment = {key: value for key, value in os.environ.items() if not key.startswith("PYTHON")}
     environment |= {"HOME": home} | ({"PYTHONPATH": str(build)} if build else {})

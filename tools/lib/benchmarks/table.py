@@ -1,4 +1,4 @@
-"""The printed report of a group: a table for each work with ratios to the references, then the bars."""
+"""Formats a group's report: a table per workload with ratios to the references, followed by the bars."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .results import Results
 
 
 def report(group: Group, results: Results, verdicts: list[Verdict]) -> str:
-    """Everything, as text."""
+    """Return the full report as a string."""
     lines = [f"== {group.name} ==", ""]
     for work in results.works:
         for table in group.tables[work]:
@@ -23,7 +23,7 @@ def report(group: Group, results: Results, verdicts: list[Verdict]) -> str:
 
 
 def title(group: Group, name: str) -> str:
-    """A contender's row heading; a mark says that its link is encrypted."""
+    """Return a contender's row heading, with an asterisk if its link is encrypted."""
     facts = group.contenders[name]
     return facts.title + (" *" if facts.encrypted else "")
 
@@ -72,6 +72,6 @@ def _bars(group: Group, verdicts: list[Verdict]) -> Iterator[str]:
 
 
 def describe(group: Group, bar: Bar) -> str:
-    """A bar in words."""
+    """Return a bar's label."""
     contender = f"{bar.metric}: {group.contenders[bar.contender].title}"
     return f"{contender} / {group.contenders[bar.reference].title}" if bar.reference else contender

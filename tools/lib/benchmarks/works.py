@@ -1,6 +1,6 @@
-"""The works, each done by one connected client. A work returns numbers by metric; answers are checked.
+"""The peer workloads. Each uses one connected client, checks the responses, and returns its results by metric.
 
-Rates are over a fixed time rather than a fixed count, as contenders differ by a factor of a thousand.
+Rates are measured over a fixed time rather than a fixed count, because contenders differ by a factor of a thousand.
 """
 
 from __future__ import annotations
@@ -24,24 +24,24 @@ ARRAY_BYTES = 64 * 1024 * 1024
 MIB = 1024 * 1024
 SLICES = 5
 ROUNDS = 4
-SLOW_ROUNDS = 4.0  # seconds after which no further round begins
+SLOW_ROUNDS = 4.0  # seconds after which no new round is started
 
 Numbers = dict[str, float]
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """How long to measure each rate, in seconds; the server's process id."""
+    """The seconds to measure each rate for, and the server's pid."""
 
     seconds: float
     server_pid: int
 
 
 def rate(operation: Callable[[], object], seconds: float, each: int = 1) -> float:
-    """Operations per second, the median of SLICES slices of `seconds`; one call of `operation` counts as `each`.
+    """Return operations per second, as the median of SLICES slices of `seconds`. One call counts as `each` operations.
 
-    A median, because two processes that wake each other run at one of two speeds, as the scheduler puts them on one
-    core or on two, and a mean over a change is neither. A slow contender gets fewer slices.
+    Two processes that wake each other run at one of two speeds, depending on whether they are scheduled on one core or
+    two. A mean across such a change would match neither, so this uses the median. A slow contender gets fewer slices.
     """
     step = max(1, 10 // each)
     begin = time.perf_counter()
@@ -57,13 +57,13 @@ def rate(operation: Callable[[], object], seconds: float, each: int = 1) -> floa
 
 
 def check(condition: bool, what: str) -> None:
-    """A wrong answer is worth no number."""
+    """Raise ValueError unless `condition` holds, so that a wrong answer never produces a result."""
     if not condition:
         raise ValueError(f"wrong answer: {what}")
 
 
 def sequential(client: Contender, settings: Settings) -> Numbers:
-    """Get, then put, one 100-byte dict after the other."""
+    """Measure sequential gets, then sequential puts, of a 100-byte dict."""
     key = client.put(SMALL)
     check(client.get(key) == SMALL, "get after put")
     for operation in (lambda: client.get(key), lambda: client.put(SMALL)):
@@ -75,17 +75,17 @@ def sequential(client: Contender, settings: Settings) -> Numbers:
 
 
 def stored(client: Contender) -> list[str]:
-    """Keys of MANY values, each another."""
+    """Store MANY distinct values, and return their keys."""
     return [client.put({**SMALL, "count": number}) for number in range(MANY)]
 
 
 def counts(values: list[Any]) -> list[int]:
-    """What tells the stored values apart."""
+    """Return the field that distinguishes the stored values."""
     return [value["count"] for value in values]
 
 
 def pipeline(client: Contender, settings: Settings) -> Numbers:
-    """MANY gets, WINDOW of them under way at a time."""
+    """Measure MANY gets, with WINDOW of them in flight at a time."""
     keys = stored(client)
     windows = [keys[at : at + WINDOW] for at in range(0, MANY, WINDOW)]
     check(counts(client.get_window(windows[0])) == list(range(WINDOW)), "a window of gets")
@@ -98,22 +98,22 @@ def pipeline(client: Contender, settings: Settings) -> Numbers:
 
 
 def batch(client: Contender, settings: Settings) -> Numbers:
-    """MANY gets in one call."""
+    """Measure MANY gets in one call."""
     keys = stored(client)
     check(counts(client.get_many(keys)) == list(range(MANY)), "many in one call")
     return {"batch.get": rate(lambda: client.get_many(keys), settings.seconds, MANY)}
 
 
 def bulk(client: Contender, settings: Settings) -> Numbers:
-    """A 64 MiB array there and back: MB/s, and peak memory over idle on each side in units of the array.
+    """Measure MB/s for putting and getting a 64 MiB array, and each side's peak memory in multiples of the array.
 
-    Memory is that of the first round; idle is before the array is made, so the array that the caller holds counts
-    as 1. Speed is the median of the rounds after it: the first also grows the kernel's buffers. Each
-    round's value is dropped before the next, so that fresh memory does not weigh more than the transfer.
+    Memory is measured in the first round, relative to the resident size before the array is created, so the caller's
+    array counts as 1. Speed is the median of the remaining rounds, because the first also grows the kernel's buffers.
+    Each round's value is freed before the next, so that the cost of fresh memory does not outweigh the transfer.
     """
     import numpy as np
 
-    client.get_array(client.put_array(client.prepare(np.zeros(MIB // 8))))  # warm: imports, buffers
+    client.get_array(client.put_array(client.prepare(np.zeros(MIB // 8))))  # warm up imports and buffers
     gc.collect()
     sides = {"client": os.getpid(), "server": settings.server_pid}
     idle = {side: memory.resident(pid) for side, pid in sides.items()}
@@ -149,7 +149,7 @@ def bulk(client: Contender, settings: Settings) -> Numbers:
 
 
 def idle(client: Contender, settings: Settings) -> Numbers:
-    """Resident MiB of a server with one peer connected that asked once, and of that peer."""
+    """Measure the resident MiB of an idle server and of its one connected peer, after one put and one get."""
     client.get(client.put(SMALL))
     time.sleep(1.0)
     return {

@@ -1,6 +1,6 @@
-"""ZeroMQ: a REP server, REQ clients, and a DEALER where many requests are under way. Arrays go uncopied.
+"""ZeroMQ: a REP server, REQ clients, and a DEALER for pipelined gets. Arrays are sent without copying.
 
-The client packs with msgpack; the server keeps the bytes it got.
+The client packs with msgpack; the server stores the bytes as received.
 """
 
 from __future__ import annotations
