@@ -310,7 +310,7 @@ class _WithoutPayload(Entry):
 
 
 def entry_without_payload(reference: str, head: bytes) -> Entry:
-    """The entry with this head of a record. Using its payload raises BadValue. Raises Corrupt."""
+    """Build an entry from the head of a record alone. Accessing its payload raises BadValue. Raises Corrupt."""
     entry = Entry.from_record(split_reference(reference)[0], Encoded(head, ()))
     object.__setattr__(entry, "__class__", _WithoutPayload)
     return entry

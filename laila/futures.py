@@ -252,7 +252,7 @@ class Future(Waitable):
         Future.resolve(self, None, callbacks)
 
     def follow(self, body: _Body) -> None:
-        """Report the progress of this body, of which no byte has moved yet. The future does not keep it alive."""
+        """Track the progress of a body whose transfer has not started yet. The future does not keep the body alive."""
         if body.left:
             self._body = body.left, weakref.ref(body)
 

@@ -29,7 +29,10 @@ Title = str | Metadata
 
 @dataclass(slots=True)
 class PendingBlock:
-    """A block that can be written: its content, and what the writer adds. Times are microseconds since the epoch."""
+    """A block that is ready to be written: its content and the writer's fields.
+
+    Times are microseconds since the epoch.
+    """
 
     kind: bytes
     data: bytes | memoryview
@@ -164,7 +167,7 @@ def _row(row: Any) -> list[Any]:
 
 
 def compressed(floats: bytes) -> bytes | None:
-    """Float32 values in fewer bytes, without loss; None when they do not get smaller.
+    """Compress float32 values losslessly. Return None if that saves no space.
 
     The first bytes of all values come first, then the second ones, and so on. Each of these planes gets its own Huffman
     code, because only sign and exponent are predictable.

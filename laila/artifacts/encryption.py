@@ -34,7 +34,7 @@ def key_id_of(block: PendingBlock) -> bytes | None:
 
 
 def check_bool(name: str, value: object) -> bool:
-    """Return True or False. Raises UnsupportedType: a secret in its place would select the identity's key."""
+    """Validate a bool. Raises UnsupportedType, since a secret passed here would silently select the identity's key."""
     if not isinstance(value, bool):
         raise UnsupportedType(
             f"{name} must be True or False, not {type(value).__name__}; pass a secret to create_maif(secret=) or "
@@ -72,7 +72,7 @@ class ItemKey:
             )
 
     def encrypt(self, block: PendingBlock) -> PendingBlock:
-        """The BINA block that holds this one. Raises BadValue over `MAX_ENCRYPTED` bytes."""
+        """Return a BINA block that contains this block, encrypted. Raises BadValue above `MAX_ENCRYPTED` bytes."""
         if (size := len(block.data) + len(block.metadata)) > MAX_ENCRYPTED:
             raise BadValue(f"an encrypted item must be under 2 GiB, not {size} bytes; split the data")
         nonce = os.urandom(_NONCE)
@@ -81,7 +81,7 @@ class ItemKey:
         return replace(block, kind=b"BINA", data=data, metadata=_METADATA % self.id, source=None)
 
     def decrypt(self, block: PendingBlock, path: str) -> PendingBlock:
-        """The block that `encrypt` was given. Raises ArtifactCorrupt."""
+        """Return the original block that was passed to `encrypt`. Raises ArtifactCorrupt."""
         from cryptography.exceptions import InvalidTag
 
         try:

@@ -106,7 +106,7 @@ class FileOutput:
         return at
 
     def mapped(self) -> InputBuffer | None:
-        """The bytes that were written so far, mapped, to sign large blocks in place; None if that is not allowed."""
+        """Map the bytes written so far, to sign large blocks in place. Return None if mapping is not allowed."""
         if not self.signs_in_place:
             return None
         with reported(f"map {self._temporary}"):
@@ -127,7 +127,7 @@ class FileOutput:
             return InputBuffer(buffers.read(self._descriptor, size), str(self.path))
 
     def publish(self, *, durable: bool, before: Callable[[], None] | None) -> None:
-        """Make it the file at `path`. If `before` raises, the old file stays."""
+        """Rename the file to `path`. If `before` raises, the old file is kept."""
         with reported(f"write {self.path}"):
             if durable:
                 fsync(self._descriptor)

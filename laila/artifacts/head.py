@@ -71,7 +71,7 @@ class Head(Versioned):
 
     @property
     def digest(self) -> str:
-        """SHA-256 of all bytes before the footer, as the footer says; hex."""
+        """The SHA-256 of everything before the footer, in hex, as recorded in the footer."""
         return layout.footer_digest(self.footer).hex()
 
     def require(self, trust: TrustSet | None = None) -> None:

@@ -111,7 +111,7 @@ class InputBuffer:
 
     @contextmanager
     def message(self, prefix: bytes, at: int, size: int) -> Iterator[bytes | memoryview]:
-        """`prefix` and the `size` bytes from `at` on, in one piece."""
+        """Provide `prefix` followed by the `size` bytes at offset `at` as one contiguous buffer."""
         begin = at - len(prefix)
         self._check_readable(begin, len(prefix) + size)
         if size <= JOINED_UP_TO or self._view.readonly:
@@ -131,7 +131,7 @@ class InputBuffer:
 
     @contextmanager
     def trimming(self) -> Iterator[None]:
-        """Release the pages of a large map that were read, every 5 ms, until the context ends."""
+        """Release the pages read from a large map every 5 ms, until the context exits."""
         if self._map is None or self.size < _TRIM_FROM or not hasattr(mmap, "MADV_DONTNEED"):
             yield
             return

@@ -120,7 +120,7 @@ class Block(NamedTuple):
 
     @property
     def body_size(self) -> int:
-        """Data and metadata."""
+        """The size of its data and metadata."""
         return self.size - BLOCK_HEADER
 
     @property
@@ -130,7 +130,7 @@ class Block(NamedTuple):
 
     @property
     def signed_header(self) -> bytes:
-        """The 108 bytes before data and metadata in the message that its signature covers."""
+        """The 108 bytes that precede the data and metadata in the block's signed message."""
         rest = (self.version, self.timestamp, self.block_id, self.previous, self.content_hash)
         return _SIGNED.pack(self.size, self.kind, self.flags & ~UNSIGNED_BITS, *rest, self.metadata_size)
 
@@ -140,12 +140,12 @@ class Block(NamedTuple):
 
 
 def unpack_file_header(data: bytes) -> FileHeader:
-    """The fields after magic and version, of at least 184 bytes."""
+    """Parse the fields after the magic number and version, from a buffer of at least 184 bytes."""
     return FileHeader(*_FILE.unpack_from(data)[3:])
 
 
 def unpack_block(offset: int, data: bytes) -> Block:
-    """The block at this offset, from at least its first 372 bytes."""
+    """Parse the header of the block at this offset, from a buffer of at least 372 bytes."""
     return Block(offset, *_BLOCK.unpack_from(data))
 
 
@@ -164,7 +164,7 @@ def footer_digest(footer: bytes) -> bytes:
 
 
 def signature_field(signature: bytes) -> bytes:
-    """64 raw bytes as the 256-byte field."""
+    """Encode a 64-byte raw signature as the 256-byte field."""
     return SIGNATURE_MARK + signature + _SIGNATURE_PADDING
 
 

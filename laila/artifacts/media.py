@@ -1,4 +1,4 @@
-"""Read the format and the size in pixels of images with Pillow, and of videos with PyAV (the extra `media`)."""
+"""Read the format and dimensions of images with Pillow, and of videos with PyAV (the `media` extra)."""
 
 from __future__ import annotations
 

@@ -67,12 +67,12 @@ def parse(raw: bytes) -> list[dict[str, Any]]:
 
 
 def is_plain_agent_id(agent_id: str) -> bool:
-    """Whether an agent's id has none of the characters that `parse` counts to limit the number of values."""
+    """Whether an agent id is free of the characters that `parse` counts when it limits the number of values."""
     return not any(character in agent_id for character in "{[,")
 
 
 def last_entries(end: bytes) -> list[dict[str, Any]]:
-    """The complete entries in the last part of a chain's text. Raises ValueError."""
+    """Parse the complete entries in the tail of a chain's JSON. Raises ValueError."""
     at = end.find(_ENTRY_START)
     return parse(end) if end.startswith(b"[") or at < 0 else parse(b"[" + end[at + 2 :])
 
@@ -120,7 +120,7 @@ class Chain:
         return self._before + separator + ", ".join(texts).encode("ascii") + b"]"
 
     def genesis(self, created: int, file_id: bytes, creator_id: bytes) -> None:
-        """Append the first entry. `created` is the file's, in microseconds since the epoch."""
+        """Append the first entry. `created` is the file's creation time, in microseconds since the epoch."""
         file, creator = f'"file_id": "{file_id.hex()}"', f'"creator_id": "{creator_id.hex()}"'
         rest = f'"format_version": "{FORMAT_VERSION}", "key_algorithm": "Ed25519"'
         hash = genesis_hash(self._agent_id, created)
@@ -176,7 +176,7 @@ def _signatures(hashes: Sequence[str], sign: Sign | None) -> list[str]:
 
 
 def sign_again(raw: bytes, sign: Sign | None) -> bytes:
-    """The same entries, signed by another key or unsigned. Their hashes do not cover signatures, so they stay."""
+    """Return the same entries, signed by another key or unsigned. Hashes exclude signatures, so they do not change."""
     entries = parse(raw)
     signatures = _signatures([entry["entry_hash"] for entry in entries], sign)
     signed = [entry | {"signature": signature} for entry, signature in zip(entries, signatures, strict=True)]

@@ -71,7 +71,7 @@ class ParsedFile:
         )
 
     def newest(self) -> Version | None:
-        """The version that the file's last block ends. Raises ValueError when it cannot be read."""
+        """The version recorded in the file's last block. Raises ValueError if it cannot be read."""
         if self._newest is None and self.blocks and self.is_lineage(self.blocks[-1]):
             self._newest = layout.decode_version(bytes(self.data(self.blocks[-1])), self.header.root.hex())
         return self._newest

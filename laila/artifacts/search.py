@@ -31,7 +31,7 @@ Item = dict[str, Any]
 
 
 def ranked(items: list[Item], query: str, top_k: int) -> list[Item]:
-    """The `top_k` best items that have a word of the query, each with its `score`. Equal ones keep their order."""
+    """Return the `top_k` best items that contain a query word, each with its `score`. Ties keep their order."""
     if not isinstance(query, str):
         raise UnsupportedType(
             f"search takes a string, not {type(query).__name__}; it does not compare vectors"

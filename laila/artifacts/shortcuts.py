@@ -66,7 +66,10 @@ def _write(
 def quick_text_maif(
     text: str, output_path: FilePath, *unnamed: object, title: str | None = None, agent_id: str = "quick"
 ) -> str:
-    """Save a signed file with one text, and return its path. Raises like `Artifact.add_text` and `Artifact.save`."""
+    """Save a signed file with one text item, and return its path.
+
+    Raises like `Artifact.add_text` and `Artifact.save`.
+    """
     if unnamed:
         raise BadValue(
             "the third argument is the title in the MAIF documentation, and the agent in maif_api; "

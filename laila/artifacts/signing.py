@@ -107,7 +107,7 @@ def ascii_agent_id(text: str) -> str:
 
 
 def agent_id_of(name: str) -> str:
-    """The agent id of an artifact that a store makes: its name, or a shortened name with a hash if it does not fit."""
+    """Return the agent id for an artifact that a store creates: its name, shortened with a hash if it is too long."""
     if name.isascii() and len(name) <= MAX_AGENT_ID:
         return name
     prefix = "".join(letter if letter.isascii() and letter.isprintable() else "-" for letter in name)

@@ -2,12 +2,11 @@
 
 The key in a file shows which key signed it, but not whether to trust it.
 
-Renewed key certificates keep signatures trusted that were made under an earlier secret of the cluster. A certificate is
-the authority's signature for a signer's public key, and is stored in the signed file. With another secret the cluster
-has another authority. Existing files cannot be signed again, as their writers may be gone. So a program that knows the
-new secret certifies the keys that are trusted under the old one, and stores the new certificates beside the signed
-files. Each certificate can be verified by itself, so they may come from any source. The old secret can certify no
-further keys.
+Renewed key certificates preserve trust in signatures made under an earlier cluster secret. A certificate is
+the authority's signature for a signer's public key, and is stored in the signed file. Changing the secret changes the
+authority. Existing files cannot be signed again, as their writers may be gone. So a program that knows the new secret
+certifies the keys that are trusted under the old one, and stores the new certificates beside the signed files. Each
+certificate can be verified by itself, so they may come from any source. The old secret can certify no further keys.
 """
 
 from __future__ import annotations
@@ -78,7 +77,7 @@ class KeyCertificates:
 
 
 def pack_certificates(pairs: Iterable[CertifiedKey]) -> bytes:
-    """The pairs as bytes, 96 for each."""
+    """Serialize the pairs, using 96 bytes for each."""
     return b"".join(key + certificate for key, certificate in pairs)
 
 
@@ -244,7 +243,8 @@ def raw_key(key: Any) -> bytes:
 def known_secret() -> str | None:
     """The cluster's secret, from the file that LAILA_SECRET_FILE names. Raises BadConfig when it cannot be read.
 
-    None when there is none. That includes a missing file in SECRETS_DIR: the images always name one.
+    Returns None if there is no secret. That includes a missing file in SECRETS_DIR, because the images always set the
+    variable.
     """
     path = os.environ.get("LAILA_SECRET_FILE")
     return _secret_in(path) if path else None

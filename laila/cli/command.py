@@ -25,9 +25,7 @@ class UsageError(BadConfig):
 
 
 class Parser(argparse.ArgumentParser):
-    """An argument parser that keeps line breaks in examples, allows no abbreviations, and reports errors in one
-    sentence.
-    """
+    """An argument parser that keeps line breaks in examples, rejects abbreviations, and reports one-line errors."""
 
     def __init__(self, **options: Any) -> None:
         options.setdefault("formatter_class", argparse.RawDescriptionHelpFormatter)
@@ -98,7 +96,7 @@ def command(
 def group(
     name: str, description: str, epilog: str | None, actions: Sequence[Command], summary: str = ""
 ) -> Command:
-    """A command that consists of these actions. `summary`: its line in the help of another group."""
+    """Combine these actions into one command. `summary` is its line in the help of a parent group."""
 
     def add(commands: argparse._SubParsersAction[Parser]) -> None:
         parser = commands.add_parser(name, help=summary, description=description, epilog=epilog)
@@ -128,6 +126,6 @@ def timeout_option(default: float | None, what: str = "time to wait for a respon
 def trust_options(
     text: str = "trust every signer certified under the secret in this file",
 ) -> tuple[Option, Option]:
-    """The options `--trust` and `--secret-file`, the second with this help."""
+    """Return the `--trust` and `--secret-file` options. The given help text is for the latter."""
     what = "a trusted public key, as 64 hex digits; may be repeated"
     return option("--trust KEY", what, action="append", default=[]), option("--secret-file FILE", text)

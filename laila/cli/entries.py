@@ -1,7 +1,7 @@
 """`laila memorize`, `remember`, `forget` and `ls`: work on a node's memory from a shell.
 
-The command is a peer for a moment: it creates a policy, links to the node with the shared secret, sends its request,
-and closes the link.
+The command acts as a short-lived peer: it creates a policy, links to the node with the shared secret, sends its
+request, and closes the link.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def _read(file: str) -> bytes:
 
 
 def plain(value: Any) -> Any:
-    """`value` as JSON types. Every type that JSON lacks becomes `{"$type": NAME, …}`."""
+    """Convert `value` to JSON types. Other types become `{"$type": NAME, …}`."""
     if value is None or isinstance(value, bool | str) or type(value) is int:
         return value
     if type(value) is float:
@@ -92,7 +92,7 @@ def _array(value: Any) -> dict[str, Any]:
 
 
 def readable(value: Any) -> str:
-    """Format a value for people: text unchanged, JSON values as JSON, others as their Python repr."""
+    """Format a value for display: strings unchanged, JSON values as JSON, and anything else as its Python repr."""
     if isinstance(value, str):
         return value
     shown = plain(value)

@@ -1,6 +1,4 @@
-"""Shared by the commands: tables, sentences and a progress bar for people, JSON with `--json` for programs, and the
-values of the options that name addresses and trusted signers.
-"""
+"""Helpers shared by the commands: human-readable output, `--json` output, and the address and trust options."""
 
 from __future__ import annotations
 
@@ -39,7 +37,7 @@ def show(value: Any) -> None:
 def print_result(
     arguments: argparse.Namespace, value: Any, text: str | Callable[[Any], Iterable[str]]
 ) -> None:
-    """Print a result: `value` as JSON with `--json`, else `text`, or the lines that `text` makes of the value."""
+    """Print `value` as JSON with `--json`. Otherwise print `text`, or the lines that it returns for the value."""
     if arguments.json:
         show(value)
     else:
@@ -47,8 +45,9 @@ def print_result(
 
 
 def address_of(name: str, flag: str | None, variables: Sequence[str], default: str) -> ListenAddress:
-    """The address in the flag `--name`, else in the first of the environment variables that is set, else the default.
-    Raises BadConfig that names the source.
+    """Return the address from the `--name` flag, or else the first environment variable set, or else the default.
+
+    Raises BadConfig, naming the source.
     """
     given = [(f"--{name}", flag), *((variable, os.environ.get(variable)) for variable in variables)]
     source, text = next(((source, text) for source, text in given if text), ("default", default))
@@ -59,9 +58,9 @@ def address_of(name: str, flag: str | None, variables: Sequence[str], default: s
 
 
 def trust_set(arguments: argparse.Namespace, secret: str | None = None) -> TrustSet | None:
-    """The signers that `--trust` and the secret name; None without either. Raises BadConfig.
+    """Return the signers trusted through `--trust` and the secret, or None if neither is given. Raises BadConfig.
 
-    Without `secret` it is read from `--secret-file`.
+    If `secret` is omitted, it is read from `--secret-file`.
     """
     from laila.artifacts import TrustSet
     from laila.common.secret import read_secret
@@ -75,7 +74,7 @@ def trust_set(arguments: argparse.Namespace, secret: str | None = None) -> Trust
 
 
 def when(seconds: float) -> str:
-    """Format a time of the epoch as local time; `-` for one that no calendar has."""
+    """Format a Unix timestamp as local time, or as `-` if it is out of range."""
     try:
         return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds))
     except (OverflowError, ValueError, OSError):

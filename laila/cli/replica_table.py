@@ -71,7 +71,7 @@ def quorum_summary(report: Mapping[str, Any]) -> str:
 
 
 def verify_lines(report: Mapping[str, Mapping[str, Mapping[str, Any]]], agreeing: Iterable[str]) -> list[str]:
-    """The result for one name, or for several names only those on which the replicas differ."""
+    """Format the result for one name. For several names, list only those on which the replicas differ."""
     agreed = set(agreeing)
     shown = [name for name in report if name not in agreed] if len(report) > 1 else list(report)
     rows = [

@@ -144,7 +144,7 @@ class HttpResponse:
 
 
 def get(address: ListenAddress, path: str, *, timeout: float) -> HttpResponse:
-    """GET `path` within `timeout` seconds in all. Raises Unreachable, DeadlineExceeded or ProtocolError.
+    """GET `path` within `timeout` seconds in total. Raises Unreachable, DeadlineExceeded or ProtocolError.
 
     It uses a plain socket, because `http.client` would import ssl and email, and `laila health` runs every few seconds.
     """

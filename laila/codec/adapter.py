@@ -30,16 +30,18 @@ class RawBytes(NamedTuple):
 
 
 class SharedBytes:
-    """In `Adapter.parts`: RawBytes that may have a `place`. `join` gets writable memory, the same for each use of a
-    buffer, and must not copy it: a short head could use a large buffer any number of times.
+    """Marks RawBytes in `Adapter.parts` that may have a `place`.
+
+    `join` gets the same writable memory for each use of a buffer and must not copy it, because a short head could refer
+    to a large buffer any number of times.
     """
 
 
 class Adapter(NamedTuple):
     """How one type is encoded.
 
-    `accepts` is the exact type, or a test of a type. `parts` has a class or a union for each part; the decoder checks
-    them before it calls `join`. `step` stands for the parts in the path of an error.
+    `accepts` is the exact type, or a predicate on types. `parts` has a class or a union for each part; the decoder
+    checks them before it calls `join`. `step` stands for the parts in the path of an error.
     """
 
     name: str
@@ -126,12 +128,12 @@ def advice_for(kind: type) -> str:
 
 
 def refusal(value: Any, why: str) -> UnsupportedType:
-    """The error for a value that its adapter cannot split. `why` ends with the advice."""
+    """Return the error for a value that its adapter cannot split. `why` must end with the advice."""
     name = type(value).__qualname__
     return UnsupportedType(f"is a {name} {why}", path="", type_name=name)
 
 
 def require(condition: Any, fault: str) -> None:
-    """Raise ValueError with the text `fault` unless the condition holds. The decoder turns it into Corrupt."""
+    """Raise ValueError with the message `fault` unless the condition holds. The decoder turns it into Corrupt."""
     if not condition:
         raise ValueError(fault)

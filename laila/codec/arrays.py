@@ -76,7 +76,7 @@ def describe_dtype(dtype: Any) -> str | bytes:
 
 
 def has_metadata(dtype: Any) -> bool:
-    """Whether a dtype or one of its fields has `metadata`, which no description holds."""
+    """Whether a dtype or one of its fields has `metadata`, which descriptions do not preserve."""
     if dtype.metadata:
         return True
     if dtype.subdtype is not None:
@@ -193,7 +193,7 @@ def _build_struct(np: Any, description: list[Any], nesting: int) -> Any:
 
 
 def check_shape(shape: Any) -> tuple[int, ...]:
-    """The lengths in a decoded list. Raises Corrupt for anything else."""
+    """Validate a decoded list of dimensions and return the shape. Raises Corrupt if it is invalid."""
     if type(shape) is not list or len(shape) > _MAX_DIMENSIONS:
         raise Corrupt("an array shape that is not a list of lengths")
     if any(type(length) is not int or length < 0 for length in shape):
@@ -202,8 +202,9 @@ def check_shape(shape: Any) -> tuple[int, ...]:
 
 
 def block_of(array: Any) -> tuple[str, memoryview]:
-    """The order ("C" or "F") and the bytes of an array: a view of it, or of a C-ordered copy when it is not
-    contiguous. Only for a dtype that `describe_dtype` has accepted.
+    """Return an array's order ("C" or "F") and a view of its bytes, copying to C order if it is not contiguous.
+
+    The dtype must be one that `describe_dtype` accepts.
     """
     if array.nbytes == 0:
         return ("F" if array.flags.fnc else "C"), memoryview(b"")
@@ -236,8 +237,9 @@ def build_array(description: Any, order: Any, shape: list[Any], data: Any, nbyte
 
 
 def writable(array: Any, ndim: int | None, kinds: str = "") -> Any:
-    """A decoded array, or a copy if it is read-only or not aligned. Raises Corrupt unless it is an array and has, where
-    these are given, `ndim` dimensions and a dtype of one of the `kinds`.
+    """Return a decoded array, copying it if it is read-only or unaligned.
+
+    Raises Corrupt if it is not an array, or does not match `ndim` and `kinds` where those are given.
     """
     if not is_array(type(array)) or ndim not in (None, array.ndim) or not array.itemsize:
         raise Corrupt("a part that is not an array, or has the wrong number of dimensions")
@@ -247,7 +249,7 @@ def writable(array: Any, ndim: int | None, kinds: str = "") -> Any:
 
 
 def aligned(buffer: msgpack_head.Buffer, *, write: bool) -> memoryview:
-    """A view of a buffer, or of a copy if its address is not a multiple of 16, or if it is read-only and `write`."""
+    """Return a view of a buffer, copying it if it is not 16-byte aligned, or if it is read-only and `write` is set."""
     view = memoryview(buffer).cast("B")
     np = sys.modules.get("numpy")
     if np is None:  # only Pillow and pyarrow work without it
@@ -263,7 +265,10 @@ def aligned(buffer: msgpack_head.Buffer, *, write: bool) -> memoryview:
 
 
 def describe_scalar(value: Any) -> tuple[str | bytes, str | bytes]:
-    """The dtype and bytes of a numpy scalar; for str_ and bytes_ "U" or "S" and the text with its trailing zeros."""
+    """Return the dtype and bytes of a numpy scalar.
+
+    For str_ and bytes_, these are "U" or "S" and the content including its trailing zeros.
+    """
     np = numpy()
     kind = type(value)
     if kind is np.str_:

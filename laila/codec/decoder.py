@@ -3,7 +3,7 @@
 The tree is rebuilt in place, from the outside in; parts without marks are not changed. Depth is counted on the way
 down, and every buffer must be used exactly once; only tensors may share one.
 
-A mark (type tag) is the first item of an array that stands for another type than list. See docs/reference/codec.md. It
+A mark (type tag) is the first item of an array that represents a type other than list. See docs/reference/codec.md. It
 is extension 0 with one byte, so every head with marks contains the bytes d4 00, and a head without them can be decoded
 by msgpack alone. Marks cannot be hashed, so unpacking fails when one is used as a key. Each mark has one builder, which
 checks all its input.
@@ -90,7 +90,7 @@ class Decoder:
         return value
 
     def build(self, node: Any, depth: int) -> Any:
-        """Decode one node, which lies within `depth` containers."""
+        """Decode one node, nested `depth` containers deep."""
         kind = type(node)
         if kind is list:
             if depth >= msgpack_head.MAX_DEPTH:
@@ -130,8 +130,9 @@ class Decoder:
         return buffer
 
     def block(self, data: Any, shared: bool) -> memoryview:
-        """The memory of a block, given as bytes or as a buffer's number. A shared one is writable, and is the same
-        memory each time that it is asked for: so tied weights stay tied.
+        """Return the memory of a block, given as bytes or as a buffer number.
+
+        A shared block is writable, and every request for it returns the same memory, so that tied weights stay tied.
         """
         if type(data) is bytes:
             return arrays.aligned(data, write=shared)

@@ -54,7 +54,7 @@ class Encoder:
         """The node and index of each block's data. The block keeps its memory, so no other gets its place."""
 
     def tree(self, value: Any, depth: int) -> Any:
-        """The node for `value`, which lies within `depth` containers."""
+        """Return the node for `value`, which is nested `depth` containers deep."""
         kind = type(value)
         if kind in ATOMS:
             return value
@@ -94,7 +94,7 @@ class Encoder:
         return len(self.buffers) - 1
 
     def append_block(self, node: list[Any], block: adapter.RawBytes) -> None:
-        """Append the bytes of a block, or the number of its buffer. Blocks at one place get the same buffer."""
+        """Append the bytes of a block, or the number of its buffer. Blocks with the same `place` share a buffer."""
         if block.place in self.places:
             first, index, _ = self.places[block.place]
             if type(first[index]) is bytes:

@@ -1,6 +1,6 @@
 """Scalars: values without parts, each encoded as one msgpack extension. See docs/reference/codec.md.
 
-One fixed table has both directions. Types are found exactly, so a subclass is never encoded as its base. decimal,
+One fixed table covers both directions. Types are matched exactly, so a subclass is never encoded as its base. decimal,
 zoneinfo and pathlib are not imported here, to keep the import fast: before the program imports them, no value of their
 types can exist.
 """
@@ -184,7 +184,7 @@ _UNPACK: dict[int, Callable[[bytes], Any]] = {
 
 
 def find_scalar(kind: type) -> tuple[int, Pack] | None:
-    """The extension code of exactly this type, and how it is packed; None if it is not one of these scalars."""
+    """Return the extension code and packer for exactly this type, or None if it is not one of these scalars."""
     name = kind.__name__
     if name == "Decimal" and _is_from("decimal", kind):
         return 8, _TABLE[8][1]

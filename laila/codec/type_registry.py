@@ -1,8 +1,8 @@
 """Registry: the user's classes that can be encoded, by class and by name.
 
 Bytes name a class, and only names that this process registered are accepted; nothing is imported or called by name.
-Named tuples and pydantic models are restored without a call of their class, and `class_for_reading` knows more of them.
-Writers hold a lock and replace whole tables, so readers need no lock.
+Named tuples and pydantic models are restored without calling their class, and `class_for_reading` also accepts some
+that are not registered. Writers hold a lock and replace whole tables, so readers need no lock.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ Convert = Callable[[Any], Any] | None
 
 
 class RegisteredClass(NamedTuple):
-    """How one class is encoded. `fields`: its fields, or the members of an enum; `late`: the fields of a dataclass that
-    its __init__ does not take.
+    """How one class is encoded.
+
+    `fields` are its fields, or the members of an enum. `late` are the dataclass fields that `__init__` does not take.
     """
 
     cls: type
@@ -134,12 +135,12 @@ def _describe_dataclass(cls: Any, name: str) -> RegisteredClass:
 
 
 def is_namedtuple(cls: type) -> bool:
-    """Whether a class was made by `collections.namedtuple` or `typing.NamedTuple`, or is derived from such a class."""
+    """Whether a class is, or derives from, one created by `collections.namedtuple` or `typing.NamedTuple`."""
     return issubclass(cls, tuple) and hasattr(cls, "_make") and type(getattr(cls, "_fields", None)) is tuple
 
 
 def is_model(cls: type) -> bool:
-    """Whether a class is a model of pydantic 2."""
+    """Whether a class is a pydantic 2 model."""
     base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
     return base is not None and base in cls.__mro__ and hasattr(cls, "model_fields")
 
@@ -149,7 +150,7 @@ def _fields(cls: Any) -> tuple[str, ...]:
 
 
 def name_for_writing(cls: type, fields: tuple[str, ...]) -> str:
-    """The name of a named tuple or model in the bytes. From now on this process also reads that class."""
+    """Return the encoded name of a named tuple or model, and allow this process to decode that class from now on."""
     known = by_class.get(cls)
     if known is not None:
         return known.name
@@ -161,7 +162,7 @@ def name_for_writing(cls: type, fields: tuple[str, ...]) -> str:
 def class_for_reading(name: str, kind: Kind, fields: dict[Any, Any]) -> type[Any]:
     """The named tuple or model for a name in the bytes. Raises UnsupportedType if there is none, and Corrupt.
 
-    That is a registered class, one that this process has written, or a plain named tuple of an imported module.
+    It must be a registered class, one that this process has written, or a plain named tuple of an imported module.
     """
     if any(type(field) is not str for field in fields):
         raise Corrupt(f"a {kind} whose fields have no names")

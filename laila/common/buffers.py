@@ -29,8 +29,10 @@ _counts: ContextVar[tuple[Callable[[int], None], Callable[[mmap.mmap], None]] | 
 
 @contextlib.contextmanager
 def counted(before: Callable[[int], None], after: Callable[[mmap.mmap], None]) -> Iterator[None]:
-    """Call `before` with the size and `after` with the memory of each large allocation in the block, and `before` also
-    with the size of each small record. Other threads count when they run in a copy of the block's context.
+    """Track the allocations made inside the block.
+
+    `before` is called with the size of each large allocation and each small record, and `after` with the memory of each
+    large allocation. Other threads are included if they run in a copy of the block's context.
     """
     token = _counts.set((before, after))
     try:
@@ -45,7 +47,7 @@ def counting() -> bool:
 
 
 def allocate(size: int) -> memoryview:
-    """New writable memory of `size` bytes."""
+    """Return `size` bytes of new, writable memory."""
     if size < MAP_FROM:
         return memoryview(bytearray(size))
     before, after = _counts.get() or (None, None)
@@ -65,7 +67,7 @@ def allocate(size: int) -> memoryview:
 
 
 def count_small(size: int) -> None:
-    """Count a record whose memory `allocate` did not make, because it has fewer than MAP_FROM bytes."""
+    """Count a record that is smaller than MAP_FROM bytes, and so was not created by `allocate`."""
     before, _ = _counts.get() or (None, None)
     if before is not None and size < MAP_FROM:
         before(size)
@@ -74,8 +76,8 @@ def count_small(size: int) -> None:
 def read(descriptor: int, size: int) -> memoryview:
     """Read the first `size` bytes of an open file, or fewer if it is shorter. Raises OSError.
 
-    The file is read and not mapped: with a map, a block that the disk cannot read would end the process (SIGBUS); here
-    it is an error.
+    The file is read rather than mapped, so that an unreadable disk block raises an error instead of killing the process
+    with SIGBUS.
     """
     memory = allocate(size)
     done = 0
@@ -118,14 +120,14 @@ def _same(one: Buffer, other: Buffer) -> bool:
 
 
 def private(record: Encoded) -> Encoded:
-    """The record with copied buffers, which no other code can write to. `bytes` cannot change and are not copied."""
+    """Return the record with its buffers copied, so that no other code can modify them. `bytes` are not copied."""
     if not record.buffers:
         return record
     return Encoded(record.head, tuple(b if type(b) is bytes else copy(b) for b in record.buffers))
 
 
 def readonly(record: Encoded) -> Encoded:
-    """The record with read-only views of its buffers. `bytes` cannot change and stay as they are."""
+    """Return the record with read-only views of its buffers. `bytes` are immutable and are left as they are."""
     if not record.buffers:
         return record
     return Encoded(

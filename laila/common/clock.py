@@ -26,7 +26,7 @@ class Clock:
     __slots__ = ()
 
     def now(self) -> float:
-        """Monotonic seconds. Only differences have a meaning."""
+        """Monotonic seconds. Only differences are meaningful."""
         return time.monotonic()
 
     def wall(self) -> float:
@@ -54,8 +54,10 @@ class Pace:
 
 
 class CachedGauge:
-    """Caches slow readings, because some stores must be read completely to count them; quick ones are repeated each
-    time (see `Pace`). Threads wait for each other, so that a disk is read only once.
+    """Caches a measurement that is slow to take, such as the size of a store that must be scanned.
+
+    Quick measurements are repeated on every call (see `Pace`). Concurrent callers wait for each other, so that a disk
+    is scanned only once.
     """
 
     def __init__(self, clock: Clock = SYSTEM) -> None:
@@ -79,10 +81,12 @@ class CachedGauge:
 
 
 class RateLimit:
-    """An average of `rate` bytes per second; None means no limit. Raises BadConfig for a rate that is not above zero.
+    """Limits the average to `rate` bytes per second; None means no limit.
 
-    It is a token bucket that may go below zero. A caller that takes more than there is gets it, and later callers wait.
-    So one large copy is not cut into pieces. Several threads may share one limit.
+    Raises BadConfig for a rate that is not above zero.
+
+    It is a token bucket that may go below zero. A caller that takes more than is available proceeds, and later callers
+    wait, so a large copy does not have to be split. Several threads may share one limit.
     """
 
     def __init__(self, rate: float | None = None, *, clock: Clock = SYSTEM) -> None:
@@ -95,7 +99,7 @@ class RateLimit:
         self._at = clock.now()
 
     def delay(self, amount: float) -> float:
-        """Take this amount. Return the seconds to wait before the work."""
+        """Consume this amount, and return the seconds to wait before doing the work."""
         if self.rate is None:
             return 0.0
         with self._mutex:
@@ -107,6 +111,6 @@ class RateLimit:
         return debt / self.rate
 
     def take(self, amount: float, cancel: threading.Event) -> bool:
-        """Take this amount and wait as long as needed. Return False at once when `cancel` is set."""
+        """Consume this amount and wait as long as necessary. Return False as soon as `cancel` is set."""
         seconds = self.delay(amount)
         return not (cancel.wait(seconds) if seconds > 0 else cancel.is_set())

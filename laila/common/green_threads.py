@@ -1,4 +1,4 @@
-"""Programs whose threads gevent or eventlet has replaced by greenlets. A system call that blocks stops all of them."""
+"""Detection of gevent and eventlet. They replace threads with greenlets, so a blocking system call stops them all."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def threads_are_green() -> bool:
 
 
 def require_poll(what: str) -> None:
-    """Raise BadConfig if `select.poll` is missing. `what` needs it, such as "a link"."""
+    """Raise BadConfig if `select.poll` is missing. `what` names the feature that needs it, such as "a link"."""
     if not hasattr(select, "poll"):
         raise BadConfig(
             f"{what} needs select.poll, which eventlet's monkey_patch() removes; use gevent or ordinary threads"

@@ -6,7 +6,10 @@ from laila.errors import BadConfig
 
 
 def split_address(text: str, example: str = "node2:7400", *, any_port: bool = False) -> tuple[str, int]:
-    """The host, without brackets, and the port; port 0 only with `any_port`. Raises BadConfig with the example."""
+    """Return the host, without brackets, and the port. Port 0 requires `any_port`.
+
+    Raises BadConfig, with the example in its message.
+    """
     host, colon, port = text.rpartition(":")
     if not colon:
         raise BadConfig(f"{text!r} has no port; write it like {example!r}")
@@ -24,5 +27,5 @@ def split_address(text: str, example: str = "node2:7400", *, any_port: bool = Fa
 
 
 def format_address(host: str, port: int) -> str:
-    """The text that `split_address` reads."""
+    """Format a host and a port in the form that `split_address` parses."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -61,7 +61,7 @@ _SELECTOR = rf"@(?:evolution=-?[0-9]{{1,18}}|creation_timestamp=[0-9T:.+-]{{1,40
 
 
 def split_reference(reference: str) -> tuple[str, str]:
-    """The name in a reference, and the part that selects from a variable's history, such as "@evolution=2", or ""."""
+    """Split a reference into its name and its version selector, such as "@evolution=2" ("" if it has none)."""
     found = "@" in reference and re.search(_SELECTOR, reference)
     return (reference[: found.start()], found[0]) if found else (reference, "")
 
@@ -102,7 +102,7 @@ def is_random_id(text: str) -> bool:
 
 
 def resolve_ids(references: Sequence[str], *, nicknames: bool) -> Sequence[str]:
-    """The references, and the ids that they may stand for: calls keep their order if they share one of these."""
+    """Return the references and the ids they may resolve to. Calls that share any of these run in order."""
     names = [split_reference(one)[0] for one in references if "@" in one]
     if nicknames and len(references) <= MAX_NICKNAMES:
         others = (split_reference(one)[0] for one in references if not re.fullmatch(_UUID, one))

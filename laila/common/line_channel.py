@@ -63,11 +63,11 @@ class Program(abc.ABC):
 
     @abc.abstractmethod
     def send(self, data: bytes) -> None:
-        """Write to its input. Raises OSError when it has ended, TimeoutError when it does not read."""
+        """Write to the program's stdin. Raises OSError if it has exited, and TimeoutError if it is not reading."""
 
     @abc.abstractmethod
     def end_input(self) -> bool:
-        """Close its input. Returns False where that is impossible."""
+        """Close the program's stdin. Return False if that is not possible."""
 
     @abc.abstractmethod
     def receive(self) -> tuple[int, bytes]:
@@ -228,7 +228,7 @@ class LineChannel:
         self._closed = False
 
     def send(self, line: bytes) -> None:
-        """Write one line. Raises LabError when the program has ended."""
+        """Send one line to the program's stdin. Raises LabError if the program has exited."""
         with self._program.sending:
             try:
                 if self._closed:
@@ -243,7 +243,10 @@ class LineChannel:
                 raise LabError("the program on the node has exited") from error
 
     def lines(self) -> Iterator[bytes]:
-        """The program's lines, until it ends. One reader only. A line over MAX_LINE ends the channel with LabError."""
+        """Yield the program's output lines until it exits.
+
+        Only one reader is allowed. A line longer than MAX_LINE ends the channel with LabError.
+        """
         with self._reading:
             pending = b""
             while data := self._next():
@@ -262,11 +265,11 @@ class LineChannel:
             self._stderr_tail = (self._stderr_tail + data)[-_STDERR_TAIL_BYTES:]
 
     def stderr(self) -> str:
-        """The last 64 KiB that the program wrote to stderr, as far as its lines were read."""
+        """The last 64 KiB that the program wrote to stderr, up to the last line read."""
         return self._stderr_tail.decode("utf-8", "replace")
 
     def close(self, timeout: float = 5.0) -> int | None:
-        """Close the program's input, wait, then end it. Returns its exit code, None when the driver cannot know it."""
+        """Close the program's stdin, wait, then kill it. Return its exit code, or None if the driver cannot tell."""
         self._closed = True
         if not (self._program.end_input() and self._program.wait(timeout)):
             with contextlib.suppress(LabError):  # its machine cannot be reached
@@ -331,7 +334,7 @@ class JsonLineClient:
             raise
 
     def close(self, timeout: float = 5.0) -> None:
-        """End the program. Requests that still wait fail."""
+        """Stop the program. Pending requests fail."""
         self._channel.close(timeout)
         self._reader.join(timeout)
 

@@ -29,6 +29,6 @@ class _Guarded(_thread.RLock):  # type: ignore[misc]  # the stubs call it final,
 
 
 def new_mutex() -> contextlib.AbstractContextManager[object]:
-    """Make a lock for `with` statements. A thread must not take it twice."""
+    """Create a lock for `with` statements. A thread must not take it twice."""
     # `threading.Lock` is looked up each time, because gevent may replace it after laila was imported.
     return _Guarded() if sys.version_info[:2] == (3, 14) and not threads_are_green() else threading.Lock()

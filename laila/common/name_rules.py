@@ -1,7 +1,8 @@
 """Rules for the names of artifacts, agents, tasks and locks. People type them, and they are file names.
 
 A name is one path component on every supported file system: it cannot leave its directory, is not hidden, and has the
-same meaning everywhere. Only two names that differ in case may be one file (`refuse_case_clash`).
+same meaning everywhere. The one exception is that names differing only in case may refer to the same file
+(`refuse_case_clash`).
 """
 
 from __future__ import annotations
@@ -44,8 +45,9 @@ def is_name(text: str) -> bool:
 
 
 def refuse_case_clash(path: Path, name: str, other: str) -> None:
-    """Raise BadName if the file of `name` at `path` is that of `other`, because its file system ignores case, as those
-    of macOS do by default.
+    """Raise BadName if `name` at `path` refers to the same file as `other`.
+
+    This happens on case-insensitive file systems, which are the default on macOS.
     """
     if name == other or name.casefold() != other.casefold():
         return

@@ -81,8 +81,9 @@ def read_secret(path: Path) -> str:
 
 
 def command_secret(flag: str | None) -> str:
-    """The secret for a command: from `--secret-file`, else from LAILA_SECRET_FILE, else from the path where container
-    engines put it. Raises BadConfig that names the source.
+    """Return the secret for a command. Raises BadConfig, naming the source.
+
+    It is read from `--secret-file`, or else LAILA_SECRET_FILE, or else the path where container engines mount it.
     """
     named = flag or os.environ.get("LAILA_SECRET_FILE")
     try:

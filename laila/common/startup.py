@@ -14,12 +14,12 @@ _STARTUP_THRESHOLD = 100_000
 
 
 def begin() -> None:
-    """Collect rarely from now on."""
+    """Make garbage collection infrequent until `end` is called."""
     gc.set_threshold(_STARTUP_THRESHOLD)
 
 
 def end() -> None:
-    """After `begin`: exempt all objects so far from collection, and collect as usual again."""
+    """Exempt all existing objects from garbage collection, and restore the usual frequency."""
     if gc.get_threshold()[0] == _STARTUP_THRESHOLD:
         gc.freeze()
         gc.set_threshold(*_DEFAULT_THRESHOLDS)

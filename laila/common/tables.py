@@ -1,4 +1,4 @@
-"""Dataclasses from tables, as JSON and TOML give them."""
+"""Builds dataclasses from parsed JSON and TOML tables."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def _value(wanted: Any, value: Any, where: str, others: bool, defaults: bool) ->
 
 
 def parse_toml(text: str, source: str) -> dict[str, Any]:
-    """Parse TOML. Raises BadConfig with `source` and the line of the mistake."""
+    """Parse TOML. Raises BadConfig with `source` and the line of the error."""
     try:
         return tomllib.loads(text)
     except RecursionError as error:

@@ -77,11 +77,11 @@ class Waitable(Wrapper, HtmlRepr):
         return self.__await__().send(value)
 
     def throw(self, error: Any, *details: Any) -> NoReturn:
-        """End a cancelled task. The call goes on."""
+        """End a cancelled task. The call itself continues."""
         raise error
 
     def close(self) -> None:
-        """Do nothing: the call has started, whether a task runs it or not."""
+        """Do nothing. The call has already started, whether or not a task is running it."""
 
     # `concurrent.futures.wait` and `as_completed` use these three attributes. On a future that they find finished they
     # would call `exception()`, which is a property here. So each looks pending, and tells a new waiter of its end.

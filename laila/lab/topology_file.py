@@ -1,4 +1,4 @@
-"""Topologies from tables, as a TOML file or the record of a run has them. Nodes can come from compose services."""
+"""Builds topologies from the tables in a TOML file or a run's record. Nodes can come from compose services."""
 
 from __future__ import annotations
 
@@ -123,8 +123,8 @@ def nodes_of(services: Table) -> list[dict[str, Any]]:
 def node_name(service: str) -> str:
     """Return the node name for a service.
 
-    Characters that compose allows and a node name does not become `-`. A name that does not start with a letter gets
-    the prefix `n`. A name longer than 31 characters loses its middle.
+    Characters that are valid in compose but not in a node name are replaced with `-`. A name that does not start with a
+    letter gets the prefix `n`. A name longer than 31 characters loses its middle.
     """
     name = re.sub(r"^(?![a-z])", "n", re.sub(r"[^a-z0-9-]", "-", service.lower()))
     return name if len(name) <= 31 else f"{name[:15]}-{name[-15:]}"

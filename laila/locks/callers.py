@@ -71,7 +71,7 @@ def holder_record(node: str, since: float, purpose: str) -> tuple[str, str, int,
 
 
 def node_name(node: str = "") -> str:
-    """Return this process's name in records: as given, else from LAILA_NAME, else the host's name."""
+    """Return the node name for holder records: the given name, or else LAILA_NAME, or else the host name."""
     return printable_line(node or os.environ.get("LAILA_NAME", "") or socket.gethostname())
 
 
@@ -83,7 +83,7 @@ def printable_line(text: str) -> str:
 
 
 def current_owner() -> object:
-    """Return the running asyncio task, or the current thread where none runs. Compare by identity."""
+    """Return the running asyncio task, or the current thread if there is none. Compare by identity."""
     asyncio = sys.modules.get("asyncio")  # a program that never imported it has no tasks
     if asyncio is not None and asyncio._get_running_loop() is not None:
         task = asyncio.current_task()
@@ -148,7 +148,7 @@ class Deadline:
         return min(maximum, max(0.0, self.deadline - time.monotonic()))
 
     def sleep(self, seconds: float) -> bool:
-        """Sleep for `seconds`, or less when the wait ends before. Return whether the wait continues."""
+        """Sleep for `seconds`, or until the deadline expires. Return whether the caller should keep waiting."""
         if self._cancelled is None:
             time.sleep(self.remaining(seconds))
         else:

@@ -44,7 +44,10 @@ def from_base64(value: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class EtcdAddress:
-    """`etcd://[user:password@]host[:port][,host[:port]...]`; `etcds://` for TLS, with files `?ca=`, `cert=`, `key=`."""
+    """An address of the form `etcd://[user:password@]host[:port][,host[:port]...]`.
+
+    For TLS, use `etcds://` and name the files with `?ca=`, `cert=` and `key=`.
+    """
 
     hosts: tuple[tuple[str, int], ...]
     secure: bool
@@ -146,7 +149,7 @@ class EtcdGateway:
         self._call(timeout, work)
 
     def wait(self, timeout: float, key: str, revision: int, seconds: float) -> None:
-        """Wait until the key is deleted, at or after that revision; at most `seconds`. May return early."""
+        """Wait up to `seconds` for the key to be deleted at or after the given revision. May return early."""
         watch: dict[str, Any] = {"key": to_base64(key), "start_revision": revision, "filters": ["NOPUT"]}
         url = self._client(self._first, timeout).get_url("/watch")
         pending = b""

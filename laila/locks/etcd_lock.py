@@ -58,7 +58,7 @@ class QueueKeys:
 
 
 class EtcdHold(LeasedHold):
-    """One key in a queue: it requests the lock, waits, and holds as long as the key exists."""
+    """A lock request, represented by a key in the queue. It waits or holds the lock as long as the key exists."""
 
     service: EtcdService
 
@@ -202,7 +202,7 @@ class EtcdService(LockService):
         return lease.ttl if lease is not None else self.settings.ttl
 
     def valid_lease(self) -> EtcdLease:
-        """Return a lease with enough time left: the present one, or a new one."""
+        """Return a lease with enough time left: the current one, or a new one."""
         with self._opening:
             lease = self.lease
             if lease is not None and lease.remaining < lease.ttl / 2:

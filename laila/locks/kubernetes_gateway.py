@@ -67,7 +67,7 @@ class KubernetesAddress:
 
     @property
     def file(self) -> str:
-        """The kubeconfig to read: as given, else from KUBECONFIG, else none in a pod, else `~/.kube/config`."""
+        """The kubeconfig file: the given one, or else KUBECONFIG, or else `~/.kube/config` (none inside a pod)."""
         given = self.kubeconfig or os.environ.get("KUBECONFIG", "")
         if given or ("KUBERNETES_SERVICE_HOST" in os.environ and not self.context):
             return given
@@ -128,7 +128,7 @@ class KubernetesGateway:
         )
 
     def events(self, response: Any) -> Iterator[tuple[bool, dict[str, Any]]]:
-        """Yield at each change whether the object exists, and the object. Ends with the response. Raises Expired."""
+        """Yield whether the object exists, and the object, for each change in the response. Raises WatchExpired."""
         pending = b""
         try:
             for chunk in response.stream(amt=None, decode_content=False):

@@ -72,7 +72,7 @@ class KubernetesHold(LeasedHold):
             self.lease.renewed(sent)
 
     def try_acquire(self, queue: bool) -> int | None:
-        """Do what the state allows: join the queue, take the turn, remove dead entries."""
+        """Advance the request as far as possible: join the queue, take the lock, remove dead entries."""
         cache = self.cache
 
         def update(state: QueueState, version: int) -> QueueState | None:

@@ -72,7 +72,7 @@ class LeaseCache:
     def change(
         self, timeout: float, update: Update, *, use_cached: bool = False, create: bool = True
     ) -> tuple[QueueState, int]:
-        """Apply `update`, and return the resulting state and its version. `create` creates a missing object.
+        """Apply `update`, and return the resulting state and its version. With `create`, a missing object is created.
 
         With `use_cached`, an update that changes nothing is checked only against the cached state. The write may have
         succeeded even if this raises.
@@ -175,9 +175,9 @@ class LeaseCache:
     # --- waiting
 
     def wait(self, serial: int, seconds: float, timeout: float) -> None:
-        """Wait until something has changed since that serial, at most `seconds`, while a thread watches for changes.
+        """Wait up to `seconds` for the cached state to change from `serial`, while a background thread watches it.
 
-        Reads the object when a read is due.
+        Also refreshes the object from the server if a poll is due.
         """
         with self.changed:
             self._waiters += 1
@@ -198,7 +198,7 @@ class LeaseCache:
 
     @property
     def busy(self) -> bool:
-        """Whether a caller waits, or a thread watches."""
+        """Whether a caller is waiting or the watch thread is running."""
         return self._watching or self._waiters > 0
 
     def close(self) -> None:

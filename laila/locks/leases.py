@@ -39,12 +39,15 @@ _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def now() -> float:
-    """Return seconds that never go back and that include time in suspension."""
+    """Return a monotonic time in seconds that keeps advancing while the machine is suspended."""
     return time.clock_gettime(_CLOCK)
 
 
 class Lease:
-    """How long a lease is certainly valid. Thread-safe: one attribute is written at a time, and an end is final."""
+    """The period for which a lease is known to be valid.
+
+    Thread-safe, because only one attribute is written at a time and an ended lease stays ended.
+    """
 
     __slots__ = ("_ends", "_invalid_reason", "ttl")
 
@@ -63,7 +66,7 @@ class Lease:
 
     @property
     def remaining(self) -> float:
-        """Seconds for which the lease is certainly valid; 0 or less afterwards."""
+        """Seconds for which the lease is known to be valid. Zero or negative once it has expired."""
         return 0.0 if self._invalid_reason else self._ends - now()
 
     @property

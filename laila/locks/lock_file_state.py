@@ -1,11 +1,11 @@
 """One lock name in one directory, for all threads of a service: its descriptors, its waiters and its tokens.
 
 How the lock is acquired, in this order:
-1. For TIME_SLICE seconds this process may take a free lock repeatedly with a non-blocking call. After that, a thread
+1. For TIME_SLICE seconds, this process may take a free lock repeatedly with a non-blocking call. After that, a thread
 that comes back quickly, and every reader, checks the gate file first (waiters.py). While others wait, it joins them
 and lets them go first.
-2. A waiter is visible at the gate file, and blocks in the kernel: without a timeout by itself, else through a helper
-thread. All requests are in the kernel's own queue, so a process that was stopped there, or died, blocks no other.
+2. A waiter is visible at the gate file, and blocks in the kernel: directly if it has no timeout, otherwise in a helper
+   thread. All requests are in the kernel's own queue, so a process that was stopped there, or died, blocks no other.
 Under gevent and eventlet a waiter polls instead.
 3. With a timeout, a waiter also tries by itself every RETRY_INTERVAL seconds: some file systems wake blocked requests
    late.
@@ -106,7 +106,7 @@ class LockFileState:
     # --- acquiring
 
     def acquire(self, deadline: Deadline, shared: bool) -> LockFile | None:
-        """Return the locked file, or None when the wait is over. Raises LockUnavailable."""
+        """Return the locked file, or None if the deadline expires. Raises LockUnavailable."""
         for attempt in range(_MAX_ATTEMPTS):
             file = None if attempt or self._must_queue(shared) else self._try(shared)
             file = file or self._wait_in_queue(deadline, shared)
@@ -248,7 +248,7 @@ class LockFileState:
     def issue_token(self, file: LockFile, since: float, purpose: str) -> int:
         """Write the next token into the exclusively locked file and return it.
 
-        Raises LockUnavailable, and unlocks then.
+        On failure, unlocks the file and raises LockUnavailable.
         """
         last = self.last_token(file)
         try:
@@ -275,7 +275,7 @@ class LockFileState:
         return token
 
     def last_token(self, file: LockFile) -> int:
-        """Return the last exclusive token in a locked file. Raises LockUnavailable, and unlocks then."""
+        """Return the last exclusive token in a locked file. On failure, unlocks it and raises LockUnavailable."""
         try:
             content = file.read() if file.networked else os.pread(file.fd, RECORD_SIZE, 0)
             if content == self._last_content:
@@ -289,7 +289,7 @@ class LockFileState:
         return token if token > self._last_token else self._last_token
 
     def check_loss(self, file: LockFile, token: int) -> str:
-        """Return why the lock with this token is no longer held, "" while it is: two system calls."""
+        """Return why the lock with this token is no longer held, or "" if it still is. Takes two system calls."""
         try:
             if not self._path_matches(file):
                 return "the lock file was replaced"

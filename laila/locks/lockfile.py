@@ -77,7 +77,10 @@ def _networked(device: int, path: str) -> bool:
 
 
 class LockFile:
-    """An open lock file. `write_errno`: 0, or the errno that made it read-only; then it serves shared holds only."""
+    """An open lock file.
+
+    `write_errno` is 0, or the errno that forced it to be opened read-only, in which case it supports only shared holds.
+    """
 
     __slots__ = ("__weakref__", "at_gate", "device", "fd", "inode", "mode", "networked", "write_errno")
 
@@ -96,7 +99,7 @@ class LockFile:
     def open(cls, path: str, *, create: bool = True) -> LockFile:
         """Open a lock file.
 
-        Raises FileNotFoundError for a missing file without `create`; LockUnavailable for all else.
+        Raises FileNotFoundError for a missing file without `create`; LockUnavailable for any other failure.
         """
         write_errno = 0
         try:
@@ -144,9 +147,9 @@ class LockFile:
         self.close()  # an interrupt between locking and returning the hold must not leave the file locked
 
     def probe(self) -> bool:
-        """Whether another process holds the file exclusively now; also True when that cannot be found out.
+        """Return whether another process holds the file exclusively, or True if that cannot be determined.
 
-        During the probe a free file is locked shared for a moment; an exclusive try in that moment fails.
+        The probe briefly takes a shared lock on a free file, so a concurrent non-blocking exclusive attempt can fail.
         """
         try:
             fcntl.flock(self.fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -209,14 +212,14 @@ def _quoted(text: str) -> str:
 
 @dataclass(slots=True, eq=False)
 class LockDirectory:
-    """The directory of lock files: notices that its volume is not mounted any more."""
+    """The directory that contains the lock files. Detects when its volume has been unmounted."""
 
     path: Path
     _identity: tuple[int, int] = (-1, -1)
     _mount_point: str = ""
 
     def require_mounted(self) -> None:
-        """Raise LockUnavailable when its volume was unmounted: no other node would see a lock that is made there."""
+        """Raise LockUnavailable if the volume was unmounted, since no other node would see a lock taken there."""
         try:
             now = identity(self.path)
         except OSError:  # opening a lock file reports it

@@ -142,7 +142,7 @@ class PostgresService(LockService):
         return self.settings.prefix + name
 
     def use(self, operation: Callable[[PostgresSession], Result]) -> Result:
-        """Return the result of `operation`, which has a connection for itself. Raises LockUnavailable."""
+        """Run `operation` with a dedicated connection and return its result. Raises LockUnavailable."""
         try:
             return self.sessions.use(operation)
         except UnsuitableServerError as error:
@@ -262,7 +262,7 @@ def lock_key(text: str) -> int:
 
 
 class PostgresHold(Hold):
-    """An advisory lock of one connection. `lost` asks the server; no answer within the service's timeout is a loss."""
+    """An advisory lock held by one connection. `lost` queries the server, and treats a timeout as a lost lock."""
 
     __slots__ = ("_service", "_session", "_session_lock")
 

@@ -1,8 +1,8 @@
 """Locks in a Redis server (or Valkey), using redis-py: leases that one thread renews, and a fair queue.
 
 The Lua scripts below make all decisions in the server: each is atomic, and sending it twice does no harm. A waiter
-blocks on its own signal list (BLPOP), and is woken when it has its turn. Every third of a lease it asks without
-being woken, since no message comes from a holder that died.
+blocks on its own signal list (BLPOP), and is woken when it has its turn. It also polls three times per lease, since a
+dead holder sends no signal.
 
 Keys of one name, in one slot of a cluster:
   X   hash      the exclusive holder: who (its request id), token, record; exists as long as its lease

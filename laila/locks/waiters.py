@@ -3,7 +3,7 @@
 The gate file `.<name>.gate` is beside the lock file.
 - A waiter holds a shared lock on the gate file. A process that wants the lock without having waited checks first
   whether there are waiters. No process ever blocks at the gate file, so a waiter that was stopped there (SIGSTOP)
-  blocks no other process; the others only let it go first in vain.
+  blocks no other process; the others merely yield to it needlessly.
 - The file contains a ceiling: no token above it was ever issued. So when the lock file was truncated (`open(path, "w")`
   does that), damaged or removed, the next token is above the ceiling, and tokens still increase even where clocks
   disagree.
@@ -12,8 +12,8 @@ flock() has no timeout, and polling is slow and unfair. So a caller queues a req
 thread blocks in flock(). One thread serves one lock name of one service, one request at a time, in order of arrival.
 When a request was withdrawn while the thread was blocked for it, the thread gets a lock without a caller. The next
 request of the same mode gets this lock; without one it is released. The thread ends when it was idle for IDLE_TIMEOUT
-seconds, or when its lock name is closed; a thread that is blocked then ends after it got the lock. The code between
-getting the lock and giving it to the caller is short, because the lock is held but unused in that time.
+seconds, or when its lock name is closed; if it is blocked at that point, it ends once it gets the lock. The code
+between getting the lock and giving it to the caller is short, because the lock is held but unused in that time.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class WaitersFile:
             return not free
 
     def enter(self) -> None:
-        """Show this thread as a waiter, until `leave`."""
+        """Register this thread as a waiter until `leave` is called."""
         with self._mutex:
             self._waiting += 1
             if self._waiting == 1:
@@ -67,7 +67,7 @@ class WaitersFile:
                 self._flock(fcntl.LOCK_SH)
 
     def leave(self) -> None:
-        """End `enter`; the gate file stays locked while other threads of this service wait."""
+        """Undo `enter`. The gate file stays locked while other threads of this service wait."""
         with self._mutex:
             self._waiting -= 1
             if self._waiting == 0:
@@ -83,7 +83,7 @@ class WaitersFile:
         return self.ceiling
 
     def raise_ceiling(self, token: int) -> None:
-        """Raise the file's ceiling above this token and those soon after; only under the exclusive lock.
+        """Raise the file's ceiling above this token and the next few. The caller must hold the exclusive lock.
 
         Raises LockUnavailable.
         """
@@ -163,7 +163,7 @@ class WaiterThread:
     _closed: bool = False
 
     def submit(self, shared: bool) -> Future[LockFile]:
-        """Queue a request. Return its future result: the locked file, which the caller owns then, or the error."""
+        """Queue a request, and return a future for the locked file. The caller owns that file."""
         request = Future[LockFile]()
         with self._changed:
             self._requests[request] = shared
@@ -174,7 +174,7 @@ class WaiterThread:
         return request
 
     def withdraw(self, request: Future[LockFile]) -> LockFile | None:
-        """End a caller's wait. Return the locked file if it was granted already; then the caller owns it."""
+        """Cancel a request. If it was already granted, return the locked file, which the caller then owns."""
         with self._changed:
             self._requests.pop(request, None)
         return request.result() if request.done() and request.exception() is None else None

@@ -51,7 +51,7 @@ class RawSetting(NamedTuple):
     """The lines of the file's keys, which tomllib does not give."""
 
     def place(self, *path: str) -> str:
-        """The source; for a file with the line of the nearest key that encloses `path`."""
+        """Where the value came from. For a file, this includes the line of the nearest key that encloses `path`."""
         for end in range(len(path), 0, -1):
             if path[:end] in self.lines:
                 return f"{self.source}:{self.lines[path[:end]]}"
@@ -63,7 +63,7 @@ def _parts(dotted: str) -> tuple[str, ...]:
 
 
 def key_lines(text: str) -> dict[tuple[str, ...], int]:
-    """The line (from 1) on which each table and key of a TOML text first appears."""
+    """Return the 1-based line on which each table and key first appears in a TOML document."""
     lines: dict[tuple[str, ...], int] = {}
     table: tuple[str, ...] = ()
     for number, line in enumerate(text.splitlines(), start=1):
@@ -305,8 +305,9 @@ def load(
 
 
 def misspelled_variables(environ: Mapping[str, str]) -> list[str]:
-    """One sentence for each LAILA_ variable that looks like a misspelt key. Other variables may belong to other
-    programs.
+    """Return a message for each LAILA_ variable that looks like a misspelled key.
+
+    Other variables are ignored, since they may belong to other programs.
     """
     known = {key.env for key in KEYS} | {CONFIG_ENV, *_COMMANDS}
     found = []

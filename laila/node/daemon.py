@@ -67,7 +67,7 @@ def _attribute_errors(config: NodeConfig, key: str, what: str = "") -> Iterator[
 
 
 class Daemon:
-    """A node with its configuration. Call `start`, and `close` when it is to stop."""
+    """A node with its configuration. Call `start` to run it and `close` to stop it."""
 
     def __init__(self, config: NodeConfig, secrets: tuple[str, ...]) -> None:
         self.config = config
@@ -77,8 +77,9 @@ class Daemon:
         """Stops the parts that were started, the last one first; one that fails does not prevent the others."""
 
     def start(self) -> LinkLog:
-        """Start everything, and return the log of links. Raises BadConfig if the node cannot run here; then `close`
-        stops the parts that were started.
+        """Start the node and return its link log.
+
+        Raises BadConfig if the node cannot run here. `close` then stops the parts that were started.
         """
         config, state, undo, secrets = self.config, self.state, self._undo, self._secrets
         with _attribute_errors(config, "status"):

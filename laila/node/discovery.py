@@ -1,8 +1,8 @@
-"""The peers that a node dials: static ones always, the addresses of a `dns:` name while the name has them.
+"""The peers that a node dials: static addresses, and the addresses that each `dns:` name currently resolves to.
 
 One thread looks up the names in turn. Each address gets a dialer, which retries by itself. An address that is no longer
-in the answer keeps its dialer while the link is up, because DNS often drops a node that still runs. An address that
-leads to this node itself is not listed as a peer. When a lookup fails, the known addresses stay.
+in the answer keeps its dialer while the link is up, because DNS often drops a node that is still running. An address
+that leads to this node itself is not listed as a peer. When a lookup fails, the known addresses stay.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class Discovery:
             self._thread.join(1.0)
 
     def unresolved_reasons(self) -> list[str]:
-        """One reason for each name that was never found since the start."""
+        """A reason for each name that has never resolved since startup."""
         names = [source for source in self._sources if source.dns and source not in self._found]
         with self._lock:
             return [
@@ -93,8 +93,9 @@ class Discovery:
             return [dialer for dialer in self._targets.values() if dialer.state is not DialerState.SELF]
 
     def authentication_errors(self) -> list[str]:
-        """The authentication errors of the dialed peers, such as a different secret or a wrong clock. Empty while any
-        link is up, and while no peer answers.
+        """The authentication errors of dialed peers, such as a different secret or a wrong clock.
+
+        Empty if any link is up, or if no peer responds.
         """
         with self._lock:
             dialers = list(self._targets.values())

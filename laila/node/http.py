@@ -50,7 +50,7 @@ class Response:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """The answer function of a path. `slow`: `answer` may wait for something outside this process."""
+    """The handler for a path. `slow` means that `answer` may block on something outside this process."""
 
     answer: Callable[[], Response]
     slow: bool = False

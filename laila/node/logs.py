@@ -1,7 +1,7 @@
-"""Structured log lines on stderr: one JSON object per line, or the same as text for people.
+"""Structured log lines on stderr: one JSON object per line, or the same in human-readable form.
 
-Fields are passed with `extra={...}`. The secret is never passed to a log call. As a second protection, it is replaced
-in every line before it is written.
+Fields are passed with `extra={...}`. The secret is never passed to a log call. As a second line of defense, it is
+redacted from every line before it is written.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ def _short(value: Any) -> Any:
 class LineFormatter(logging.Formatter):
     """Formats a record as `{"time": …, "level": "info", "event": "…", "node": NAME, field: value, …}`.
 
-    With the style "text" as `12:00:01.123 INFO  event  field=value …`.
+    With the "text" style, the format is `12:00:01.123 INFO  event  field=value …`.
     """
 
     def __init__(self, style: str, node: str, secrets: tuple[str, ...]) -> None:

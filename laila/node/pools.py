@@ -49,7 +49,7 @@ _SECRET_OPTION = re.compile(r"[?&](ssl_?)?password=", re.IGNORECASE)
 
 @dataclass(frozen=True, slots=True)
 class PoolConfig:
-    """One pool of the node: its nickname, its kind, and the place of its data."""
+    """One pool of the node: its nickname, its kind, and the location of its data."""
 
     name: str
     kind: str
@@ -166,7 +166,7 @@ def _holds_secret(url: str) -> bool:
 
 
 def default_max_bytes(configs: Sequence[PoolConfig]) -> int:
-    """The limit of each memory pool without `max_bytes`: together they take a quarter of the memory."""
+    """Return the limit for each memory pool without `max_bytes`. Together they get a quarter of the memory."""
     unlimited = [pool for pool in configs if pool.kind == "memory" and pool.max_bytes is None]
     return memory() // 4 // max(1, len(unlimited) + all(pool.name != ALPHA for pool in configs))
 

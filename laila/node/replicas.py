@@ -155,7 +155,7 @@ def trust_of(identity: Identity, secrets: Sequence[str]) -> TrustSet:
 
 @dataclass(frozen=True, slots=True)
 class PeerSurvey:
-    """What the configured peers say of their replicas of one name. By default: all are blank, or serve none."""
+    """What the configured peers report about their replicas of one name. By default, all are blank or serve none."""
 
     holder: str | None = None
     """The address of a peer whose replica belongs to a store."""
@@ -164,7 +164,7 @@ class PeerSurvey:
 
     @property
     def refusal_reason(self) -> str | None:
-        """Why a blank replica cannot be taken for part of a new cluster; None if it can."""
+        """Why a blank replica cannot be assumed to belong to a new cluster, or None if it can."""
         if self.holder is not None:
             return (
                 f"{self.holder} has the store: a member is rebuilt while a majority counts, a new node needs "
@@ -201,7 +201,7 @@ def survey_peers(name: str, trust: TrustSet, policy: Policy, discovery: Discover
 
 
 class ServedReplica:
-    """One served replica: its state, and from `maintain` on its maintenance."""
+    """One served replica: its state and, once `maintain` has been called, its maintenance thread."""
 
     def __init__(self, name: str, service: ReplicaService) -> None:
         self.name = name
@@ -232,8 +232,8 @@ class ServedReplica:
     ) -> None:
         """Start the maintenance thread. `open_store(id)` opens the store, in which the replica has the member id `id`.
 
-        `secrets`: those that the node accepts. With more than one, the signers of the replica's versions are certified
-        under each. `survey`: see `survey_peers`. Call `end` before the node's links are closed.
+        `secrets` are the secrets that the node accepts. With more than one, the signers of the replica's versions are
+        certified under each. For `survey`, see `survey_peers`. Call `end` before the node's links are closed.
         """
         self._survey = survey
         # Not left to the thread, so that a node without peers is ready as soon as it logs that.
@@ -247,7 +247,7 @@ class ServedReplica:
         self._thread.start()
 
     def not_ready_reason(self) -> str | None:
-        """Why no other node may be stopped in reliance on this replica, or None. Waits at most for the local disk."""
+        """Why this replica cannot yet cover for a stopped node, or None. Blocks only on the local disk."""
         try:
             identity = self.replica.identity()
         except (LailaError, OSError) as error:
@@ -264,7 +264,7 @@ class ServedReplica:
     def view(self) -> dict[str, Any]:
         """The state of the replica, and what is known of the others, as `/status.json` shows it (docs/operate/node.md).
 
-        None means unknown. Waits at most for the local disk.
+        None means unknown. Blocks only on the local disk.
         """
         from laila.artifacts import Artifact  # few nodes need it
 
@@ -300,7 +300,7 @@ class ServedReplica:
         return completed(view, found, store.anti_entropy.status(), here, dict(self._last_contact))
 
     def end(self) -> None:
-        """Stop the maintenance thread. Waits at most about 10 seconds for it. Idempotent."""
+        """Stop the maintenance thread, waiting up to about 10 seconds for it. Idempotent."""
         with self._lock:
             self._stopped.set()
         if self._store is not None:
@@ -412,9 +412,9 @@ class ServedReplica:
 
 
 def replica_counts(replica: Replica) -> dict[str, Any]:
-    """The numbers of its `names`, of `quarantined` files and of `suspect` names. May wait for disks.
+    """Return the replica's counts of `names`, `quarantined` files and `suspect` names. May block on disks.
 
-    Raises: LailaError when the replica does not answer.
+    Raises LailaError if the replica does not respond.
     """
     from laila.stores.replicated.model.replica import ANY
 
@@ -433,11 +433,11 @@ def completed(
     here: Collection[str],
     reached: Mapping[str, float],
 ) -> dict[str, Any]:
-    """Add to a view what the node knows of the other replicas of the store.
+    """Extend a view with what the node knows about the store's other replicas.
 
-    `found`: the last result of `ReplicatedStore.status()`; `kept`: the result of `AntiEntropyWorker.status()`; `here`:
-    member ids of the replicas that this node serves; `reached`: time of each replica's last answer, seconds of the
-    epoch.
+    `found` is the last result of `ReplicatedStore.status()`, and `kept` that of `AntiEntropyWorker.status()`. `here`
+    has the member ids of the replicas that this node serves, and `reached` the time of each replica's last response, in
+    seconds since the epoch.
     """
     owed = {entry["id"]: entry["owed"] for entry in anti_entropy["replicas"]}
     members = []

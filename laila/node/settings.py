@@ -1,7 +1,7 @@
 """Parsers for settings: each converts a string from the environment or a flag, or a TOML value, to a typed value.
 
 A parser takes the value and the directory for relative paths. It returns the typed value, or raises `BadConfig`
-with half a sentence: what is wrong, and what to write instead. Host names are not resolved, so
+with a clause that says what is wrong and what to write instead. Host names are not resolved, so
 that a configuration can be read on any machine.
 """
 
@@ -60,7 +60,7 @@ def within(key: str) -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class ListenAddress:
-    """A host and a port; port 0 lets the system choose. `str(address)` is the text that `parse` reads."""
+    """A host and a port; port 0 lets the system choose. `str(address)` is in the form that `parse` accepts."""
 
     host: str
     port: int
@@ -252,7 +252,7 @@ def access(value: Any, base: Path) -> tuple[str, ...]:
 
 
 def size(text: str) -> int:
-    """The number of bytes in `64MiB`, `10 KB` or `4096`. Raises BadConfig for other text."""
+    """Parse a size such as `64MiB`, `10 KB` or `4096` into bytes. Raises BadConfig if it is invalid."""
     found = _SIZE.fullmatch(text.strip())
     if not found:
         raise BadConfig(f"{text!r} is not a number or a size; expected one like 64MiB or 4096")
@@ -260,7 +260,7 @@ def size(text: str) -> int:
 
 
 def limits(value: Any, base: Path) -> Limits:
-    """The library's default limits, with the given ones changed: numbers, or sizes as text."""
+    """Return the default limits with the given overrides, which are numbers or size strings."""
     what = 'a table like [limits], or a string like "max_links=100,max_body=64MiB"'
     return Limits(**dict(named(value, what, "limit; expected NAME=VALUE, like 'max_links=100'", _limit)))
 
@@ -285,7 +285,7 @@ def _limit(limit: str, amount: Any) -> tuple[str, Any]:
 
 
 def nearest(wrong: str, known: Collection[str], otherwise: str = "") -> str:
-    """A hint for a misspelt name: the nearest known one; without one `otherwise`, or all known names."""
+    """Return a hint for a misspelled name: the closest known name, or else `otherwise`, or else all known names."""
     import difflib  # imported only after a mistake
 
     near = difflib.get_close_matches(wrong, known, n=1)

@@ -44,8 +44,9 @@ MIN_FREE_SPACE = 1 << 20
 
 
 def pool_usage(name: str, pool: Pool, gauge: CachedGauge) -> dict[str, Any]:
-    """The state of one pool, as `/status.json` shows it. `error` says why it is unusable; then `count` and `bytes` are
-    None. Whether it is usable is checked each time. May wait for a disk.
+    """Return the state of one pool, as `/status.json` shows it. May block on a disk.
+
+    The pool is probed on every call. If it is unusable, `error` says why, and `count` and `bytes` are None.
     """
     usage = {"name": name, "kind": pool.kind, "durable": pool.capabilities.durable}
     usage |= dict.fromkeys(("count", "bytes", "error"))
@@ -69,8 +70,9 @@ def pool_problems(pools: Mapping[str, Pool]) -> list[str]:
 
 
 def disk_problems(directories: Iterable[Path]) -> list[str]:
-    """One sentence for each file system that is full or read-only. Directories that cannot be checked are skipped;
-    their errors are reported elsewhere.
+    """Return a message for each file system that is full or read-only.
+
+    Directories that cannot be checked are skipped, because their errors are reported elsewhere.
     """
     found: dict[int, str] = {}
     for directory in directories:
@@ -201,7 +203,7 @@ _REPLICA = {
 class Metrics:
     """The collector of one node's metrics, computed at each scrape from counters that the node keeps anyway.
 
-    So requests have no extra cost for metrics. The Prometheus client library is imported at the first scrape. The
+    Metrics therefore add no overhead to requests. The Prometheus client library is imported at the first scrape. The
     number of label values is limited: configured peers have their own label, other peers are only counted.
     """
 

@@ -151,7 +151,7 @@ class CallFuture(Future):
             (self.keep or CallFuture.resolve)(self, value)
 
     def answered_in_batch(self, value: Any) -> None:
-        """Complete the future with its value in a peer's reply to a batch: a head, or for a memorize 1."""
+        """Complete the future from a batch reply. The value is a head, or 1 for a memorize."""
         if self.op is REMEMBER and type(value) is bytes and len(self.ids) == 1:
             records = [new_tuple(Encoded, (value, ()))]
             if self.keep is None:
@@ -183,7 +183,10 @@ class CallFuture(Future):
         return getattr(self, "_progressed_at", -math.inf)
 
     def abandon(self) -> None:
-        """Give up the call unless it has ended, so that the other node stops working on it. It may still have run."""
+        """Cancel the call if it is still in progress, so that the other node stops working on it.
+
+        The call may have taken effect anyway.
+        """
         if (cancel := getattr(self.driver, "cancel", None)) is not None:
             self._observed = True
             cancel(self)

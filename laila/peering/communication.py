@@ -1,4 +1,4 @@
-"""A node's listeners, dialers and links; `laila.communication` is that of the active policy.
+"""A node's listeners, dialers and links; `laila.communication` belongs to the active policy.
 
 Link events arrive in the thread that reads the link. `PeerTable` updates the list of peers; requests go to the
 `RequestHandler`.
@@ -360,7 +360,7 @@ class Communication(Completable):
 
     @property
     def reactor(self) -> Reactor:
-        """The I/O thread, started at the first use."""
+        """The I/O thread, started on first use."""
         with self._reactor_lock:
             if self._closed:
                 raise Closed(FORKED if self.forked else "this node was closed; make another policy")
@@ -383,7 +383,7 @@ class Communication(Completable):
     def add_link(
         self, sock: socket.socket, address: str, context: ContextCache, source: Dialer | ServerSocket
     ) -> Link | None:
-        """Begin a link over this socket. Return None when this node is closing, and close the socket."""
+        """Start a link on this socket. If the node is shutting down, close the socket and return None."""
         try:
             reactor = self.reactor
         except Closed:

@@ -93,7 +93,7 @@ class Dialer:
         return f"<Dialer {self.address} {self.state.value}>"
 
     def close(self) -> None:
-        """Stop dialing. A link that is up stays."""
+        """Stop dialing. An established link stays open."""
         self.closed, self.state = True, DialerState.CLOSED
         link = self.link
         if link is not None and link.state is not LinkState.OPEN:
@@ -105,7 +105,7 @@ class Dialer:
     def redial(self) -> bool:
         """Cut the backoff short because a call needs the link, and return whether an attempt starts.
 
-        None starts right after a failure, or after one that a retry cannot fix, such as a wrong secret.
+        No attempt starts right after a failure, or after one that a retry cannot fix, such as a wrong secret.
         """
         error = self.last_error
         if self.state is not DialerState.WAITING or error is None or not error.retryable:

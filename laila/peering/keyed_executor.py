@@ -1,10 +1,10 @@
 """Calls on one entry keep their order: those that this node sends, and those that its worker threads run.
 
 `EntryOrder` is for a link. Small requests overtake bodies that wait for credit. So a call waits here until every
-earlier call on one of its entries was sent, and until the answer of every earlier one with a large body has come.
+earlier call on one of its entries was sent, and until the answer of every earlier one with a large body has arrived.
 
-`KeyedExecutor` has the worker threads for pools that wait on disks and networks. Calls of one source on the same key
-run in the order in which they came; all others run in parallel. When no further thread can be started, the existing
+`KeyedExecutor` has the worker threads for pools that block on disks and networks. Calls of one source on the same key
+run in the order in which they arrived; all others run in parallel. When no further thread can be started, the existing
 workers run all calls. A call that has to wait for anything but its pool raises Postponed: it is run again in a
 thread that may wait, keeps its place in the order, and blocks no worker.
 
@@ -42,7 +42,7 @@ _thread = threading.local()
 
 
 class Postponed(BaseException):
-    """A call has done nothing yet and must wait. No pool's error handling may catch this."""
+    """Raised by a call that must wait and has had no effect yet. A pool's error handling must not catch it."""
 
 
 def may_wait() -> bool:
@@ -288,7 +288,7 @@ class PendingCall(Protocol):
 
     @property
     def what(self) -> str:
-        """The name of the call for messages, made only when needed."""
+        """The name of the call for messages, built on demand."""
 
     def answered(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> None: ...
     def failed(self, error: LailaError) -> None: ...
@@ -311,8 +311,8 @@ class EntryOrder:
     ) -> None:
         """Call `send` with the receiver of the answer, now or when the earlier calls on these entries allow it.
 
-        `large`: later calls on these entries wait for the answer. Raises the errors of `send`; when the call had to
-        wait, `answer` gets them.
+        If `large` is true, later calls on these entries wait for the answer. Errors from `send` are raised, or passed
+        to `answer` if the call was deferred.
         """
         call = _OrderedCall(ids, self, answer, send, large)
         with self._lock:
@@ -329,7 +329,7 @@ class EntryOrder:
             self.release(call)
 
     def release(self, call: _OrderedCall) -> None:
-        """Send the calls that waited only for this one, and those behind them up to the next large bodies."""
+        """Send the calls that were waiting only for this one, and their successors up to the next large bodies."""
         self._send(deque(self._leave(call)))
 
     def _send(self, ready: deque[_OrderedCall]) -> None:
@@ -355,7 +355,7 @@ class EntryOrder:
             return ready
 
     def abandon(self) -> None:
-        """Go on in a forked child: another thread of the parent may have held the lock."""
+        """Reset the lock in a forked child, since another thread of the parent may have held it."""
         self._lock = new_mutex()
 
 

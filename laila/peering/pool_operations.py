@@ -72,7 +72,7 @@ def persist(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -
 
 
 def copies(references: Sequence[str], entries: Sequence[Entry]) -> dict[str, Encoded]:
-    """Keys and records for a copy of remembered entries. A selected version does not replace the latest one."""
+    """Return the keys and records for copying remembered entries. A selected version does not replace the latest."""
     items: dict[str, Encoded] = {}
     for reference, entry in zip(references, entries, strict=True):
         selector = split_reference(reference)[1]

@@ -4,7 +4,7 @@ Requests on pools that may wait go to worker threads; the others are answered at
 Requests use this node's own memory, not the active policy of the process.
 
 A read or a call of a service ends when its caller cancels it or its link is lost: before it begins, or at its next
-`checkpoint`. A write to a pool that has arrived is always done.
+`checkpoint`. Once a write to a pool has arrived, it always runs to completion.
 """
 
 from __future__ import annotations
@@ -86,9 +86,9 @@ class RequestHandler:
             self._serve(link, request.request_id, call, request.buffers)
 
     def answer_inline(self, link: Multiplexer, op: Opcode, name: str | None, items: list[Any]) -> list[Any]:
-        """Answer the items of a batch from a pool that does not wait, while the answers are small and succeed.
+        """Answer the items of a batch from a non-blocking pool, as long as they succeed and the answers are small.
 
-        The caller passes the other items to `requested`. So an item that failed here runs again, and gets its error.
+        The caller passes the remaining items to `requested`, so an item that failed here runs again and gets its error.
         """
         started = time.perf_counter()
         values: list[Any] = []
@@ -294,7 +294,7 @@ def _keys_of(op: Opcode, arguments: Any) -> Sequence[str]:
 
 
 class AnswerBudget:
-    """The memory for large answers. A pool on a disk reads one only when there is room for it.
+    """The memory budget for large answers. A disk pool reads a large record only when there is room for it.
 
     Pools allocate the memory of a large record with `buffers.allocate`, before they read it. The first such allocation
     of a call waits until the largest answer would fit, so calls never wait for each other. The memory counts until it
@@ -366,7 +366,7 @@ class AnswerBudget:
 
 @dataclass(frozen=True, slots=True)
 class PeerReply:
-    """Sends the answer of the node that a call was relayed to back to the peer that asked."""
+    """Forwards the answer to a relayed call back to the peer that made it."""
 
     link: Multiplexer
     request_id: int

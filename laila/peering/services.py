@@ -96,7 +96,7 @@ class AccessRules:
         return last != [False]
 
     def check(self, caller: Caller, pool: str, *, write: bool) -> None:
-        """Check one access of the caller, and of the node behind it. Raises AccessDenied."""
+        """Check that the caller, and the node that it relays for, may make this access. Raises AccessDenied."""
         for peer_id, peer_name in filter(None, [(caller.node_id, caller.name), caller.origin]):
             if not self.allowed(peer_id, peer_name, pool, write):
                 verb = "write" if write else "read"
@@ -146,5 +146,5 @@ class Services:
         return handler
 
     def close(self) -> None:
-        """Refuse new requests, and wait for running ones, `CLOSE_TIMEOUT` seconds at most."""
+        """Refuse new requests, and wait up to `CLOSE_TIMEOUT` seconds for running ones."""
         self.executor.close(CLOSE_TIMEOUT)

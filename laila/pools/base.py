@@ -339,12 +339,12 @@ class Pool(HtmlRepr, Closable):
         """
 
     def delete(self, key: str) -> bool:
-        """Remove the record here; return whether there was one."""
+        """Remove the record from this pool only, and return whether it existed."""
         return self.delete_many((key,)) == 1
 
     @abstractmethod
     def delete_many(self, keys: Sequence[str]) -> int:
-        """Remove several records here; return how many there were."""
+        """Remove several records from this pool only, and return how many existed."""
 
     @abstractmethod
     def _all_keys(self) -> Iterator[str]:
@@ -364,7 +364,7 @@ class Pool(HtmlRepr, Closable):
 
     @abstractmethod
     def empty(self) -> None:
-        """Remove every record here."""
+        """Remove every record from this pool."""
 
     @abstractmethod
     def _put_many(self, items: Sequence[tuple[str, Encoded]], *, replace: bool) -> None:

@@ -6,7 +6,7 @@ for manifests; `keys` lists none of them:
     ID@manifest_copy=DIGEST     an entry whose id may get other content, such as a variable; shared by all manifests
     ID@manifest_version=N       the digest of a version that a manifest names only by its number
     ID@manifest_members=TOKEN   the keys that one `memorize` of the manifest ID holds: none is removed with another one
-    ID@manifest_members         the key of that list for the present blueprint
+    ID@manifest_members         the key of that list for the current blueprint
     laila@manifest_lock         exists while a program removes the entries of a manifest from a shared pool
 
 `store` writes its list, waits for a removal that is running, and only then writes the entries. A removal takes the lock
@@ -89,7 +89,7 @@ def store(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> 
 def remove(pool: Pool, keys: Sequence[str], manifests: Collection[str]) -> int:
     """Remove these keys, and return how many there were. Raises Busy, Corrupt, and the errors of the pool.
 
-    `manifests`: ids of manifests that are removed with their entries. Then no key is removed that another one holds.
+    `manifests` are the ids of manifests to remove along with their entries. Keys that another manifest holds are kept.
     """
     pointers = _pointers(keys)
     blueprints = {*manifests, *compress(pointers.values(), pool._exists_many(list(pointers)))}

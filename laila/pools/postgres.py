@@ -327,7 +327,7 @@ class PostgresPool(StoredPool):
         self._sessions.close()
 
     def leave_to_parent(self) -> None:
-        """Make a new lock in a forked child: a thread of the parent may have held it."""
+        """Create a new lock in a forked child, since a thread of the parent may have held the old one."""
         self._preparing = threading.Lock()
 
 

@@ -144,7 +144,7 @@ def key_of(path: Path) -> str | None:
 
 
 def decode_file_name(name: str, longest: int = MAX_STEM) -> str | None:
-    """Return the key that a file name encodes; None when it encodes none."""
+    """Return the key that a file name encodes, or None if it is not an encoded key."""
     first, *escaped = name.removesuffix(RECORD_SUFFIX).split("=")
     if name == "=" + RECORD_SUFFIX:
         return ""

@@ -5,8 +5,8 @@ Strategy: a pool is one hash, `laila/pool/<name>`: a field per key, whose value 
 
 Rules
 - An idempotent command is sent again once, when the connection had ended; a swap never is.
-- A server that may evict keys without an expiry time would drop the whole hash. There, writes are refused, and so is
-  every answer that says that an entry is absent. Entries that are still there can be read and deleted.
+- A server that may evict keys without an expiry time would drop the whole hash. There, writes are refused, and a
+  missing entry is an error. Entries that are still there can be read and deleted.
 - A value in Redis is limited to 512 MiB: a larger entry is refused with LimitExceeded.
 """
 

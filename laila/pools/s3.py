@@ -506,7 +506,7 @@ class S3Pool(StoredPool):
             client.close()
 
     def leave_to_parent(self) -> None:
-        """Put aside the parent's connections in a forked child."""
+        """Set aside the parent's connections in a forked child."""
         forks.inherited.extend(self._clients.values())
         self._client_lock, self._probing = threading.Lock(), threading.Lock()
         self._clients = {}

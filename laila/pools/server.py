@@ -1,4 +1,4 @@
-"""What pools in a server share: their options, and the translation of the client library's errors.
+"""Code shared by the server-backed pools: their options, and the translation of the client library's errors.
 
 Connections are opened on demand, so a node starts even while its server is down, and reports that on first use.
 """

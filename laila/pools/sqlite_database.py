@@ -320,7 +320,7 @@ class Database:
                 )
 
     def leave_to_parent(self) -> None:
-        """Put aside the parent's connections in a forked child, without closing them."""
+        """Set aside the parent's connections in a forked child, without closing them."""
         forks.inherited.extend(self._idle)
         self._idle = []
         self._writing = threading.Lock()

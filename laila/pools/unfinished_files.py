@@ -1,6 +1,6 @@
 """The directory `.tmp` of a filesystem pool: files that have no final name yet, and an empty one for each writer.
 
-A writer locks its empty file. The lock ends with the writer, however that dies; the next process that opens the pool
+A writer locks its empty file. The lock ends with the writer, however it dies; the next process that opens the pool
 removes its unfinished files.
 """
 
@@ -58,7 +58,7 @@ def _finish(files: list[int], fsync: bool) -> None:
 
 
 def announce(directory: Path) -> BinaryIO:
-    """Make the empty file of a writer, which is locked while the writer lives."""
+    """Create a writer's empty marker file, which stays locked as long as the writer is alive."""
     while True:
         make_directory(directory, below=directory.parent)
         file = (directory / f"{secrets.token_hex(8)}{TEMPORARY}").open("xb")

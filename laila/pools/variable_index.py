@@ -145,7 +145,10 @@ class VariableIndex:
         self._change(keys, lambda listed, numbers: _merged([*listed, *([one, one] for one in numbers)]))
 
     def discard(self, keys: Sequence[str]) -> None:
-        """Take the versions among these keys off the list, after they were deleted. Raises as `add` does."""
+        """Remove the versions among these keys from the index, after they were deleted.
+
+        Raises the same errors as `add`.
+        """
         self._change(keys, _without)
 
     def _change(self, keys: Sequence[str], change: Change) -> None:

@@ -254,7 +254,7 @@ def dead_machine_note(mounts: Iterable[Mount]) -> str:
 
 
 def likely_cause(mounts: Iterable[Mount], *, locks: bool) -> str:
-    """Return the likely cause, "" when unknown. `locks`: the locks did not exclude; else reads were stale."""
+    """Return the likely cause, or "" if unknown. `locks` is true if locking failed, and false if reads were stale."""
     for mount in mounts:
         for option in mount.options:
             name, _, value = option.partition("=")
@@ -268,7 +268,7 @@ def likely_cause(mounts: Iterable[Mount], *, locks: bool) -> str:
 
 
 def alternative(*, stale: bool) -> str:
-    """Return the alternative, as half a sentence. `stale`: reads were stale; else the locks did not exclude."""
+    """Return a clause that suggests an alternative. `stale` is true for stale reads, and false if locking failed."""
     if stale:
         return "no lock service helps against stale reads: turn the caches off, or use another volume"
     return 'use redis, etcd or postgresql locks (laila.locks.connect("redis://…")), or another volume'

@@ -54,7 +54,7 @@ def errno_name(error: OSError) -> str:
 
 
 def hold(directory: int, name: str, how: str) -> bool:
-    """Take a lock and keep it until the input ends. Returns whether it was free."""
+    """Take a lock and hold it until stdin is closed. Return whether the lock was free."""
     signal.alarm(MAX_HOLD_TIME)
     try:
         file = os.open(name, os.O_RDWR | os.O_NOFOLLOW, dir_fd=directory)

@@ -60,7 +60,7 @@ def step_error(kind: str, message: str, reason: str = "") -> LailaError:
 
 
 class NodeLink(Closable):
-    """A node that runs steps. `path`: the volume's path on that node, None: the same path as on the others."""
+    """A node that runs steps. `path` is the volume's path on that node, or None if it is the same as on the others."""
 
     name: str
     path: str | None = None
@@ -147,10 +147,10 @@ class PeerNode(NodeLink):
 
 @dataclass(frozen=True, slots=True)
 class ParticipantSpec:
-    """A node as typed by the user.
+    """A node as specified on the command line.
 
-    `text`: the name for people; `argv`: the program that starts an agent on the node, empty for a peer at the address
-    `text`; `path`: the volume's path on that node, None: the same path as on the others.
+    `text` is its display name. `argv` is the command that starts an agent on the node, or empty for a peer at the
+    address `text`. `path` is the volume's path on that node, or None if it is the same as on the others.
     """
 
     text: str
@@ -161,7 +161,7 @@ class ParticipantSpec:
     def parse(cls, text: str) -> ParticipantSpec:
         """Parse `docker:NAME`, `ssh:HOST`, `exec:COMMAND`, `local` or `HOST:PORT`. Raises BadConfig.
 
-        `=/PATH` may follow each of them where the path differs (after exec:COMMAND as a word of its own).
+        Append `=/PATH` if the node uses a different path. After exec:COMMAND it must be a separate word.
         """
         if text.startswith("exec:"):
             return cls._parse_command(text)
@@ -194,9 +194,9 @@ class ParticipantSpec:
 
 
 def parse(texts: Sequence[str]) -> tuple[ParticipantSpec, ...]:
-    """Parse the arguments of all `--with`; commas separate several nodes in one, except after exec:.
+    """Parse the values of all `--with` options. Raises BadConfig.
 
-    Raises BadConfig.
+    A value may list several nodes separated by commas, except after `exec:`.
     """
     found: list[ParticipantSpec] = []
     for text in texts:
@@ -241,6 +241,6 @@ class NodeLinks(ExitStack):
 
 
 def unique_name(name: str, others: Iterable[str]) -> str:
-    """Return the name, with a number if others have the same."""
+    """Return the name, with a number appended if it is not unique."""
     same = sum(other.partition(" #")[0] == name for other in others)
     return f"{name} #{same + 1}" if same else name

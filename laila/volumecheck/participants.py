@@ -80,7 +80,7 @@ Request = tuple[Participant, str, Mapping[str, Any]]
 
 
 class Participants:
-    """The nodes of a check. Call `connect` first; `clean_up` removes the files of the check, also after a failure."""
+    """The nodes of a check. Call `connect` first; `clean_up` removes the files of the check, even after a failure."""
 
     def __init__(self, links: Sequence[NodeLink], path: str, progress: Progress, grace: float) -> None:
         self.links = tuple(links)
@@ -93,7 +93,7 @@ class Participants:
 
     @property
     def pairs(self) -> list[tuple[Participant, Participant]]:
-        """Each member with the next, the last with the first: every member is in both places once."""
+        """Pair each member with the next, and the last with the first, so that each appears once on either side."""
         return list(zip(self.members, [*self.members[1:], self.members[0]], strict=True))
 
     @property
@@ -111,7 +111,7 @@ class Participants:
     # ---- begin and end ----
 
     def connect(self) -> None:
-        """Let all nodes begin. Raises NodeFailed, and BadValue when two nodes are one process."""
+        """Begin the check on all nodes. Raises NodeFailed, and BadValue when two nodes are the same process."""
         for link in self.links:
             self._join(link)
         for member in self.members:
@@ -148,7 +148,7 @@ class Participants:
         member.offset, member.uncertainty = offset, uncertainty
 
     def clean_up(self) -> list[str]:
-        """Let all nodes release their locks, then remove the directory. Return the failures, as sentences."""
+        """Release the locks on all nodes, then remove the directory. Return a message for each failure."""
         problems: dict[NodeLink, str] = {}
         for step, bound in (("end", MAX_WAIT + self._grace), ("remove", self._grace)):
             for link in self.links:
@@ -173,7 +173,7 @@ class Participants:
     def ask_all(self, steps: Sequence[Request], seconds: float = 0.0) -> list[StepAnswer]:
         """Return the answers to several steps, sent at the same time. Raises NodeFailed once all have answered.
 
-        With `seconds` it is a race: the steps start at one moment on all nodes, and last that long.
+        If `seconds` is given, the steps start simultaneously on all nodes and run for that long.
         """
         if seconds:
             lead = RACE_LEAD_TIME + min(4 * max(member.uncertainty for member, _, _ in steps), MAX_START / 2)

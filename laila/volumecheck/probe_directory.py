@@ -1,8 +1,8 @@
 """The directory of one check, `PATH/.laila/probe-ID`; a check touches no file outside it.
 
-All files are opened relative to descriptors of directories and without following links, so that no name leads outside,
-even if other users write on the volume. All users may write the files, since the nodes of a check may run as different
-users. The directory's name is random and it exists for seconds.
+All files are opened relative to descriptors of directories and without following links, so that no path can escape the
+directory, even if other users write to the volume. All users may write the files, since the nodes of a check may run as
+different users. The directory's name is random and it exists only briefly.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ MIN_VERSION_SIZE = 8192
 def open_volume(path: str, roots: Sequence[Path] | None = None) -> int:
     """Open the directory at `path` and return its descriptor.
 
-    With `roots`, it must be one of them or below, also after all symbolic links: Denied otherwise. Raises BadValue for
-    a path that is not absolute, StorageError.
+    If `roots` is given, raises Denied unless the directory is inside one of them once symbolic links are resolved.
+    Raises BadValue if the path is not absolute, and StorageError if it cannot be opened.
     """
     if not path.startswith("/") or "\0" in path:
         raise BadValue(f"{path[:200]!r} is not an absolute path; use the volume's path on that node")
@@ -139,7 +139,7 @@ class ProbeDirectory:
         os.close(self.open(name, os.O_WRONLY | os.O_EXCL | os.O_CREAT))
 
     def write(self, name: str, data: bytes) -> None:
-        """Overwrite the file in place with `data`, and cut off the rest. Raises OSError."""
+        """Overwrite the file in place with `data`, and truncate it to that length. Raises OSError."""
         with os.fdopen(self.open(name, os.O_WRONLY | os.O_CREAT), "wb") as file:
             file.write(data)
             file.truncate()
@@ -147,7 +147,7 @@ class ProbeDirectory:
             os.fsync(file.fileno())
 
     def publish(self, name: str, data: bytes) -> None:
-        """Replace the file by a new one, as the stores do it: write, fsync, rename. Raises OSError."""
+        """Replace the file the way the stores do: write, fsync, rename. Raises OSError."""
         temporary = f"{name}.{secrets.token_hex(4)}"
         descriptor = self.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
         with contextlib.suppress(PermissionError):  # a volume without modes
@@ -181,7 +181,7 @@ class ProbeDirectory:
 
 
 def version_bytes(version: int) -> bytes:
-    """Return the bytes of a version; sizes differ, so that a stale size from a cache cuts the file off."""
+    """Return the content of a version. Sizes vary, so that a stale cached size shows up as a truncated file."""
     line = b"%012d\n" % version
     return line * (MIN_VERSION_SIZE // len(line) + 1 + version % 7)
 

@@ -35,7 +35,7 @@ MAX_LINE = 1 << 20
 
 
 def run() -> int:
-    """Answer until the input ends; return the exit code."""
+    """Answer requests until stdin is closed, and return the exit code."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the coordinator, which then closes our input
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _exit_on_signal)
@@ -55,7 +55,7 @@ def serve(runner: ProbeRunner, lines: IO[bytes], out: IO[bytes]) -> None:
 
 
 def answer(runner: ProbeRunner, line: bytes) -> dict[str, Any]:
-    """Return the answer to one line; every failure is an answer too."""
+    """Return the response to one request line. Failures are returned as error responses."""
     number: Any = None
     try:
         request = _parse_request(line)
@@ -102,7 +102,7 @@ class _Check:
 
 
 class VolumeService:
-    """The handler for the service "volume"; `roots`: the volumes. Close it with the node."""
+    """The handler for the "volume" service. `roots` are the volumes that it offers. Close it with the node."""
 
     def __init__(self, roots: Sequence[Path]) -> None:
         self._roots = tuple(roots)

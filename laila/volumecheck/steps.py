@@ -146,7 +146,7 @@ class ProbeRunner:
     # ---- steps: the node and the directory of the check ----
 
     def hello(self) -> Answer:
-        """Answer the identity of this node: kernel and process."""
+        """Return this node's identity: its kernel and its process."""
         with reported("read the id of this boot"):
             boot = boot_id()
         return {
@@ -160,7 +160,7 @@ class ProbeRunner:
         return {"monotonic": time.monotonic(), "time": time.time()}
 
     def begin(self, path: str, probe: str) -> Answer:
-        """Create or open the directory of the check at `path`. Answers the mount."""
+        """Create or open the directory of the check at `path`. Return its mount."""
         if self._files is not None:
             raise BadValue("a check is in progress here; send `end` and `remove` before starting another")
         self._files = ProbeDirectory(path, probe, self._roots)
@@ -191,7 +191,7 @@ class ProbeRunner:
     # ---- steps: one file, one lock ----
 
     def clock(self, file: str) -> Answer:
-        """Answer the time that the volume gives a file written now, and this node's clock before and after."""
+        """Return the volume's timestamp for a newly written file, and this node's clock before and after the write."""
         before = time.time()
         self.files.write(file, b"now")
         after = time.time()
@@ -219,7 +219,7 @@ class ProbeRunner:
                 time.sleep(_PAUSE)
 
     def lock(self, file: str, how: str, mode: str, wait: float = 0.0) -> Answer:
-        """Take a lock and keep it until `unlock`. Answers `held`, or the `error` of a volume that cannot lock."""
+        """Take a lock and hold it until `unlock`. Returns `held`, or `error` if the volume cannot lock."""
         self._require_free(file)
         started = time.monotonic()
         descriptor = self.files.open(file, os.O_RDWR | os.O_CREAT)
@@ -236,7 +236,7 @@ class ProbeRunner:
         return {"held": held, "error": error, "seconds": time.monotonic() - started}
 
     def hold(self, file: str, how: str) -> Answer:
-        """Start a process that takes the lock; `unlock` kills it. Answers `held`, or the `error`."""
+        """Start a process that takes the lock; `unlock` kills it. Returns `held` or `error`."""
         self._require_free(file)
         os.close(self.files.open(file, os.O_RDWR | os.O_CREAT))
         directory = self.files.directory
@@ -260,7 +260,7 @@ class ProbeRunner:
         return {"held": False, "error": status.decode("ascii", "replace") or "no answer"}
 
     def unlock(self, file: str) -> Answer:
-        """Release the lock, or kill its holder with SIGKILL and wait until it is dead. Answers whether it was held."""
+        """Release the lock, or kill its holder with SIGKILL and wait until it is dead. Returns whether it was held."""
         release = self._held.pop(file, None)
         if release is not None:
             release()
@@ -291,10 +291,10 @@ class ProbeRunner:
     # ---- steps of many rounds ----
 
     def hammer(self, how: str, lock: str, file: str, seconds: float, start: object = None) -> Answer:
-        """Lock, read the counter in `file`, add one, write it, unlock, until the time is over.
+        """Increment the counter in `file` under the lock, repeatedly, until the time is up.
 
-        Answers `holds`: [from, to, number written] for each hold, with both times inside the hold; `refused`: how often
-        another process held the lock; `corrupt`: how often the counter had no number.
+        The result has `holds` (a [from, to, number written] entry per hold, with both times inside the hold), `refused`
+        (how often another process held the lock) and `corrupt` (how often the counter was not a number).
         """
         holds: list[tuple[float, float, int]] = []
         refused = corrupt = 0
@@ -317,11 +317,11 @@ class ProbeRunner:
         return {"holds": [list(hold) for hold in holds], "refused": refused, "corrupt": corrupt}
 
     def race(self, kind: str, file: str, seconds: float, gap: float, start: object = None) -> Answer:
-        """Create the file `file-i` in round i, due at start + i * gap, by O_EXCL or by a hard link.
+        """Race to create `file-i` in round i, at time start + i * gap, using O_EXCL or a hard link.
 
-        Answers `won`: the rounds in which this node created it; `tried`: the number of rounds; `refused`: the number of
-        rounds in which it existed already; `errors`: the number of other errors, by name. Three other errors end the
-        race.
+        The result has `won` (the rounds in which this node created the file), `tried` (the number of rounds), `refused`
+        (the number of rounds in which it already existed) and `errors` (counts of other errors, by name). The race ends
+        after three such errors.
         """
         files = self.files
         won: list[int] = []
@@ -350,9 +350,9 @@ class ProbeRunner:
         return {"won": won, "tried": tried, "refused": refused, "errors": dict(errors)}
 
     def publish(self, file: str, version: int, seconds: float = 0.0, start: object = None) -> Answer:
-        """Rename `version` in, and further versions until the time is over.
+        """Rename `version` into place, followed by newer versions until the time is up.
 
-        Answers the `last` one, their `count`, and the `error`.
+        The result has `last` (the last version), `count` (the number of versions) and `error`.
         """
         end, count = _await_start(start) + seconds, 0
         while True:
@@ -370,11 +370,12 @@ class ProbeRunner:
     def observe(
         self, file: str, seconds: float, version: int = UNREACHABLE_VERSION, start: object = None
     ) -> Answer:
-        """Open the file repeatedly, until it has at least `version` or the time is over.
+        """Read the file repeatedly until it contains `version` or a newer one, or the time is up.
 
-        Answers the `first` version that was seen and the last one (`seen`, None when that read failed), how many
-        `versions` there were, the `seconds` it took, the number of reads (`reads`), how many of them were `torn`, found
-        no file (`gone`) or an older version after a newer one (`back`), and the seconds of the `longest_gone`.
+        The result has `first` and `seen` (the first and last version read; `seen` is None if the last read failed),
+        `versions` (how many were seen), `seconds` (the elapsed time) and `reads` (the number of reads). `torn`, `gone`
+        and `back` count the reads that found a partial version, no file, or an older version after a newer one.
+        `longest_gone` is the longest time for which the file was missing, in seconds.
         """
         files, begun = self.files, _await_start(start)
         count, versions = Counter(reads=0, torn=0, gone=0, back=0), set[int]()

@@ -162,8 +162,9 @@ def assess(path: str | os.PathLike[str]) -> VolumeVerdict:
 def find_verdict(path: str | os.PathLike[str]) -> tuple[VolumeVerdict | None, str]:
     """Return the stored verdict about the mount of `path`, or None and the reason why an existing file does not count.
 
-    The file is searched at `path` and then upwards to the mount point. Above `path` a file counts only if it belongs to
-    root, to this user or to the owner of its directory. Raises StorageError when the mount cannot be determined.
+    The file is looked for in `path` and then in its parents, up to the mount point. Above `path` a file counts only if
+    it belongs to root, to this user or to the owner of its directory. Raises StorageError when the mount cannot be
+    determined.
     """
     mount = mount_of(path)
     start, why_not = Path(path).resolve(), ""

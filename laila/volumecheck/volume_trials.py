@@ -3,8 +3,8 @@
 With locks: taking turns, locking at the same time, a holder that dies, reading what was written under the lock. Each is
 done with `flock` and with `fcntl` byte ranges, since a volume may support only one of them.
 
-With files: one winner by O_EXCL and by link, and new versions by rename. The next open must show a version that was
-renamed in. The name may be missing for a moment, which is only reported. An old version after a newer one was
+With files: one winner by O_EXCL and by link, and new versions by rename. Once a version is renamed into place, the next
+open must see it. The name may be missing for a moment, which is only reported. An old version after a newer one was
 acknowledged is stale, and half a version is torn.
 """
 
@@ -108,7 +108,7 @@ class _Lock:
 
 
 def exclusion_trial(group: Participants, how: str, seconds: float) -> Iterator[Evidence]:
-    """Let one node hold the lock: the others must be refused, and get it after its release.
+    """Hold the lock on one node, and check that the others are refused until it is released.
 
     Also tests shared locks, alone and against exclusive ones.
     """
@@ -195,7 +195,7 @@ class HeldSpan(NamedTuple):
 
 
 def overlaps(holds: Sequence[HeldSpan]) -> list[tuple[float, HeldSpan, HeldSpan]]:
-    """Return for each hold its longest overlap with an earlier one of another node, as a lower bound in seconds."""
+    """Return, for each hold, a lower bound in seconds on its longest overlap with another node's earlier hold."""
     found = []
     open_holds: list[HeldSpan] = []
     for hold in sorted(holds, key=lambda hold: hold.entered - hold.uncertainty):
@@ -221,9 +221,9 @@ def overlaps(holds: Sequence[HeldSpan]) -> list[tuple[float, HeldSpan, HeldSpan]
 
 
 def lost_updates(holds: Sequence[HeldSpan], final: int | None) -> int:
-    """Return how many counts were lost: numbers written twice, or counts missing at the end.
+    """Return the number of lost updates: values written twice, or increments missing from the final value.
 
-    `final`: the number in the counter at the end, None when there was no number.
+    `final` is the counter's final value, or None if it did not contain a number.
     """
     numbers = Counter(hold.number for hold in holds)
     twice = sum(times - 1 for times in numbers.values())
@@ -231,7 +231,7 @@ def lost_updates(holds: Sequence[HeldSpan], final: int | None) -> int:
 
 
 def contention_trial(group: Participants, how: str, seconds: float) -> Iterator[Evidence]:
-    """Let all nodes lock, count and unlock as fast as they can: no two holds may overlap, and no count may be lost."""
+    """Increment a counter under the lock on all nodes at full speed. No holds may overlap and no update may be lost."""
     group.progress(f"{how}: all nodes lock, count and unlock for {seconds:.1f} s")
     arguments = {"how": how, "lock": f"{how}.hammer", "file": f"{how}.counter"}
     first, *others = group.members
@@ -267,8 +267,10 @@ def contention_trial(group: Participants, how: str, seconds: float) -> Iterator[
 def judge_holds(
     how: str, holds: list[HeldSpan], per_node: Mapping[str, int], refused: int, corrupt: int, lost_count: int
 ) -> Iterator[Evidence]:
-    """Judge the holds of all nodes. `per_node`: holds by node; `refused`: tries that met another holder; `corrupt`:
-    reads without a number; `lost_count`: counts that were lost.
+    """Evaluate the holds of all nodes.
+
+    `per_node` has the holds by node. `refused` counts attempts that found the lock held, `corrupt` counts reads that
+    found no number, and `lost_count` counts lost updates.
     """
     share = ", ".join(f"{name} {count}" for name, count in per_node.items())
     rounds = f"{len(holds)} holds ({share})"
@@ -356,7 +358,7 @@ def visibility_trial(group: Participants, kind: str, seconds: float) -> Iterator
 
 
 def clock_trial(group: Participants, kind: str, seconds: float) -> Iterator[Evidence]:
-    """Report how the volume's clock, which dates files, differs from that of each node.
+    """Report how far the volume's file timestamps are from each node's clock.
 
     It does not affect the verdict.
     """
@@ -378,7 +380,7 @@ def clock_trial(group: Participants, kind: str, seconds: float) -> Iterator[Evid
 
 
 def creation_race_trial(group: Participants, name: str, seconds: float) -> Iterator[Evidence]:
-    """Let all nodes create the same names at the same moments: exactly one must create each."""
+    """Create the same files on all nodes simultaneously, and check that each file has exactly one creator."""
     group.progress(f"{name}: all nodes create the same names for {seconds:.1f} s")
     kind = "link" if name == "link" else "create"
     numbers = {"rounds": 0, "doubles": 0, "nobody": 0}
@@ -416,7 +418,10 @@ def creation_race_trial(group: Participants, name: str, seconds: float) -> Itera
 
 
 def rename_trial(group: Participants, kind: str, seconds: float) -> Iterator[Evidence]:
-    """Let one node rename a new version in: the next open of all others must show it. In turns, then without pause."""
+    """Rename a new version into place on one node, and check that the others see it on their next open.
+
+    The nodes first take turns, and then run continuously.
+    """
     group.progress("rename: new versions are seen by the next open")
     version, stale, slowest, gone = 0, 0, 0.0, 0
     until = time.monotonic() + seconds / 2

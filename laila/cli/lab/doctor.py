@@ -53,7 +53,7 @@ class Diagnosis:
 
 
 def doctor(options: argparse.Namespace) -> int:
-    """Examine first the machine, then the drivers, each with its faults."""
+    """Examine the machine first, and then each driver and its faults."""
     default = replace(replicated(), state_mib=64, clocks=True)
     topology = topologies.load(options.topology) if options.topology else default
     findings = [*_machine(), *_tools(), *_drivers(topology)]

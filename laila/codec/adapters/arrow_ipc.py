@@ -2,7 +2,7 @@
 
 pyarrow trusts the sizes in a message: it decompresses to any announced length, and copies a string once for each
 reference to it. It also gives the parameters of an extension type to the class that any package has registered under
-that name, and some of those unpickle them. It has no option against any of this. The numbers of the fields are those of
+that name, and some of those unpickle them. It has no option to prevent any of this. The field numbers are those of
 Arrow's Message.fbs and Schema.fbs.
 """
 

@@ -1,6 +1,6 @@
 """Adapters for Pillow: an image is its raw pixels, its palette and its `info`.
 
-No reader of an image format runs on the bytes, and they cannot announce more pixels than they hold.
+The bytes never reach an image decoder, and cannot declare more pixels than they contain.
 """
 
 from __future__ import annotations

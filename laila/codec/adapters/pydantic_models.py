@@ -1,7 +1,7 @@
 """Adapters for the models and URLs of pydantic 2.
 
-A model is restored, not validated. A validator is code that the bytes would run: that of `ImportString` imports the
-module that its input names. Many validators also refuse or change their own result.
+A model is restored, not validated. Validation would let the bytes run code: the validator of `ImportString`, for
+example, imports the module that its input names. Many validators also reject or change their own output.
 """
 
 from __future__ import annotations

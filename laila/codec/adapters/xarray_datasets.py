@@ -1,7 +1,7 @@
 """Adapters for xarray: variables, data arrays and datasets. Their arrays are encoded as any other numpy array.
 
-An index is stored as the index of pandas that it holds. One that is built again from its coordinates would lack the
-zone, the categories, the frequency and the order of its levels.
+An index is stored as its underlying pandas index. Rebuilding it from its coordinates would lose the time zone, the
+categories, the frequency and the order of its levels.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Sizes, durations and tables as text for people."""
+"""Human-readable formatting of sizes, durations and tables."""
 
 from __future__ import annotations
 

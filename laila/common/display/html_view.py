@@ -1,6 +1,6 @@
-"""All HTML that notebooks get. Every text is escaped, because peers choose their names and their errors.
+"""HTML output for notebooks. Every string is escaped, because peers control their names and error messages.
 
-It sets no color of text or background, so it follows a light or a dark theme. Styles are inline, and the tables are
+It sets no text or background color, so it works with both light and dark themes. Styles are inline, and the tables are
 readable without them: a notebook that is not trusted loses its styles.
 """
 
@@ -32,7 +32,7 @@ def card(title: str, facts: Mapping[str, object], tables: Mapping[str, Sequence[
 
 
 def progress_line(label: str, share: float, text: str) -> str:
-    """A bar that is filled to a share from 0 to 1, between two labels."""
+    """Return a progress bar between two labels, filled to a fraction from 0 to 1."""
     bar = f'<progress value="{share:.3f}" style="width:16em;vertical-align:middle"></progress>'
     return f'<div style="white-space:pre-wrap">{_text(label)}  {bar}  {_text(text)}</div>'
 

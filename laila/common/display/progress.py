@@ -24,7 +24,7 @@ EVERY = 0.2
 
 
 class Transfer(NamedTuple):
-    """The bytes that have gone over a link, and the bytes in all."""
+    """The number of bytes transferred over a link, and the total."""
 
     done: int
     total: int
@@ -63,7 +63,7 @@ VISIBLE = on_terminal() or in_notebook()
 
 
 def bar(share: float, width: int) -> str:
-    """Format a share from 0 to 1: `[###   ]  50%`."""
+    """Format a fraction from 0 to 1: `[###   ]  50%`."""
     share = min(1.0, share)
     return f"[{'#' * round(share * width):{width}}] {share:4.0%}"
 

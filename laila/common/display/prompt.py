@@ -75,7 +75,7 @@ class HtmlRepr(Completable):
 
 
 def cells(rows: Sequence[Facts]) -> list[list[str]]:
-    """The labels that have a value in some row, and then at most MAX_ROWS rows of printable strings."""
+    """Return the labels that have a value in any row, followed by at most MAX_ROWS rows of printable strings."""
     shown = rows[:MAX_ROWS]
     head = [label for label in (rows[0] if rows else ()) if any(row.get(label) is not None for row in shown)]
     body = [["" if row.get(label) is None else plain(row[label]) for label in head] for row in shown]

@@ -111,7 +111,7 @@ def _server(parameters: dict[str, Any]) -> ServerAddress:
 
 
 def keepalives(silence: float) -> tuple[int, int]:
-    """Return the idle seconds before the first probe, and those between two probes: together about `silence`."""
+    """Return the keep-alive idle time and probe interval in seconds, chosen to add up to about `silence`."""
     return max(1, int(silence / 2)), max(1, int(silence / 4))
 
 
@@ -141,7 +141,7 @@ class PostgresSession:
 
     @property
     def announced_pid(self) -> int:
-        """The process id that the other end announced at login. A pooler announces one of its own invention."""
+        """The process id that the server reported at login. A connection pooler reports a made-up one."""
         return self._pg.backend_pid
 
     def read(self, sql: str, *values: str | bytes | int, **options: Any) -> list[tuple[Any, ...]]:
@@ -331,7 +331,7 @@ class PostgresSessions:
         return PostgresSession(self._parameters, self._timeout)
 
     def release(self, session: PostgresSession) -> None:
-        """Take back a session: keep it for the next operation if it is usable, else close it."""
+        """Return a session to the pool if it is still usable, and otherwise close it."""
         session.held = False
         if session.broken:
             session.close()

@@ -27,7 +27,7 @@ _MIN_SECONDS = {"ttl": 0.5, "timeout": 0.05}
 
 
 def quoted(url: str) -> str:
-    """The address with each special character of its user and password written as %XX.
+    """Return the address with special characters in its user and password percent-encoded.
 
     About half of all S3 secrets contain a slash. Unquoted, it would end the host: the beginning of the secret would be
     read as the name of the bucket, and shown in messages. Raises BadConfig when the end of the password is not clear.
@@ -124,7 +124,7 @@ class UnsuitableServerError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class ServerAddress:
-    """A server. `kind` is its name for people, `where` its address without user and password."""
+    """A server's address. `kind` is its display name, and `where` is the address without credentials."""
 
     kind: str
     where: str
@@ -144,7 +144,7 @@ class ServerAddress:
         return self.hide(one_line(error)).rstrip(".")
 
     def caused(self, found: Raised, error: BaseException) -> Raised:
-        """`found`, with the client library's error as its cause if that shows no secret."""
+        """Return `found`, with the client library's error as its cause unless that would reveal a secret."""
         shown = "".join(traceback.format_exception(error))
         found.__cause__ = error if self.hide(shown) == shown else None
         found.__suppress_context__ = True

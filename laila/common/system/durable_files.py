@@ -52,7 +52,7 @@ _ADVICE = {
 
 
 def identity(path: Path) -> tuple[int, int]:
-    """Device and inode number. They differ from those of a file that gets the same name later."""
+    """Return the device and inode number, which distinguish a file from a later one with the same name."""
     status = os.stat(path)  # noqa: PTH116  # at each call of a replica, and Path takes twice as long
     return status.st_dev, status.st_ino
 
@@ -141,12 +141,12 @@ def open_directory(path: Path | str) -> int:
 
 
 def inside(path: Path) -> contextlib.AbstractContextManager[int]:
-    """`open_directory` for the time of the block."""
+    """Like `open_directory`, but as a context manager that closes the descriptor."""
     return closing(open_directory(path))
 
 
 def flush_drive(descriptor: int) -> None:
-    """Make durable all that was fsynced on the drive of this file. Linux has done that already.
+    """Flush the write cache of this file's drive. On Linux, fsync has already done that.
 
     On macOS, fsync leaves the data in the drive's cache, and F_FULLFSYNC empties that cache (fcntl(2) there).
     """
@@ -165,7 +165,7 @@ def fsync(descriptor: int) -> None:
 
 
 def fdatasync(descriptor: int) -> None:
-    """As `fsync`, without the file's times where the system can leave them out."""
+    """Like `fsync`, but skip the file's timestamps where the system supports that."""
     getattr(os, "fdatasync", os.fsync)(descriptor)
     flush_drive(descriptor)
 
@@ -183,7 +183,7 @@ def sync_file(path: Path | str) -> None:
 
 
 def start_writing(descriptor: int, at: int = 0, size: int = 0) -> None:
-    """Let the system begin to write these new bytes of a file, by default all, so that a later fsync waits less."""
+    """Start writeback of this range of a file (by default all of it), so that a later fsync finishes sooner."""
     with contextlib.suppress(OSError):
         drop_cached(descriptor, at, size)  # Linux writes dirty pages, and keeps them
 
@@ -251,7 +251,7 @@ class AtomicWrite:
             view = view[os.write(self._descriptor, view) :]
 
     def write_at(self, at: int, data: bytes) -> None:
-        """Write at this offset. `write` goes on where it was."""
+        """Write at this offset, without changing the position that `write` uses."""
         while data:
             count = os.pwrite(self._descriptor, data, at)
             at, data = at + count, data[count:]
@@ -263,7 +263,7 @@ class AtomicWrite:
         fsync(self._descriptor)
 
     def sync_data(self) -> None:
-        """As `sync`, without the file's times."""
+        """Like `sync`, but skip the file's timestamps."""
         fdatasync(self._descriptor)
 
     def publish(self, target: str | os.PathLike[str], *, durably: bool = True) -> os.stat_result:
@@ -316,9 +316,9 @@ def remove_unlocked(path: str | Path, access: int = os.O_RDWR) -> bool:
 
 
 def add_name(path: Path, new: Path) -> bool:
-    """Give a file a second name by a hard link: of any number of writers, exactly one succeeds, without a lock.
+    """Hard-link a file to a second name. Among concurrent writers exactly one succeeds, without a lock.
 
-    Return False when that name is taken. The caller syncs the directory. Raises OSError.
+    Return False if the name is taken. The caller must sync the directory. Raises OSError.
     """
     try:
         new.hardlink_to(path)
@@ -356,7 +356,7 @@ def reported_unless_missing(doing: str) -> contextlib.AbstractContextManager[Non
 
 
 def storage_error(doing: str, error: OSError) -> StorageError:
-    """The StorageError with the failed operation, the reason, and what to do."""
+    """Return a StorageError that names the failed operation, the reason and a remedy."""
     reason = errno.errorcode.get(error.errno or 0, type(error).__name__)
     advice = _ADVICE.get(error.errno or 0, "check the volume, then try again")
     return StorageError(f"cannot {doing}: {error.strerror or error} ({reason}); {advice}", reason=reason)

@@ -19,7 +19,7 @@ _locks: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def unlocked_in_child(lock: Lock) -> Lock:
-    """Return this lock of `threading`, which is free after a fork: the thread that holds it does not exist there."""
+    """Return this `threading` lock, set up to be released in a forked child, where its holder does not exist."""
     _locks.add(lock)
     return lock
 

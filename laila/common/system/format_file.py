@@ -1,8 +1,8 @@
 """The file in which a directory states its format, so that a build refuses data that it would misread.
 
-It has one line, such as `replica 1`. Raise the number in the change that makes earlier builds wrong about a directory,
-for example because they would overlook a new kind of file. A directory without the file has format 1: it was written
-before there was one.
+It has one line, such as `replica 1`. Increment the number with any change that would make earlier builds misread a
+directory, for example because they would overlook a new kind of file. A directory without the file has format 1: it was
+written before the file was introduced.
 """
 
 from __future__ import annotations
@@ -62,9 +62,9 @@ class FormatFile:
             self._checked_at = now
 
     def write(self, directory: Path | None = None) -> None:
-        """State the format, durably, before the first change. `directory`: for the unfinished file.
+        """Record the format durably before the first change. The temporary file is created in `directory`.
 
-        On a full or read-only disk the file stays missing, which means the same for format 1. Raises StorageError.
+        On a full or read-only disk the file is not written, which is equivalent for format 1. Raises StorageError.
         """
         if self._stated() == self._current:
             return

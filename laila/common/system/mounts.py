@@ -1,4 +1,4 @@
-"""Finds the mount of a path, and an identity that is equal for the same mount later or on another node.
+"""Finds the mount of a path, and gives it an identity that is stable over time and across nodes.
 
 The kernel gives the mount of an open file (`mnt_id` in /proc/self/fdinfo), so stacked, nested and bind mounts need no
 guessing by prefix; /proc/self/mountinfo describes it. The identity omits everything that may differ for one volume: the
@@ -7,7 +7,7 @@ file system does not show its cache options there; they are read from the comman
 visible. GlusterFS lists its active caches below each mount, because the options of a volume can change while it is
 mounted. On macOS, statfs gives the mount, without options.
 
-`require_mounted` detects an empty directory whose disk is not mounted, so that no store begins in an unused mount
+`require_mounted` detects an empty directory whose disk is not mounted, so that no store is created in an unused mount
 point. There are two signs: /etc/fstab names a mount point at or above the directory, or a store of this user was on a
 disk that was mounted there. The second is recorded in a file for each directory, beside the caches.
 """
@@ -95,7 +95,7 @@ class Mount:
 
     @property
     def identity(self) -> tuple[str, ...]:
-        """Equal for the same volume when it is mounted with the same options."""
+        """A value that is equal for mounts of the same volume with the same options."""
         own = (self.device,) if self.one_kernel else ()
         return (self.fstype, self.source, ",".join(self.options), *own)
 
@@ -132,7 +132,7 @@ def mount_of(path: str | os.PathLike[str] | int) -> Mount:
 
 
 def parse(table: str) -> dict[int, Mount]:
-    """The mounts in the text of a `mountinfo` file, by number. Other lines are skipped."""
+    """Parse the content of a `mountinfo` file into mounts by id, skipping any other lines."""
     found: dict[int, Mount] = {}
     for line in table.split("\n"):
         before, dash, after = line.partition(" - ")
@@ -280,7 +280,7 @@ def remember(root: Path, home: Path | None = None) -> None:
 
 
 class Disk:
-    """The disk that holds `path`. It detects when a disk, another or the same one, is mounted anew in its place."""
+    """The disk that holds `path`. Detects when it is remounted or replaced by another disk."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

@@ -1,6 +1,6 @@
-"""Makes many files durable by one call: syncfs(2) writes all unwritten data of a file system.
+"""Makes many files durable in one call: syncfs(2) writes all unwritten data of a file system.
 
-It replaces a number of fsyncs only where it gives the same promise and is faster:
+It replaces individual fsyncs only where it gives the same guarantee and is faster:
 
 - On ext4 and XFS. FUSE does not pass the call on to its server, and other file systems were not tried.
 - From Linux 5.17 on. Before 5.8 it reported no failed write, and before 5.17 no failed commit of the journal.
@@ -32,7 +32,7 @@ def is_safe(fstype: str) -> bool:
 
 
 def is_faster(fsyncs: int) -> bool:
-    """Whether `sync` can be called, and probably takes less time now than this many fsyncs."""
+    """Whether `sync` is available and is currently likely to be faster than the given number of fsyncs."""
     if fsyncs < MIN_FSYNCS or _function() is None:
         return False
     try:

@@ -90,7 +90,7 @@ class Dependencies:
     def conflicts(self, unread: Iterable[tuple[Any, Sequence[int]]]) -> Iterator[Explanation]:
         """Yield the groups of transactions whose unread appends fit in no order under snapshot isolation.
 
-        `unread` has keys, each with the transactions whose appends were never read. Only pairs within a component
+        `unread` maps each key to the transactions whose appends were never read. Only pairs within a component
         matter: all others can follow the order of the components. The graph must have no forbidden cycle.
         """
         if self.searches != _SNAPSHOTS + 1:  # a serial order is such an order, and weaker levels need none

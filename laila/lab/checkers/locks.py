@@ -94,8 +94,9 @@ def overlaps(held: Sequence[LockInterval]) -> list[Explanation]:
 
 
 def stale_tokens(held: Sequence[LockInterval]) -> list[Explanation]:
-    """Return a violation for each hold whose token is not greater than those of all exclusive ones before it. A shared
-    hold may have the same.
+    """Return a violation for each hold whose token is not greater than those of all earlier exclusive holds.
+
+    A shared hold may have an equal token.
     """
     with_token = sorted((one for one in held if one.token is not None), key=lambda one: one.got)
     exclusive = [one for one in with_token if not one.shared]
@@ -145,7 +146,7 @@ def _number(one: LockInterval) -> int:
 
 
 def ordered_by_token(lock: LockHistory, *, leased: bool) -> bool:
-    """Return whether the order of the tokens, or else of the answers, is valid. That saves the search."""
+    """Return whether ordering by token, or else by response time, is valid, which makes the search unnecessary."""
     holds = [one for one in lock.holds if not one.shared]
     tokens = [one.token for one in holds]
     ranks: Sequence[Any] = [one.got for one in holds] if None in tokens else tokens
@@ -169,7 +170,7 @@ def _release(one: LockInterval, leased: bool) -> tuple[float, float]:
 
 
 def calls_of(lock: LockHistory, *, leased: bool) -> list[Unit]:
-    """Return acquisitions and releases of exclusive holds as calls, those of one hold together.
+    """Return the acquisitions and releases of exclusive holds as calls, grouped by hold.
 
     A release that may have happened by itself is an open call. An acquisition with unknown outcome is ignored, unless a
     later release succeeded. Releases without an acquisition are left out: `strays` reports them before any search.
@@ -219,7 +220,7 @@ def _explain(units: Sequence[Unit], blocked: ModelCall) -> Explanation:
 
 
 def count_waits(lock: LockHistory) -> int:
-    """Return how often a client got the lock after it had waited for another one."""
+    """Return how many times a client acquired the lock after waiting for another client."""
     certain = sorted((one for one in lock.holds if one.got <= one.until), key=lambda one: one.got)
     starts, waited = [one.got for one in certain], 0
     for one in lock.holds:

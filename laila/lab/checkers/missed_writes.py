@@ -67,9 +67,8 @@ def later_loss(
 ) -> Explanation | None:
     """Return a lost write after the first contradiction; None if there is none, or if `first` is one itself.
 
-    `wrong` has the later reads of old values in the order of their ends, each with a newer value that it missed.
-    `explain` takes an index of it. Every node must have given the old value: the last read of a replica that lags is
-    no loss.
+    `wrong` lists the later reads of old values by end time, each with a newer value that it missed. `explain` takes an
+    index into it. Every node must have returned the old value, since a final read from a lagging replica is not a loss.
     """
     if first.anomaly == LOST_WRITE or not wrong:
         return None

@@ -43,7 +43,7 @@ def judge_all(ops: Iterable[Op], redelivery: bool = False, within: float = 0.0) 
 
 
 def judge(ops: Sequence[Op], key: str, redelivery: bool = False, within: float = 0.0) -> Judgement:
-    """Judge one queue, which is empty at the beginning."""
+    """Judge one queue, which is initially empty."""
     ops = sorted(ops, key=attrgetter("end", "start"))
     enqueues, dequeues = ([op for op in ops if op.op == kind] for kind in ("enqueue", "dequeue"))
     if (sent := by_value(enqueues)) is None:

@@ -45,7 +45,7 @@ def judge_all(ops: Iterable[Op], noun: str = "element") -> list[Judgement]:
 
 
 def judge(ops: Sequence[Op], key: str, noun: str = "element") -> Judgement:
-    """Judge one set, which is empty at the beginning."""
+    """Judge one set, which is initially empty."""
     adds = [op for op in ops if op.op == "add"]
     lists = sorted((op for op in ops if op.op == "list" and op.outcome == OK), key=lambda op: op.start)
     count = len(adds) + len(lists)

@@ -1,7 +1,7 @@
 """Registers with compare-and-set, judged by search, for each key.
 
-`read` has in `result` the value that was found. `write` has its value in `value`. `cas` has [old, new] in `value`, and
-in `result` whether it swapped. A write or swap with unknown outcome may take effect at any later time, or never. A
+`read` has the value that it found in `result`. `write` has its value in `value`. `cas` has [old, new] in `value`, and
+whether it swapped in `result`. A write or swap with unknown outcome may take effect at any later time, or never. A
 refused one never does.
 """
 
@@ -54,9 +54,9 @@ def judge_all(ops: Iterable[Op], bounds: Bounds = DEFAULT_BOUNDS) -> list[Judgem
 def judge(
     ops: Sequence[Op], key: str, bounds: Bounds = DEFAULT_BOUNDS, *, needs_swap: bool = True
 ) -> Judgement:
-    """Judge one register, which holds None at the beginning.
+    """Judge one register, whose initial value is None.
 
-    `needs_swap`: a correct history is unknown unless a swap succeeded.
+    With `needs_swap`, a correct history gets an unknown verdict unless at least one swap succeeded.
     """
     calls = [call for op in ops if (call := call_of(op)) is not None]
     count = sum(call.end < math.inf for call in calls)
@@ -166,7 +166,7 @@ def simplified(calls: Sequence[ModelCall]) -> list[ModelCall]:
 
 
 def explain(calls: Sequence[ModelCall], blocked: ModelCall, ops: Sequence[Op]) -> Explanation:
-    """Explain why the calls have no order; `ops` are all operations, with the refused ones."""
+    """Explain why the calls have no valid order. `ops` are all operations, including the refused ones."""
     own = next(call for call in calls if call.op is blocked.op)
     value = own.what[1]
 

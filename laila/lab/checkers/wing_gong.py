@@ -313,9 +313,9 @@ INITIAL_UNITS = 4
 def smallest(
     units: Sequence[Unit], blocked: ModelCall, judge: Judge, related: Callable[[Unit], bool]
 ) -> list[Unit]:
-    """Return units that contradict each other, from units without an order; each is needed, unless time ran out.
+    """Shrink `units`, which have no valid order, to a contradictory subset that is minimal unless time runs out.
 
-    `related` marks the units that the blocked call most likely contradicts: they are tried first, wherever they are.
+    `related` marks the units that the blocked call most likely contradicts. They are tried first, wherever they are.
     """
     end = time.thread_time() + SHRINK_SECONDS
 

@@ -148,7 +148,7 @@ class FaultContext:
             return self.agents[node]
 
     def close_agents(self) -> None:
-        """End all agents; they undo their faults."""
+        """Stop all agents, which undo their faults as they exit."""
         agents = dict(self.agents)
         self.agents.clear()
         in_parallel(lambda node: agents[node].close(), agents)
@@ -188,14 +188,15 @@ class FaultRecord:
     """It could not be proven at its end."""
 
     def count_traffic(self) -> None:
-        """Update `traffic` while the fault lasts. Raises LabError. A plain record has no fault to ask."""
+        """Update `traffic` while the fault lasts. Raises LabError. Does nothing for a plain record."""
 
     def prove_again(self) -> None:
-        """Update `last_proof` while the fault lasts. Raises FaultHadNoEffect. A plain record has no fault to ask."""
+        """Update `last_proof` while the fault lasts. Raises FaultHadNoEffect. Does nothing for a plain record."""
 
     def to_dict(self, began: float) -> dict[str, Any]:
-        """Convert to JSON for the report; times are seconds since the run began. A fault that predates the run starts
-        at 0, and one that is still active ends now.
+        """Convert to JSON for the report, with times in seconds since the run began.
+
+        A fault that predates the run starts at 0, and one that is still active ends at the current time.
         """
         now = time.monotonic()
         times = {"from": self.injecting, "injected": self.injected, "to": self.healing, "healed": self.healed}
@@ -381,7 +382,7 @@ class NodeFault(Fault):
         """The result of `_snapshot` at each node."""
 
     def inject(self) -> None:
-        """Measure all nodes, then inject the fault into one after another without pausing."""
+        """Measure all nodes first, then inject the fault into each in quick succession."""
         self._baseline = {name: self._snapshot(name) for name in self.nodes}
         self.save_facts(nodes=list(self.nodes), **self._facts())
         for name in self.nodes if self.kills_clients and not self.abrupt else ():

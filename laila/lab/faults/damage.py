@@ -150,8 +150,10 @@ done
 
 
 class FileEdit(NamedTuple):
-    """A damaged region of a file, as the scripts print it. `path` is relative to the node's state directory.
-    `length` is the size of the good region; `good` and `bad` are digests.
+    """A damaged region of a file, as the scripts print it.
+
+    `path` is relative to the node's state directory. `length` is the size of the good region; `good` and `bad` are
+    digests.
     """
 
     path: str

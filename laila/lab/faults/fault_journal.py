@@ -66,7 +66,7 @@ class JournalEntry:
         return dead or 0 < self.until < time.time() - _ORPHAN_GRACE
 
     def hand_over(self, fault_id: str, seed: int, starts: dict[str, str]) -> None:
-        """Let the fault last without the process that injected it."""
+        """Detach the fault from the process that injected it, so that it outlives that process."""
         self.by, self.fault_id, self.seed, self.starts = "", fault_id, seed, starts
         self.save()
 
@@ -114,7 +114,7 @@ def open_entries(run: Run) -> list[JournalEntry]:
 
 
 def affected(run: Run, kinds: Collection[str], but: str = "") -> dict[str, str]:
-    """The nodes that a fault of these kinds affects now, each with that fault. `but` is the id of an entry to skip."""
+    """Return the nodes currently affected by faults of these kinds, each with its fault. `but` is an entry to skip."""
     entries = [entry for entry in open_entries(run) if entry.kind in kinds and entry.id != but]
     return {node: entry.spec for entry in entries for node in entry.nodes}
 

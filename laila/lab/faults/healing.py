@@ -1,4 +1,4 @@
-"""Any process can heal the faults of a run, from the facts in its journal."""
+"""Heals the faults of a run from any process, using the facts in its journal."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from laila.lab.faults.schedule import FaultSpec
 
 
 def end(driver: Driver) -> list[str]:
-    """Undo all faults and remove the run. Returns what is left of both, without faults on removed nodes.
+    """Undo all faults and remove the run. Return any leftovers, except for faults on removed nodes.
 
-    The registry keeps the run's record while something is left, so that `laila lab gc` can try again.
+    The registry keeps the run's record as long as anything is left, so that `laila lab gc` can try again.
     """
     failed = heal_all(driver)
     left = [*(failed if driver.borrowed else ()), *driver.remove()]

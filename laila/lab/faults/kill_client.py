@@ -179,7 +179,7 @@ class KillClient(Fault, kind="kill-client"):
             self.context.wait_ready(name)
 
     def prove_healed(self) -> str:
-        """Nothing is left to be healed: the run itself waits until every client works."""
+        """There is nothing to prove, because the run itself waits until every client works."""
         return "new clients replace them"
 
     def _shell(self, node: str) -> _Signals:
@@ -189,7 +189,7 @@ class KillClient(Fault, kind="kill-client"):
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        """Start a node that died with its client, and continue a client that was stopped and not killed."""
+        """Restart a node that died with its client, and resume any client that was stopped but not killed."""
         start_exited(driver, facts.get("nodes", ()))
         node = facts.get("node", "")
         if not node or driver.state(node) is not NodeState.RUNNING:
@@ -246,5 +246,5 @@ class KillHolder(KillClient, kind="kill-holder"):
         self.context.close_clients(node)
 
     def prove(self) -> str:
-        """Check the same, and report who held a lock next."""
+        """Like `KillClient.prove`, and also report who acquired a lock next."""
         return "; ".join((super().prove(), *self._handovers))

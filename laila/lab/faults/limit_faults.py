@@ -232,7 +232,7 @@ class OpenFiles:
 
     @property
     def lowest(self) -> int:
-        """The descriptor number that its next file gets."""
+        """The descriptor number that the next file it opens will get."""
         return next(number for number in range(len(self.numbers) + 1) if number not in self.numbers)
 
     @property
@@ -318,8 +318,9 @@ class NoFiles(NodeFault, kind="nofile"):
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        """Restore the limits. Children that were started meanwhile have inherited a low limit: they get the former
-        limit of the main process.
+        """Restore the limits.
+
+        Children started during the fault have inherited the low limit, and get the main process's original limit.
         """
         exited = [name for name in facts.get("nodes", ()) if driver.state(name) is NodeState.EXITED]
         restart_exited(driver, facts, cls.kind)
@@ -331,7 +332,7 @@ class NoFiles(NodeFault, kind="nofile"):
 
 
 def open_files(driver: Driver, name: str) -> list[OpenFiles]:
-    """The open files of each process that a program on the node can read. Raises LabError without any."""
+    """Return the open files of each process that is readable on the node. Raises LabError if there is none."""
     require_state(driver, name, NodeState.RUNNING, "count the files of")
     ids = {process.pid: str(process) for process in process_tree(driver, name)}
     output = shell(driver, name, _FILES, *map(str, ids))

@@ -53,8 +53,10 @@ REJECT = "-j REJECT --reject-with tcp-reset"
 
 
 class NetworkFault(Fault):
-    """Subclasses choose the routes and the effect (`_choose`, `_effect`), and measure it (`_observe`). By default, all
-    packets between groups are dropped, and new connections get no answer in both directions.
+    """The base class of network faults.
+
+    Subclasses choose the routes and the effect (`_choose`, `_effect`), and measure it (`_observe`). By default, all
+    packets between groups are dropped, and new connections get no answer in either direction.
     """
 
     agent_feature: ClassVar[str] = "drop"
@@ -146,7 +148,10 @@ class NetworkFault(Fault):
         return f"{observed}, {affected}; others: {others}"
 
     def follow(self, restarted: Sequence[str]) -> Sequence[str]:
-        """See Fault.follow. Any node may have got the address of another one. A proxy's rules name nodes, and stay."""
+        """See Fault.follow.
+
+        A node may have taken over another's address. Proxy rules name nodes, so they stay valid.
+        """
         if self._effect().once or isinstance(self.control, ProxyControl):
             return ()
         self.control.require_rules(but=restarted)  # new rules must not hide that
@@ -177,7 +182,7 @@ class NetworkFault(Fault):
         return f"{shown(self.selection.affected)} cut: {self._cut()} after {SILENCE_TIMEOUT:g} s"
 
     def prove_healed(self) -> str:
-        """Check that every route works that worked before the fault, or every route if that is unknown."""
+        """Check that every route that worked before the fault works again. If those are unknown, check all routes."""
         return f"{shown(self.selection.affected)}: {self._connect(self.selection.affected, NotHealed)}"
 
     # -- for proofs

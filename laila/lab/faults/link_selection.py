@@ -46,7 +46,7 @@ class LinkSelection:
 
 
 def once(routes: Iterable[Route]) -> tuple[Route, ...]:
-    """Each pair of nodes once, whatever the direction."""
+    """Return each pair of nodes once, regardless of direction."""
     return tuple(dict.fromkeys((min(route), max(route)) for route in routes))
 
 
@@ -63,7 +63,7 @@ def of(names: Sequence[str], affected: Iterable[Route], nodes: Iterable[str]) ->
 
 
 def groups_of(context: FaultContext, spec: FaultSpec) -> Groups:
-    """As `base.named`, with a group for each node if all are meant. Raises BadConfig for a node in two groups."""
+    """Like `base.named`, but `*` gives one group per node. Raises BadConfig if a node is in two groups."""
     if spec.groups == ((ALL,),):
         return tuple((name,) for name in context.names)
     groups = named(context, spec)
@@ -74,7 +74,7 @@ def groups_of(context: FaultContext, spec: FaultSpec) -> Groups:
 
 
 def between(context: FaultContext, spec: FaultSpec) -> LinkSelection:
-    """Both directions between the groups; a single group is separated from all other nodes."""
+    """Select both directions between the groups. A single group is separated from all other nodes."""
     groups = groups_of(context, spec)
     pairs = itertools.combinations(_opposing_groups(context, groups), 2)
     return of(
@@ -85,7 +85,10 @@ def between(context: FaultContext, spec: FaultSpec) -> LinkSelection:
 
 
 def towards(context: FaultContext, spec: FaultSpec) -> LinkSelection:
-    """Only from the first group to the second, or to all other nodes. Raises BadConfig for three groups."""
+    """Select only the routes from the first group to the second, or to all others.
+
+    Raises BadConfig for three groups.
+    """
     groups = groups_of(context, spec)
     if spec.groups != ((ALL,),) and len(groups) > 2:
         raise BadConfig(f"{spec}: this fault takes at most two groups; write @NODE/NODE.NODE")

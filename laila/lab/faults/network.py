@@ -88,8 +88,9 @@ class PacketControl:
         """The counters of earlier rules."""
 
     def apply(self, routes: Sequence[Route], effect: Effect) -> None:
-        """Apply an effect to these routes, under the fault's name. After restarts, call it again: it replaces the rules
-        that are out of date. Raises LabError.
+        """Apply an effect to these routes, under the fault's name. Raises LabError.
+
+        Call it again after a restart, to replace the rules that are out of date.
         """
         nodes = self._alive(name for route in routes for name in route)
         self._touched = self._touched | nodes  # a new set, because another thread may be counting
@@ -133,7 +134,7 @@ class PacketControl:
         } | running
 
     def require_rules(self, but: Sequence[str] = ()) -> None:
-        """Raise LabError if a node that has a network now, other than those in `but`, has lost the fault's rules."""
+        """Raise LabError if a node that currently has a network, and is not in `but`, has lost the fault's rules."""
         with_rules = [node for node, (_, rules) in self._rules.copy().items() if rules and node not in but]
         nodes = sorted(self._alive(with_rules))
         left = in_parallel(lambda node: self._context.agent(node).must("left", timeout=30)["faults"], nodes)
@@ -149,7 +150,7 @@ class PacketControl:
         return sum(int(one["packets"]) for one in self._call_all("counters").values())
 
     def traffic(self) -> Counter[Route]:
-        """How many of the system's own packets or connections have met the fault so far, on each route."""
+        """Count the system's own packets or connections that the fault has affected so far, by route."""
         in_parallel(self._read_counters, self._alive(self._touched))
         total = sum((*self._replaced, *self._counters.values()), Counter[str]())
         return Counter({route: total[packet_rules.label(route)] for route in self._routes})
@@ -159,8 +160,8 @@ class PacketControl:
     def dial(self, route: Route, timeout: float, trips: int = 1, nbytes: int = 0) -> Dial:
         """Open a connection and measure the mean of `trips` round trips, each sending `nbytes` extra bytes.
 
-        The far end need not be running, in which case the packets only meet the fault. Each of its addresses is tried
-        until one answers.
+        The far end need not be running, in which case the packets just exercise the fault. Each of its addresses is
+        tried until one answers.
         """
         result = Dial("it has no address")
         for host in self._addresses(route):
@@ -188,8 +189,9 @@ class PacketControl:
         return seen / count
 
     def ping(self, route: Route, timeout: float) -> str:
-        """Send a byte there and back on a connection that is kept until it is reset, or on a new one. Returns
-        `answered`, or the failure.
+        """Echo one byte over a connection that stays open until it is reset, or over a new one.
+
+        Returns `answered`, or the failure.
         """
         if route not in self._kept:
             self._kept[route] = self._context.agent(route[0]), 1 + secrets.randbits(48)
@@ -203,7 +205,7 @@ class PacketControl:
         return (then or ANSWERED) if message == CONNECTED else "not connected"
 
     def end(self) -> None:
-        """Close the kept connections."""
+        """Close the connections that `ping` has kept open."""
         while self._kept:
             agent, connection = self._kept.popitem()[1]
             agent.call("hang_up", connection=connection)
@@ -322,7 +324,7 @@ class ProxyControl:
         return Dial(CONNECTED, statistics.fmean(seconds))
 
     def arrived(self, route: Route, count: int) -> float:
-        """Send one message: a carried connection loses no part of it, so all of it arrives or nothing."""
+        """Send a single message. A proxied connection never loses part of one, so it arrives entirely or not at all."""
         return float(self._links.flow(*route, timeout=1.0))
 
     def ping(self, route: Route, timeout: float) -> str:

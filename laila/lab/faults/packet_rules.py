@@ -30,14 +30,14 @@ class Addresses:
 
     @classmethod
     def of(cls, driver: Driver, name: str) -> Addresses:
-        """The present addresses of a running node. Raises LabError."""
+        """Return the current addresses of a running node. Raises LabError."""
         packets = driver.require(Packets)
         return cls(packets.ips(name), packets.interfaces(name), packets.published_ports(name))
 
 
 @dataclass(frozen=True, slots=True)
 class Match:
-    """Some packets of a route, as the arguments of iptables in the network of one of its ends."""
+    """A subset of a route's packets, expressed as iptables arguments for the network of one of its ends."""
 
     route: Route
     addresses: str
@@ -69,8 +69,9 @@ def label(route: Route) -> str:
 def at_node(
     node: str, routes: Sequence[Route], ends: Collection[str], addresses: Mapping[str, Addresses]
 ) -> list[Match]:
-    """The packets of these routes that a node's rules must match. `ends` says where direct packets are matched: where
-    they arrive (IN), where they leave (OUT), or both.
+    """Return the packets of these routes that a node's rules must match.
+
+    `ends` says where direct packets are matched: where they arrive (IN), where they leave (OUT), or both.
     """
     found = []
     for route in (route for route in routes if node in route):

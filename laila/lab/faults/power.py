@@ -101,7 +101,10 @@ class PowerLoss(NodeFault, kind="power-loss"):
         return self.driver.require(Disks).host_path(storage.node, storage.path)
 
     def prove(self) -> str:
-        """Check that the nodes are dead and the test files on their disks as expected. Raises FaultHadNoEffect."""
+        """Check that the nodes are dead and that the test files on their disks are as expected.
+
+        Raises FaultHadNoEffect.
+        """
         super().prove()
         for name in self._disks:
             with self.driver.require(Disks).devices.opened(name) as place:
@@ -147,8 +150,9 @@ class PowerLoss(NodeFault, kind="power-loss"):
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        """Undo the fault at any stage: frozen nodes are killed, and all nodes start on what their disks have. The disks
-        have the names of nodes and, with a dot, of volumes.
+        """Undo the fault from any stage: kill frozen nodes, and start all nodes from the data on their disks.
+
+        Disks are named after their nodes, or after their volumes with a dot.
         """
         disks = facts.get("disks", ())
         names = facts.get("nodes", [])

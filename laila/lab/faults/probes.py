@@ -56,7 +56,7 @@ def run_script(
 ) -> list[str]:
     """Run a script that may wait for a disk, and return its lines. Raises LabError that names the `action`.
 
-    `at_state`: the script needs only the state directory, so the node may be paused or down.
+    With `at_state`, the script needs only the state directory, so the node may be paused or down.
     """
     stopped = at_state and driver.state(node) is not NodeState.RUNNING
     run = driver.files.exec_offline if stopped else driver.exec
@@ -67,7 +67,7 @@ def run_script(
 
 
 def reason(output: Output) -> str:
-    """The errno of a failed program, such as ENOSPC, else its last line."""
+    """Return the errno name from a failed program's output, such as ENOSPC, or else its last line."""
     message = (output.stdout + output.stderr).decode("utf-8", "replace")
     found = next((word for text, word in _ERRNOS.items() if text in message), "")
     return found or (message.strip().splitlines() or [f"exit code {output.code}"])[-1]
@@ -78,7 +78,7 @@ def reason(output: Output) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ProcessInfo:
-    """One process. `started` is in ticks since boot: a pid is reused, the pair of both is not."""
+    """One process. `started` is in ticks since boot; unlike the pid alone, the pair is never reused."""
 
     pid: int
     parent: int
@@ -91,7 +91,7 @@ class ProcessInfo:
 
     @classmethod
     def parse(cls, stat: bytes) -> ProcessInfo | None:
-        """Read a line of /proc/PID/stat. None for a process that is dead, and for anything else."""
+        """Parse a line of /proc/PID/stat. Return None for a dead process or an invalid line."""
         pid, _, rest = stat.partition(b" ")
         fields = rest.rpartition(b")")[2].split()  # the name, in parentheses, may hold anything
         if len(fields) < 20 or fields[0] in (b"Z", b"X"):
@@ -131,7 +131,7 @@ KILLED = (-9, 137)
 
 
 def exit_message(driver: Driver, name: str) -> str:
-    """A message that a node has exited, with its exit code; empty while it runs."""
+    """Return a message with the exit code of a node that has exited, or an empty string while it is running."""
     if driver.state(name) is not NodeState.EXITED:
         return ""
     code = driver.exit_status(name).code
@@ -142,7 +142,7 @@ def exit_message(driver: Driver, name: str) -> str:
 
 
 def connect_probe(host: str, port: int, timeout: float, sources: Sequence[int] = ()) -> tuple[float, str]:
-    """Connect and wait for a byte. Returns the seconds that it took, and why no byte came; empty when one came.
+    """Connect and wait for a byte. Return the elapsed seconds and the failure reason, which is empty on success.
 
     Any byte is an answer, whatever the protocol: the probe sends an HTTP request, and other servers answer it with an
     error. A frozen program's port still accepts connections, because the kernel does that, but no byte comes back.
@@ -180,7 +180,10 @@ class PeerProbe:
 
     @classmethod
     def of(cls, driver: Driver, node: str, timeout: float = 2.0) -> PeerProbe | None:
-        """Create a probe of a running node. None when the node does not answer: then its silence would show nothing."""
+        """Create a probe for a running node.
+
+        Return None if it does not answer, since later silence would prove nothing.
+        """
         try:
             address = driver.address(node)
         except LabError:
@@ -246,8 +249,9 @@ def written(driver: Driver, node: str, place: str, kib: int = 64) -> str:
 
 
 def fsync_seconds(driver: Driver, node: str, place: str, kib: int) -> float:
-    """Write and fsync a new file of `kib` KiB on the node. Returns the seconds, with those of the call itself.
-    Raises LabError with the reason, such as ENOSPC, when that fails.
+    """Write and fsync a new file of `kib` KiB on the node, and return the seconds taken, including call overhead.
+
+    Raises LabError with the reason, such as ENOSPC, on failure.
     """
     began = time.monotonic()
     if why := written(driver, node, place, kib):
@@ -256,7 +260,7 @@ def fsync_seconds(driver: Driver, node: str, place: str, kib: int) -> float:
 
 
 def free_kib(driver: Driver, node: str, place: str) -> tuple[int, int]:
-    """KiB that an ordinary user can still write there, and the size of the file system in KiB. Raises LabError."""
+    """Return the space available to an ordinary user and the file system's size, both in KiB. Raises LabError."""
     [line] = run_script(driver, node, f"read the free space of {place}", 'stat -f -c "%a %b %S" "$1"', place)
     free, blocks, size = map(int, line.split())
     return free * size >> 10, blocks * size >> 10

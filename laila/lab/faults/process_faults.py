@@ -26,7 +26,7 @@ _FULL_SPEED_SECONDS = 0.05
 
 
 class NodeProcesses:
-    """The main processes and ports of a fault's nodes: what they were before it, and proofs of what changed."""
+    """Records the main processes and ports of a fault's nodes before the fault, and proves what has changed."""
 
     def __init__(self, fault: NodeFault) -> None:
         self._fault = fault
@@ -45,9 +45,9 @@ class NodeProcesses:
 
     @contextmanager
     def under_load(self) -> Iterator[None]:
-        """Let clients work without pauses during a block in which the nodes die, together with their client programs.
+        """Keep the clients at full load during a block that kills the nodes and their client programs.
 
-        A system loses only its last writes: PostgreSQL without `synchronous_commit` those of 0 to 200 ms.
+        A system loses only its most recent writes: for PostgreSQL without `synchronous_commit`, up to the last 200 ms.
         """
         self._fault.context.set_full_speed(True)
         try:
@@ -67,8 +67,9 @@ class NodeProcesses:
             raise FaultHadNoEffect(f"{self._fault.spec}: {name} is {now.value}")
 
     def prove_still_down(self) -> str:
-        """Check that nothing has started the nodes. Their ports show nothing now: other nodes may have their addresses.
-        Raises FaultHadNoEffect.
+        """Check that nothing has restarted the nodes. Raises FaultHadNoEffect.
+
+        Their ports prove nothing at this point, because other nodes may have taken over their addresses.
         """
         if started := [name for name in self._fault.nodes if self._driver.state(name) in ALIVE]:
             raise FaultHadNoEffect(
@@ -96,7 +97,7 @@ class NodeProcesses:
         return f"{text}, {port} answers in {port.before * 1000:.0f} ms"
 
     def prove_replaced(self, name: str) -> str:
-        """Check that a new process runs now, and answers."""
+        """Check that a new process is running and answers."""
         text, was = self.prove_running(name), self.previous.get(name, "")
         if was and incarnation(self._driver, name) == was:
             raise NotHealed(f"{self._fault.spec}: {name} still runs as {was}, as before")
@@ -183,8 +184,9 @@ class Pause(NodeFault, kind="pause"):
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        """Continue the paused nodes, and start nodes again that have exited. A freezer that fails to release them is
-        asked up to three times.
+        """Resume the paused nodes, and restart those that have exited.
+
+        A failed resume is attempted up to three times.
         """
         for attempt in (1, 2, 3):
             for name in facts.get("nodes", ()):
@@ -258,8 +260,10 @@ _SCHEDULING_POLLS = 40
 
 
 class PodFault(NodeFault):
-    """Base class: each node of the fault gets another pod. The state of the nodes stays: without storage that outlasts
-    pods, these faults cannot be injected. Except for `Drain`, they are over as soon as the new pods run.
+    """The base class of faults that replace each affected node's pod.
+
+    The nodes keep their state, so these faults need storage that outlives pods. Except for `Drain`, they end as soon as
+    the new pods are running.
     """
 
     kills_clients = may_stop_nodes = True
@@ -361,8 +365,9 @@ class Drain(PodFault, kind="drain"):
         pods.require_draining()
 
     def inject(self) -> None:
-        """Cordon the machines, and evict one pod after another, until a new pod finds no other machine. That pod waits
-        until the machines are uncordoned again, and the remaining pods stay.
+        """Cordon the machines, and evict pods one at a time until a replacement cannot be scheduled elsewhere.
+
+        That pod waits until the machines are uncordoned, and the remaining pods are not evicted.
         """
         pods_api = self.driver.require(Pods)
         self._cordoned = tuple(dict.fromkeys(self._snapshot(name).machine for name in self.nodes))
@@ -399,7 +404,7 @@ class Drain(PodFault, kind="drain"):
         return bool(machine)
 
     def prove(self) -> str:
-        """Check that this run has cordoned the machines, and that none of its nodes is there."""
+        """Check that this run has cordoned the machines, and that none of its nodes runs on them."""
         cordoned = [machine for machine in self.driver.require(Pods).cordoned() if machine in self._cordoned]
         if not cordoned:
             raise FaultHadNoEffect(f"{self.spec}: it has not cordoned any machine")
@@ -423,6 +428,6 @@ class Drain(PodFault, kind="drain"):
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        """Uncordon the machines; pods that waited for one get it."""
+        """Uncordon the machines, so that pending pods can be scheduled."""
         driver.require(Pods).uncordon(tuple(facts.get("machines", ())))
         super().undo(driver, facts)

@@ -1,8 +1,9 @@
-"""Faults follow their nodes through restarts.
+"""Keeps faults in effect when their nodes restart.
 
-A restarted container has a new network, perhaps another address, new mounts and a new control group, and a restarted
-process is neither paused nor limited. So a fault that lasts is applied again: at once when this process starts the
-node, and else as soon as the restart is noticed. The node runs without the fault meanwhile; the proof says how long.
+A restarted container has a new network, perhaps a different address, new mounts and a new control group, and a
+restarted process is neither paused nor limited. So an active fault is reapplied: immediately if this process starts the
+node, and otherwise as soon as the restart is noticed. In the meantime the node runs without the fault, and the proof
+reports for how long.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ def start_ids(driver: Driver, names: Sequence[str]) -> dict[str, str]:
 
 
 def restarted(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
-    """The nodes that have started between two results of `start_ids`, and are not down again."""
+    """Return the nodes that started between two results of `start_ids` and are still up."""
     return [name for name, start in before.items() if now[name] not in ("", start)]
 
 
@@ -58,7 +59,10 @@ class Follower:
     """Why the fault could not be applied after the last restart."""
 
     def update(self, starts: dict[str, str], read_at: float) -> None:
-        """Apply the fault again if `starts`, which were read after the time `read_at`, are new. An error is kept."""
+        """Reapply the fault if `starts`, read after the time `read_at`, show a restart.
+
+        Errors are stored, not raised.
+        """
         if starts != self.starts:
             try:
                 applied = self.fault.follow(restarted(self.starts, starts))
@@ -69,7 +73,7 @@ class Follower:
         self.starts, self.checked, self.error = starts, read_at, None
 
     def summary(self) -> str:
-        """The restarts after which the fault was applied again, for its proof; empty without any."""
+        """Describe the restarts after which the fault was reapplied, for its proof. Empty if there were none."""
         if not self.gaps:
             return ""
         names = ", ".join(sorted({name for name, _ in self.gaps}))
@@ -78,7 +82,7 @@ class Follower:
 
 
 class RestartWatch:
-    """Updates the followers of the faults that last. Thread-safe."""
+    """Updates the followers of all active faults. Thread-safe."""
 
     def __init__(self, driver: Driver, names: Sequence[str]) -> None:
         self._driver = driver
@@ -108,12 +112,12 @@ class RestartWatch:
             self._followers.append(follower)
 
     def discard(self, follower: Follower) -> None:
-        """Stop following. Returns when the fault is not being applied, so that it can be healed."""
+        """Stop following a fault. Waits for any reapplication in progress, so that the fault can be healed safely."""
         with self._lock:
             self._followers = [one for one in self._followers if one is not follower]
 
     def update(self) -> None:
-        """Apply the faults again where nodes have restarted. Raises LabError when the nodes cannot be asked."""
+        """Reapply the faults to nodes that have restarted. Raises LabError if the nodes cannot be queried."""
         with self._lock:
             if self._followers:
                 read_at, starts = time.monotonic(), start_ids(self._driver, self._names)

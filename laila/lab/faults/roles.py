@@ -37,12 +37,15 @@ _NOT_FOUND = re.compile(rb"^sh: .* not found$", re.MULTILINE)
 
 
 def timeout_of(context: FaultContext, spec: FaultSpec) -> float:
-    """Seconds for an event or a hook. A system that needs long to notice a failure needs long to replace a node."""
+    """Return the timeout for an event or a hook, in seconds.
+
+    A system that is slow to notice a failure is also slow to replace a node.
+    """
     return spec.timing.timeout or max(TIMEOUT, 4 * context.driver.topology.dead_after)
 
 
 class Roles:
-    """The roles of the nodes at one moment. Each role is asked for once, until `forget`."""
+    """A snapshot of the nodes' roles. Each role is queried once and cached until `forget`."""
 
     def __init__(self, context: FaultContext) -> None:
         self._context = context
@@ -76,7 +79,7 @@ class Roles:
         raise Unrecovered(f"{spec}: {few} had the role {role} for {timeout:g} s ({self.answers(role)})")
 
     def vacant(self, spec: FaultSpec) -> str:
-        """A role among the targets of the fault that no node has now; empty when there is none."""
+        """Return a role targeted by the fault that no node currently has, or an empty string if there is none."""
         targets = (target.removeprefix(EVERY) for group in spec.groups for target in group)
         return next((one for one in targets if one in self._context.role_names and not self.holders(one)), "")
 
@@ -85,8 +88,9 @@ class Roles:
         return "; ".join(f"{node}: {why or 'has it'}" for node, why in self._answers[role].items())
 
     def resolved(self, spec: FaultSpec, rank: Callable[[str], Any] = lambda node: 0) -> FaultSpec:
-        """Return the fault with nodes for its roles: one for `ROLE`, all for `every-ROLE`. No node is taken twice, and
-        those with the lowest `rank` first.
+        """Return the fault with its roles replaced by nodes: one for `ROLE`, and all for `every-ROLE`.
+
+        No node is chosen twice, and those with the lowest `rank` are preferred.
         """
         targets = [target for group in spec.groups for target in group]
         taken = {target for target in targets if target in self._context.names}
@@ -104,8 +108,9 @@ class Roles:
         return replace(spec, groups=groups)
 
     def assumed(self, spec: FaultSpec) -> FaultSpec:
-        """Return the fault with some node for each role, to examine it before any node runs. Raises BadConfig for
-        unknown events, and for roles that clash with the names of nodes.
+        """Return the fault with a placeholder node for each role, so that it can be validated before any node runs.
+
+        Raises BadConfig for unknown events, and for roles that clash with node names.
         """
         names, timing = self._context.names, spec.timing
         self._context.driver.topology.check_roles(self._context.roles)

@@ -78,7 +78,10 @@ TIMING: Mapping[str, str] = {
 
 @dataclass(frozen=True, slots=True)
 class FaultSpec:
-    """One fault as it was requested. `groups` has nodes or roles; it is empty when the seed chooses, `*` is all."""
+    """One fault as it was requested.
+
+    `groups` holds nodes or roles. It is empty if the nodes are chosen at random from the seed, and `*` means all nodes.
+    """
 
     kind: str
     options: Mapping[str, str] = field(default_factory=dict)

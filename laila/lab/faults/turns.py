@@ -1,11 +1,11 @@
-"""One turn of a schedule: its faults begin, overlap, repeat and end as their timing says, and are healed in any case.
+"""One turn of a schedule: its faults begin, overlap, repeat and end as their timing says, and are always healed.
 
 One thread does everything, in the order in which it is due, so that no proof runs during another injection. All times
 are therefore lower bounds. Faults that are due together are all injected before the first is proven. The healing of a
 fault is proven only when no fault of the turn is active, because another fault may still cut the same links. Only then
 must a restarted node of another system be ready, because its health check may need a quorum.
 
-While a fault lasts it follows its nodes through restarts (`restarts`), and it is proven again before it is healed.
+An active fault is reapplied when its nodes restart (`restarts`), and is proven again before it is healed.
 """
 
 from __future__ import annotations
@@ -95,10 +95,10 @@ def run_turn(
 ) -> Iterator[list[ScheduledFault]]:
     """Run a turn. The block runs after its first faults and hooks; the rest of the turn follows the block.
 
-    `on_inject` is called for each fault as soon as its nodes are known, even if it could not be injected. `duration`:
-    seconds of faults without `for`. `before_heal` is called with faults before they are healed, and may wait. All
-    faults are healed, even after an error. Raises FaultHadNoEffect, NotHealed, Unrecovered when an event does not come,
-    and LabError when a hook fails or something could not be undone.
+    `on_inject` is called for each fault as soon as its nodes are known, even if it could not be injected. `duration` is
+    the length in seconds of faults without `for`. `before_heal` is called with faults before they are healed, and may
+    wait. All faults are healed, even after an error. Raises FaultHadNoEffect, NotHealed, Unrecovered when an event does
+    not occur, and LabError when a hook fails or something could not be undone.
     """
     watch = RestartWatch(context.driver, context.names)
     turn = _Turn(context, on_inject, duration, before_heal, Roles(context), watch)

@@ -45,9 +45,9 @@ class EdnSet(list[Any]):
 
 
 def values(text: str, *, unwrap: bool = False) -> Iterator[tuple[int, Any]]:
-    """Yield each value of the text with the position of its end. Raises EdnError.
+    """Yield each value in the input with its end position. Raises EdnError.
 
-    `unwrap`: yield the items of an outermost list or vector instead, each as soon as it is read.
+    With `unwrap`, yield the items of an outermost list or vector instead, each as soon as it is read.
     """
     outer: list[tuple[str, list[Any], int]] = []
     opened, discards = "", 0

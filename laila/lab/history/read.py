@@ -62,7 +62,7 @@ def judge_history(lines: Iterable[str | bytes]) -> list[Judgement]:
 
 
 def as_incomplete(found: Iterable[Judgement]) -> list[Judgement]:
-    """Return the judgements of an incomplete history: one that says so, and the others without a certain violation."""
+    """Return a judgement that the history is incomplete, followed by the others with violations made unknown."""
     reason = f"the history is incomplete, because its run was killed or the file was truncated: {INCOMPLETE}"
     uncertain = (mark_uncertain(one, f"{INCOMPLETE}; without them") for one in found)
     return [conclude(CHECK, "last line", 0, reason=reason), *uncertain]

@@ -173,7 +173,7 @@ class History(HistorySummary, Closable):
         self._append({"what": WORKLOAD, "workload": name, "options": dict(options), "until": END}, flush=True)
 
     def invoke(self, workload: str, op: Op) -> None:
-        """Add one operation of a workload that has ended, or that its client no longer waits for."""
+        """Add a workload operation that has finished, or that its client has stopped waiting for."""
         line = _line({"what": INVOKED, "workload": workload, **op.to_record()})
         with self._lock:
             if self._write(line):

@@ -84,7 +84,7 @@ for the strings in a list.
 
 
 def checked(name: str, value: Any) -> Any:
-    """The value of a field. Raises AgentError with what it must be."""
+    """Return a field's validated value. Raises AgentError, saying what was expected."""
     constraint = FIELDS[name]
     if isinstance(constraint, tuple):
         if type(value) in (int, float) and constraint[0] <= value <= constraint[1]:
@@ -128,7 +128,7 @@ def run(argv: list[str], stdin: str = "", name: str = "") -> str:
 
 
 def child(*args: Any) -> list[str]:
-    """The command that calls `hold` or `mount`, the first argument, in another process."""
+    """Return the command that runs `hold` or `mount`, as named by the first argument, in another process."""
     return [sys.executable, "-I", os.path.abspath(__file__), "--child", json.dumps(args)]  # noqa: PTH100
 
 
@@ -161,10 +161,10 @@ TABLES = {4: "iptables", 6: "ip6tables"}
 
 
 class Tables:
-    """Rules of iptables, and of ip6tables for IPv6 peers: one chain for each fault and table.
+    """Manages iptables rules, and ip6tables rules for IPv6 peers, with one chain per fault and table.
 
     No chain affects connections of `spare`, an address and a port of this machine (`ADDRESS,PORT`). `journal` is a
-    directory for empty files with the names of all faults, by which another program can clear them.
+    directory with an empty file named after each fault, so that another program can clear them.
     """
 
     def __init__(self, spare: str = "", journal: str = "") -> None:
@@ -178,8 +178,10 @@ class Tables:
         }
 
     def install(self, name: str, table: str, hooks: list[str], rules: list[str]) -> None:
-        """Create the chain of a fault and insert it first in hooks, or replace its rules. `rules` begin with an address
-        from which packets come (-s) or to which they go (-d). The change is atomic for each IP version.
+        """Create a fault's chain and insert it at the top of the hooks, or replace its rules.
+
+        Each of the `rules` begins with a source (-s) or destination (-d) address. The change is atomic for each IP
+        version.
         """
         if self._journal:
             Path(self._journal, name).touch()
@@ -217,7 +219,7 @@ class Tables:
         return {line.split()[0][7:] for _, _, line in self._saved() if line.startswith(":LAILA-")}
 
     def packets(self, name: str) -> Counter[str]:
-        """How many packets the rules of a fault have matched, by their comments; `""` for the rules without one."""
+        """Count the packets that a fault's rules have matched, by comment. Rules without one are under `""`."""
         found = Counter[str]()
         for _, _, line in self._saved():
             if f" -A LAILA-{name} " in line and not line.endswith(EXEMPT):
@@ -253,7 +255,7 @@ LONGEST_QUEUE = 0.4
 
 
 def enlarge_buffer(sock: socket.socket, size: int) -> None:
-    """Set the receive buffer of a socket, in bytes. In a rootless container it ends at `net.core.rmem_max`."""
+    """Set the receive buffer of a socket, in bytes. In a rootless container it is capped at `net.core.rmem_max`."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size)
     with contextlib.suppress(OSError):
         sock.setsockopt(socket.SOL_SOCKET, 33, size)  # SO_RCVBUFFORCE
@@ -282,7 +284,7 @@ class QueueProcess(subprocess.Popen[str]):
 
 
 class PacketQueue:
-    """One kernel queue (NFQUEUE) of packets, on which this process decides. Raises OSError."""
+    """One kernel packet queue (NFQUEUE) whose verdicts this process issues. Raises OSError."""
 
     PACKET, VERDICT, CONFIG = 3 << 8, 3 << 8 | 1, 3 << 8 | 2
     DROP, ACCEPT = 0, 1
@@ -316,7 +318,7 @@ class PacketQueue:
             raise OSError(code, f"NFQUEUE {self.number}: {os.strerror(code)}")
 
     def arrived(self) -> Iterator[tuple[bytes, bytes]]:
-        """The packets that have arrived: the kernel's number of each, and its first bytes."""
+        """Return the packets that have arrived, each with its kernel id and its first bytes."""
         while True:
             try:
                 message = self.link.recv(65536)
@@ -334,10 +336,11 @@ class PacketQueue:
 
 
 def hold(number: int, seconds: float, jitter: float, pace: float) -> None:
-    """Hold each packet of a queue for `seconds` ± `jitter`, in order within a flow, until the input ends. With `pace`,
-    the packets between two addresses pass one after another, and each byte takes `pace` seconds. Packets that would
-    wait over LONGEST_QUEUE for others are dropped then, as a router does; otherwise large transfers would delay all
-    calls.
+    """Delay each packet of a queue by `seconds` ± `jitter`, preserving order within a flow, until stdin is closed.
+
+    With `pace`, the packets between two addresses pass one at a time, and each byte takes `pace` seconds. Packets that
+    would then queue for longer than LONGEST_QUEUE are dropped, as a router would do; otherwise large transfers would
+    delay all calls.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     queue = PacketQueue(number, whole=not pace)
@@ -370,7 +373,7 @@ def hold(number: int, seconds: float, jitter: float, pace: float) -> None:
 
 
 def attributes(message: bytes) -> dict[int, bytes]:
-    """The attributes of a message with a packet, by number: 1 has the packet's number, 10 its first bytes."""
+    """Return a packet message's attributes by number: 1 holds the packet id, and 10 its first bytes."""
     found, at = dict[int, bytes](), 20
     while at + 4 <= len(message):
         size, attribute = struct.unpack_from("=HH", message, at)
@@ -380,7 +383,7 @@ def attributes(message: bytes) -> dict[int, bytes]:
 
 
 def flow_of(head: bytes) -> tuple[bytes, int]:
-    """The flow of a packet, from its first bytes: protocol, addresses and ports; and the packet's length."""
+    """Return a packet's flow (protocol, addresses and ports) and its length, parsed from its first bytes."""
     if head[0] >> 4 == 6:
         return head[6:7] + head[8:44], 40 + int.from_bytes(head[4:6], "big")
     ports = 4 * (head[0] & 15)
@@ -391,13 +394,14 @@ def flow_of(head: bytes) -> tuple[bytes, int]:
 
 
 def in_mounts(pid: int, action: str, place: str, depth: int = 0) -> dict[str, Any]:
-    """Call `mount` for the mounts of a process."""
+    """Call `mount` in the mount namespace of a process."""
     return {"depth": int(run(child("mount", pid, action, place, depth), name=f"{action} {place}"))}
 
 
 def mount(pid: int, action: str, place: str, depth: int) -> None:
-    """Cover a directory with an empty one, remount it read-only over itself, or uncover it until `depth` mounts are
-    left. Prints the number of mounts there.
+    """Cover a directory with an empty one, remount it read-only, or uncover it until `depth` mounts are left.
+
+    Prints the number of mounts at that path.
     """
     libc = ctypes.CDLL(None, use_errno=True)
     path = os.fsencode(place)
@@ -444,7 +448,7 @@ def mounts_of(pid: int) -> IO[str]:
 
 
 def mounts_at(known: IO[str], place: str) -> list[str]:
-    """The options of each mount at a place, the uppermost last."""
+    """Return the options of each mount at a path, topmost last."""
     known.seek(0)
     fields = [line.split(" ") for line in known.read().splitlines()]
     path = re.sub(r"[ \t\n\\]", lambda one: f"\\{ord(one.group()):03o}", place)
@@ -455,8 +459,9 @@ def mounts_at(known: IO[str], place: str) -> list[str]:
 
 
 class Sink:
-    """The receiver for measurements of other agents: one port, TCP and UDP. A message on a connection begins with its
-    length in 8 bytes, and is answered with one byte.
+    """Receives the measurements of other agents on one port, over both TCP and UDP.
+
+    A TCP message begins with its length in 8 bytes, and is acknowledged with one byte.
     """
 
     def __init__(self) -> None:
@@ -520,7 +525,7 @@ def outcome(error: OSError) -> str:
 
 
 class Probes:
-    """The operations that measure: this agent's sink, and connections to the sinks of other agents."""
+    """The measuring operations: this agent's sink, and connections to the sinks of other agents."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
@@ -543,9 +548,10 @@ class Probes:
         bytes: int = 0,
         connection: int = 0,
     ) -> dict[str, Any]:
-        """Open a connection, and measure `trips` round trips on it, each sending `bytes` bytes and receiving one.
-        `connection`, a number above 0 that the caller chooses, keeps it: the next probe with this number uses it again,
-        unless it was reset.
+        """Open a connection and measure `trips` round trips, each sending `bytes` bytes and receiving one.
+
+        If `connection` is a positive number, chosen by the caller, the connection stays open. The next probe with that
+        number reuses it, unless it was reset.
         """
         began, took = time.monotonic(), list[float]()
         sock = self._kept.pop(connection, None)
@@ -571,14 +577,14 @@ class Probes:
         return {"outcome": message, "seconds": time.monotonic() - began, "trips": took}
 
     def hang_up(self, connection: int) -> dict[str, Any]:
-        """Close a connection that was kept."""
+        """Close a connection that `probe` has kept open."""
         if connection not in self._kept:
             raise AgentError(f"there is no connection {connection}")
         self._kept.pop(connection).close()
         return {}
 
     def burst(self, host: str, port: int, tag: str, count: int = 100) -> dict[str, Any]:
-        """Send `count` datagrams with `tag`, evenly."""
+        """Send `count` evenly spaced datagrams with `tag`."""
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         began = time.monotonic()
         with socket.socket(family, socket.SOCK_DGRAM) as sending:
@@ -639,7 +645,7 @@ class Agent(Probes):
         self._stopping = False
 
     def answer(self, request: Any) -> dict[str, Any]:
-        """Answer any request; errors become answers too."""
+        """Answer a request. Errors are returned as error responses."""
         known = request if isinstance(request, dict) else {}
         base = {"id": known.get("id")}
         try:
@@ -661,7 +667,7 @@ class Agent(Probes):
     # -- the agent itself
 
     def hello(self) -> dict[str, Any]:
-        """Facts about the agent. `alive`: the node still has this network."""
+        """Describe the agent. `alive` says whether the node still uses this network."""
         faults = sorted(self._journal)
         return {"pid": os.getpid(), "alive": self.alive, "lease": self.leased, "faults": faults}
 
@@ -674,7 +680,7 @@ class Agent(Probes):
         return self._devices.keys() <= here.keys() or len(here) > 1
 
     def lease(self, seconds: float) -> dict[str, Any]:
-        """Renew the lease for `seconds` from now; when it expires, everything is undone. 0: it does not expire."""
+        """Renew the lease for `seconds` from now, or forever with 0. When it expires, everything is undone."""
         if not self.detached:  # a renewal that was on its way would end a detached agent
             self.leased, self.ends = seconds, time.monotonic() + (seconds or float("inf"))
         return {"seconds": seconds}
@@ -711,9 +717,10 @@ class Agent(Probes):
     def hold(
         self, fault: str, rules: list[str], ms: float = 0.0, jitter_ms: float = 0.0, kbit: float = 0.0
     ) -> dict[str, Any]:
-        """As `filter`, and hold the packets of the rules that end with HOLD for `ms`, plus or minus `jitter_ms`; each
-        flow keeps its order. With `kbit`, hold them so that each pair of addresses gets that rate: a sender that
-        still owns the held packets waits, as for a slow device.
+        """Like `filter`, but delay the packets of rules that end with HOLD by `ms`, plus or minus `jitter_ms`.
+
+        Each flow keeps its order. With `kbit`, packets are delayed so that each pair of addresses gets that rate. A
+        sender that still owns the delayed packets blocks, as it would on a slow device.
         """
         # Another agent may still have the queue with which it began this fault.
         queue = 1 + zlib.crc32(f"{fault} {os.getpid()}".encode()) % 0xFFFE
@@ -728,14 +735,18 @@ class Agent(Probes):
             return {"holder": self.holds[fault].pid}
 
     def counters(self, fault: str) -> dict[str, Any]:
-        """The number of `packets` that a fault has affected so far. Rules with a comment have no action: their packets
-        are `counted` by that comment.
+        """Return the number of `packets` that a fault has affected so far.
+
+        Rules with a comment have no action. Their packets are reported in `counted`, by comment.
         """
         found = self._tables.packets(fault)
         return {"packets": found.pop("", 0), "counted": found}
 
     def clear(self, fault: str) -> dict[str, Any]:
-        """Undo all of a fault, even if another agent injected it. `found`: there was something to undo."""
+        """Undo a fault completely, even if another agent injected it.
+
+        `found` says whether there was anything to undo.
+        """
         with self._lock:
             return {"found": self._undo(fault)}
 
@@ -764,7 +775,7 @@ class Agent(Probes):
             return in_mounts(self._inside(), action, path)
 
     def uncover(self, path: str, depth: int) -> dict[str, Any]:
-        """Unmount what lies over `path` until `depth` mounts are left, including another agent's."""
+        """Remove mounts at `path`, including another agent's, until `depth` are left."""
         with self._lock:
             return in_mounts(self._inside(), "uncover", path, depth)
 
@@ -818,7 +829,7 @@ class Agent(Probes):
             return not (covered or self._tables.names() & set(self._journal))
 
     def leave(self) -> None:
-        """Continue in a forked process, so that the parent sees this one end. Only the calling thread continues."""
+        """Continue in a forked process, so that the parent sees this one exit. Only the calling thread survives."""
         with self._lock:
             if os.fork():
                 os._exit(0)
@@ -828,8 +839,9 @@ class Agent(Probes):
 
 
 def serve(agent: Agent) -> None:
-    """Read requests and write answers, until the input ends, a signal comes or the time is over. A detached agent goes
-    on after the end of its input, until nothing is left to undo.
+    """Answer requests until stdin is closed, a signal arrives or the time is up.
+
+    A detached agent keeps running after stdin is closed, until nothing is left to undo.
     """
     writing, pool = threading.Lock(), ThreadPoolExecutor(WORKERS, thread_name_prefix="operation")
 
@@ -888,7 +900,7 @@ FEATURES: dict[str, dict[str, Any]] = {
 
 
 def probe_features() -> dict[str, str]:
-    """For each feature: empty, or why it cannot be used here. Tested in a new network namespace."""
+    """Test each feature in a new network namespace, and return why it cannot be used, or "" if it can."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(CLONE_NEWNET):
         message = os.strerror(ctypes.get_errno())

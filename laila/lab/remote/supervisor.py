@@ -1,12 +1,14 @@
-"""The lab's supervisor of nodes: on this machine, on hosts of the ssh driver, and in pods. It starts, signals, reads
-and removes what a run has there. The drivers send this file, so it needs only Python and Linux.
+"""The lab's node supervisor, which runs on this machine, on the hosts of the ssh driver, and in pods.
 
-`serve` answers requests, JSON lines on its input, each with one line, and ends with its input. `keep` starts a node,
-waits for it and records its exit code, so nodes keep running without `serve`. `beside` executes a program in a node's
-environment. `end` ends fault agents, for callers that need root for that.
+It starts, signals, reads and removes a run's processes and files there. The drivers send this file, so it needs only
+Python and Linux.
 
-In a pod `keep` is the first process. So a killed node stays dead until the lab starts it again, on the same files, in
-the same pod. When the pod gets a signal to end, `keep` ends the node, and the node's exit code becomes the pod's.
+`serve` reads requests as JSON lines from stdin, answers each with one line, and exits when stdin is closed. `keep`
+starts a node, waits for it and records its exit code, so nodes keep running without `serve`. `beside` executes a
+program in a node's environment. `end` stops fault agents, for callers that need root to do so.
+
+In a pod, `keep` is the first process. So a killed node stays dead until the lab restarts it, on the same files and in
+the same pod. When the pod is told to terminate, `keep` stops the node, and the node's exit code becomes the pod's.
 
 Everything that a run starts has marks in its environment: the run's id, the node's name, and a token for each extra
 program on a node. That is how it is found again, including its forks. A process is identified by its pid, start time
@@ -67,10 +69,10 @@ class SupervisorError(Exception):
 
 
 def environment_of(pid: int) -> set[bytes]:
-    """NAME=VALUE for each variable. Raises OSError for a process that ended, or that belongs to another user.
+    """Return a process's environment as NAME=VALUE items. Raises OSError if it has exited or is another user's.
 
-    While a process executes another program (execve), Linux shows no environment of it: a read returns nothing, or
-    fails with ESRCH. Measured: 1 read in 130, for a process that does little else. So an empty one is read again.
+    During execve, Linux shows no environment for a process: a read returns nothing, or fails with ESRCH. This was
+    measured in 1 of 130 reads, for a process that does little else. So an empty environment is read again.
     """
     deadline = time.monotonic() + _EXECVE_TIMEOUT
     while True:
@@ -108,7 +110,7 @@ def missing_capabilities(status: str) -> list[str]:
 
 
 def marked(*marks: tuple[str, str]) -> list[int]:
-    """Pids of living processes, other than this one, whose environment has all of these (Linux; elsewhere none)."""
+    """Return the pids of other live processes whose environment has all of these marks. Empty except on Linux."""
     wanted, found = {f"{name}={value}".encode() for name, value in marks}, []
     for name in os.listdir(PROC) if PROC.exists() else ():  # noqa: PTH208  hundreds of names, and no paths are needed
         if name.isdigit() and int(name) != os.getpid():
@@ -133,7 +135,7 @@ def until(done: Callable[[], T], timeout: float, every: float = 0.01) -> T:
 
 
 def run_program(args: list[str], timeout: float, cwd: str | None = None) -> subprocess.CompletedProcess[str]:
-    """Run a program without input to its end, and collect its outputs. Raises OSError, subprocess.TimeoutExpired."""
+    """Run a program to completion without input, and capture its output. Raises OSError, subprocess.TimeoutExpired."""
     return subprocess.run(
         args, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=timeout, cwd=cwd
     )
@@ -145,8 +147,9 @@ def last_line(output: str, default: str) -> str:
 
 
 def end(find: Callable[[], list[int]], timeout: float = SIGNAL_TIMEOUT) -> list[int]:
-    """Send SIGKILL to the processes that `find` returns until there are none, including those forked meanwhile. Returns
-    the pids that are left.
+    """Send SIGKILL to the processes that `find` returns until none is left, including any forked meanwhile.
+
+    Returns the pids that survived.
     """
 
     def gone() -> bool:
@@ -162,7 +165,7 @@ def agents_of(run: str, token: str = "") -> list[int]:
 
 
 def end_agents(run: str, token: str = "") -> None:
-    """End fault agents: SIGTERM and time to undo their faults, then SIGKILL."""
+    """Stop fault agents: send SIGTERM, give them time to undo their faults, then send SIGKILL."""
     signal_all(agents_of(run, token), signal.SIGTERM)
     until(lambda: not agents_of(run, token), 5.0)
     end(lambda: agents_of(run, token))
@@ -194,8 +197,9 @@ def part(path: Path, offset: int, limit: int) -> dict[str, Any]:
 
 
 def mounted(below: Path, device: str = "", process: str = "self") -> list[Path]:
-    """Mount points at and below a directory, of one device if `device` is given, in the order in which they were
-    made. `process` has them in its mount namespace.
+    """Return the mount points at and below a directory, in the order in which they were mounted.
+
+    They are those in the mount namespace of `process`, and are limited to one device if `device` is given.
     """
     try:
         lines = (PROC / process / "mounts").read_text(encoding="utf-8", errors="surrogateescape").splitlines()
@@ -214,7 +218,7 @@ def mounted(below: Path, device: str = "", process: str = "self") -> list[Path]:
 def unmount(below: Path) -> list[str]:
     """Unmount everything at and below a directory. Returns the mounts that are left.
 
-    A process that was killed shows no environment any more and has its files still open, so this tries for some time.
+    A killed process no longer shows its environment but may still have files open, so this retries for a while.
     """
 
     def done() -> bool:
@@ -227,8 +231,9 @@ def unmount(below: Path) -> list[str]:
 
 
 def remove_tree(path: Path) -> list[str]:
-    """Unmount everything below a directory, then remove it. Returns what is left. While a mount is left, nothing is
-    removed.
+    """Unmount everything below a directory, then remove it. Return what is left.
+
+    Nothing is removed while any mount remains.
     """
     if still := unmount(path):
         return still
@@ -241,8 +246,10 @@ def remove_tree(path: Path) -> list[str]:
 
 
 class Supervisor:
-    """The nodes below one directory, and the operations on them that all drivers use. The methods named `op_…` are the
-    operations; their arguments are the fields of the request. An operation that returns None has an empty result.
+    """The nodes below one directory, and the operations on them that all drivers use.
+
+    The methods named `op_…` are the operations, and their arguments are the fields of the request. An operation that
+    returns None has an empty result.
     """
 
     def __init__(self, root: Path, run: str = "") -> None:
@@ -250,7 +257,7 @@ class Supervisor:
         self.run = run or os.environ.get(RUN, root.name)
 
     def make(self, programs: dict[str, str], nodes: dict[str, dict[str, tuple[str, int]]]) -> None:
-        """Write the lab's programs, and create the nodes' directories with their files: base64 and mode, by path."""
+        """Write the lab's programs, and create the nodes' directories. Their files map paths to base64 and a mode."""
         for part in ("", "nodes", "volumes", "faults"):
             (self.root / part).mkdir(mode=0o700, parents=True, exist_ok=True)
         for name, text in programs.items():
@@ -271,7 +278,7 @@ class Supervisor:
         return self.root / "nodes" / name
 
     def inside(self, name: str, path: str) -> Path:
-        """A path in a node's state directory; links that lead out of it are refused too."""
+        """Resolve a path in a node's state directory, refusing any that escapes it, even through a link."""
         settings = read_json(self.node(name) / "environment")
         state = Path(settings.get(STATE) or self.node(name) / "state").resolve()
         target = (state / path).resolve()
@@ -280,14 +287,16 @@ class Supervisor:
         return target
 
     def pid(self, name: str) -> int | None:
-        """The pid of the node; None when it does not run."""
+        """Return the node's pid, or None if it is not running."""
         found = read_json(self.node(name) / "process")
         stat = stat_of(found["pid"]) if found and found["boot"] == boot() else None
         return int(found["pid"]) if stat is not None and stat[1] == found["started"] else None
 
     def state(self, name: str) -> str:
-        """`paused` means by the lab: a node that something else has stopped must still be killed when it does not
-        end.
+        """Return the node's state.
+
+        `paused` means paused by the lab. A node that something else has stopped must still be killed if it does not
+        exit.
         """
         if self.pid(name) is not None:
             return "paused" if (self.node(name) / "paused").exists() else "running"
@@ -313,7 +322,7 @@ class Supervisor:
         return {"state": self.state(node), "pid": self.pid(node)}
 
     def op_start(self, node: str, command: list[str], environment: dict[str, str]) -> None:
-        """Start a node by its keeper. In a pod the keeper runs already, and has the node's environment."""
+        """Start a node through its keeper. In a pod, the keeper is already running and has the node's environment."""
         directory, state = self.node(node), self.state(node)
         if state not in ("absent", "exited"):
             raise SupervisorError(f"cannot start {node}: it is {state}")
@@ -404,8 +413,9 @@ class Supervisor:
             file.write(base64.b64decode(data))
 
     def op_put(self, path: str, data: str, node: str = "") -> None:
-        """Replace a file of the run, or one next to a node's state directory. A program that has the old file open
-        keeps it.
+        """Replace a file of the run, or one next to a node's state directory.
+
+        A program that has the old file open keeps seeing it.
         """
         write_whole((self.node(node) if node else self.root) / path, base64.b64decode(data))
 
@@ -526,9 +536,7 @@ class Host(Supervisor):
     # -- for faults
 
     def op_powers(self, agent: str) -> dict[str, Any]:
-        """Whether root is available here, and whether by sudo; whether root may mount; and the features that a
-        fault agent lacks.
-        """
+        """Report whether root is available (directly or through sudo), whether it may mount, and what agents lack."""
         sudo = [] if os.getuid() == 0 else ["sudo", "-n"]
         try:
             status = run_program(["env", "LC_ALL=C", *sudo, "cat", "/proc/self/status"], 15)
@@ -552,7 +560,7 @@ class Host(Supervisor):
             raise SupervisorError(f"cannot find the address of {host}: {error.strerror or error}") from None
 
     def op_sources(self, targets: list[str]) -> dict[str, Any]:
-        """This host's own addresses from which it sends packets to these targets."""
+        """Return the source addresses that this host uses for packets to these targets."""
         found = set()
         for target in targets:
             family = socket.AF_INET6 if ":" in target else socket.AF_INET
@@ -564,8 +572,9 @@ class Host(Supervisor):
 
 
 def make_volume(spec: dict[str, Any]) -> str:
-    """Make this run's directory for a volume, on the file system that is mounted at `at`. Returns why the volume
-    differs from its description, else an empty string.
+    """Create this run's directory for a volume, on the file system that is mounted at `at`.
+
+    Returns why the volume differs from its description, or an empty string if it does not.
     """
     path, limited = Path(spec["path"]), bool(spec["size_mib"])
     if not limited and not spec["read_only_of"] and not Path(spec["at"]).is_dir():
@@ -657,8 +666,9 @@ def exec_on_node(nodes: Supervisor, node: str, argv: list[str]) -> None:
 
 
 def keep(nodes: Supervisor, node: str, argv: list[str]) -> int:
-    """Start a node, wait for it and write its exit code. On a host, end with the node; in a pod, start it again on
-    SIGUSR1 and end on a signal to end. Returns the node's exit code.
+    """Start a node, wait for it, and record and return its exit code.
+
+    On a host, this exits with the node. In a pod, it restarts the node on SIGUSR1, and exits on a termination signal.
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, WATCHED)
     directory = nodes.node(node)
@@ -683,8 +693,9 @@ def keep(nodes: Supervisor, node: str, argv: list[str]) -> int:
 
 
 def launch(directory: Path, argv: list[str]) -> int:
-    """Start the node, and record its process, or why there is none. Returns its pid, or 0. In a pod its output is
-    that of the container.
+    """Start the node, and record its process or the reason why it failed to start. Return its pid, or 0.
+
+    In a pod, its output goes to the container's.
     """
     environment = read_json(directory / "environment")
     log = (os.POSIX_SPAWN_OPEN, 1, str(directory / "log"), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
@@ -712,7 +723,7 @@ def launch(directory: Path, argv: list[str]) -> int:
 
 
 def reap() -> dict[int, int]:
-    """The exit codes of dead children by pid: of the node, and in a pod of programs whose parents died first."""
+    """Reap dead children and return their exit codes by pid: the node and, in a pod, any orphaned programs."""
     found = {}
     with contextlib.suppress(ChildProcessError):
         while (dead := os.waitpid(-1, os.WNOHANG))[0]:

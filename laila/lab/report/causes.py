@@ -42,7 +42,7 @@ def grouped(judgements: Iterable[Record]) -> list[list[Record]]:
 
 
 def headline(group: Sequence[Record]) -> str:
-    """Return a cause in one line: its kind, the time and the node of its first invalid operation, and its count."""
+    """Summarize a cause in one line: its kind, the time and node of its first invalid operation, and its count."""
     why, count = group[0]["why"], sum(one["violations"] for one in group)
     text = f"{why.get('title', why['kind'])} at {_times(why)[2]:.2f} s through {_offender(why)['node']}"
     names = f" on {len(group)} keys" if len(group) > 1 else ""
@@ -50,7 +50,7 @@ def headline(group: Sequence[Record]) -> str:
 
 
 def summary(groups: Sequence[Sequence[Record]]) -> str:
-    """Return the first cause in one line, and with it the first later cause that is a loss."""
+    """Summarize the first cause in one line, along with the first later cause that is a loss."""
     losses = [
         group
         for group in groups[1:]
@@ -92,7 +92,7 @@ def find(
 
 
 def as_text(causes: Iterable[Record]) -> str:
-    """Return the causes that `find` gave, for a terminal."""
+    """Format the result of `find` for a terminal."""
     lines = []
     for one in causes:
         why = one["why"]

@@ -1,8 +1,10 @@
-"""The data of a run's page: results, skipped parts, faults, explanations of illegal histories, the nodes over time, and
-all operations as columns of small numbers: some twenty bytes for each.
+"""The data for a run's report page.
 
-All data comes from the run's result and from the events of the history. The page only draws it, so the
-data can be tested without a browser.
+It covers results, skipped parts, faults, explanations of illegal histories, the nodes over time, and all operations.
+Operations are stored as columns of small numbers, about twenty bytes each.
+
+All data comes from the run's result and from the events of the history. The page only draws it, so the data can be
+tested without a browser.
 """
 
 from __future__ import annotations
@@ -87,7 +89,7 @@ def page_data(run: SavedRun) -> dict[str, Any]:
 
 
 def checked(result: RunResult) -> list[dict[str, Any]]:
-    """One line for each check and verdict, the worst first. Without judgements: the steps that were ok."""
+    """Return one line per check and verdict, worst first. If there are no judgements, list the steps that passed."""
     groups: dict[tuple[str, str], list[Mapping[str, Any]]] = {}
     for one in result.judgements:
         groups.setdefault((one["check"], one["verdict"]), []).append(one)
@@ -214,7 +216,7 @@ def describe_operation(row: Mapping[str, Any]) -> str:
 
 
 def tiles(result: RunResult) -> list[dict[str, Any]]:
-    """The numbers that readers need first."""
+    """Return the headline numbers."""
     found: list[dict[str, Any]] = []
     if judged := result.judgements:
         counts = Counter(one["verdict"] for one in judged)
@@ -231,7 +233,7 @@ def tiles(result: RunResult) -> list[dict[str, Any]]:
 
 
 def tile(number: str, text: str, bad: bool = False) -> dict[str, Any]:
-    """One number with what it counts."""
+    """Return one number with its label."""
     return {"number": number, "text": text, **({"bad": True} if bad else {})}
 
 
@@ -253,16 +255,16 @@ def node_row(
 
 
 def uptime(node: str, events: Iterable[Mapping[str, Any]], end: float) -> list[dict[str, Any]]:
-    """The times at which the node ran, each with its end (`_ENDINGS`; empty: it still ran at the end of the run).
+    """Return the spans during which the node ran, each with how it ended (`_ENDINGS`, or empty if still running).
 
-    An `up` event of a running node starts no new span: the node was only paused.
+    An `up` event for a running node starts no new span, because the node was only paused.
     """
     own = (event for event in events if event.get("node") == node)
     return _spans(((one["t"], _ENDINGS.get(one["what"], "")) for one in own if one["what"] in _LIFE), end)
 
 
 def peer_spans(node: str, peer: str, events: Iterable[Mapping[str, Any]], end: float) -> list[dict[str, Any]]:
-    """The times at which `node` itself listed `peer` as connected. A span that ended while both ran says `lost`."""
+    """Return the spans during which `node` listed `peer` as connected. One that ended while both ran is `lost`."""
     marks: list[tuple[float, str]] = []
     for event in events:
         if event.get("node") != node:
@@ -304,9 +306,9 @@ def operations(history: HistorySummary) -> dict[str, Any]:
 def columns(found: Iterable[Invoked]) -> dict[str, Any]:
     """The operations as columns, sorted by their start.
 
-    `start` is the difference to the operation before, `length` is -1 for an open end, both in microseconds. `kind` is
-    an index into `kinds`, whose rows are indexes into `tables`. `value` and `answer` (the result, or the error) are
-    indexes into `texts`, whose first text is empty.
+    `start` is the delta from the previous operation, and `length` is -1 for an open end; both are in microseconds.
+    `kind` is an index into `kinds`, whose rows are indexes into `tables`. `value` and `answer` (the result, or the
+    error) are indexes into `texts`, whose first item is empty.
     """
     ops = sorted(found, key=lambda one: one[1].start)
     texts: dict[str, int] = {"": 0}

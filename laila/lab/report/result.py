@@ -48,7 +48,7 @@ class StepResult:
 
 @dataclass(frozen=True, slots=True)
 class Tile:
-    """A number at the top of the report, with what it counts. `bad` highlights it."""
+    """A number at the top of the report, with its label. `bad` highlights it."""
 
     number: str
     text: str

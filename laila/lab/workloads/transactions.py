@@ -92,7 +92,7 @@ class Transactions(Limited, Keyed):
         return ["append", key, element + 1] if appends else ["r", key, None]
 
     def finish(self, client_id: ClientId) -> Script:
-        """Read all lists through each node. Read again those that lack an append: most levels allow stale reads."""
+        """Read all lists through each node. Reread those that lack an append, since most levels allow stale reads."""
         keys, pause, since = [] if client_id.number else list(self._due), 0.0, None
         while keys:
             for at in range(0, len(keys), _LISTS_PER_READ):

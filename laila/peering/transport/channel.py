@@ -6,12 +6,12 @@ I/O thread has the role. The reading thread handles all events in order, even th
 sends a request *claims* the channel: the I/O thread does not watch the socket until the wait that usually follows is
 over, or until its patrol finds that no thread waited.
 
-A claim and its end are a system call each. So the claim outlasts the wait when nothing else needs the I/O thread: the
-other side has never sent a request, no body is in flight, and no other thread or task waits for an answer. The patrol
-ends such a claim, and with epoll so does the end of the connection, at once.
+Taking and releasing a claim cost one system call each. So the claim outlasts the wait when nothing else needs the I/O
+thread: the other side has never sent a request, no body is in flight, and no other thread or task waits for an answer.
+The patrol ends such a claim, and with epoll so does the end of the connection, at once.
 
-Every thread may write: frames are queued in the session and flushed under the lock. The rest, when the socket does not
-take everything at once, is flushed by the reading thread, else by the I/O thread.
+Every thread may write: frames are queued in the session and flushed under the lock. Whatever the socket does not accept
+at once is flushed by the reading thread, or by the I/O thread if there is none.
 
 Rules: `lock` guards the session and TLS and is never held while waiting. Events are handled without the lock.
 """
@@ -140,7 +140,7 @@ class Channel(ABC):
 
     @abstractmethod
     def on_error(self, error: Exception | None) -> None:
-        """The connection ended (None), failed, or the other side broke a rule."""
+        """Called when the connection closes (None), fails, or the other side violates the protocol."""
 
     @abstractmethod
     def interrupted(self, error: BaseException) -> None:
@@ -149,7 +149,7 @@ class Channel(ABC):
     @property
     @abstractmethod
     def calling(self) -> bool:
-        """Whether a call of this side has no answer yet."""
+        """Whether any call from this side is still waiting for its answer."""
 
     @property
     def silent(self) -> bool:
@@ -352,7 +352,7 @@ class Channel(ABC):
             self.flush_locked()
 
     def flush_locked(self) -> None:
-        """Do the same as `flush`; the caller holds the lock."""
+        """Like `flush`, for a caller that holds the lock."""
         stream = self._stream
         if stream is None or self.closed or self._ended:
             return
@@ -428,8 +428,10 @@ class Channel(ABC):
     # ---- the end ----
 
     def end_output(self) -> None:
-        """Send no more, and go on reading until the other side closes the connection. If the socket were closed now,
-        the system would drop the bytes that the other side has not read, as soon as it sends something.
+        """Stop sending, and keep reading until the other side closes the connection.
+
+        If the socket were closed now, the system would discard the bytes that the other side has not read as soon as it
+        sent anything.
         """
         with self.lock, contextlib.suppress(OSError):
             self._ended = True

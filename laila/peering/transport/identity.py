@@ -27,7 +27,7 @@ class Identity:
         return f"Identity({self.node_id})"
 
     def pem(self, password: bytes = b"") -> bytes:
-        """The private key; not encrypted without a password."""
+        """Return the private key, which is unencrypted unless a password is given."""
         cipher = serialization.BestAvailableEncryption(password) if password else serialization.NoEncryption()
         return self.key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, cipher)
 

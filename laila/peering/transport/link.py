@@ -140,7 +140,10 @@ class Link(Multiplexer):
             entry[0].failed(lost)
 
     def refuse(self, error: LailaError) -> None:
-        """Send a goodbye with the reason and close the link, because the peer broke a rule or is no longer allowed."""
+        """Send a goodbye with the reason and close the link.
+
+        Used when the peer violates the protocol or is no longer allowed.
+        """
         with self.lock:
             if self.state is not LinkState.CLOSED and self.established:
                 self.session.goodbye(type(error).__name__, error.message)
@@ -310,7 +313,7 @@ class Link(Multiplexer):
 
 
 def goodbye_error(event: wire.Goodbye, where: str) -> LailaError:
-    """The error that a goodbye gives to the calls in flight, or to the dialer."""
+    """Return the error that pending calls, or the dialer, receive after a goodbye."""
     kind = getattr(errors, event.code, None)
     if isinstance(kind, type) and issubclass(kind, LinkError | AuthenticationFailed) and kind is not PeerLost:
         return kind(event.text or f"{where} refused the link")

@@ -65,7 +65,7 @@ class RequestServer(Protocol):
 
     def requested(self, link: Multiplexer, request: wire.Request) -> None: ...
     def answer_inline(self, link: Multiplexer, op: Opcode, name: str | None, items: list[Any]) -> list[Any]:
-        """The values for the first items of a batch. The other items come to `requested`, one by one."""
+        """Return the values for the first items of a batch. The rest are passed to `requested` one by one."""
 
 
 class Multiplexer(Channel):
@@ -179,7 +179,7 @@ class Multiplexer(Channel):
 
     @property
     def has_room(self) -> bool:
-        """Whether less than half of the allowed calls are in flight, so that a further one does not wait."""
+        """Whether fewer than half of the allowed calls are in flight, so that another one would not have to wait."""
         return (
             self.peer is not None and 2 * (len(self.pending) + self._order.waiting) < self.peer.max_requests
         )
@@ -265,7 +265,7 @@ class Multiplexer(Channel):
                 raise DeadlineExceeded(f"{self.where()} still had {limit} requests in flight at the timeout")
 
     def cancel(self, future: Future) -> None:
-        """Give up a call that was sent, so that the other side stops its work and its bytes. The call may have run."""
+        """Cancel a call that was sent, so that the other side stops working and sending. It may have run anyway."""
         for request_id, (call, _) in list(self.pending.items()):
             if getattr(call, "answer", call) is future:  # `EntryOrder` wraps a large call
                 self._give_up(request_id, "its caller no longer waits")
@@ -379,7 +379,7 @@ class Multiplexer(Channel):
                 self.handle(wire.Request(first + at, pack_item(op, pool, items[at])))
 
     def check_outbox(self) -> None:
-        """Close the link if more small frames wait for the other side than the limit allows."""
+        """Close the link if the queued small frames exceed the limit."""
         if self.session.out_bytes > self._limits.outbox:
             self.fail(PeerLost(f"{self.where()} does not read the answers to its requests"), "not-reading")
 
@@ -472,7 +472,7 @@ class Multiplexer(Channel):
             self.ping(now)
 
     def ping(self, now: float) -> None:
-        """Ask the other side for a sign of life, and measure the round trip."""
+        """Send a ping to check that the other side is alive, and measure the round trip."""
         with self.lock:
             self.round_trips.sent(now)
             self.session.ping(repr(now).encode())

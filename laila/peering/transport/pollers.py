@@ -32,7 +32,7 @@ _MASKS = {events: mask for mask, events in _EVENTS.items()}
 
 
 def forced() -> bool:
-    """Whether links must use only what every POSIX system has. Raises BadConfig for a bad value of the variable."""
+    """Whether portable POSIX polling is forced. Raises BadConfig if the environment variable is invalid."""
     value = os.environ.get(FORCE, "")
     if value not in ("", "0", "1"):
         raise BadConfig(f"{FORCE} must be 1 or 0, not {value!r}")
@@ -40,7 +40,7 @@ def forced() -> bool:
 
 
 def new_poller() -> EpollPoller | SelectorPoller:
-    """Make the fastest poller that this system has. Raises BadConfig."""
+    """Create the fastest poller that this system supports. Raises BadConfig."""
     require_poll("a link between nodes")
     fast = not forced() and hasattr(select, "epoll") and hasattr(os, "eventfd")
     return EpollPoller() if fast else SelectorPoller()
@@ -72,10 +72,11 @@ class EpollPoller:
 
 
 class SelectorPoller:
-    """The same with a selector of the standard library: kqueue where the system has it, else poll.
+    """A poller based on the standard library's selectors: kqueue where available, and otherwise poll.
 
-    A selector is not thread safe, and poll misses a change while it waits. So threads only note a change, and `poll`
-    applies it. They wake the I/O thread only if it waits, and must watch more than it does.
+    Selectors are not thread-safe, and poll misses changes made while it is waiting. So other threads only record a
+    change, and `poll` applies it. They wake the I/O thread only if it is waiting and the change adds something to
+    watch.
     """
 
     def __init__(self) -> None:
@@ -171,7 +172,10 @@ class SelectorPoller:
         self._waker.close()
 
     def leave_to_parent(self) -> None:
-        """A forked child does not inherit a kqueue. Python 3.11 would close its number, by then another file's."""
+        """Disown the kqueue in a forked child, which does not inherit it.
+
+        Python 3.11 would otherwise close its descriptor number, which may belong to another file by then.
+        """
         forks.connected.discard(self)
         forks.inherited.append(self._selector)
         self._lock = new_mutex()  # another thread of the parent may have held the old one

@@ -146,10 +146,10 @@ class Reactor:
             self.call_soon(lambda: heapq.heappush(self._timers, timer))
 
     def patrol(self, handler: Handler) -> None:
-        """Call `handler.patrol` within some milliseconds, and again as long as it has work.
+        """Call `handler.patrol` within a few milliseconds, and again as long as it has work.
 
         Callers leave small work for later (a frame to send, a socket to watch again), because waking this thread at
-        once costs more than the work itself. Mostly they do it themselves before the patrol comes.
+        once costs more than the work itself. They usually do it themselves before the patrol runs.
         """
         self.call_soon(lambda: self._patrolled.add(handler))
 

@@ -1,7 +1,7 @@
 """The round trips of a link: how long its bytes wait in buffers that neither end can see.
 
-A tunnel such as `ssh -L` takes several megabytes at once, and forwards them at the speed of the line. A request that
-has left this process may be on its way for minutes then, and so may its answer. A ping waits in the same buffers.
+A tunnel such as `ssh -L` buffers several megabytes at once, and forwards them at the speed of the line. A request that
+has left this process may then be in transit for minutes, and so may its answer. A ping waits in the same buffers.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ _MARGIN = 2
 
 
 class RoundTrips:
-    """Measures one ping at a time. Times are monotonic seconds. `keep`: seconds for which a long round trip counts."""
+    """Measures one ping at a time, in monotonic seconds. A long round trip is remembered for `keep` seconds."""
 
     __slots__ = ("_keep", "_longest", "_longest_at", "last", "sent_at")
 
@@ -38,9 +38,9 @@ class RoundTrips:
             self._longest, self._longest_at = self.last, now
 
     def delay(self, now: float, last_contact: float) -> float:
-        """Return the seconds that a request and its answer may spend on the way.
+        """Return the seconds that a request and its answer may spend in transit.
 
-        A ping without an answer counts only until the last bytes came: a peer that is silent gains no time.
+        An unanswered ping counts only up to the last bytes received, so a silent peer gets no extra time.
         """
         waited = 0.0 if self.sent_at is None else last_contact - self.sent_at
         return _MARGIN * max(self._remembered(now), waited)

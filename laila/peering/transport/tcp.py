@@ -208,7 +208,7 @@ class ServerSocket:
 
 
 def bind(host: str, port: int) -> socket.socket:
-    """A listening socket. Raises Unreachable when the name does not resolve, BadConfig when it cannot be bound."""
+    """Return a listening socket. Raises Unreachable if the name does not resolve, and BadConfig if binding fails."""
     where = format_address(host, port)
     family, address = resolve(host, port, flags=socket.AI_PASSIVE, doing="cannot listen on ")[0]
     dual_stack = family == socket.AF_INET6 and socket.has_dualstack_ipv6()  # `::` takes IPv4 connections too
@@ -254,7 +254,7 @@ def _encoded(host: str) -> str | bytes:
 
 
 def start_connect(family: socket.AddressFamily, address: tuple[object, ...]) -> socket.socket:
-    """Start a connection; the connecting socket. Raises OSError."""
+    """Start connecting, and return the socket. Raises OSError."""
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:
         sock.setblocking(False)
@@ -269,7 +269,7 @@ def start_connect(family: socket.AddressFamily, address: tuple[object, ...]) -> 
 
 
 def check_address(host: object, port: object, *, min_port: int = 1) -> None:
-    """Check that these are a host and a port. Raises BadConfig."""
+    """Validate a host and a port. Raises BadConfig."""
     if not isinstance(host, str) or not host:
         raise BadConfig(f"the host must be a name or an IP address, not {_redacted(host)}")
     if isinstance(port, bool) or not isinstance(port, int) or not min_port <= port <= 65535:

@@ -119,7 +119,7 @@ def _certificate(
 def make_context(
     identity: Identity, secret: str, also_accept: Sequence[str] = (), *, server: bool
 ) -> ssl.SSLContext:
-    """The TLS context for one side. `also_accept`: further secrets whose holders may connect, during a rotation."""
+    """Create the TLS context for one side. `also_accept` lists additional secrets to accept during a rotation."""
     leaf, ca = issue_leaf(identity, secret)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -206,11 +206,11 @@ class TlsStream:
 
     @property
     def has_output(self) -> bool:
-        """Whether ciphertext waits for the socket."""
+        """Whether there is ciphertext waiting to be written to the socket."""
         return bool(self._unsent or self._outbound.pending)
 
     def handshake(self) -> bool:
-        """Continue the handshake; whether it is complete. Raises ssl.SSLError."""
+        """Continue the handshake, and return whether it is complete. Raises ssl.SSLError."""
         with contextlib.suppress(ssl.SSLWantReadError):
             self._tls.do_handshake()
             self.established = True
@@ -221,7 +221,7 @@ class TlsStream:
         return self._tls.getpeercert(True)
 
     def decrypt_into(self, session: Session) -> list[Event]:
-        """Decrypt all complete records into the session; its events. Raises ssl.SSLError, ProtocolError."""
+        """Decrypt all complete records into the session, and return its events. Raises ssl.SSLError, ProtocolError."""
         tls = self._records
         events: list[Event] = []
         while True:
@@ -252,7 +252,7 @@ class TlsStream:
         return count
 
     def send(self, session: Session | None = None) -> bool:
-        """Write what TLS and the session have to send to the socket; False when some of it is left. Raises OSError."""
+        """Write pending TLS and session output to the socket. Return False if some remains. Raises OSError."""
         rounds = _SEND_ROUNDS
         while rounds:
             data = left = self._unsent

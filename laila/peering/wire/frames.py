@@ -1,4 +1,4 @@
-"""Frames: a fixed header, then a payload. Bodies, the large part of a message. The events that a session reports.
+"""Frames (a fixed header and a payload), bodies (the large part of a message), and the events of a session.
 
     0      4     5      6         8          12
     | u32  | u8  | u8   | u16     | u32      | payload ...
@@ -75,7 +75,7 @@ class Flag(IntFlag):
 
 
 def frame(kind: int, request_id: int, payload: bytes = b"", flags: int = 0) -> bytes:
-    """A whole small frame."""
+    """Build a complete small frame."""
     return HEADER.pack(len(payload), kind, flags, 0, request_id) + payload
 
 
@@ -83,7 +83,7 @@ def frame(kind: int, request_id: int, payload: bytes = b"", flags: int = 0) -> b
 
 
 def table(envelope: bytes, sizes: Sequence[int]) -> bytes:
-    """The table before the buffers of a message: their number, their sizes, the envelope."""
+    """Build the table that precedes a message's buffers: their count, their sizes and the envelope."""
     return BODY_HEAD.pack(len(sizes), len(envelope)) + struct.pack(f">{len(sizes)}Q", *sizes) + envelope
 
 
@@ -120,7 +120,7 @@ class OutgoingBody:
         """The bytes that are still to be sent."""
 
     def take(self, limit: int) -> memoryview:
-        """The next bytes, at most `limit`, never across two buffers. Only while `left` is above 0."""
+        """Return up to `limit` bytes from a single buffer. Call this only while `left` is positive."""
         piece = self._views.popleft()  # a buffer that was sent is freed
         if piece.nbytes > limit:
             self._views.appendleft(piece[limit:])
@@ -130,9 +130,10 @@ class OutgoingBody:
 
 
 class IncomingBody:
-    """A body that is being received. `accept` allocates its memory; before that no byte may come.
+    """A body that is being received. No bytes may arrive before `accept` has allocated its memory.
 
-    `tabled`: `sizes` has only the size of the table, which comes first and has the envelope and the other sizes.
+    If `tabled` is true, `sizes` holds only the size of the table, which arrives first and contains the envelope and the
+    other sizes.
     """
 
     def __init__(
@@ -154,11 +155,11 @@ class IncomingBody:
         self._unfilled = deque(view for view in self.buffers if view.nbytes)
 
     def view(self, limit: int) -> memoryview:
-        """Where the next bytes go, at most `limit`; never empty while `left` is above 0."""
+        """Return a view of up to `limit` bytes to receive into. It is never empty while `left` is positive."""
         return self._unfilled[0][:limit]
 
     def advance(self, count: int) -> None:
-        """`count` bytes were written at `view`."""
+        """Record that `count` bytes were written to the memory returned by `view`."""
         self.left -= count
         view = self._unfilled.popleft()
         if count < view.nbytes:
@@ -237,7 +238,7 @@ class Pong(NamedTuple):
 
 
 class ProgressReport(NamedTuple):
-    """The other side's work on this request advances. With the id 0: it receives this side's bytes."""
+    """The other side is making progress on this request. Id 0 means that it is receiving this side's bytes."""
 
     request_id: int
 

@@ -73,7 +73,7 @@ Call = tuple[Opcode, str | None, list[str] | None, Any]
 
 
 def pack(value: Any) -> bytes:
-    """msgpack of plain values that this module composed itself."""
+    """Encode plain values that this module built as msgpack."""
     try:
         packer = _packers.pop()
     except IndexError:
@@ -85,7 +85,7 @@ def pack(value: Any) -> bytes:
 
 
 def unpack(data: bytes) -> Any:
-    """The one msgpack value in `data`. Raises ProtocolError."""
+    """Decode the single msgpack value in `data`. Raises ProtocolError."""
     try:
         if len(data) > _LARGE_ENVELOPE:
             prove(data, MAX_ITEMS)
@@ -192,13 +192,15 @@ def unpack_batch(payload: bytes) -> tuple[Opcode, str | None, list[Any]]:
 
 
 def pack_item(op: Opcode, pool: str | None, item: Any) -> bytes:
-    """The envelope of a request that does the same as one item of a batch."""
+    """Return the envelope of the standalone request that is equivalent to one item of a batch."""
     return pack_call(op, pool, [item] if op is REMEMBER else ([item[0]], [item[1]], None))
 
 
 def arguments_of(op: Opcode, arguments: Any, buffers: Sequence[Buffer]) -> Any:
-    """The checked arguments of a request. REMEMBER and EXISTS: ids; MEMORIZE: the ids, and as many records; FORGET: the
-    ids, and whether missing ones are ignored; INVOKE: the map for the service. Raises ProtocolError.
+    """Return the validated arguments of a request. Raises ProtocolError.
+
+    For REMEMBER and EXISTS they are the ids; for MEMORIZE, the ids and one record for each; for FORGET, the ids and
+    whether to ignore missing ones; and for INVOKE, the map for the service.
     """
     if op is REMEMBER or op is EXISTS:
         return _ids(arguments)
@@ -247,7 +249,7 @@ def split_records(records: Sequence[Encoded]) -> tuple[list[bytes], list[int] | 
 
 
 def join_records(heads: Any, counts: Any, buffers: Sequence[Buffer]) -> list[Encoded]:
-    """Join heads, counts and buffers to records. Raises ProtocolError when they do not match."""
+    """Join heads, counts and buffers into records. Raises ProtocolError when they do not match."""
     if type(heads) is not list:
         raise ProtocolError("the other side sent entries without heads")
     records = []
@@ -292,7 +294,7 @@ def pack_error(error: BaseException) -> bytes:
 
 
 def unpack_error(envelope: bytes) -> LailaError:
-    """Decode an error to the same class; to RemoteError when the class is unknown or the data cannot be read."""
+    """Decode an error as its original class, or as RemoteError if the class is unknown or the data is invalid."""
     try:
         code, fields = unpack(envelope)
         kind = _CLASSES.get(code)

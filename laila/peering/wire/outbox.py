@@ -127,7 +127,7 @@ class Outbox:
         self._queue(frame(FrameKind.PING, 0, token))
 
     def report_progress(self, request_id: int = 0) -> None:
-        """Tell the other side that the work on its request advances; without an id, that its bytes arrive."""
+        """Report progress on a request to the other side. Without an id, report that its bytes are arriving."""
         self._queue(frame(FrameKind.PONG, request_id, flags=Flag.PROGRESS))
 
     def goodbye(self, code: str, text: str = "") -> None:

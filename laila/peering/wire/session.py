@@ -2,7 +2,7 @@
 
 To receive, read into `want()` and call `received(n)`, which returns events; to send, take bytes from `output()`.
 Requests are multiplexed in both directions, each direction with its own request ids. `Outbox` is the half that sends.
-When the other side breaks a rule, ProtocolError is raised here, and a GOODBYE tells it the reason.
+When the other side violates the protocol, ProtocolError is raised here, and a GOODBYE tells it the reason.
 """
 
 from __future__ import annotations
@@ -129,9 +129,10 @@ class Session(Outbox):
             self._queue(frame(FrameKind.CANCEL, request_id))
 
     def moving(self) -> list[int]:
-        """The ids of this side's requests whose body, or whose answer's body, moved since the last call.
+        """Return the ids of this side's requests whose body or answer made progress since the last call.
 
-        Bodies take turns, and with many of them a round is long. So all that have their credit move when one does.
+        Bodies are sent round-robin, and a round can take long. So when one makes progress, all that have credit count
+        as progressing.
         """
         ids = []
         if self.chunks_sent != self._seen[0]:

@@ -37,8 +37,9 @@ class RequestRefused(LailaError):
 
 
 class ClientBase(Closable):
-    """The base class of client programs. Each operation is a method that takes the request and its timeout in seconds,
-    and returns the result as plain JSON.
+    """The base class of client programs.
+
+    Each operation is a method that takes the request and its timeout in seconds, and returns the result as plain JSON.
     """
 
     ops: tuple[str, ...]

@@ -58,7 +58,7 @@ class FilesClient(ClientBase):
     # -- files
 
     def stat(self, request: Request, timeout: float) -> dict[str, Any]:
-        """The size and SHA-256 of a file as this node reads it; size null when it does not exist."""
+        """Return a file's size and SHA-256 as this node reads it. The size is null if the file does not exist."""
         return _stat(self.path(request))
 
     def names(self, request: Request, timeout: float) -> dict[str, Any]:
@@ -99,7 +99,7 @@ class FilesClient(ClientBase):
     # -- artifacts
 
     def create(self, request: Request, timeout: float) -> dict[str, Any]:
-        """Publish a version with a new text of up to 4 KiB through `store.create`. Returns its fingerprint."""
+        """Publish a version with a new text item of up to 4 KiB through `store.create`. Returns its fingerprint."""
         rng = random.Random(_number(request, "seed"))  # noqa: S311  repeatable on purpose
         piece = f"{uuid.uuid4().hex} {rng.getrandbits(64):016x} "
         content = piece * rng.randint(1, 2 * FILLER // len(piece))

@@ -35,8 +35,10 @@ def own_secret_file() -> str:
 
 
 class NodeClient(ClientBase):
-    """Options: `connect` (host:port of the node), `secret` (its file), `status` (host:port), `wait` (seconds for a node
-    that is starting). The first three default to the configuration of the node that this program runs on.
+    """A client for the memory of nodes.
+
+    Options: `connect` (host:port of the node), `secret` (its file), `status` (host:port) and `wait` (seconds to wait
+    for a node that is starting). The first three default to the configuration of the node that this program runs on.
     """
 
     ops: tuple[str, ...] = (
@@ -86,8 +88,9 @@ class NodeClient(ClientBase):
         return {"ids": [entry.global_id for entry in entries], "prints": prints, "seconds": seconds}
 
     def send(self, request: Request, timeout: float) -> dict[str, Any]:
-        """Begin a `memorize` of one entry, `nickname`, at another node. Return once the local node has
-        forwarded it; `ended` tells whether the call has already finished. `wait` returns its outcome.
+        """Start a `memorize` of one entry, `nickname`, on another node, and return once the local node forwards it.
+
+        `ended` says whether the call has already finished, and `wait` returns its outcome.
         """
         entry = constant(None, nickname=string_field(request, "nickname"))
         self._sent = self.node(string_field(request, "at")).memorize(

@@ -153,7 +153,7 @@ class ReplicasClient(ClientBase):
         return {}
 
     def write_and_die(self, request: Request, timeout: float) -> dict[str, Any]:
-        """Write all `keys`, and die of SIGKILL once the replica at the location `at` has them, before any other.
+        """Write all `keys`, and SIGKILL this process as soon as the replica at `at`, and no other, has them.
 
         It replaces a private method of the store, because the public API has no way to stop halfway.
         """
@@ -182,8 +182,8 @@ class ReplicasClient(ClientBase):
     def change(self, request: Request, timeout: float) -> dict[str, Any]:
         """Change the members. `how` is `add` or `remove`, of the replica `at` (a location), or `resume`.
 
-        The change stays incomplete at the step whose text begins with `stop`. Returns `steps`: the text of each, and
-        whether the node's own replica had the name `key` then.
+        The change is left incomplete at the step whose description begins with `stop`. Returns `steps`: the description
+        of each, and whether the node's own replica had the name `key` at that point.
         """
         steps: list[tuple[str, bool]] = []
 

@@ -72,8 +72,10 @@ class SharedClient(ClientBase):
 
 
 class LocksClient(ClientBase):
-    """Options: `service`, a directory on the volume or the address of a lock service; `values`, a directory for plain
-    files that only the locks protect.
+    """A client for locks and the values that they protect.
+
+    Options: `service` (a directory on the volume, or the address of a lock service) and `values` (a directory for plain
+    files that only the locks protect).
     """
 
     ops: tuple[str, ...] = ("acquire", "release", "read", "write")
@@ -177,7 +179,7 @@ class AgentsClient(ClientBase):
         return {}
 
     def active(self, request: Request, timeout: float) -> dict[str, Any]:
-        """The active agents, for the reader that this program keeps (`old`), and for one that it opens now (`new`)."""
+        """List the active agents, as seen by this program's long-lived reader (`old`) and by a new one (`new`)."""
         key = string_field(request, "key")
         with DistributedAgent("lab-reader", self._root / key) as new:
             readers = {"old": self._reader(key), "new": new}

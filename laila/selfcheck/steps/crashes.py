@@ -1,4 +1,4 @@
-"""Steps while clients work on other nodes: one node is killed and restarts, and a node with another secret dials all.
+"""Steps that run under load: one node is killed and restarted, and a node with the wrong secret dials the others.
 
 After the kill with SIGKILL, the survivors see the loss within the configured time. A call in flight ends with PeerLost
 and a later one with a link error. No call hangs or returns a wrong value. The links heal without help, and work between
@@ -129,8 +129,9 @@ class CrashTimes:
 
 
 def kill_and_heal(session: LailaSession) -> str:
-    """Workers on the surviving nodes work on the victim's durable pool through their own node. An entry is written
-    once, so a read of its id returns either the written value or a wrong one.
+    """Kill and restart the victim while the surviving nodes' workers use its durable pool through their own nodes.
+
+    Each entry is written once, so any other value returned for its id is wrong.
     """
     victim = session.rng.choice(session.names)
     if laila_node(session.topology, victim).pool("durable") is None:

@@ -1,5 +1,7 @@
-"""Steps on the nodes as a whole: every directed link is up as the nodes themselves report it, each node
-works on the memory of every other one, and none logs an unexpected error, which is a defect even if the node survived.
+"""Steps that check the nodes as a whole.
+
+The nodes report every directed link as up, each node can use the memory of every other, and none logs an unexpected
+error, which is a defect even if the node survives it.
 """
 
 from __future__ import annotations
@@ -81,8 +83,9 @@ Descriptions = list[dict[str, Any]]
 
 
 def work_in_every_direction(session: LailaSession) -> str:
-    """Each node stores small entries, one of every type and a large array; every other node reads, replaces and forgets
-    them. Values are compared by fingerprint (`laila.selfcheck.values`), which the clients make.
+    """Each node stores small entries, one of every type and a large array; the others read, replace and forget them.
+
+    Values are compared by the fingerprints that the clients compute (`laila.selfcheck.values`).
     """
     pairs = session.topology.directed_links()
     entries = nbytes = 0

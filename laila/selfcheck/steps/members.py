@@ -105,7 +105,7 @@ def change_under_load(session: LailaSession) -> str:
 
     The change stops halfway, as if its program had died. Then a program with the old membership must be refused by a
     quorum of the old members alone. Before the change ends, it must copy a save that one of the next members missed.
-    Further members leave first: of four members, a quorum is always a quorum of the next three too.
+    Extra members leave first, because a quorum of four members is always also a quorum of the remaining three.
     """
     behind, other, leaving, *further = session.rng.sample(session.names, len(session.names))
     change, wrong, changes = partial(_change, session, behind), [], 2 * len(further)

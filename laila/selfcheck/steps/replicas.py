@@ -117,7 +117,7 @@ def reaching(session: LailaSession, node: str, nodes: Sequence[str]) -> Iterator
 
 @contextmanager
 def two_quorums(session: LailaSession, nodes: Sequence[str]) -> Iterator[tuple[ProgramClient, ProgramClient]]:
-    """Yield a writer that reaches a majority at the end of `nodes`, and a reader that reaches one at their beginning.
+    """Yield a writer that reaches the last majority of `nodes`, and a reader that reaches the first majority.
 
     The first node misses the writer's work. The middle one is in both quorums, and its program reaches all nodes.
     """
@@ -214,7 +214,7 @@ def _check_partial_writes(session: LailaSession, node: str, later: ProgramClient
 def missed_changes_count(session: LailaSession) -> str:
     """A replica that missed a save or a forget changes no answer, and a repair removes the forgotten artifact there.
 
-    The reader's quorum contains that replica. Each question is about a new name, because a read repairs the replica.
+    The reader's quorum contains that replica. Each query uses a new name, because a read repairs the replica.
     """
     wrong = []
     session.each(lambda node: store_at(session, node))

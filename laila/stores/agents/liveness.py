@@ -13,11 +13,12 @@ While any agent sends heartbeats the clock runs, and is behind by at most the ti
 that create the same name mean the same time, so creation need not be exclusive.
 
 Without heartbeats the clock stands still. So the first reading of it takes the age of the newest file from file times,
-and trusts them when one kernel makes them all (`one_clock`). On other volumes, when file times show a long time without
-heartbeats, or cannot be right, `settle` watches whether the clock moves before any agent counts as dead or alive.
+and trusts them when they all come from one kernel (`one_clock`). On other volumes, when file times show a long time
+without heartbeats, or cannot be right, `settle` watches whether the clock moves before any agent counts as dead or
+alive.
 
 A heartbeat is one small line per agent, rewritten in place, with the last time of the volume's clock at which the agent
-was certainly alive. It is not fsynced and not signed. A process that can write on the volume can forge one, and so make
+was certainly alive. It is not fsynced and not signed. A process that can write to the volume can forge one, and so make
 a dead agent look alive, or vice versa. The keys of agents and their results do not depend on heartbeats.
 """
 
@@ -104,7 +105,7 @@ class VolumeClock:
         return not self._listed
 
     def advance_to(self, value: int) -> None:
-        """Move the clock forward to a value that a heartbeat has; its file may have been removed."""
+        """Advance the clock to a value found in a heartbeat, since the file for that value may have been removed."""
         with self._mutex:
             now = self._clock.now()
             if MAX_TIME >= value > self._value_at(now):
@@ -125,10 +126,10 @@ class VolumeClock:
         return now
 
     def settle(self, expiry: float) -> bool:
-        """Find out whether the clock runs when file times may be wrong: wait until it moves, at most `expiry` seconds.
+        """Wait up to `expiry` seconds to see whether the clock is running, in case file times are unreliable.
 
-        Return whether it had to wait. `was_stopped` has the result. This happens only after the first refresh, and only
-        on volumes whose file times several machines make.
+        Return whether it had to wait; the result is in `was_stopped`. This happens only after the first refresh, and
+        only on volumes whose file times come from several machines.
         """
         with self._mutex:
             stopped_for = self._unconfirmed
@@ -219,7 +220,7 @@ class HeartbeatThread:
         return self._thread.is_alive() and not self._stop.is_set()
 
     def stop(self, timeout: float) -> None:
-        """Start no more heartbeats. Wait at most `timeout` seconds for one that is in progress."""
+        """Stop sending heartbeats, and wait up to `timeout` seconds for one that is in progress."""
         self._stop.set()
         if self._thread is not threading.current_thread():
             self._thread.join(timeout)
@@ -242,7 +243,7 @@ class HeartbeatThread:
 def write_in_place(path: Path, data: bytes = b"", flags: int = 0) -> None:
     """Write a small file in place, without atomicity or fsync. Symbolic links are refused. Raises StorageError.
 
-    `flags`: os.O_TRUNC for data that may be shorter than before.
+    Pass os.O_TRUNC in `flags` if the data may be shorter than before.
     """
     with reported(f"write {path}"), closing(open_shared(path, os.O_WRONLY | os.O_NOFOLLOW | flags)) as file:
         os.write(file, data)  # other clients of a network file system see it only after the close

@@ -105,7 +105,10 @@ def check_capabilities(capabilities: Iterable[str]) -> tuple[str, ...]:
 
 
 def as_json(what: str, value: Mapping[str, Any], limit: str, maximum: int) -> dict[str, Any]:
-    """The value as JSON keeps it: tuples as lists, keys as strings. Raises UnsupportedType, BadValue, LimitExceeded."""
+    """Return the value after a JSON round trip: tuples become lists, and keys become strings.
+
+    Raises UnsupportedType, BadValue, LimitExceeded.
+    """
     if not isinstance(value, Mapping):
         raise UnsupportedType(f"{what} must be a mapping with string keys, not {type(value).__name__}")
     data = json_bytes(what, dict(value), ensure_ascii=False)

@@ -58,7 +58,7 @@ class SignedRegistration:
 def describe_agent(
     agent_id: str, status: str, problem: str = "", stored: SignedRegistration | None = None
 ) -> dict[str, Any]:
-    """An agent as listings show it: a dict with the keys that public MAIF programs use, and more."""
+    """Return an agent's entry in a listing: a dict with a superset of the keys that public MAIF programs use."""
     found: dict[str, Any] = {"agent_id": agent_id, "status": status, "capabilities": [], "metadata": {}}
     unknown = ("registered_at", "last_seen", "age", "expiry", "node", "host", "pid", "signed_by", "signer")
     found |= dict.fromkeys(unknown)

@@ -38,7 +38,7 @@ _BROKEN = ("damaged", "unsigned")
 
 @dataclass(frozen=True, slots=True)
 class ResultFile:
-    """A file of a result. `error`: why it is not a valid, trusted one; `result` has only the ids then."""
+    """A result file. If it is invalid or untrusted, `error` says why, and `result` contains only the ids."""
 
     result: Result
     signed: SignedFile | None = None
@@ -51,7 +51,7 @@ class ResultFile:
         return "ok" if self.error is None else status_of(self.error)
 
     def describe(self) -> dict[str, Any]:
-        """Return a dict with the keys that public MAIF programs use and more."""
+        """Return a dict with a superset of the keys that public MAIF programs use."""
         result, signed, error = self.result, self.signed, self.error
         return {
             "task_id": result.task_id,

@@ -1,12 +1,12 @@
 """The files in a directory of agents: two kinds that public MAIF programs read and write, and laila's own.
 
-    agent_states.maif                            a summary: one text per registration, for public MAIF programs
+    agent_states.maif                            a summary: one item per registration, for public MAIF programs
     agent_states.lock                            the lock for replacing a file here
     agents/<agent>.maif                          a registration: signed, replaced as a whole
     agents/<agent>.beat                          the agent's last heartbeat; rewritten in place
     agents/.clock/<milliseconds>                 the volume's clock
     agents/.pending/<agent>.<sequence>           registrations that the summary does not have yet
-    agents/.new/                                 files that are being made
+    agents/.new/                                 files that are being written
     results/<task>.maif                          the first result of a task, for public MAIF programs
     results/.by-agent/<hh>/<task>/<agent>.maif   each agent's result; hh is the low byte of the crc32 of the task
     .laila/format                                the format of the directory, as in a shared store
@@ -25,10 +25,10 @@ after the volume's clock, so that those of dead writers can be found without com
 and fencing tokens are those of shared stores.
 
 Reading: the signature of the file header is verified, which covers the Merkle root, every hash below that root, and the
-hash of the whole file. So all texts are signed, and a listing of thousands of files takes an eighth of the time of a
-full check. The parts whose signatures are not verified (the provenance, single blocks) are not returned. A verified
-file is recognized by the SHA-256 of all its bytes and not verified again. Whether its signer is trusted is checked
-every time.
+hash of the whole file. So all text items are covered by the signature, and a listing of thousands of files takes an
+eighth of the time of a full check. The parts whose signatures are not verified (the provenance, single blocks) are not
+returned. A verified file is recognized by the SHA-256 of all its bytes and not verified again. Whether its signer is
+trusted is checked every time.
 """
 
 from __future__ import annotations
@@ -114,11 +114,11 @@ class SignedFile(Versioned):
 
     @property
     def signed_by(self) -> str:
-        """For people: the node, and why it is trusted."""
+        """A readable description of the signing node and why it is trusted."""
         return f"node {self.node_id}, {self.trust_reason or 'not trusted'}"
 
     def record(self, parse: Callable[[str], Record], path: Path) -> Record:
-        """The first text, parsed. Raises ArtifactCorrupt when `parse` raises ValueError."""
+        """Parse the first text item. Raises ArtifactCorrupt when `parse` raises ValueError."""
         try:
             return parse(self.texts[0].text if self.texts else "")
         except ValueError as error:
@@ -164,11 +164,11 @@ class AgentFiles(StoreDirectory):
 
     @property
     def own_key(self) -> str:
-        """The public key that signs the files that this program writes, hex."""
+        """The public key with which this program signs its files, in hex."""
         return self.signer.public_key.hex()
 
     def make_directory(self, directory: Path) -> None:
-        """Make a directory, durably. Raises StorageError."""
+        """Create a directory durably. Raises StorageError."""
         self.require()
         self.format.write()
         with reported(f"make {directory}"):
@@ -239,13 +239,16 @@ class AgentFiles(StoreDirectory):
     # -- writing -----------------------------------------------------------------------------------------
 
     def lock(self, purpose: str, path: Path) -> FencedHold:
-        """The lock to replace `path`. Raises LockTimeout (names the holder), LockUnavailable, StorageError."""
+        """Acquire the lock for replacing `path`.
+
+        Raises LockTimeout (naming the holder), LockUnavailable, StorageError.
+        """
         claimed = self.locking.claim(SUMMARY, purpose, lambda: _fence(path))
         assert claimed is not None
         return FencedHold(self, *claimed)
 
     def try_lock(self, purpose: str, path: Path) -> FencedHold | None:
-        """`lock` without waiting; None when another holder has the lock."""
+        """Like `lock`, but return None instead of waiting if the lock is held."""
         claimed = self.locking.claim(SUMMARY, purpose, lambda: _fence(path), wait=False)
         return None if claimed is None else FencedHold(self, *claimed)
 
@@ -274,7 +277,7 @@ class AgentFiles(StoreDirectory):
 
     @contextlib.contextmanager
     def new_file(self, data: bytes) -> Iterator[AtomicWrite]:
-        """A file with these bytes, on disk and without its final name. Raises StorageError."""
+        """Write these bytes durably to a file that does not have its final name yet. Raises StorageError."""
         with contextlib.ExitStack() as stack:
             with reported(f"write in {self.new}"):
                 make_directory(self.new, below=self.root)

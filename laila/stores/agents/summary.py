@@ -1,24 +1,24 @@
 """`agent_states.maif`: the registrations in one file, as public MAIF programs read and write them.
 
 laila itself does not need it. It updates the file for public MAIF programs, and reads the registrations that they
-wrote. Texts that laila wrote have a `sequence`, the others have none.
+wrote. Only the items that laila wrote have a `sequence`.
 
-The format cannot append: to add an item, the whole file is written, hashed and signed. So each registration makes a
+The format cannot append: to add an item, the whole file is written, hashed and signed. So each registration creates a
 marker, an empty file named after agent and sequence, and the next holder of the lock merges all marked registrations
 into one new version (a group commit). An agent whose marker is gone is in the summary, and need not write.
 
 While the summary is small, `merge` returns only when the summary has the registration. A larger one is rewritten
 only when the pending registrations are at least a quarter of it, so that the bytes written grow with the number of
 agents and not with its square. Heartbeats merge the rest (`merge_overdue`): each merges the registrations that were
-pending at the one before it. So public MAIF programs see a new agent at once among a few hundred, and after about two
-heartbeats among thousands.
+pending at the previous heartbeat. So public MAIF programs see a new agent at once among a few hundred, and after about
+two heartbeats among thousands.
 
 Rules
-- A marker is made before its registration and removed after the summary has it. After a crash at any point the
+- A marker is created before its registration and removed after the summary has it. After a crash at any point the
   registration is merged later.
 - Only registrations with a trusted signature are merged. A damaged or untrusted summary is moved to quarantine and
   written again.
-- When another program wrote the summary, all registrations that are missing in it are put back: public MAIF programs
+- When another program wrote the summary, all registrations that are missing from it are put back: public MAIF programs
   take no lock, so they may overwrite a version that was saved after they loaded theirs.
 """
 
@@ -111,9 +111,9 @@ class AgentSummary:
         return self._last
 
     def foreign_agents(self, known: set[str]) -> Iterator[dict[str, Any]]:
-        """Agents that public MAIF programs registered, without `known`. Raises StorageError.
+        """Return the agents registered by public MAIF programs, excluding `known`. Raises StorageError.
 
-        They send no heartbeats, so the status in their text counts.
+        They send no heartbeats, so their recorded status is used.
         """
         try:
             contents = self.read(untrusted_ok=True)
@@ -138,7 +138,7 @@ class AgentSummary:
     def merge(self, marker: str) -> None:
         """Merge this registration and all others that are pending, unless a large summary is not due for a rewrite.
 
-        Raises LockTimeout, LockLost, LockUnavailable, StorageError. The registration is valid nevertheless.
+        Raises LockTimeout, LockLost, LockUnavailable, StorageError. The registration remains valid even then.
         """
         if not self._due():
             return

@@ -361,7 +361,7 @@ class ReplicatedStore(Closable):
         """Yield the current version of an artifact, and then each new one.
 
         If several versions are saved between two polls, only the newest is yielded. The iterator keeps waiting while
-        there is not a version, or no quorum.
+        there is no version or no quorum.
 
         Args:
             name: The name of the artifact in the store.

@@ -7,13 +7,13 @@ after a change, and in each new process.
 
     artifacts/<digest>.maif    a verified copy, mode 0400
     used/<digest>              an empty file; its mtime says when the copy was last used
-    new/…                      copies that are being made; locked while their creator is alive
+    new/…                      copies that are being written; locked while their creator is alive
 
 Rules
 - A copy gets its name by rename, when it has that hash, and each process that uses it verifies it under that name: the
   bytes that were checked are the bytes that are served.
-- When the copies have more than `capacity` bytes, the least recently used are removed. Copies that this process has
-  open stay, and so do copies that another process has made and not read yet: they are locked until then.
+- When the copies exceed `capacity` bytes, the least recently used are removed. Copies that this process has
+  open stay, and so do copies that another process has created and not yet read: they are locked until then.
 """
 
 from __future__ import annotations

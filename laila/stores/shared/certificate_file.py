@@ -75,7 +75,7 @@ class Renewed:
 
 
 def renew(directory: Path, secrets: Sequence[str]) -> Renewed:
-    """Certify under each of the secrets every key that is trusted under one of them. Drop other secrets' certificates.
+    """Certify every key that is trusted under any of the secrets under all of them, and drop other certificates.
 
     Only heads are read. It is safe to repeat this, and to do it while the artifacts are in use. Raises StorageError.
     """

@@ -150,16 +150,17 @@ class Publisher:
         """Make `artifact` the version after `base`, durably.
 
         Raises LockLost when another holder published in between, AlreadyPublished when the artifact was loaded before
-        `base` was published, BadValue when it is another artifact's version, StorageError. The old version stays then.
+        `base` was published, BadValue when it is another artifact's version, StorageError. In those cases the old
+        version is kept.
         """
         hold.check()
         self._save(name, artifact, self._base_for(name, artifact, base, hold), hold)
 
     @contextlib.contextmanager
     def publishing_in_place(self, name: str, base: BaseVersion, hold: Hold) -> Iterator[None]:
-        """Make the file that the block leaves at the artifact's path its next version, even when the block raises.
+        """Publish the file that the block leaves at the artifact's path as its next version, even if the block raises.
 
-        Raises ArtifactError when readers would refuse the file, and the errors of `publish`.
+        Raises ArtifactError if readers would reject the file, and the errors of `publish`.
         """
         path = self._directory.artifact(name)
         before = _fingerprint(path)

@@ -91,7 +91,7 @@ class RollbackGuard:
                 self._highest[name] = mark
 
     def forget(self, name: str | None = None) -> None:
-        """Forget the versions seen of a name, or of every name: older versions were restored on purpose."""
+        """Forget the versions seen of one name, or of all names, after older versions were deliberately restored."""
         with reported(f"forget the versions seen in {self.directory}"):
             for artifact in self.names() if name is None else [name]:
                 for mark in self._stored(artifact):
@@ -103,7 +103,7 @@ class RollbackGuard:
                 self._highest.pop(name, None)
 
     def names(self) -> list[str]:
-        """The names of artifacts of which a version was seen. Raises StorageError."""
+        """Return the names of the artifacts for which a version has been seen. Raises StorageError."""
         with reported(f"read {self.directory}"):
             return [name.replace("|", "") for name in os.listdir(self.directory)]  # noqa: PTH208  names are wanted
 

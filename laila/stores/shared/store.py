@@ -1,7 +1,7 @@
 """Signed artifacts on a volume that several nodes share.
 
 The store has the interface of the public MAIF library's store (`locked_artifact`, `create`, `load`, `load_cached`) and
-some more methods. It checks their arguments, and delegates to a `VersionReader` and a `Publisher`. Those two share the
+a few more methods. It checks their arguments, and delegates to a `VersionReader` and a `Publisher`. Those two share the
 store's directory (store_directory.py), locks (store_locks.py) and rollback guard (rollback_guard.py).
 """
 
@@ -142,7 +142,7 @@ class SharedArtifactStore(Closable):
             raise BadValue(f"the mode of a locked artifact must be 'r' or 'w', not {mode!r}")
 
     def create(self, name: str, content: str, *, title: str | None = None, exclusive: bool = False) -> str:
-        """Publish an artifact that contains one text, and return its path.
+        """Publish an artifact that contains one text item, and return its path.
 
         Args:
             name: The artifact's name. If it already exists, the new artifact replaces it as its next version.
@@ -231,7 +231,10 @@ class SharedArtifactStore(Closable):
     def add(
         self, name: str, text: str, title: str | None = None, metadata: Mapping[str, Any] | None = None
     ) -> str:
-        """Publish a new version with one more text, and return that item's id. Raises the same errors as `edit`."""
+        """Publish a new version with one more text item, and return that item's id.
+
+        Raises the same errors as `edit`.
+        """
         with self.edit(name) as artifact:
             block = artifact.add_text(text, title=title, metadata=metadata)
         return block

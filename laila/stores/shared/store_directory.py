@@ -8,7 +8,7 @@
 <shared>/.laila/restored.maif           a signed record that a backup was restored
 <shared>/.laila/removed/<name>.maif     a signed version that records that the artifact was removed
 
-A fingerprint shows whether a file may have changed, without reading it. A change of a file updates its ctime, which no
+A fingerprint shows whether a file may have changed, without reading it. Changing a file updates its ctime, which no
 program can set. But that clock moves in steps, so a second change within one step does not show (Git calls this
 "racy"). Therefore a fingerprint taken sooner than `SETTLE_TIME` seconds after the file's last change proves nothing,
 and is marked as `unsettled`.
@@ -42,7 +42,7 @@ _VOLATILE = ("tmpfs", "ramfs")
 
 
 class StoreDirectory:
-    """The directory of one store. The constructor makes the directory if it is missing."""
+    """The directory of one store. The constructor creates the directory if it is missing."""
 
     def __init__(self, shared_path: str | os.PathLike[str], home: Path | None = None) -> None:
         """`home`: the directory of this user's caches and of the mount records (see mounts.py)."""
@@ -81,7 +81,7 @@ class StoreDirectory:
         return found
 
     def make_tombstone_directory(self) -> None:
-        """Make the directory of `removed` durably. Symbolic links in its path are refused."""
+        """Create the directory for `removed` durably. Symbolic links in its path are refused."""
         removed = self.root / METADATA_DIR / _REMOVED
         refuse_links(removed.parent, removed)
         make_directory(removed, below=self.root)
@@ -145,21 +145,24 @@ _stat_fields = attrgetter("st_dev", "st_ino", "st_size", "st_mode", "st_ctime_ns
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
-    """Identity, size and times of a file. `unsettled`: seconds until a change would show, 0 when it would now."""
+    """The identity, size and timestamps of a file.
+
+    `unsettled` is the number of seconds until a change would be detectable, or 0 if it already would be.
+    """
 
     stat_fields: tuple[int, ...]
     unsettled: float = field(default=0.0, compare=False)
 
     @classmethod
     def of(cls, status: os.stat_result, *, now: float | None = None) -> Fingerprint:
-        """From a new `lstat` result. `now`: seconds since the epoch, by the clock that file times come from."""
+        """Build one from a fresh `lstat` result. `now` is in seconds since the epoch, by the file system's clock."""
         age = (time.time() if now is None else now) - status.st_ctime
         coarse = status.st_ctime_ns % 1_000_000_000 == 0
         unsettled = min(max(0.0, (COARSE_SETTLE_TIME if coarse else SETTLE_TIME) - age), COARSE_SETTLE_TIME)
         return cls(_stat_fields(status), unsettled)
 
     def matches(self, later: os.stat_result) -> bool:
-        """Whether nothing changed from this fingerprint to a later `lstat` result."""
+        """Whether a later `lstat` result shows the file unchanged since this fingerprint."""
         return not self.unsettled and self.stat_fields == _stat_fields(later)
 
 

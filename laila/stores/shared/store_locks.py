@@ -4,13 +4,14 @@ Guarantees when locks on the volume are exclusive (`laila volume check` says SAF
 
 - flock on the volume (the default): one exclusive holder at a time. A stopped holder keeps its lock, so no other
   process overtakes it. It can be overtaken only if it loses its lock (a replaced lock file, a file system that dropped
-  the lock after a partition): then the lock file is another one or has a greater token, and its publishing is refused.
+  the lock after a partition): then the lock file is a different file or has a greater token, and its publishing is
+  refused.
 - a leased service (Redis, etcd): a stopped holder *is* overtaken when its lease ends. Therefore each publication takes
   the volume's own flock during the last check and the rename (`gate`). Between the two no other process can publish,
   and a holder that was overtaken finds its lease ended or another version, and changes nothing.
 
-When the volume cannot lock, and a service elsewhere is used, the gate does not exclude other nodes. Then a window of
-some microseconds remains between the last check and the rename: a holder that is stopped exactly there, for longer than
+When the volume cannot lock, and a service elsewhere is used, the gate does not exclude other nodes. Then a window of a
+few microseconds remains between the last check and the rename: a holder that is stopped exactly there, for longer than
 its lease, replaces its successor's version when it continues. No check before a rename can close that window. But it is
 detected: both versions have the same number, so readers that saw the first refuse the second (RolledBack).
 
@@ -114,7 +115,7 @@ class StoreLocks:
         return 0
 
     def shared(self, name: str, purpose: str) -> AbstractContextManager[Hold | None]:
-        """Acquire the shared lock. The context gives None when this process may only read the volume.
+        """Acquire the shared lock. The context yields None if the volume is read-only for this process.
 
         Reading without a lock is safe, because versions are published by rename.
         """

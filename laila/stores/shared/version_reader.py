@@ -8,8 +8,8 @@ Three conditions can be temporary on network file systems, and are retried for a
 an older file than was seen, a stale handle.
 
 After a backup was restored all versions are older than those that were seen. A signed and numbered record on the volume
-says so. A reader that finds a higher number than it knows forgets the versions that it saw before the record was made.
-Write access to the volume is not enough to make a record, and an old record has no effect.
+says so. A reader that finds a higher number than it knows forgets the versions that it saw before the record was
+written. Write access to the volume is not enough to create a record, and an old record has no effect.
 """
 
 from __future__ import annotations
@@ -211,7 +211,7 @@ class VersionReader:
 
 
 def head_of(path: Path, trust: TrustSet | None = None) -> Head | None:
-    """The head of a file; None when it is missing, not valid, or with `trust` not trusted. Raises StorageError."""
+    """Return the head of a file, or None if it is missing, invalid, or not trusted by `trust`. Raises StorageError."""
     with contextlib.suppress(FileNotFoundError, ArtifactError), reported_unless_missing(f"read {path}"):
         head = read_head(path)
         if trust is not None:

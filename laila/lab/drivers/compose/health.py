@@ -50,7 +50,7 @@ def condition_met(
 
 
 def health_check_timeout(container: Any) -> float:
-    """The seconds that the health check of a running container may take to reach a verdict; 0 if it has one.
+    """Return the seconds that a running container's health check may need for a result, or 0 if it has one.
 
     The engine counts no failures during `start_period`, and reports a paused container as unhealthy until its next
     check. The defaults are those of the Dockerfile reference: 3 retries, and 30 s for the interval and the timeout.

@@ -116,7 +116,7 @@ class ContainerProgram(Program):
 def host_of(engine: Any, container: Any) -> str:
     """Return the IP address of a running container on its first network. Raises LabError if it has none.
 
-    Its name would not do, because this machine may resolve that name to another server.
+    Its name cannot be used, because this machine may resolve that name to a different server.
     """
     mode = str(container.attrs["HostConfig"].get("NetworkMode"))
     if mode == "host":

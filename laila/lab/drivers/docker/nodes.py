@@ -149,7 +149,7 @@ class NodeContainers:
         return containers.host_of(self.engine.client, self.get(name))
 
     def reach(self, name: str, port: int) -> str:
-        """Use the container's own address if the engine is local or runs the lab too, and else a published port."""
+        """Use the container's own address if the engine is local or runs the lab too, or else a published port."""
         return self._addresses.get(name, port, self._resolve, self._local_pid)
 
     def _resolve(self, name: str, port: int) -> str:

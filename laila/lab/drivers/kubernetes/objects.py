@@ -357,7 +357,7 @@ def start_failure(pod: Any, name: str) -> str:
 
 
 def progress(pod: Any | None) -> str:
-    """Describe how far a pod that is not running has come."""
+    """Describe the progress of a pod that is not running yet."""
     if pod is None:
         return "it has no pod yet"
     for condition in pod.status.conditions or ():

@@ -57,7 +57,7 @@ class PodPlacement(Pods):
         return None if found is None else Pod(str(found.metadata.uid), str(found.spec.node_name or ""))
 
     def read_pod(self, name: str) -> Any | None:
-        """The API's object of a node's pod; None while it has none."""
+        """Return the API object of a node's pod, or None if it currently has no pod."""
         read = self.cluster.core.read_namespaced_pod
         return self.cluster.find(f"find the pod of {name}", read, objects.pod_name(name), self.namespace)
 
@@ -124,7 +124,7 @@ class PodPlacement(Pods):
         return now is not None and now.uid == before.uid
 
     def logs(self, name: str) -> bytes:
-        """The logs of the node's pods that this run has replaced, and that of its present pod."""
+        """Return the logs of the node's current pod and of those that this run has replaced."""
         saved = self._saved_log(name)
         return (saved.read_bytes() if saved.exists() else b"") + self._pod_log(name)
 

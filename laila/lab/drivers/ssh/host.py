@@ -264,8 +264,9 @@ def _skip_login_output(program: Program, marker: bytes, where: str) -> None:
 
 
 class SshHosts:
-    """The hosts of a topology, each listed once even if it has several nodes. An extra node without its own host
-    runs on the first node's host.
+    """The hosts of a topology, each listed once even if it has several nodes.
+
+    An extra node without its own host runs on the first node's host.
     """
 
     def __init__(self, topology: Topology, run_id: str) -> None:
@@ -284,7 +285,7 @@ class SshHosts:
         return iter(self._hosts.values())
 
     def of(self, name: str) -> SshHost:
-        """The host of a node. Raises BadConfig for an unknown node."""
+        """Return the host of a node. Raises BadConfig for an unknown node."""
         return self._hosts[self._key(name)]
 
     def spec(self, name: str) -> HostSpec:

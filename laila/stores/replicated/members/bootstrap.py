@@ -9,9 +9,9 @@
   refused.
 - A replica that does not answer now is still a member, and is enrolled when it answers (`enrol`).
 - The membership records the address that a node advertises. The node may be listed by any address that reaches it.
-- A member may have moved, so that it is listed at another location than the membership says. A copy of a member that
-  still exists at its old location is refused (clones.py), because it would take the writes and count in quorums instead
-  of the member. If the old location does not answer, the identity tells a copy from the member itself.
+- A member may have moved, so that it is listed at a location other than the one in the membership. A copy of a member
+  that still exists at its old location is refused (clones.py), because it would take the writes and count in quorums
+  instead of the member. If the old location does not answer, the identity tells a copy from the member itself.
 """
 
 from __future__ import annotations

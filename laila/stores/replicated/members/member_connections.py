@@ -9,7 +9,7 @@ A member is recognised by its identity, not by the address at which this process
 alternate addresses: listed ones that did not answer at first, and the former addresses of members. A member that cannot
 be reached is searched for there.
 
-When a blank replica counts immediately. A blank replica was either never used or has lost all its data. It was never
+Some blank replicas can count immediately. A blank replica was either never used or has lost all its data. It was never
 used if its vote on the first membership still exists and has no owner yet, because a data loss would have removed the
 vote too. The same holds for a replica that got its vote in order to be added, before it was a member. Any other blank
 replica is marked as rebuilding: its answers about names count only after it has received everything again. A replica
@@ -354,7 +354,7 @@ def ask_all(
     timeout: float,
     need: Callable[[Collection[str]], bool] = lambda ids: True,
 ) -> Responses[T]:
-    """Call all these replicas. Once `need` is true of those that answered, wait at most `Timeouts.all_members`."""
+    """Call all these replicas. Once the responders satisfy `need`, wait at most `Timeouts.all_members` longer."""
     clock = replicas.timeouts.clock
     soon = clock.now() + replicas.timeouts.all_members
     return replicas.ask(ids, call, timeout, lambda answers: clock.now() >= soon and need(answers.got))

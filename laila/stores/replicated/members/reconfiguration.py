@@ -7,7 +7,7 @@
 These are the joint majorities of Lamport's reconfigurable state machines and of Raft, applied to registers.
 
 Why no version is lost
-- Before the copying starts, so many old members have learned number k+1 that the rest contain no read or write quorum.
+- Before the copying starts, enough old members have learned number k+1 that the rest contain no read or write quorum.
   A replica refuses calls with an older number, even after it has done the work. All versions that were acknowledged
   under k are therefore present when the copying starts, and later writes go to both groups.
 - Under k+1 both groups are read and written. That phase may last indefinitely, and processes may still be using it when

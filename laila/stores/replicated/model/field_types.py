@@ -18,7 +18,7 @@ class FieldType:
 
 
 def exact(type_: type, what: str, fits: Callable[[Any], object] = lambda value: True) -> FieldType:
-    """Values of exactly this type that `fits` accepts."""
+    """Return the field type for values of exactly this type that satisfy `fits`."""
 
     def decode(value: Any) -> Any:
         if type(value) is not type_ or not fits(value):

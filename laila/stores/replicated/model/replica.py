@@ -9,7 +9,7 @@ Rules
 - A version is accepted only if it is complete, has a trusted signature, and belongs to that name.
 - A replica that lost its version of a name (damaged, replaced with an older one, accidentally deleted) answers Suspect
   until it gets the newest version again. It never claims that it had none. Each loss has its own mark.
-- A blank replica (one without an identity) and one that is being rebuilt answer Suspect forevery name in `stat`,
+- A blank replica (one without an identity) and one that is being rebuilt answer Suspect for every name in `stat`,
   because their versions do not count yet. Both accept versions, so that they can be filled. `branches` returns the
   versions that they have.
 - Calls carry the number of the membership under which they are made. A call with an older number than the replica's

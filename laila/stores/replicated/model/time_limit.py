@@ -1,4 +1,4 @@
-"""The time that a call to the replicas has left."""
+"""The time remaining for a call to the replicas."""
 
 from __future__ import annotations
 
@@ -38,6 +38,6 @@ class TimeLimit:
             self.restart(self._timeouts.from_monotonic(at))
 
     def restart(self, at: float) -> None:
-        """Count the seconds from this time of the clock, unless the limit is fixed."""
+        """Restart the limit from this clock time, unless it is fixed."""
         if not self.fixed:
             self.end = max(self.end, at + self.seconds)

@@ -361,7 +361,7 @@ class _Pass:
     ) -> tuple[dict[str, str], dict[str, Found]]:
         """Put the copy to the replicas in `ids` that lack it. Return the failures, and the newly suspect replicas."""
         failed = {id: self._unreachable[id] for id in ids if id in self._unreachable}
-        # A replica that is being rebuilt answers Suspect forevery name.
+        # A replica that is being rebuilt answers Suspect for every name.
         there = {id: found[id] for id in ids & self._rebuilding.keys() if id not in failed}
         (answered,), silent = self._stat([name], view, ids - self._rebuilding.keys())
         there |= answered

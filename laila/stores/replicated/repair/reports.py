@@ -128,7 +128,7 @@ class RepairReport:
         """Return why the next members of the joint `view` may lack acknowledged versions, or "" if they do not.
 
         The result is empty if every name that was acknowledged before or under `view` is certainly on a write quorum of
-        the next members. That takes three things: all names were compared on so many members of both groups that no
+        the next members. That takes three things: all names were compared on enough members of both groups that no
         write was acknowledged without one of them; the newest version of each name was found; and a write quorum of the
         next members has all of these versions.
         """

@@ -118,7 +118,7 @@ class Storage(ABC, Generic[S]):
     def open(self, name: str, slot: S, uncached: bool) -> VersionFile | None:
         """Return the newest version, verified, or None if it has disappeared. Raises ArtifactError.
 
-        With `uncached`, the bytes come from the disk rather than from a cache.
+        With `uncached`, the bytes are read from the disk rather than from a cache.
         """
 
     def read_verified(self, name: str, slot: S, *, uncached: bool = False) -> VersionFile | ArtifactError:
@@ -137,7 +137,7 @@ class Storage(ABC, Generic[S]):
         return True
 
     def unknown_loss(self) -> Suspect | None:
-        """Return the reason if the storage may have lost versions and cannot tell of which names."""
+        """Return the reason if the storage may have lost versions without knowing which names are affected."""
         return None
 
     # -- writing names --

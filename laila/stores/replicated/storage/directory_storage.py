@@ -353,7 +353,7 @@ def _sync(files: Sequence[AtomicWrite], timeouts: Timeouts) -> None:
 
 
 def follows(info: VersionInfo, slot: IndexEntry) -> bool:
-    """Return whether a version is live and newer than the name's, and the name has no other file or mark."""
+    """Return whether a live version is newer than the name's current one, and the name has no other file or mark."""
     if info.gone or slot.gone is not None or isinstance(slot.found, Suspect):
         return False
     return slot.info is None or slot.info.tag < info.tag

@@ -98,7 +98,7 @@ class Index:
         self._changes_saved = 0
 
     def scanned(self) -> None:
-        """End a scan: save the index if many names have changed."""
+        """Finish a scan, and save the index if many names have changed."""
         self._saved = {}
         changes, entries = self._known.changes, self._known.slots()
         if changes - self._changes_saved < max(MIN_CHANGES_TO_SAVE, len(entries) // 16):
@@ -138,7 +138,7 @@ class Index:
         return changed
 
     def stat(self, names: Iterable[str]) -> Iterator[tuple[str, IndexEntry]]:
-        """Yield each name with its state now."""
+        """Yield each name with its current state."""
         left = iter(names)
         while some := list(islice(left, _BATCH)):
             now, live, gone = {}, False, False

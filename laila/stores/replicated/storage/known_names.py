@@ -111,7 +111,7 @@ class KnownNames(Generic[S]):
             self._tree.set(name, slot.found)
 
     def saw(self, name: str, tag: Tag) -> None:
-        """Remember a version that was in the storage: an older one is a loss from now on."""
+        """Record that a version was in the storage, so that finding an older one later counts as a loss."""
         with self._mutex:
             self._seen[name] = max(tag, self._seen.get(name, tag))
 

@@ -140,7 +140,7 @@ def every_name(replica: Replica) -> Iterator[tuple[str, Found]]:
 
 
 def wrong_parts(parts: Sequence[MerkleNode], prefixes: Sequence[str]) -> str:
-    """Return why the parts that a replica sent cannot be those with these prefixes, or "" if they can."""
+    """Return why the parts that a replica sent do not match these prefixes, or "" if they do."""
     if [part.prefix for part in parts] != list(prefixes):
         return "it answered with other parts of its Merkle tree than were requested"
     for part in parts:

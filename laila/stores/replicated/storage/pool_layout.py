@@ -102,7 +102,7 @@ def content(record: Encoded) -> bytes:
 
 
 class PoolLayout:
-    """The entries of one store's replica in `pool`. Raises StorageError, Corrupt."""
+    """Reads and writes the entries in which `pool` holds one store's replica. Methods raise StorageError or Corrupt."""
 
     def __init__(self, pool: Pool, store: str) -> None:
         self._pool = pool
@@ -204,16 +204,19 @@ class PoolLayout:
         return copy
 
     def whole(self, slot: NameRecord) -> bool:
-        """Return whether all parts of the slot's version exist."""
+        """Return whether every part of the slot's version exists."""
         return all(self.pool.contains_many(_parts(slot.body, slot.parts)))
 
     def drop(self, slot: NameRecord) -> None:
-        """Delete the bytes of a slot that no longer names them."""
+        """Delete a body that its slot no longer refers to."""
         if slot.body:
             self.pool.delete_many(_parts(slot.body, slot.parts))
 
     def orphans(self) -> dict[str, list[str]]:
-        """Return the bodies that no slot or note refers to, with their keys: unfinished, or left by a kill."""
+        """Return the bodies that no slot or note refers to, with their keys.
+
+        They are unfinished, or their writer was killed.
+        """
         bodies: dict[str, list[str]] = {}
         notes = []
         for key in self.pool.keys(include_index=True):

@@ -4,7 +4,7 @@
   `branches` and `check` serve repairs, and report them as they are.
 - A name is changed only if it is still in the state that was read. Otherwise it is read again.
 - Any sign of a loss is marked in the storage: unreadable data, or a version that this process has seen and that is now
-  missing or older. From then on the name is suspect forevery process, until `clear_suspect`.
+  missing or older. From then on the name is suspect for every process, until `clear_suspect`.
 - Damaged versions are quarantined when they are read in full or replaced. They are never deleted.
 """
 

@@ -12,7 +12,7 @@ The header is written after each fsync. So a segment is damaged if its valid ver
 size, a power failure may have torn a record that was never acknowledged.
 
 The index is read only after damage. It says which version a damaged record had, and where the next record begins. It is
-in other blocks of the disk than the versions, and a truncated file loses it last. Only damage to both the index and
+in different disk blocks from the versions, and a truncated file loses it last. Only damage to both the index and
 another part leaves it unknown which names are affected.
 
 The first segments had no index: their header is only the u64, and their versions follow it. They can still be read.
@@ -160,7 +160,7 @@ class WriteAheadLog:
 
     @property
     def lost_unknown(self) -> bool:
-        """Whether acknowledged versions may have been lost whose names are unknown."""
+        """Whether acknowledged versions may have been lost without their names being known."""
         return any(segment.lost_unknown for segment in self.segments.values())
 
     def everything(self) -> dict[str, Logged]:
@@ -232,7 +232,7 @@ class WriteAheadLog:
     # -- writing --
 
     def append(self, copies: Sequence[VersionFile]) -> bool:
-        """Log verified copies that are in memory. Return whether they are on disk; if not, they still may be."""
+        """Log verified in-memory copies. Return True if they are on disk; after False the outcome is unknown."""
         with self._mutex:
             group = self._waiting
             group.copies += copies
