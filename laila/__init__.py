@@ -121,7 +121,7 @@ else:
 
 
 def __getattr__(name: str) -> Any:
-    # Each name is imported at first use: short commands, such as `laila health`, need none of them.
+    # Each name is imported on first use: short commands, such as `laila health`, need none of them.
     if name == "__version__":
         value = import_module(".version", __name__).VERSION
     elif name in _MODULE_OF:

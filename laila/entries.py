@@ -89,7 +89,7 @@ class _Fields:
     """The encoded entry, as pools keep it."""
     _data: Any
     _created: float | str | None
-    """The timestamp in the record; else the time at which this process made the entry, or None."""
+    """The timestamp in the record, or else the time at which this process created the entry, or None."""
 
 
 class Entry(_Fields, Wrapper):

@@ -395,7 +395,7 @@ class FutureGroup(Sequence[Future], Waitable):
 
 
 _event_lock = unlocked_in_child(new_mutex())
-"""Held while an event is made, so that two threads that wait for one future share one event."""
+"""Held while an event is created, so that two threads that wait for one future share one event."""
 _collector: ContextVar[tuple[list[Future], Any] | None] = ContextVar("laila_guarantee", default=None)
 """The futures of the innermost guarantee block, and the value for the block around it."""
 

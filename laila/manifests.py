@@ -69,7 +69,7 @@ class Manifest(Entry):
 
         def name(leaf: object) -> str:
             if isinstance(leaf, Entry):
-                # This also fixes a variable's version: an assignment makes the next one.
+                # This also fixes a variable's version: an assignment creates the next one.
                 items = leaf._to_store()
                 reference = leaf.content_reference()
                 given.update(items if isinstance(leaf, Manifest) else (), **{reference: leaf.record})

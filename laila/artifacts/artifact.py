@@ -541,7 +541,7 @@ class Artifact(Versioned):
     @property
     def _private(self) -> bool:
         """Whether its first block marks it as private."""
-        drafts = self._drafts  # before the document: a save replaces the document first
+        drafts = self._drafts  # read before the document, which a save replaces first
         document = self._document
         if document is None or not document.blocks:
             return bool(drafts) and _marks_private(drafts[0])

@@ -79,7 +79,7 @@ class FileOutput:
             self.signs_in_place = mount_of(self.path.parent).one_kernel
 
     def __exit__(self, *exc: object) -> None:
-        with contextlib.suppress(OSError):  # an unreachable volume has raised its error before
+        with contextlib.suppress(OSError):  # an unreachable volume has already raised its error
             os.close(self._descriptor)
         if not self._published:
             with contextlib.suppress(OSError):
@@ -196,7 +196,7 @@ class FileWriter:
     blocks: list[PendingBlock] = field(default_factory=list)
     """The blocks to sign: `drafts`, and with `sign_again` the old ones before them."""
     body_end: int = 0
-    """The offset of the end of the blocks."""
+    """The offset at which the blocks end."""
     root: bytes = NO_HASH
 
     @property

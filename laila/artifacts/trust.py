@@ -213,7 +213,7 @@ class TrustSet:
         return duplicate
 
     def _certifies(self, public_key: bytes, certificate: bytes) -> bool:
-        """Whether an authority of this set made this certificate for this key."""
+        """Whether an authority of this set issued this certificate for this key."""
         message = CERTIFICATE_SCHEME + public_key
         return any(verify_signature(authority, certificate, message) for authority in self._authorities)
 

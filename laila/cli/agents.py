@@ -109,7 +109,7 @@ def _list(
     head: list[str],
     row: Callable[[dict[str, Any]], list[str]],
 ) -> None:
-    """Print a table of all, and the problem of each that has one."""
+    """Print a table of all items, followed by any problems."""
     rows = [list(map(plain, row(record))) for record in found]
     problems = [
         "\n" + f"{cells[0]}: {plain(record['problem'])}"

@@ -103,7 +103,7 @@ def _lines(findings: list[Finding]) -> list[str]:
 
 
 View = tuple[dict[str, Any], str, list[str]]
-"""The part of an artifact that one command shows: fields for JSON, a title if it is not the verdict, and more lines."""
+"""The part of an artifact that one command shows: JSON fields, a title unless it is the verdict, and extra lines."""
 
 
 def _verify(artifact: Artifact, intact: bool, verdict: str) -> View:

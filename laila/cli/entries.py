@@ -27,7 +27,7 @@ from laila.errors import BadConfig
 from laila.peering.policy import Policy
 
 MAX_ARRAY = 10_000
-"""Largest number of array items that are printed; of a larger array only type and shape are printed."""
+"""The maximum number of array items to print. For a larger array, only the type and shape are printed."""
 
 
 def read_value(text: str | None, file: str | None, *, as_bytes: bool, as_text: bool) -> Any:

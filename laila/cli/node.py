@@ -75,8 +75,9 @@ def node(arguments: argparse.Namespace) -> None:
 
 @contextmanager
 def _stop_signals() -> Iterator[threading.Event]:
-    """The event that SIGTERM or SIGINT sets. The second signal ends the process at once, with the status of a killed
-    process.
+    """Provide the event that SIGTERM or SIGINT sets.
+
+    A second signal ends the process immediately, with the status of a killed process.
     """
     stop = threading.Event()
 

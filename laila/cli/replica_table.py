@@ -108,8 +108,10 @@ def _replica_error(where: str, error: str) -> str:
 
 
 def _remedy(names: Sequence[str]) -> str:
-    """The command that repairs these names. `repair` without names compares only digests and would miss damage that was
-    found by reading, so for many names it is `scrub`.
+    """Return the command that repairs these names.
+
+    For many names it is `scrub`, because `repair` without names compares only digests and would miss damage that was
+    found by reading.
     """
     max_names = 3
     return (

@@ -42,7 +42,7 @@ __all__ = [
 
 T = TypeVar("T", bound=type)
 
-_SHORT = 2048  # items in all; the encoder checks larger values faster
+_SHORT = 2048  # total items; the encoder checks larger values faster
 _SMALL = 4096  # bytes; for shorter heads the containers are counted, for longer ones the depth is measured
 _BEGINS_CONTAINER = bytes(0x80 <= byte < 0xA0 or 0xDC <= byte < 0xE0 for byte in range(256))
 _FIRST = MARK[0]

@@ -51,7 +51,7 @@ class Encoder:
         self.metadata = False
         """Whether the metadata of a numpy dtype was left out."""
         self.places: dict[Hashable, tuple[list[Any], int, adapter.RawBytes]] = {}
-        """The node and index of each block's data. The block keeps its memory, so no other gets its place."""
+        """The node and index of each block's data. The block keeps its memory alive, so its address is not reused."""
 
     def tree(self, value: Any, depth: int) -> Any:
         """Return the node for `value`, which is nested `depth` containers deep."""

@@ -18,7 +18,7 @@ from laila.errors import BadValue, Corrupt, UnsupportedType
 
 Kind = Literal["enum", "flag", "dataclass", "namedtuple", "pydantic model", "custom", "replaced"]
 Convert = Callable[[Any], Any] | None
-"""A function of the user that turns an object into a supported value, or back."""
+"""A user-supplied function that converts an object to a supported value, or back."""
 
 
 class RegisteredClass(NamedTuple):
@@ -63,7 +63,7 @@ def add(new: RegisteredClass) -> None:
 
 
 def _succeed(old: RegisteredClass, new: RegisteredClass) -> RegisteredClass:
-    """How objects of an earlier definition are encoded: as the new one, or not at all if that could not read them."""
+    """Return how instances of an earlier definition are encoded: as the new one, unless it could not read them."""
     fits = set(old.fields) <= set(new.fields) if new.kind in ("enum", "flag") else old.fields == new.fields
     if fits and old.kind == new.kind:
         return old._replace(encode=new.encode)

@@ -13,7 +13,7 @@ from laila.errors import BadConfig
 T = TypeVar("T")
 
 NEGLIGIBLE = 0.02
-"""Seconds. Work that takes less needs no pause."""
+"""Work that takes less than this many seconds needs no pause."""
 PAUSE_FACTOR = 20
 """Slower work pauses for this many times its duration."""
 BURST = 1.0

@@ -52,7 +52,7 @@ DIGEST, COPY = "@manifest_digest=", "@manifest_copy="
 MEMBERS, NAMED_VERSION, LOCK = "@manifest_members", "@manifest_version=", "@manifest_lock"
 """The records of pools/manifest_index.py."""
 MAX_NICKNAMES = 10_000
-"""In a larger call every string is an id: the I/O thread resolves nicknames, each in some microseconds."""
+"""In a larger call, every string is taken as an id, because each nickname costs the I/O thread a few microseconds."""
 _UUID = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _OF_MANIFESTS = (
     rf"manifest_(?:(?:digest|copy)=[0-9a-f]{{32}}|members(?:={_UUID})?|version=[0-9]{{1,18}}|lock)"

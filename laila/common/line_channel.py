@@ -166,8 +166,10 @@ class LocalProgram(Program):
         return STDOUT, b""
 
     def _after_stderr(self, data: bytes) -> tuple[int, bytes]:
-        """Hold this output back if stderr has some: the program may have written to both since the poll, and a reader
-        that stops at a bad line would never see the reason.
+        """Hold this output back if stderr has data.
+
+        The program may have written to both since the poll, and a reader that stops at a bad line would never see the
+        reason.
         """
         with contextlib.suppress(BlockingIOError):
             if self._stderr in self._open and (output := os.read(self._stderr, 1 << 16)):
@@ -196,7 +198,7 @@ class LocalProgram(Program):
             self._kill_session()
 
     def _kill_session(self) -> None:
-        # macOS gives EPERM if only zombies are left. On Linux it means that the program goes on.
+        # macOS gives EPERM if only zombies are left. On Linux it means that the program is still running.
         gone = (ProcessLookupError, PermissionError) if IS_MACOS else (ProcessLookupError,)
         with contextlib.suppress(*gone):
             os.killpg(self.process.pid, signal.SIGKILL)
@@ -235,7 +237,7 @@ class LineChannel:
                     raise BrokenPipeError
                 self._program.send(line + b"\n")
             except TimeoutError:
-                self._closed = True  # after half a line the program would understand no other
+                self._closed = True  # after a partial line, the program could not parse any further ones
                 raise LabError(
                     f"the program on the node did not read for {self._program.write_timeout:g} s"
                 ) from None
@@ -316,7 +318,7 @@ class JsonLineClient:
         unsent = None
         with self._lock:
             if self._failure is not None:
-                raise self._failure.with_traceback(None)  # else the traceback grows with each call
+                raise self._failure.with_traceback(None)  # otherwise the traceback grows with each call
             try:
                 self._channel.send(json.dumps({"id": number, **request}, separators=(",", ":")).encode())
             except LabError as error:

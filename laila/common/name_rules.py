@@ -53,7 +53,7 @@ def refuse_case_clash(path: Path, name: str, other: str) -> None:
         return
     twin = path.with_name(other + path.name.removeprefix(name))
     with contextlib.suppress(OSError):
-        # A directory that lists both keeps case apart: there one is a link, which somebody put in the file's place.
+        # A directory that lists both is case-sensitive, so one is a link that someone put in the file's place.
         if path.samefile(twin) and not {path, twin} <= set(path.parent.iterdir()):
             raise BadName(
                 f"{name!r} and {other!r} are one file in {path.parent}, whose file system ignores case; choose "

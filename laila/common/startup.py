@@ -10,7 +10,7 @@ import gc
 
 _DEFAULT_THRESHOLDS = gc.get_threshold()
 _STARTUP_THRESHOLD = 100_000
-"""New objects between two collections. The imports of `laila replicas` make 52,000."""
+"""New objects between two collections. The imports of `laila replicas` create 52,000."""
 
 
 def begin() -> None:

@@ -31,7 +31,7 @@ class DoneCallbacks(Protocol):
 
 
 class _NoLock(contextlib.nullcontext[None]):
-    """Stands for the lock of a standard future. A callback runs exactly once without one."""
+    """Stands in for the lock of a standard future. A callback runs exactly once without one."""
 
     def acquire(self) -> None:
         """Do nothing."""
@@ -60,7 +60,7 @@ class Waitable(Wrapper, HtmlRepr):
 
     @abstractmethod
     def _peek(self) -> Status:
-        """The status. An error does not count as seen afterwards."""
+        """Return the status without marking an error as observed."""
 
     @abstractmethod
     def _end(self) -> DoneCallbacks:
@@ -176,7 +176,7 @@ class _WaiterCallback(NamedTuple):
 
 
 class _Waiters(NamedTuple):
-    """Stands for the list in which `concurrent.futures.wait` and `as_completed` put their waiters."""
+    """Stands in for the list in which `concurrent.futures.wait` and `as_completed` put their waiters."""
 
     end: DoneCallbacks
     future: Waitable

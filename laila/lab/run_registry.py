@@ -54,7 +54,7 @@ def home_id(*, make: bool = False) -> str:
     if make and not path.exists():
         fresh = home() / f".id-{secrets.token_hex(8)}"
         fresh.write_text(secrets.token_hex(16))
-        add_name(fresh, path)  # unless another process has made it first
+        add_name(fresh, path)  # unless another process has created it first
         fresh.unlink()
     return path.read_text().strip() if path.exists() else ""
 

@@ -400,7 +400,7 @@ class LockService(Closable):
 
     @abstractmethod
     def _after_fork(self) -> None:
-        """Run in a forked child: drop the parent's connections and descriptors, send nothing, make new mutexes."""
+        """Run in a forked child: drop the parent's connections and descriptors silently, and create new mutexes."""
 
     def lock(self, name: str, *, timeout: float | None = 30.0) -> Lock:
         """Return the lock with this name, without acquiring it.

@@ -101,7 +101,7 @@ class EtcdHold(LeasedHold):
     def _check_turn(self) -> int | None:
         """Return the token if it is this request's turn.
 
-        Else note the key that blocks it, or that its own key was deleted: then it joins the queue again.
+        Otherwise record the key that blocks it. If its own key was deleted, it will rejoin the queue.
         """
         own, before = self._created, self._created - 1
         newest = {"sort_target": "CREATE", "sort_order": "DESCEND", "limit": 1, "keys_only": True}
@@ -147,7 +147,7 @@ class EtcdHold(LeasedHold):
         return "" if _keys(answer, 0) else "its key is gone from the server"
 
     def remove(self, timeout: float) -> None:
-        if self.lease is self.service.lease:  # else the end of the lease deletes the key
+        if self.lease is self.service.lease:  # otherwise the end of the lease deletes the key
             self.service.gateway.transact(
                 timeout, [], [{"request_delete_range": {"key": to_base64(self.key)}}]
             )

@@ -87,7 +87,7 @@ class FlockService(LockService):
         super().__init__(node)
         if create:
             try:
-                require_mounted(self.directory)  # else other nodes would not see a lock
+                require_mounted(self.directory)  # otherwise other nodes would not see a lock
             except StorageError as error:
                 raise LockUnavailable(str(error)) from error
             remember(self.directory)

@@ -128,7 +128,7 @@ class KubernetesHold(LeasedHold):
             nonlocal written
             if written and state.find(self.request_id) is None:
                 return None
-            written = True  # else a request that is still in flight could join the queue later
+            written = True  # otherwise a request that is still in flight could join the queue later
             return state.without({self.request_id})
 
         self.cache.change(timeout, update, create=False)

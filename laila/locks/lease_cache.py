@@ -37,7 +37,7 @@ INITIAL_BACKOFF = 0.02
 """Maximum seconds before the next try after a lost race; it doubles each time, up to sixteen times that."""
 
 Update = Callable[[QueueState, int], QueueState | None]
-"""Returns the state that a caller wants, given the present state and its resourceVersion; None for no change."""
+"""Returns the state that a caller wants, given the current state and its resourceVersion; None for no change."""
 
 
 class LeaseCache:
@@ -235,7 +235,9 @@ class LeaseCache:
                 response.close()
                 return
             for exists, lease in self._gateway.events(response):
-                if exists or version_of(lease) > self.version:  # else the object was created again since
+                if (
+                    exists or version_of(lease) > self.version
+                ):  # otherwise the object has been recreated since
                     self._store(lease if exists else None, unless=-1)
         finally:
             with self.changed:

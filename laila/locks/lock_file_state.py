@@ -117,7 +117,7 @@ class LockFileState:
         )
 
     def _must_queue(self, shared: bool) -> bool:
-        """Whether others wait, and this process had its turn."""
+        """Whether others are waiting and this process has had its turn."""
         now = monotonic()
         if now < self._slice_ends:
             return False
@@ -235,7 +235,7 @@ class LockFileState:
 
     def _poll(self, shared: bool) -> LockFile:
         """Do what `block` does by trying repeatedly: a wait in the kernel would stop all greenlets, the holder too."""
-        pause, never = _FIRST_POLL, threading.Event()  # it yields also where `time` was not patched
+        pause, never = _FIRST_POLL, threading.Event()  # it yields even where `time` was not patched
         while (file := self._try(shared)) is None:
             if self.closed:
                 raise LockUnavailable(f"the service of the lock {self.name!r} was closed; connect again")

@@ -30,7 +30,7 @@ from laila.errors import LockError, LockUnavailable
 from laila.locks.lockfile import LockFile, unavailable
 
 CEILING_MARGIN = 1_000_000
-"""Microseconds by which the ceiling is raised above the present token: one write per second of use."""
+"""Microseconds by which the ceiling is raised above the current token: one write per second of use."""
 _CEILING = b"laila lock gate; tokens up to: "
 _DIGITS = 23
 
@@ -158,7 +158,7 @@ class WaiterThread:
     _release: Callable[[LockFile], None]
     _changed: threading.Condition = field(default_factory=threading.Condition)
     _requests: dict[Future[LockFile], bool] = field(default_factory=dict)
-    """Those without a result, in order of arrival, and whether each is shared."""
+    """The pending requests in order of arrival, and whether each is shared."""
     _running: bool = False
     _closed: bool = False
 
@@ -204,9 +204,7 @@ class WaiterThread:
                 self._release(file)
 
     def _next(self) -> tuple[Future[LockFile], bool] | None:
-        """Wait for a request. Return None when none came for IDLE_TIMEOUT seconds, or the name was closed: the thread
-        ends.
-        """
+        """Wait for a request. Return None, which ends the thread, after IDLE_TIMEOUT seconds or once closed."""
         with self._changed:
             self._changed.wait_for(lambda: self._requests or self._closed, IDLE_TIMEOUT)
             self._running = bool(self._requests)

@@ -171,7 +171,7 @@ class HttpServer:
         return await self._computed(path, route)
 
     async def _computed(self, path: str, route: Route) -> Response:
-        """The answer of a slow route, from the computation that is under way or a new one."""
+        """Return the response of a slow route, joining the computation in progress or starting a new one."""
         if path not in self._running:
             thread = threading.Thread(
                 target=self._compute, args=(path, route), name=f"laila-status{path}", daemon=True

@@ -111,7 +111,7 @@ class CallFuture(Future):
         """Stores what a peer answered in this node's default pool, and then completes the future."""
 
     def __bool__(self) -> bool:
-        if self.op is EXISTS:  # `if laila.exists(…):` would always hold
+        if self.op is EXISTS:  # `if laila.exists(…):` would always be true
             raise TypeError("the future of exists is neither true nor false: its `.data` has the answer")
         return True
 

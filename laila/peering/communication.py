@@ -283,7 +283,7 @@ class Communication(Completable):
         """
         check_address(host, port)
         context = ContextCache(self.identity, check_secret(secret), tuple(also_accept), server=False)
-        # Making a context takes 2 ms, so dialers with the same secrets share one.
+        # Creating a context takes 2 ms, so dialers with the same secrets share one.
         context = next((one.context for one in self.dialers if one.context == context), context)
         dialer = Dialer(self, host, port, context, first=first)
         self._dialers.append(dialer)
@@ -338,7 +338,7 @@ class Communication(Completable):
         self.peers.clear()
 
     def _stop_connecting(self) -> None:
-        """Close dialers and listeners. In the I/O thread, because there a new link may be half made."""
+        """Close dialers and listeners. Runs in the I/O thread, where a new link may be only partly set up."""
         for dialer in self.dialers:
             self.forget_dialer(dialer)
         for listener in self._listeners.values():

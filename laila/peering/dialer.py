@@ -137,7 +137,7 @@ class Dialer:
             self._communication.resolver.submit(self._resolve)
 
     def _resolve(self) -> None:
-        """Resolve the name in a thread of the resolver, and go on in the I/O thread."""
+        """Resolve the name in a thread of the resolver, and continue in the I/O thread."""
         try:
             then = partial(self._resolved, resolve(self.host, self.port))
         except LailaError as error:

@@ -51,7 +51,7 @@ def may_wait() -> bool:
 
 
 class _Threads:
-    """Threads that run submitted calls, up to a number."""
+    """A bounded pool of threads that run submitted calls."""
 
     def __init__(self, count: int, name: str, *, may_wait: bool) -> None:
         self._executor = ThreadPoolExecutor(
@@ -104,7 +104,7 @@ class _KeyOrder(Generic[Call]):
         return call.behind > 0
 
     def leave(self, call: Call) -> list[Call]:
-        """Remove a call; return those that wait for nothing any more. A second time it does nothing."""
+        """Remove a call, and return the calls that are no longer blocked. Idempotent."""
         for key in call.keys:
             if self.last.get(key) is call:
                 del self.last[key]
@@ -361,7 +361,7 @@ class EntryOrder:
 
 @dataclass(slots=True, eq=False)
 class _OrderedCall(_Ordered):
-    """A call in the order. It receives the answer of a call with a large body, and then lets the next ones go."""
+    """A call in the ordering. It receives the answer to a call with a large body, and then releases its successors."""
 
     order: EntryOrder
     answer: PendingCall

@@ -256,7 +256,7 @@ class Policy(MemoryApi, Closable):
         return f"<Policy {self.name or '?'} {state}>"
 
     def _facts(self) -> Facts:
-        # `global_id` and `communication` would make a key and load TLS.
+        # `global_id` and `communication` would create a key and load TLS.
         listeners = self._communication.connections if self._communication else []
         return {
             "name": self.name or None,

@@ -103,9 +103,9 @@ class FilesystemPool(StoredPool):
         self._where = str(self.path)
         self._opening = unlocked_in_child(threading.Lock())
         self._writer_file: BinaryIO | None = None
-        """The empty file of this writer, made at the first write."""
+        """The empty file of this writer, created on the first write."""
         self._process = 0
-        """The process that made it. A forked one makes its own."""
+        """The process that created it. A forked child creates its own."""
         with reported(f"open the pool directory {self.path}"):
             if not self.path.is_dir() or not any(self.path.iterdir()):
                 require_mounted(self.path)
@@ -119,7 +119,7 @@ class FilesystemPool(StoredPool):
             self._sweep()
 
     def _begin(self) -> None:
-        """Use the disk that is mounted at the pool's path now, and forget what was known of another one."""
+        """Switch to the disk that is currently mounted at the pool's path, discarding state about any earlier one."""
         make_directory(self.path)
         self._format = FormatFile(self.path, self.path / ".format", POOL)
         self._format.check()

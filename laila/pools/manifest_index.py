@@ -251,12 +251,12 @@ def _delete_batches(pool: Pool, keys: Collection[str], renew: Callable[[], None]
 
 
 def _pointers(ids: Iterable[str]) -> dict[str, str]:
-    """Return these ids by the keys that exist for those of manifests."""
+    """Map the keys that would exist if these ids were manifests to those ids."""
     return {one + MEMBERS: one for one in ids if len(one) <= MAX_ID}
 
 
 def _present_lists(pool: Pool, ids: Sequence[str]) -> dict[str, list[str]]:
-    """Return the lists of the manifests that have these ids now, by key."""
+    """Return the current lists of the manifests with these ids, by key."""
     pointers = _read_lists(pool, list(_pointers(ids)))
     return _read_lists(pool, [key for keys in pointers.values() for key in keys])
 
@@ -293,7 +293,7 @@ def _mutex(pool: Pool) -> threading.Lock:
 
 @contextlib.contextmanager
 def _locked(pool: Pool) -> Iterator[Callable[[], None]]:
-    """Keep `store` from relying on entries during the block. Call the given function before each removal."""
+    """Keep `store` from relying on entries during the block. Call the yielded function before each removal."""
     token: Encoded | None = None
 
     def swap() -> bool:

@@ -139,7 +139,7 @@ class RedisPool(StoredPool):
         ]
 
     def _values(self, keys: list[bytes]) -> list[Buffer | None]:
-        """Read one group. If large buffers are counted, memory for its large values is allocated before."""
+        """Read one group. If large buffers are counted, memory for its large values is allocated in advance."""
         memory: dict[int, memoryview] = {}
         if buffers.counting():
             sizes = enumerate(self._each("read", "HSTRLEN", keys))
@@ -150,7 +150,7 @@ class RedisPool(StoredPool):
             self._refuse_eviction("read", reply)
         for at, buffer in memory.items():
             value = memoryview(found[at] or b"")
-            if len(value) == len(buffer):  # else another program has just replaced it
+            if len(value) == len(buffer):  # otherwise another program has just replaced it
                 buffers.fill(buffer, value)
                 found[at] = buffer
         return found

@@ -39,7 +39,7 @@ WAIT_SECONDS = 30.0
 PAGE = 8192
 """Bytes of a page: reads 64 MiB 1.5 to 2 times as fast as SQLite's default of 4096, and 100 bytes equally fast."""
 TIME_STEP = 0.02
-"""Seconds after which a file system certainly gives a changed file another mtime."""
+"""Seconds after which a file system is certain to give a changed file a different mtime."""
 MAX_REREADS = 100
 """Maximum number of times that a read starts again because another process changed the file."""
 
@@ -136,7 +136,7 @@ class Database:
     def transaction(self) -> Iterator[sqlite3.Connection]:
         """Write in a transaction: on disk when the block ends, rolled back when it raises."""
         if not self._writable():
-            self._check_file()  # or a new file would begin where its disk is not mounted any more
+            self._check_file()  # otherwise a new file would be created where its disk is no longer mounted
             self._reopen()  # it may be writable now
             if not self._writable():
                 raise StorageError(
@@ -231,7 +231,7 @@ class Database:
         """
         existed = self.path.exists()
         if not existed:
-            with contextlib.suppress(OSError):  # then SQLite makes it, or reports the error
+            with contextlib.suppress(OSError):  # then SQLite creates it, or reports the error
                 os.mknod(self.path, stat.S_IFREG | 0o666)  # opens nothing; the log gets the same mode
                 share(self.path, self.path.parent)
         try:

@@ -176,8 +176,9 @@ def _unsafe_reason(bad: Sequence[Evidence], mounts: Sequence[Mount]) -> str:
 
 
 def _store_verdict(group: Participants, verdict: VolumeVerdict) -> VolumeVerdict:
-    """Store the verdict through the first node that can. All nodes store an UNSAFE one, as they may see different
-    directories.
+    """Store the verdict through the first node that can.
+
+    An UNSAFE verdict is stored by all nodes, since they may see different directories.
     """
     problems: list[str] = []
     for member in group.members:

@@ -22,7 +22,7 @@ EXCLUSIVE, SHARED = "exclusive", "shared"
 MODES = (EXCLUSIVE, SHARED)
 _WOULD_BLOCK = (errno.EAGAIN, errno.EACCES)
 MAX_HOLD_TIME = 60
-"""Seconds after which the holder ends, in case the node that started it is gone."""
+"""Seconds after which the holder exits, in case the node that started it is gone."""
 
 
 def try_lock(descriptor: int, how: str, mode: str) -> bool:

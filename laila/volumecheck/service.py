@@ -84,7 +84,7 @@ def _exit_on_signal(number: int, frame: FrameType | None) -> None:
 
 
 MAX_CHECKS = 4
-"""Maximum number of checks at the same time; their steps may each keep a thread busy for some seconds."""
+"""The maximum number of concurrent checks. Each of their steps may keep a thread busy for several seconds."""
 IDLE_TIMEOUT = 60.0
 """Seconds without a step after which a check counts as abandoned."""
 

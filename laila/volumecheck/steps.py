@@ -435,7 +435,10 @@ def _lock_until(descriptor: int, how: str, mode: str, until: float) -> bool:
 
 
 def _await_start(start: Any) -> float:
-    """Wait for the start of a race, by this node's clock, and return it; now, when it is None or over."""
+    """Wait for a race's start by this node's clock and return it.
+
+    If it is None or has passed, return the current time.
+    """
     now = time.monotonic()
     if start is None:
         return now

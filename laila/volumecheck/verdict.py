@@ -33,7 +33,7 @@ OK, BAD, NOTE = "ok", "bad", "note"
 FILE = "volume.json"
 ONE_KERNEL = "this is one kernel, and no evidence for a network volume"
 STALE_CHECKS = ("read-after-write", "rename", "replace", "one volume")
-"""Ends of the names of checks whose failure means stale or missing data, independent of locks."""
+"""The name suffixes of the checks whose failure means stale or missing data, regardless of locks."""
 
 _MAX_BYTES = 1 << 20
 _ANSWERS = (SAFE, UNSAFE, UNKNOWN)

@@ -31,7 +31,7 @@ VISIBILITY_TIMEOUT = 3.0
 MIN_HOLDS = 3
 """Minimum holds of each node; with fewer the result is unknown."""
 CONTENDED = 100
-"""Holds of all nodes among which one must have been refused. On a starved machine a few may come in turn."""
+"""The number of holds across all nodes that must include a refusal. On a starved machine, a few may not overlap."""
 MIN_RACE_ROUNDS = 10
 """Minimum rounds of a race in which all nodes took part; with fewer the result is unknown."""
 MIN_VERSIONS = 3
@@ -64,7 +64,7 @@ class UnsafeEvidence(Exception):
 
 
 def _race_durations(seconds: float, enough: Callable[[], bool]) -> Iterator[float]:
-    """Yield the lengths of the races that fill `seconds`, and of EXTRA_RACES until there is `enough`."""
+    """Yield race durations that add up to `seconds`, then those in EXTRA_RACES until `enough` is true."""
     while seconds > 0.05:
         yield min(seconds, MAX_RACE_TIME)
         seconds -= MAX_RACE_TIME
@@ -76,7 +76,7 @@ def _race_durations(seconds: float, enough: Callable[[], bool]) -> Iterator[floa
 
 @dataclass(frozen=True, slots=True)
 class _Lock:
-    """The lock on one file. `check` and `numbers`: for evidence that the volume is unsafe."""
+    """The lock on one file. `check` and `numbers` go into the evidence if the volume turns out to be unsafe."""
 
     group: Participants
     how: str
@@ -85,8 +85,9 @@ class _Lock:
     numbers: dict[str, int]
 
     def acquire(self, member: Participant, mode: str = EXCLUSIVE, wait: float = 0.0) -> float | None:
-        """Try to lock for `wait` seconds. Return the seconds until the node got it, None if it did not. Raises Unfit
-        when the volume cannot lock.
+        """Try to lock for `wait` seconds. Return how long the node took to get the lock, or None if it did not.
+
+        Raises UnsafeEvidence if the volume cannot lock.
         """
         answer = self.group.ask(member, "lock", file=self.file, how=self.how, mode=mode, wait=wait)
         if answer["error"]:
@@ -319,7 +320,7 @@ def read_after_write_trial(group: Participants, how: str, seconds: float) -> Ite
     until = time.monotonic() + seconds
     while rounds < MIN_ROUNDS or (rounds < MAX_ROUNDS and time.monotonic() < until):
         writer = group.members[rounds % len(group.members)]
-        # Some caches tell a change by size and seconds: each node reads two texts of one size, then others.
+        # Some caches detect changes by size and mtime in seconds: each node reads two values of one size, then others.
         text = secrets.token_hex(16) * (1 + 7 * (rounds // (2 * len(group.members)) % 3))
         arguments = {"how": how, "lock": f"{how}.memory", "file": f"{how}.text"}
         group.ask(writer, "write", text=text, **arguments)

@@ -51,7 +51,7 @@ def _check(stream: Any) -> None:
     for message in pa.ipc.MessageReader.open_stream(stream):
         metadata = message.metadata.to_pybytes()
         items += arrow_ipc.count_items(metadata, message.body.size if message.body else 0)
-    # Each item has a bit at least, except nulls and runs. Other packages allocate memory for those too.
+    # Each item takes at least one bit, except nulls and runs. Other packages allocate memory for those too.
     msgpack_head.check_items(items - 8 * stream.size, msgpack_head.MAX_ITEMS)
 
 

@@ -33,7 +33,7 @@ def _join_masked(data: Any, mask: Any, fill: Any, hard: bool) -> Any:
         fits = mask.shape == data.shape and mask.dtype == np.ma.make_mask_descr(data.dtype)
         require(fits, "its mask does not fit its data")
     require(fill is None or (type(fill) is np.ndarray and fill.size == 1), "it has no single fill value")
-    if data.dtype.names is not None:  # numpy would make both, in any size that the dtype announces
+    if data.dtype.names is not None:  # numpy would allocate both, at whatever size the dtype declares
         require(mask is not None and fill is not None, "it has fields, and no mask or no fill value")
         require(fill.dtype == data.dtype, "its fill value does not fit its data")
     array: Any = np.ma.MaskedArray(data, np.ma.nomask if mask is None else mask, hard_mask=hard)

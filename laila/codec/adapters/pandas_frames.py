@@ -49,7 +49,7 @@ def _own(values: Any, ndim: int = 1) -> Any:
 
 
 def _split_frame(frame: Any) -> tuple[Any, ...]:
-    """Neighbours with the same numpy dtype are one array, so that a wide frame has few buffers."""
+    """Adjacent columns of the same numpy dtype share an array, so that a wide frame has few buffers."""
     runs, start = [], 0
     for name, dtypes in itertools.groupby(frame.dtypes, lambda one: isinstance(one, np.dtype) and one.str):
         end = start + len(list(dtypes))
@@ -64,7 +64,7 @@ def _split_frame(frame: Any) -> tuple[Any, ...]:
 
 def _join_frame(runs: list[Any], columns: Any, index: Any, attrs: Any, duplicates: bool) -> Any:
     runs = [_own(run, 2) for run in runs]
-    if not len(index):  # then no bytes of the runs limit the number of columns
+    if not len(index):  # otherwise the runs have no bytes to limit the number of columns
         _require_listed(columns)
     require(all(len(run) == len(index) for run in runs), "a column does not fit its index")
     require(
@@ -93,7 +93,7 @@ def _finish(value: Any, attrs: Any, duplicates: bool) -> Any:
 def _split_index(index: Any) -> tuple[Any, ...]:
     frequency = None
     if isinstance(index, pd.DatetimeIndex | pd.TimedeltaIndex) and index.freq is not None:
-        with contextlib.suppress(ValueError):  # a frequency with holidays or keywords has no text
+        with contextlib.suppress(ValueError):  # a frequency with holidays or keywords has no string form
             frequency = (
                 index.freqstr if pd.tseries.frequencies.to_offset(index.freqstr) == index.freq else None
             )

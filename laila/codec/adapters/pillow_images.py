@@ -13,7 +13,7 @@ from PIL import Image, PngImagePlugin, TiffImagePlugin
 from laila.codec.adapter import Adapter, RawBytes, refusal, require
 from laila.codec.arrays import check_shape
 
-_LONGEST_EMPTY = 4096  # pixels; Pillow allocates 8 bytes for each row, also of an image without width
+_LONGEST_EMPTY = 4096  # pixels; Pillow allocates 8 bytes for each row, even in a zero-width image
 
 
 def _nbytes(mode: str, width: int, height: int) -> int:

@@ -87,7 +87,7 @@ def _split(tensor: Any) -> tuple[Any, ...]:
         values, indices = tensor.values(), [tensor.ccol_indices(), tensor.row_indices()]
     sparse = [layout, list(tensor.shape), tensor.is_sparse and tensor.is_coalesced()]
     sparse += [np.from_dlpack(one.cpu()) for one in indices]
-    try:  # torch makes sparse tensors without this check, and the reader would refuse them
+    try:  # torch creates sparse tensors without this check, and the reader would refuse them
         _join_sparse(torch.empty((), dtype=values.dtype, device="cpu").expand(values.shape), *sparse)
     except (RuntimeError, ValueError) as error:
         raise refusal(

@@ -28,7 +28,7 @@ def _split_variable(variable: Any) -> tuple[Any, ...]:
 def _join_variable(dims: list[Any], data: Any, attrs: Any, encoding: Any) -> Any:
     require(data.size <= 1 + 8 * data.nbytes, "its items have no bytes")
     if isinstance(data, pd.arrays.DatetimeArray):
-        data = pd.Index(data)  # xarray keeps a zone only in this form, and makes objects of any other
+        data = pd.Index(data)  # xarray keeps a zone only in this form, and turns any other into objects
     plain = isinstance(data, np.ndarray)
     return xr.Variable(dims, data, attrs, encoding, fastpath=plain)  # else xarray converts some objects
 

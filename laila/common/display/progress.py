@@ -59,7 +59,7 @@ def in_notebook() -> bool:
 
 
 VISIBLE = on_terminal() or in_notebook()
-"""Whether a person could see progress. Where none can, a wait does nothing for it."""
+"""Whether anyone could see the progress. If not, waits do not report it."""
 
 
 def bar(share: float, width: int) -> str:

@@ -62,7 +62,7 @@ class HtmlRepr(Completable):
 
         try:
             return card(type(self).__name__, self._facts(), {k: cells(v) for k, v in self._tables().items()})
-        except Exception:  # such as a pool of the user that fails; the notebook then shows `repr`
+        except Exception:  # for example a user's pool that fails; the notebook then shows `repr`
             return None
 
     def _as_table(self) -> str:
@@ -157,7 +157,7 @@ _ATTRIBUTES = (
     "keys values items get append copy decode encode split strip lower upper startswith"  # Python's own types
 )
 
-# They are set here, so that type checkers do not see them and go on reporting these mistakes.
+# They are set here, so that type checkers do not see them and keep reporting these mistakes.
 for _problem, _names in _OPERATIONS.items():
     for _name in _names.split():
         setattr(Wrapper, f"__{_name}__", _raising_method(_name, _problem))

@@ -42,10 +42,8 @@ SYNCHRONOUS_COMMIT = (
     "set_config('synchronous_commit', "
     "coalesce(nullif(current_setting('synchronous_commit'), 'off'), 'on'), true)"
 )
-"""An SQL expression that makes the commit of its transaction wait for the disk, and keeps stricter settings.
-
-It is part of each transaction, because a reload changes open sessions and a pooler exchanges them.
-"""
+"""An SQL expression that makes the commit of its transaction wait for the disk, and keeps stricter settings. It is part
+of each transaction, because a reload changes open sessions and a pooler swaps them."""
 _USE_PRIMARY = "connect to the primary; behind a proxy, turn off load balancing for this user"
 _TO_PRIMARY = b"/*NO LOAD BALANCE*/ "
 """pgpool-II sends a statement that starts with this comment to the primary."""

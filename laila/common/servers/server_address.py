@@ -43,7 +43,8 @@ def quoted(url: str) -> str:
 def _login_end(rest: str) -> int:
     """Length of `user:password@` at the beginning of an address without its scheme; 0 when it has none.
 
-    The first @ ends it that hosts, a path and options can follow. An @ after `?name=` is part of an option.
+    It ends at the first @ that is followed by valid hosts, a path and options. An @ after `?name=` is part of an
+    option.
     """
     if "@" not in rest:
         return 0

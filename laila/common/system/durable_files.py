@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 TEMPORARY = ".tmp"
 OLD = 60.0
-"""Seconds after which an unlocked file counts as left by a dead writer."""
+"""Seconds after which an unlocked file is assumed to have been left by a dead writer."""
 _TRIES = 3
 _DIRECTORY = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _NO_FLUSH = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
@@ -323,7 +323,7 @@ def add_name(path: Path, new: Path) -> bool:
     try:
         new.hardlink_to(path)
     except FileExistsError:
-        # A network file system may have made the link, lost the answer, and tried again.
+        # A network file system may have created the link, lost the answer, and tried again.
         return os.path.samestat(os.lstat(path), os.lstat(new))
     return True
 

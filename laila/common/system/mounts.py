@@ -187,7 +187,7 @@ def _by_statfs(path: str | os.PathLike[str] | int) -> Mount:
 
 
 def _by_prefix(mounts: Mapping[int, Mount], path: str) -> Mount | None:
-    """The mount with the longest matching path, the last of equals. For kernels that give no `mnt_id`."""
+    """Return the mount with the longest matching path, the last one on a tie. For kernels without `mnt_id`."""
     around = [mount for mount in mounts.values() if f"{path}/".startswith(mount.point.rstrip("/") + "/")]
     return max(reversed(around), key=lambda mount: len(mount.point), default=None)
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 FILE_SYSTEMS = frozenset({"ext4", "xfs"})
 MIN_FSYNCS = 4
-"""Fewer fsyncs are not replaced: one sync of the file system took as long as two to three of them."""
+"""The minimum number of fsyncs worth replacing. One sync of the file system took as long as two or three of them."""
 _KERNEL = (5, 17)
 _MEMINFO = Path("/proc/meminfo")
 _KIB_PER_FSYNC = 256  # a disk writes about this much in the time of one fsync

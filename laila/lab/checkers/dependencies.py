@@ -166,8 +166,10 @@ class Dependencies:
                 self.add(one, number, RT)
 
     def _graph(self, search: int, nodes: Collection[int]) -> cycles.Graph:
-        """Return the graph of a search. That of snapshots has each transaction twice: 2n, and 2n + 1 for the end of an
-        anti-dependency, where no other one begins.
+        """Return the graph to search.
+
+        For snapshots, each transaction appears twice: as 2n, and as 2n + 1 for the end of an anti-dependency, from
+        which no other one starts.
         """
         max_kind = (WW, WR, RW, RW, RT)[search]
         graph = {

@@ -106,7 +106,7 @@ def stale_tokens(held: Sequence[LockInterval]) -> list[Explanation]:
     ends = [one.got for one in exclusive]
     found = []
     for one in with_token:
-        # a hold that lasted was there when its answer came; any other one began some time after its request
+        # a hold that lasted existed when its answer arrived; any other began some time after its request
         index = bisect.bisect_left(ends, one.got if one.lasted else one.acquired.start)
         if index and _number(one) < _number(before := greatest[index - 1]) + (not one.shared):
             holders = (
@@ -317,7 +317,7 @@ def _of_client(own: Sequence[Op], found: dict[str, LockHistory], lease: float) -
     held: dict[str, Op] = {}
     indeterminate: dict[str, Op] = {}
     last = own[0]
-    """The last operation that the client answered. It may have died between its answer and the arrival of that."""
+    """The last operation that the client answered. It may have died before that answer arrived."""
 
     def end(key: str, at: float, release: Op | None) -> None:
         acquired = held.pop(key)

@@ -104,7 +104,7 @@ def _stable_spans(polls: Sequence[Op], other: str, longest: float) -> Iterator[S
 def _overlaps(
     one: list[StableSpan], other: list[StableSpan]
 ) -> Iterator[tuple[StableSpan, StableSpan, float, float]]:
-    """Return the pairs of spans of the two ends that overlap in time, and since and until when they do."""
+    """Return the pairs of spans of the two ends that overlap in time, each with the start and end of the overlap."""
     here = there = 0
     while here < len(one) and there < len(other):
         pair = one[here], other[there]

@@ -54,7 +54,7 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
         found += violations
         steps += allowed
     late = {id(read) for before, read in steps if _number(read) < _number(before)}
-    if late:  # else the order of the numbers is a valid one
+    if late:  # otherwise the order of the numbers is a valid one
         found += _WriteOrder(written, reads, steps).violations()
     if found:
         first, *rest = sorted(found, key=lambda why: why.offender.end)
@@ -111,7 +111,7 @@ class _WriteOrder:
         self.steps = [(a, b) for a, b in steps if NOTHING != _number(a) != _number(b)]
 
     def violations(self) -> list[Explanation]:
-        """Explain the first read with which no order fits any more."""
+        """Explain the first read after which no order is possible."""
         if not self._cycle(math.inf):
             return []
         ends = sorted(op.end for op in self.reads)

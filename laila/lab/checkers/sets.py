@@ -77,7 +77,7 @@ class _Listings:
         self.added, self.lists, self.noun = added, lists, noun
         self.contents = [dict.fromkeys(hashable(one) for one in op.result) for op in lists]
         self.wrong: set[Hashable] = set()
-        """The elements that a list has or lacks wrongly."""
+        """The elements that a list wrongly contains or lacks."""
         self.first: dict[Hashable, Op] = {}
         """For each element, the list with it that ended first."""
         for op, contents in sorted(zip(lists, self.contents, strict=True), key=lambda pair: pair[0].end):

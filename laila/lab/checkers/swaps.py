@@ -74,7 +74,7 @@ def judge(
 
 
 def _without_source(calls: Sequence[ModelCall], ops: Sequence[Op]) -> list[Explanation]:
-    """Explain the first call that found a value which nobody had written, or which had certainly been replaced.
+    """Explain the first call that found a value that had never been written, or which had certainly been replaced.
 
     This needs no search, so it also works where many open calls make the search give up.
     """

@@ -110,7 +110,7 @@ def _commits(ops: Sequence[Op], lists: Sequence[_List]) -> dict[int, float]:
 
 
 def _by_kind(check: str, found: Iterable[Explanation], operations: int) -> list[Judgement]:
-    """Make a judgement for each kind. Reports add up their operations, so all but the first count only their own."""
+    """Create a judgement for each kind. Reports add up their operations, so all but the first count only their own."""
     kinds: dict[str, list[Explanation]] = defaultdict(list)
     for why in sorted(found, key=lambda why: why.offender.end):
         kinds[why.kind].append(why)

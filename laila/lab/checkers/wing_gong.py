@@ -57,7 +57,7 @@ class Bounds:
 DEFAULT_BOUNDS: Final = Bounds()
 
 
-@dataclass(slots=True, eq=False)  # not frozen: that makes a million of them take a second longer
+@dataclass(slots=True, eq=False)  # not frozen, which would cost an extra second per million
 class ModelCall:
     """A call; `what` is for the model. With an infinite end it may take effect any time after its start, or never."""
 
@@ -65,7 +65,7 @@ class ModelCall:
     start: float
     end: float
     op: Op
-    """The operation that the call was made from."""
+    """The operation that the call was derived from."""
     read_only: bool = False
     """The call never changes the state."""
 
@@ -348,7 +348,7 @@ def _last(order: list[Unit], illegal: Callable[[Sequence[Unit]], bool]) -> list[
 
 
 def _without(kept: list[Unit], size: int, illegal: Callable[[Sequence[Unit]], bool]) -> list[Unit]:
-    """Leave out groups of `size` units, from the front on, where the rest is still illegal."""
+    """Leave out groups of `size` units, starting at the front, as long as the rest is still illegal."""
     at = 0
     while at < len(kept):
         fewer = kept[:at] + kept[at + size :]

@@ -183,9 +183,9 @@ class FaultRecord:
     traffic: Mapping[tuple[str, str], int] = field(default_factory=dict)
     """The result of `Fault.traffic`, when it was last counted."""
     last_proof: str = ""
-    """What was measured at its end, and the restarts that it followed."""
+    """What was measured at its end, and the restarts after which it was reapplied."""
     lost: bool = False
-    """It could not be proven at its end."""
+    """Whether it could not be proven at its end."""
 
     def count_traffic(self) -> None:
         """Update `traffic` while the fault lasts. Raises LabError. Does nothing for a plain record."""

@@ -27,7 +27,7 @@ from laila.lab.faults.schedule import FaultSpec
 
 KEPT = ".laila-lab-kept"
 GONE = "gone"
-"""In place of a digest: there is no such file."""
+"""Stands in for the digest of a file that does not exist."""
 
 _BEGIN = """
 cd "$1" && shift || exit 1
@@ -247,8 +247,9 @@ class Damage(NodeFault):
         return bool(chosen) and all([self._damage(name, path, *self._script()) for path in chosen])
 
     def _script(self) -> Sequence[str]:
-        """The script that makes `good` and `bad` of a file, and its arguments from $3 on. A subclass implements this,
-        or overrides `_inject_into`.
+        """Return the script that creates a file's `good` and `bad`, and its arguments from $3 on.
+
+        A subclass implements this, or overrides `_inject_into`.
         """
         raise NotImplementedError
 
@@ -296,7 +297,7 @@ class Damage(NodeFault):
         return "; ".join(map(proof, self.nodes))
 
     def _prove_node_healed(self, name: str) -> str:
-        """Check that no file has the bad bytes, of this fault or, when it was not injected here, of any."""
+        """Check that no file contains this fault's bad bytes, or any fault's if this one was not injected here."""
         states = self._states(name) if self._edits[name] else []
         bad = [edit.path for edit, state in states if state == _DAMAGED]
         if bad := bad if states else _run_script(self.driver, name, _LIST_DAMAGED, f"{KEPT}/"):

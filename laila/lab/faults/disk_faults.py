@@ -27,7 +27,7 @@ from laila.lab.faults.probes import free_kib, fsync_seconds, reason, run_script,
 from laila.lab.faults.schedule import FaultSpec
 
 _SLACK = 1.05
-"""How much larger than its configured size a file system may be and still count as made by the run."""
+"""How much larger than its configured size a file system may be and still count as created by the run."""
 _TOO_LARGE = "the nodes' disks are in memory and exceed half of a node's memory limit; reduce state_mib"
 _FILL = """
 exec 3>>"$1"
@@ -97,7 +97,7 @@ class DiskFull(NodeFault, kind="disk-full"):
                 driver.files.volume(self.nodes[0], self.volume)  # raises, and lists the volumes of the node
             self._fillers, self.nodes = (*named, *mounting)[:1], mounting
         self._size = _volume_mib(driver, self._fillers[0], self.volume) if self.volume else _disk_mib(driver)
-        if not disks.pending(driver.run, driver.topology):  # unknown until the run has made its disks
+        if not disks.pending(driver.run, driver.topology):  # unknown until the run has created its disks
             self._require_lab_disk()
         self._ballast: dict[str, str] = {}
 
@@ -138,7 +138,7 @@ class DiskFull(NodeFault, kind="disk-full"):
         )
 
     def _reinject(self, name: str) -> bool:
-        """Fill the disk again if it has room: a tmpfs is new after a restart, and a node may clean up at its start."""
+        """Fill the disk again if it has room: a tmpfs is new after a restart, and a node may clean up on startup."""
         if name not in self._ballast or self._directory.write(name):
             return False
         self._fill(name)
@@ -304,7 +304,7 @@ class _MountFault(NodeFault):
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        """Restore the former mounts. The mounts of a container that does not run are gone with it."""
+        """Restore the original mounts. A container that is not running has lost its mounts anyway."""
         places = facts.get("places", {})
         if not driver.require(Mounts).shared:
             undo_by_agents(driver, "uncover", places)
@@ -313,7 +313,7 @@ class _MountFault(NodeFault):
             volume_mounts.uncover(Path(directory["path"]), directory["depth"])
 
     def _snapshot(self, name: str) -> str:
-        """The files that programs on the node see there: number of names, and device of the file system."""
+        """Return what programs on the node see there: the number of entries, and the file system's device."""
         directory, script = self._directory.path(name), 'stat -c %d "$1" && ls -A "$1" | wc -l'
         device, names = run_script(self.driver, name, f"inspect {directory}", script, directory)
         return f"{int(names)} entries on device {int(device)}"

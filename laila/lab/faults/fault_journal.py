@@ -26,7 +26,7 @@ from laila.lab.run_registry import Run
 
 _DIRECTORY = "faults"
 _ORPHAN_GRACE = 60.0
-"""Seconds after its end time from which a fault counts as orphaned."""
+"""Seconds past its end time after which a fault counts as orphaned."""
 KEEP_DOWN = ("kill", "power-loss", "oom")
 """The kinds of faults whose nodes stay down until they are healed."""
 KEEP_UNREADY = (*KEEP_DOWN, "pause", "pids", "nofile")

@@ -38,7 +38,8 @@ _STAT, _STOP, _CONTINUE, _KILL = "STAT", "STOP", "CONT", "KILL"
 _STOPPED_STATES = ("T", "t")
 _STOP_TIMEOUT = 2.0
 _SAME_CLIENT_FOR = 1.0
-"""Seconds in which only the client in the journal is tried. Under load a journal entry took 3 s, and a change 5 ms."""
+"""Seconds during which only the client in the journal is tried. Under load a journal entry took 3 s, and a change 5
+ms."""
 
 
 @dataclass(frozen=True, slots=True)

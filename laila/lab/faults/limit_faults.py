@@ -112,7 +112,9 @@ class OutOfMemory(NodeFault, kind="oom"):
         """Check that the node was killed, for lack of memory."""
 
         def ended() -> ExitStatus | None:
-            with contextlib.suppress(LabError):  # it runs: still, or again by the engine's restart policy
+            with contextlib.suppress(
+                LabError
+            ):  # it is still running, or the engine's policy has restarted it
                 return self.driver.exit_status(name)
             return None
 
@@ -259,7 +261,7 @@ class NoFiles(NodeFault, kind="nofile"):
         }
 
     def _inject_into(self, name: str) -> None:
-        """Lower the limits until no descriptor below them is free, though files are closed and opened meanwhile."""
+        """Lower the limits until no descriptor below them is free, even as files are being closed and opened."""
         for _ in range(5):
             if not (with_room := [one for one in open_files(self.driver, name) if one.free > 0]):
                 return

@@ -227,7 +227,7 @@ class NetworkFault(Fault):
         waiting_for: str,
         error: type[LabError] = FaultHadNoEffect,
     ) -> dict[Route, T]:
-        """Measure in parallel until each route was right once. Returns the results."""
+        """Measure the routes in parallel until each has passed once. Returns the results."""
         found: dict[Route, T] = {}
 
         def failing() -> dict[Route, T]:
@@ -248,16 +248,15 @@ class NetworkFault(Fault):
         return f"new connections answer within {slowest * 1000:.1f} ms"
 
     def _check_others(self) -> str:
-        """Check that the unaffected routes work. Raises FaultHadNoEffect when they do not: the fault broke more
-        than it should.
-        """
+        """Check that the unaffected routes work. Raises FaultHadNoEffect if the fault broke more than it should."""
         free = self._others()
         return f"{shown(free)}: {self._connect(free)}" if free else "none"
 
     def _cut(self, wanted: Sequence[str] = (), routes: Sequence[Route] = ()) -> str:
-        """Wait until none of the routes connects, by default the affected ones, and each attempt ends with one of
-        `wanted`, if given. Returns how they ended. While the nodes are down, packets to them must meet the fault.
-        Raises FaultHadNoEffect.
+        """Wait until none of the routes (by default the affected ones) connects, and return how the attempts ended.
+
+        If `wanted` is given, each attempt must end with one of its outcomes. While the nodes are down, packets sent to
+        them must still hit the fault. Raises FaultHadNoEffect.
         """
         affected, state = self.selection.affected, self.driver.state
         running = routes or self._sample(affected)
@@ -288,7 +287,7 @@ class NetworkFault(Fault):
         unit: str,
         error: type[LabError] = FaultHadNoEffect,
     ) -> str:
-        """Measure a number on each route until it was within the bounds once. Returns the numbers."""
+        """Measure a number on each route until it falls within the bounds. Returns the numbers."""
         minimum, maximum = bounds
         wanted = f"{minimum:g} to {maximum:g}{unit}"
         found = self._until_all(routes, number, lambda one: minimum <= one <= maximum, wanted, error)

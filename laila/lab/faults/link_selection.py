@@ -118,9 +118,8 @@ SHAPES: Mapping[str, tuple[int, Callable[[int, int, int], bool]]] = {
     "bridge": (3, lambda a, b, count: 0 < a < (count + 1) // 2 <= b),
     "ring": (4, lambda a, b, count: 1 < b - a < count - 1),
 }
-"""For each shape of a partition the minimum number of nodes, and whether two of them, by their places a < b in a list
-of `count` nodes, are separated.
-"""
+"""For each partition shape: the minimum number of nodes, and a function that says whether the nodes at positions a < b
+in a list of `count` nodes are separated."""
 
 
 def shaped(context: FaultContext, spec: FaultSpec, shape: str) -> LinkSelection:

@@ -83,7 +83,7 @@ class PacketControl:
         self._rules: dict[str, tuple[AgentClient, list[str]]] = {}
         """The rules of each node, and the agent that has installed them."""
         self._counters: dict[str, Counter[str]] = defaultdict(Counter)
-        """The last counters of each node's present rules. They are kept because a node takes its rules with it."""
+        """The last counters of each node's current rules. They are kept because a node's rules disappear with it."""
         self._replaced: list[Counter[str]] = []
         """The counters of earlier rules."""
 
@@ -120,8 +120,10 @@ class PacketControl:
         in_parallel(change, nodes)
 
     def _expected_addresses(self, ends: Iterable[str]) -> dict[str, Addresses]:
-        """The addresses of all nodes. One that is down gets those that nodes have had and none has now, because an
-        engine reuses them. So the rules usually match its very first packet after a restart.
+        """Return the addresses of all nodes.
+
+        A node that is down gets all previously used addresses that are now free, because an engine reuses them. So the
+        rules usually match its very first packet after a restart.
         """
         names, driver = self._context.names, self._context.driver
         running = {name: Addresses.of(driver, name) for name in {*ends, *self._alive(names)}}
@@ -231,8 +233,9 @@ class PacketControl:
         return {name for name in names if self._context.driver.require(Agents).can_reach(name)}
 
     def _addresses(self, route: Route) -> list[str]:
-        """The addresses of the far end, the last known ones if it does not run. First comes the one that answered
-        before, then those in a subnet of the near end.
+        """Return the addresses of the far end, or its last known ones if it is not running.
+
+        The one that answered before comes first, followed by those in a subnet of the near end.
         """
         if self._alive(route[1:]):
             self._ips[route[1]] = list(self._packets.ips(route[1]))

@@ -212,7 +212,7 @@ class PeerProbe:
         return f"{format_address(self.host, self.port)}{origin}"
 
     def _connect(self, timeout: float) -> tuple[float, str] | None:
-        """Call `connect_probe` here or another node. None when that is not possible."""
+        """Call `connect_probe` here or on another node. None when that is not possible."""
         if not self.port:
             return None
         if self.source == _HERE:

@@ -256,7 +256,7 @@ class Restart(NodeFault, kind="restart"):
 
 
 _SCHEDULING_POLLS = 40
-"""How often a pod is polled, over two seconds or more, before it counts as unschedulable."""
+"""How many times a pod is polled, over two seconds or more, before it counts as unschedulable."""
 
 
 class PodFault(NodeFault):
@@ -391,7 +391,7 @@ class Drain(PodFault, kind="drain"):
                 break
 
     def _was_scheduled(self, name: str) -> bool:
-        """Wait until the new pod has a machine and runs. Returns false when it finds no machine in time."""
+        """Wait until the new pod has a machine and runs. Returns False if it is not scheduled in time."""
         polls = itertools.count(1)
 
         def settled() -> tuple[str] | None:

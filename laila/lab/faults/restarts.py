@@ -21,7 +21,7 @@ from laila.lab.faults.base import Fault
 from laila.lab.threads import in_threads
 
 POLL_INTERVAL = 0.5
-"""Seconds between two checks for restarts that this process did not make."""
+"""Seconds between two checks for restarts that this process did not cause."""
 
 
 def start_ids(driver: Driver, names: Sequence[str]) -> dict[str, str]:

@@ -35,7 +35,7 @@ from laila.lab.faults.roles import NEW, POLL_INTERVAL, Roles, timeout_of
 from laila.lab.faults.schedule import ALL, HEALED, HOOK, FaultSpec
 
 _PROOF_ATTEMPTS = 3
-"""How often the last proof of a fault is tried, if nodes exit or restart during it."""
+"""How many times the last proof of a fault is tried, if nodes exit or restart during it."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -121,7 +121,7 @@ class _Wait:
 
     spec: FaultSpec
     times: int
-    """How often the fault still begins."""
+    """How many more times the fault will be injected."""
     seconds: float
     event: str = ""
     known: frozenset[str] = frozenset()
@@ -155,7 +155,7 @@ class _Turn:
         return [record for record in self.records if not record.healing]
 
     def begin(self, specs: Sequence[FaultSpec]) -> None:
-        """Inject the faults that wait for nothing, and run such hooks. The delays of the others count from then."""
+        """Inject the faults and run the hooks that have no delay. The delays of the others count from that point."""
         self.roles.forget()
         waits = [self._baseline(spec, spec.timing.repeat) for spec in specs]
         for spec in specs:  # now, while the role is not vacant
@@ -171,7 +171,7 @@ class _Turn:
                 self._inject([wait])
 
     def finish(self) -> None:
-        """Do all that is due, until nothing waits. Faults without an end of their own end then."""
+        """Run everything that is due, until nothing is waiting. Faults without their own end time then end."""
         while self._waits:
             self._poll_events()
             first = min(self._waits, key=lambda wait: (wait.due, wait.spec.kind == HOOK))
@@ -201,8 +201,9 @@ class _Turn:
         return _Wait(spec, times, spec.timing.delay, event, self._known(spec, event))
 
     def _known(self, spec: FaultSpec, event: str) -> frozenset[str]:
-        """The nodes that have the role of `new-ROLE`, or had it last. The first time one must have it, else the old
-        leader could count as new.
+        """Return the nodes that have, or last had, the role of `new-ROLE`.
+
+        The first time, some node must have it, or else the old leader could count as new.
         """
         if (role := event.removeprefix(NEW)) == event:
             return frozenset()
@@ -211,7 +212,7 @@ class _Turn:
         return self._holders[role]
 
     def _poll_events(self) -> None:
-        """Begin to count the seconds of waits whose event has come. Raises Unrecovered when one takes too long."""
+        """Start the delays of waits whose event has occurred. Raises Unrecovered if an event takes too long."""
         self.roles.forget()
         asked, waiting = time.monotonic(), [wait for wait in self._waits if wait.event]
         holders = [frozenset(self.roles.holders(wait.event.removeprefix(NEW))) for wait in waiting]
@@ -250,7 +251,7 @@ class _Turn:
         """
         waits: list[_Wait] = []
         specs: list[FaultSpec] = []
-        for wait in due:  # all roles are asked for before any changes
+        for wait in due:  # all roles are queried before any of them changes
             if self._affected and (role := self.roles.vacant(wait.spec)):
                 self._waits.append(_Wait(wait.spec, wait.times, 0.0, role, since=time.monotonic()))
             else:
@@ -274,7 +275,7 @@ class _Turn:
         return _Wait(spec, before.times - 1, seconds, timing.until, self._known(spec, timing.until))
 
     def _before_kill(self, following: Sequence[FaultSpec], paused: list[str], node: str) -> None:
-        """Let a node die at a moment at which it has the files that a fault right after the kill is to damage."""
+        """Time a node's death so that it has the files that a fault right after the kill will damage."""
         for spec in following:
             kind, named = fault_class(spec), any({node, ALL} & set(group) for group in spec.groups)
             if issubclass(kind, Damage) and named and self.context.driver.state(node) is NodeState.RUNNING:
@@ -353,8 +354,9 @@ class _Turn:
         return errors
 
     def _wait_ready(self, node: str) -> None:
-        """Wait for a node. One that was restarted under a fault of its own may die of that just after the healing, so
-        it is started once more.
+        """Wait for a node to be ready.
+
+        A node that was restarted under its own fault may die of it just after healing, so it is started once more.
         """
         try:
             self.context.wait_ready(node)

@@ -42,15 +42,14 @@ from typing import IO, Any, Iterator  # noqa: UP035  Python 3.9 too
 WORKERS = 24
 COMMAND_TIMEOUT = 20.0
 BURST_RATE = 4000.0
-"""Datagrams a second."""
+"""Datagrams per second."""
 SYSTEM_PATHS = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 CLONE_NEWNS, CLONE_NEWNET = 0x00020000, 0x40000000
 EXEMPT = "-j RETURN"
 HOLD = "-j NFQUEUE"
 PROBE_PORTS = range(64900, 64964)
-"""The ports of sinks. Rules tell the probes of every agent from the system's packets by them. They lie above the ports
-that Linux gives to connections (32768 to 60999 by default).
-"""
+"""The ports of sinks, by which rules distinguish any agent's probes from the system's packets. They are above Linux's
+ephemeral range (32768 to 60999 by default)."""
 
 
 class AgentError(Exception):
@@ -290,7 +289,7 @@ class PacketQueue:
     DROP, ACCEPT = 0, 1
 
     def __init__(self, number: int, *, whole: bool) -> None:
-        """`whole`: packets may be as large as the sender made them, instead of as the network takes them."""
+        """With `whole`, packets may be as large as the sender created them, instead of being split for the network."""
         self.number = number
         self.link = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 12)  # NETLINK_NETFILTER
         self.link.setsockopt(270, 5, 1)  # NETLINK_NO_ENOBUFS: an overflow is accepted, not lost
@@ -681,7 +680,7 @@ class Agent(Probes):
 
     def lease(self, seconds: float) -> dict[str, Any]:
         """Renew the lease for `seconds` from now, or forever with 0. When it expires, everything is undone."""
-        if not self.detached:  # a renewal that was on its way would end a detached agent
+        if not self.detached:  # a renewal that was in flight would end a detached agent
             self.leased, self.ends = seconds, time.monotonic() + (seconds or float("inf"))
         return {"seconds": seconds}
 
@@ -806,8 +805,9 @@ class Agent(Probes):
         return failed
 
     def _undo(self, name: str) -> bool:
-        """Undo a fault; returns whether there was something. The process that holds packets ends after the rule that
-        sends packets to it is gone.
+        """Undo a fault, and return whether there was anything to undo.
+
+        The process that holds packets is stopped after the rule that feeds it has been removed.
         """
         found = [self._tables.remove(name)]
         if name in self.holds:

@@ -45,7 +45,7 @@ STATE = "LAILA_LAB_STATE"
 POD = PLACE in os.environ
 FOLDER = "laila-lab"
 IDLE_TIMEOUT = 900
-"""Seconds without a request after which `serve` ends: its connection is gone, without notice."""
+"""Seconds without a request after which `serve` exits, assuming that its connection was silently lost."""
 INHERITED = ("HOME", "LANG", "LC_ALL", "LOGNAME", "PATH", "TMPDIR", "TZ", "USER")
 WATCHED = {signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGUSR1}
 PORT_OFFSETS = 80

@@ -132,7 +132,7 @@ def _times(why: Record) -> tuple[float, float, float]:
 
 
 def _faults(faults: Sequence[Record], since: float, start: float, end: float) -> str:
-    """Name the faults during an operation, and those that ended after `since`; without both, the last one before it.
+    """Name the faults during an operation and those that ended after `since`, or else the last one before it.
 
     A lost write shows only after the fault that destroyed it, so the earlier faults matter too.
     """
@@ -159,7 +159,7 @@ def _describe_fault(fault: Record) -> str:
 def _log(file: Path | None, started: float, until: float) -> tuple[str, list[str]]:
     """Return a title, and the last lines that a node wrote until a time of the run, each with its time.
 
-    A line without a time belongs to the line before it. Of a log without any time the last lines are returned.
+    A line without a time belongs to the line before it. If the log has no times at all, its last lines are returned.
     """
     if file is None or not file.is_file():
         return "the run has no log of this node", []

@@ -376,7 +376,7 @@ def format_value(value: Any) -> str:
 
 
 def _index(known: dict[T, int], item: T) -> int:
-    """The number of a thing, in the order in which they were first asked for."""
+    """Return an item's number. Items are numbered in the order in which they are first requested."""
     return known.setdefault(item, len(known))
 
 

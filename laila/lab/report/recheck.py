@@ -36,7 +36,7 @@ class Rechecked:
     same: bool
     """Whether every judgement, and the verdict, is the same as in the run."""
     text: str
-    """A text with the verdict, the differences, the causes, and the judgements."""
+    """A summary of the verdict, the differences, the causes and the judgements."""
     causes: tuple[Mapping[str, Any], ...] = ()
     """The causes of illegal judgements, as `laila.lab.report.causes.find` gives them."""
 

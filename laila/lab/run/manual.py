@@ -121,7 +121,7 @@ class ManualActions:
             self.refresh()
 
     def refresh(self) -> None:
-        """End the kills and pauses of running nodes: healing a fault starts its nodes, whoever stopped them."""
+        """End kill and pause faults on running nodes, since healing a fault starts its nodes whoever stopped them."""
         for name in [name for name in self._stopped if self.driver.state(name) is NodeState.RUNNING]:
             with self._resuming(name, "it is running again"):
                 pass

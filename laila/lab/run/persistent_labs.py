@@ -170,7 +170,7 @@ def _other_jobs() -> dict[str, bool]:
 def _namespaces() -> Labels:
     home = run_registry.home_id()
     if not home:
-        return [], {}  # this machine has never made a namespace
+        return [], {}  # this machine has never created a namespace
     from laila.lab.drivers.kubernetes import objects
     from laila.lab.drivers.kubernetes.cluster import Cluster
 

@@ -336,8 +336,10 @@ class Trial:
             self.history.event(what, text, node=node, at=max(at, self.history.began))
 
     def _wait_for_progress(self, phase: str, since: float) -> None:
-        """Wait until enough operations of every workload have started since `since` and, if no fault is active,
-        every client has completed one. Raises LabError on timeout.
+        """Wait for the clients to make progress. Raises LabError on timeout.
+
+        Enough operations of every workload must have started since `since` and, if no fault is active, every client
+        must have completed one.
         """
         deadline = time.monotonic() + self.progress_timeout
         if not self.active_faults:
@@ -385,8 +387,9 @@ class Trial:
         self._defects.check()
 
     def _every_kind_served(self, since: float) -> None:
-        """Wait until each kind of operation that worked before works again for some client: a store that can only read
-        has not recovered. Raises Unrecovered.
+        """Wait until each kind of operation that worked before works again for some client. Raises Unrecovered.
+
+        A store that can only read has not recovered.
         """
         began = time.monotonic()
         while not self.active_faults and (refused := self._only_refused(since - self.history.began)):

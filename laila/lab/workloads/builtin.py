@@ -209,7 +209,7 @@ class LockWorkload(Limited, Keyed):
     shared: float = 0.0
     """The fraction of shared holds, if the lock has them: several readers, or one holder."""
     waits: int = 1
-    """How often clients must have waited for each other before there is a verdict."""
+    """How many times clients must have waited for each other before there is a verdict."""
     lease: float = 0.0
     """Seconds after which a holder loses the lock; 0 means never."""
     counter: bool = True

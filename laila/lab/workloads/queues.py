@@ -62,7 +62,7 @@ class MessageQueue(Limited, Keyed):
                 self._delivered.add(hashable(done.result))
 
     def finish(self, client_id: ClientId) -> Script:
-        """Dequeue until the queue is empty and no message is missing, or no missing one came for `within` seconds."""
+        """Dequeue until the queue is empty and nothing is missing, or nothing missing arrives for `within` seconds."""
         done = progress = yield Invocation("dequeue", self.prefix + self.name)
         while True:
             message = hashable(done.result)

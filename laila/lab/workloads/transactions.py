@@ -58,9 +58,9 @@ class Transactions(Limited, Keyed):
             )
         self._lock = threading.Lock()
         self._appends: dict[int, int] = {}
-        """The number of appends that were asked for, for each of the `keys` places of a list."""
+        """The number of appends requested so far for each of the `keys` list slots."""
         self._due: dict[str, set[Hashable]] = {}
-        """For every list, the committed elements that no final read has had."""
+        """For every list, the committed elements that no final read has returned."""
         self._unanswered: dict[tuple[str, Hashable], list[tuple[str, Hashable]]] = {}
         """For the key and element of each append without a response, all appends of its transaction."""
 

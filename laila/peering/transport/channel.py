@@ -120,7 +120,7 @@ class Channel(ABC):
         self._shared = False
         """Whether a call in flight may depend on the I/O thread: its caller waits and does not read the socket."""
         self._patrolled = False
-        """Whether a patrol will come; always so while the channel is claimed."""
+        """Whether a patrol is scheduled, which is always true while the channel is claimed."""
         self._driven = False
         """Whether a thread waited here since the last patrol."""
         self._in_read = False
@@ -254,7 +254,7 @@ class Channel(ABC):
             if not self._blocked and self._spinner.spin(self._poller.poll) and self._read():
                 if deadline is None or future.done or time.monotonic() < deadline:
                     continue
-                return  # bytes that come without a pause must not extend the wait
+                return  # a continuous stream of bytes must not extend the wait
             timeout = _POLL_TIMEOUT if deadline is None else min(_POLL_TIMEOUT, deadline - time.monotonic())
             if timeout <= 0:
                 return
@@ -412,7 +412,7 @@ class Channel(ABC):
             self.flush()
 
     def _handshake(self, stream: TlsStream) -> bool:
-        """Continue the handshake; whether it is complete. The caller holds the lock."""
+        """Continue the handshake, and return whether it is complete. The caller holds the lock."""
         try:
             done = stream.handshake()
         finally:

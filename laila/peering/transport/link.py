@@ -33,7 +33,7 @@ from laila.peering.wire.session import Phase
 
 _MIN_TICKS = 4
 _IDLE_BYTES = 128
-"""Pings and their answers alone are fewer bytes than this between two ticks."""
+"""Pings and pongs alone amount to fewer bytes than this between two ticks."""
 _EOF_ERRORS = (ssl.SSLEOFError, ssl.SSLZeroReturnError)
 
 
@@ -91,7 +91,7 @@ class Link(Multiplexer):
         self.retired_at = 0.0
         self._owner = owner
         self._pinged_at: float | None = None
-        """When the silent peer was asked for a sign of life."""
+        """When the silent peer was pinged."""
         self._ticks = 0
         self._counted = 0, 0, 0
         """At the last tick: the bytes that were received, those of bodies among them, and the bytes that were sent."""
@@ -166,7 +166,7 @@ class Link(Multiplexer):
         with self.lock:
             if self.state is not LinkState.HELLO:
                 return
-            # The answers must not be more bodies than this node takes at once.
+            # The answers must not include more bodies than this node accepts at once.
             max_requests = min(hello.max_requests, self._limits.max_requests)
             self.peer = hello._replace(max_requests=max_requests)
             self._batch_limit = max_requests
@@ -219,7 +219,10 @@ class Link(Multiplexer):
                 self.fail(PeerLost(text), "silent")
 
     def _confirm_receipt(self) -> None:
-        """Tell the other side that its bytes arrive. Its own pings wait behind them, for minutes on a slow line."""
+        """Tell the other side that its bytes are arriving.
+
+        Its own pings queue behind them, for minutes on a slow link.
+        """
         with self.lock:
             bytes_in, body_bytes_in, bytes_out = self._counted
             unanswered = self.bytes_in - bytes_in > _IDLE_BYTES and self.bytes_out == bytes_out

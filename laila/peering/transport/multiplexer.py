@@ -115,7 +115,7 @@ class Multiplexer(Channel):
         self._receiving_since = self._checked_at, 0
         """Since when the session has received the same number of bytes of bodies, and that number."""
         self._receipts = 0
-        """How often the other side has reported that it receives this side's bytes."""
+        """How many times the other side has reported that it receives this side's bytes."""
         self._limits = limits
         self._budget = budget
         self._accepted = 0
@@ -248,8 +248,10 @@ class Multiplexer(Channel):
             self.send_locked(alone or self.session.out_bytes >= _COALESCE)
 
     def _make_room(self, limit: int, timeout: float) -> None:
-        """Wait until fewer than `limit` calls have no answer. Calls that wait for others count too: the reading thread
-        sends these, and it cannot wait until the peer takes more.
+        """Wait until fewer than `limit` calls are unanswered.
+
+        Calls that are queued behind others count too, because the reading thread sends those and cannot wait for the
+        peer to accept more.
         """
         if self._reactor.inside:
             raise Busy(f"{self.where()} has {limit} requests in flight already; try again later")
@@ -401,7 +403,7 @@ class Multiplexer(Channel):
             self._budget.ask(event.size, lambda: self._accept(event))
 
     def _accept(self, event: wire.BodyOffered) -> bool:
-        """Grant the credit for a body; whether its memory is in use now."""
+        """Grant credit for a body, and return whether its memory is now in use."""
         try:
             with self.lock:
                 if self.state is LinkState.CLOSED:
@@ -479,7 +481,7 @@ class Multiplexer(Channel):
             self.flush_locked()
 
     def _renew(self, request_id: int, now: float) -> None:
-        """Record the progress of a call: its time begins again."""
+        """Record that a call has made progress, which restarts its timeout."""
         if entry := self.pending.get(request_id):
             self._renewed[request_id] = self._progressed_at = now
             entry[0].progressed(now)

@@ -80,7 +80,7 @@ class SelectorPoller:
     """
 
     def __init__(self) -> None:
-        # Not the default one: epoll goes on reporting a closed socket while a child process has it open.
+        # Not the default one: epoll keeps reporting a closed socket while a child process has it open.
         self._selector: selectors.BaseSelector = getattr(
             selectors, "KqueueSelector", selectors.PollSelector
         )()
@@ -133,8 +133,9 @@ class SelectorPoller:
         return broken + [(descriptor, _MASKS[events]) for descriptor, events in ready if events]
 
     def _apply(self) -> list[tuple[int, int]]:
-        """Pass the changes to the selector. A descriptor that it refuses counts as ready, and is tried again: its
-        handler gets the error from the socket.
+        """Apply the changes to the selector.
+
+        A descriptor that it rejects counts as ready and is retried, so that its handler gets the error from the socket.
         """
         broken = []
         with self._lock:

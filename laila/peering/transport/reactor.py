@@ -22,7 +22,7 @@ from laila.peering.transport.pollers import new_poller
 _MAX_SKIPS = 256
 _MAX_SPIN_SOCKETS = 3
 _SHUTDOWN_ROUNDS = 5
-"""How often the calls are run at the end: a call may add others, such as the one that closes its link's socket."""
+"""How many rounds of calls run at shutdown. A call may add others, such as the one that closes its link's socket."""
 _RECOUNT_ROUNDS = 64
 """Number of rounds after which the busy sockets are counted again."""
 _IDLE_TIMEOUT = 3600.0
@@ -195,7 +195,7 @@ class Reactor:
         return poll(until - now)
 
     def _handle(self, events: list[tuple[int, int]]) -> bool:
-        """Serve the ready sockets; whether there were any."""
+        """Serve the ready sockets, and return whether there were any."""
         busy = False
         low_priority: list[tuple[int, int, Handler]] = []
         for descriptor, mask in events:

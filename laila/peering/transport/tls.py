@@ -139,7 +139,7 @@ def make_context(
 
 
 def _load_from_memory(context: ssl.SSLContext, certificate: bytes, identity: Identity) -> None:
-    """Load the key, which the ssl module takes only from a file, from one in memory. That needs no writable disk."""
+    """Load the key from an in-memory file, since the ssl module accepts only files. No writable disk is needed."""
     with os.fdopen(_memory_file(), "wb", buffering=0) as file:
         file.write(certificate + identity.pem())
         context.load_cert_chain(f"{_DESCRIPTORS}/{file.fileno()}")
@@ -240,8 +240,9 @@ class TlsStream:
                 return events
 
     def _fill(self, room: memoryview, count: int) -> int:
-        """Decrypt further records behind the `count` bytes in `room`; how many it has then. A record has at most 16
-        KiB, and the session's work for each one took a tenth of the receiver's time in user mode.
+        """Decrypt more records after the `count` bytes in `room`, and return the new count.
+
+        A record holds at most 16 KiB, and handling each one separately took a tenth of the receiver's user-mode time.
         """
         read, size = self._records.read, len(room)
         try:

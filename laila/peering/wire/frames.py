@@ -209,7 +209,7 @@ class Batch(NamedTuple):
 
 
 BatchAnswer = tuple[int, Any]
-"""A request id and its value in a BATCH_REPLY. It is a plain tuple, because `enumerate` makes those fastest."""
+"""A request id and its value in a BATCH_REPLY. It is a plain tuple, because `enumerate` creates those fastest."""
 
 
 class Failure(NamedTuple):

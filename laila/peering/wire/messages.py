@@ -48,7 +48,7 @@ KEYS, POOLS, PEERS, INVOKE = Opcode.KEYS, Opcode.POOLS, Opcode.PEERS, Opcode.INV
 WRITES = frozenset({Opcode.MEMORIZE, Opcode.FORGET, Opcode.INVOKE})
 _STR_ONLY = frozenset({str})
 new_tuple = tuple.__new__
-"""Makes a named tuple from all its fields, without the Python function that its class calls."""
+"""Builds a named tuple from all its fields, bypassing the Python function that its class calls."""
 _OPS = {int(op): op for op in Opcode}
 _packers: list[msgpack.Packer] = []
 """Packers that are not in use. `pop` and `append` are atomic, so threads never share one."""
@@ -79,7 +79,7 @@ def pack(value: Any) -> bytes:
     except IndexError:
         packer = msgpack.Packer()
     data: bytes = packer.pack(value)
-    if len(data) <= _LARGE_ENVELOPE:  # else the packer would keep a large buffer
+    if len(data) <= _LARGE_ENVELOPE:  # otherwise the packer would keep a large buffer
         _packers.append(packer)
     return data
 

@@ -217,7 +217,7 @@ class Outbox:
         self.waiting[(body_kind, request_id)] = body
 
     def _start_outgoing(self, kind: FrameKind, request_id: int) -> None:
-        # A credit and this side's cancel may cross on the way: a credit for a dropped body is ignored.
+        # A credit and this side's cancel may cross in transit: a credit for a dropped body is ignored.
         body = self.waiting.pop((kind, request_id), None)
         if body is not None and body.left:
             self.sending.append(body)

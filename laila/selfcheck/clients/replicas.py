@@ -209,7 +209,7 @@ class ReplicasClient(ClientBase):
     def exchange(self, request: Request, timeout: float) -> dict[str, Any]:
         """Replace the directory of the node's own replica with an empty one, to simulate a disk replacement."""
         old = self._directory.rename(self._directory.with_name(f"lab-check-old-disk-{os.getpid()}"))
-        self._directory.mkdir(exist_ok=True)  # a put that was in progress may have made it
+        self._directory.mkdir(exist_ok=True)  # a put that was in progress may have created it
         sync_directory(self._directory.parent)
         shutil.rmtree(old, ignore_errors=True)
         return {}

@@ -201,7 +201,7 @@ class AgentDirectory:
         )
 
     def _poll_result(self, task_id: str) -> dict[str, Any] | None:
-        # Opening a directory makes a network file system ask its server about it again. Looking up a name in it may be
+        # Opening a directory makes a network file system revalidate it with the server. Looking up a name in it may be
         # answered from the client's cache.
         with contextlib.suppress(OSError):  # reading the directory next reports the error
             os.close(os.open(self._files.results, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))

@@ -119,7 +119,7 @@ class VolumeClock:
                 return now
             with reported(f"advance the clock {self._directory}"):
                 make_directory(self._directory, below=self._root)
-                flags = os.O_RDONLY | os.O_NOFOLLOW  # another node may be making the same value now
+                flags = os.O_RDONLY | os.O_NOFOLLOW  # another node may be creating the same value now
                 os.close(open_shared(self._directory / f"{now:015d}", flags))
             self._sweep(self._highest_seen)
             self._highest_seen = self._listed = max(now, self._highest_seen)
@@ -237,7 +237,7 @@ class HeartbeatThread:
                 self.last_error = error
                 if isinstance(error, Denied | ArtifactNotFound):
                     return
-            del beat  # else this thread would keep the agent's object alive between heartbeats
+            del beat  # otherwise this thread would keep the agent's object alive between heartbeats
 
 
 def write_in_place(path: Path, data: bytes = b"", flags: int = 0) -> None:

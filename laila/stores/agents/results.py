@@ -187,7 +187,7 @@ class Results:
     def _existing(self, path: Path, result: Result) -> ResultFile | None:
         """The result that this agent published before. A damaged or untrusted file is moved to quarantine.
 
-        Raises AlreadyPublished also for another result that a public MAIF program published for this agent.
+        Also raises AlreadyPublished for a different result that a public MAIF program published for this agent.
         """
         first = self.read(self._files.first_result(result.task_id), result.task_id)
         if first is not None and not first.error and first.result.agent_id == result.agent_id:

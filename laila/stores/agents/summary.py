@@ -76,7 +76,7 @@ class Contents:
             registration = _registration(text)
             if registration is None:
                 others.append(text)
-            else:  # the last text of an agent counts, and keeps its place
+            else:  # the last item of an agent counts, and keeps its place
                 agents.pop(registration.agent_id, None)
                 agents[registration.agent_id] = text, registration
         foreign = tuple(one for _, one in agents.values() if not one.sequence)

@@ -13,7 +13,7 @@ __all__ = ["SharedArtifactStore", "UnprobedVolume"]
 
 
 def __getattr__(name: str) -> type[SharedArtifactStore]:
-    """Import the store at its first use: the replicated store needs only `store_directory` of this package."""
+    """Import the store on first use: the replicated store needs only `store_directory` of this package."""
     if name != "SharedArtifactStore":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from laila.stores.shared.store import SharedArtifactStore

@@ -78,7 +78,7 @@ class StoreLocks:
         """
         seen = -1
         while True:
-            self._directory.require()  # else a lock file would be made in the empty mount point
+            self._directory.require()  # otherwise a lock file would be created in the empty mount point
             lock = self.lock(name)
             hold = lock.acquire(self._timeout, purpose=purpose) if wait else lock.try_acquire(purpose=purpose)
             if hold is None:
@@ -157,7 +157,7 @@ class StoreLocks:
         return self.service.lock(name, timeout=self._timeout)
 
     def _lockable(self, name: str) -> bool:
-        """Whether this process may write the lock file, or make it."""
+        """Whether this process may write the lock file, or create it."""
         path = self._directory.root / f"{name}.lock"
         return os.access(
             path if path.exists() else self._directory.root, os.R_OK | os.W_OK, effective_ids=True

@@ -163,7 +163,7 @@ class VersionReader:
         record, known = self.restore_record(), self._guard.highest(RESTORED)
         if record is None or (known and known.sequence >= record.sequence):
             return False
-        if known is not None or self._guard.names():  # else this reader is new and has seen no version
+        if known is not None or self._guard.names():  # otherwise this reader is new and has seen no version
             self._guard.forget()
         self._guard.record(RESTORED, HighWaterMark(record.sequence, record.root))
         return True

@@ -44,7 +44,9 @@ def name_volumes(table: Table, service: str, of_image: Iterable[str], labels: Ma
         one.partition(":")[0].rstrip("/")
         for one in ([in_memory] if isinstance(in_memory, str) else in_memory)
     }
-    for path in () if settings.get("volumes_from") else of_image:  # else another service may bring the path
+    for path in (
+        () if settings.get("volumes_from") else of_image
+    ):  # otherwise another service may bring the path
         if path.rstrip("/") not in taken:
             mounts.append({"type": "volume", "target": path})
     for number, one in enumerate(mounts):

@@ -46,7 +46,7 @@ class OwnedServices(ContainerSource):
         self._engine = nodes.engine
         self._topology = topology = nodes.driver.topology
         self._node_names = {service_of(topology, name): name for name in topology.names}
-        """The node of each service that is one."""
+        """For each service that is a node, its node."""
         self._unstarted: list[str] = []
         """The services that were never started, each after its dependencies."""
         self._started_early: set[str] = set()

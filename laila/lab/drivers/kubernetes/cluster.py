@@ -38,7 +38,7 @@ REQUIRED_PERMISSIONS = (
 """The permissions without which no node can be started: verb, group, resource."""
 _STDIN, _STATUS, _CLOSE = 0, 3, 255
 _CLOSE_OPCODE = 8
-"""The opcode of a websocket's last message."""
+"""The opcode of a websocket's close frame."""
 _V5, _V4 = "v5.channel.k8s.io", "v4.channel.k8s.io"
 _BLOCK = 32768
 _CONNECT_TIMEOUT = 20.0

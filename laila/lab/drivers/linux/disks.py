@@ -41,7 +41,7 @@ MIN_SIZE_MIB = 16
 VOLUME_MIB = 1024
 """The minimum size of a shared volume's disk. The file is sparse, so only written data takes space."""
 _SHUTDOWN = 0x8004587D  # EXT4_IOC_SHUTDOWN, Linux 4.11
-_NO_LOG_FLUSH = 2  # EXT4_GOING_FLAGS_NOLOGFLUSH: neither data nor journal is written any more
+_NO_LOG_FLUSH = 2  # EXT4_GOING_FLAGS_NOLOGFLUSH: neither data nor journal is written from now on
 _BLOCKS = Path("/sys/block")
 _TIMEOUT = 30.0
 

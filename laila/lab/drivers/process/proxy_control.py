@@ -35,7 +35,7 @@ _RESPONSE_TIMEOUT = 10.0
 _START_TIMEOUT = 60.0
 """Seconds that the proxy may take until it answers, on a busy machine."""
 _CONNECT_TIMEOUT = 1.0
-"""Seconds within which a connection is made when no rule delays it."""
+"""Seconds within which a connection is established when no rule delays it."""
 
 
 @dataclass(slots=True)

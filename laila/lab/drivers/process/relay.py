@@ -23,9 +23,8 @@ from dataclasses import dataclass
 MAX_BUFFERED = 4 << 20
 """The maximum number of bytes that are buffered for one direction of one connection."""
 ACK_WINDOW = 0.25
-"""Seconds for which bytes still travel in one direction after the other is dropped. After that a real sender, whose
-bytes are not acknowledged, retransmits the first of them and sends no new ones.
-"""
+"""Seconds for which bytes still travel in one direction after the other is dropped. After that, a real sender would
+keep retransmitting its first unacknowledged bytes and send no new ones."""
 _BURST = 0.02
 """Seconds' worth of data that a link with limited bandwidth may send in one burst."""
 _BLOCK = 64 << 10
@@ -111,7 +110,7 @@ class End(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self.write_paused = False
-        # asyncio does not expect that this call closes the connection.
+        # asyncio does not expect this call to close the connection.
         self.connection.loop.call_soon(self.other.pump)
 
     # -- forwarding

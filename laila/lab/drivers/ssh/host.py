@@ -241,7 +241,7 @@ def _quoted_path(path: str) -> str:
 
 
 def _skip_login_output(program: Program, marker: bytes, where: str) -> None:
-    """Discard both outputs of a program up to a marker. Raises LabError when the marker does not come."""
+    """Discard both outputs of a program up to a marker. Raises LabError when the marker does not appear."""
     timer = threading.Timer(LOGIN_TIMEOUT, program.unblock)
     timer.daemon = True
     timer.start()

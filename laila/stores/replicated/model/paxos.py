@@ -41,7 +41,7 @@ from laila.stores.replicated.model.replica import Replica
 MAX_DOCUMENT_SIZE = 1 << 20
 """The maximum size of a document, in bytes."""
 TRIES = 64
-"""How often one step is retried because another proposer changed the state in the meantime."""
+"""How many times one step is retried because another proposer changed the state in the meantime."""
 ATTEMPTS = 3
 """The maximum number of ballots while replicas do not answer. Contested ballots are retried until the timeout."""
 

@@ -135,7 +135,7 @@ def _half_time_left(round: _Shared[Q, A]) -> float:
 
 
 def _held() -> threading.Lock:
-    """Return a lock that one thread waits for, and another releases: an Event takes ten times as long."""
+    """Return an acquired lock for one thread to wait on and another to release. An Event is ten times slower."""
     lock = threading.Lock()
     lock.acquire()
     return lock

@@ -70,7 +70,7 @@ def recover(members: MemberConnections, reconfiguration: Reconfiguration, repair
 def _ask_every_member(members: MemberConnections, call: Callable[[str, Replica], T]) -> dict[str, T]:
     """Return the answers by member id. Raises QuorumLost unless all answer: a silent one may have newer versions.
 
-    The call is repeated until the timeout while members are unreachable. The name of a new pod resolves only some
+    The call is repeated until the timeout while members are unreachable. The name of a new pod resolves only a few
     seconds after the pod has started.
     """
     where, limit = members.view.where, TimeLimit(members.timeout, members.timeouts)

@@ -416,7 +416,7 @@ class _Pass:
     ) -> dict[str, str]:
         """Put the newest version to the replicas that lack it, and clear suspect marks. Return the failures.
 
-        `copy` is None if there is not a version. `marks` has, by id, the mark that was seen before the copy was read.
+        `copy` is None if there is no version. `marks` has, by id, the mark that was seen before the copy was read.
         """
         tag = None if copy is None else copy.info.tag
 

@@ -52,7 +52,7 @@ class KnownNames(Generic[S]):
         self._logged = set[str]()
         """The names whose state in the tree may differ from their slot."""
         self.changes = 0
-        """How often the state of a name that has a version has changed."""
+        """How many times the state of a name that has a version has changed."""
 
     def get(self, name: str) -> S | None:
         return self._slots.get(name)
