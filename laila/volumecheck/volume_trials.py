@@ -421,7 +421,7 @@ def creation_race_trial(group: Participants, name: str, seconds: float) -> Itera
 def rename_trial(group: Participants, kind: str, seconds: float) -> Iterator[Evidence]:
     """Rename a new version into place on one node, and check that the others see it on their next open.
 
-    The nodes first take turns, and then run continuously.
+    The nodes first take turns, and then one replaces the file continuously while the others read.
     """
     group.progress("rename: new versions are seen by the next open")
     version, stale, slowest, gone = 0, 0, 0.0, 0
