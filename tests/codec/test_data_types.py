@@ -258,12 +258,12 @@ def test_the_command_line_shows_a_state_dict(torch: Any) -> None:
     assert shown == {"$type": "OrderedDict", "value": {"a": {**tensor, "value": [1.0]}, "b": tensor}}
 
 
-def test_tensors_that_lie_are_corrupt(torch: Any) -> None:
+def test_inconsistent_tensors_are_corrupt(torch: Any) -> None:
     corrupt("need 8 bytes, not 4", "torch.Tensor", bytes(4), "float32", [2], [0], None, False, False)
     corrupt("no dtype 'load'", "torch.Tensor", bytes(4), "load", [1], [0], None, False, False)
     corrupt("quantized", "torch.Tensor", bytes(4), "qint8", [4], [0], None, False, False)
     corrupt("order", "torch.Tensor", bytes(4), "uint8", [2, 2], [0, 0], None, False, False)
-    corrupt("lengths", "torch.Tensor", bytes(4), "uint8", [-1, -4], [0, 1], None, False, False)
+    corrupt("invalid length", "torch.Tensor", bytes(4), "uint8", [-1, -4], [0, 1], None, False, False)
     corrupt("not there", "torch.Tensor", 0, "uint8", [4], [0], None, False, False)
 
 
