@@ -96,8 +96,8 @@ class Communication(Completable):
     """
 
     _unlisted = (
-        "abandon add_link authenticated dialers forget_dialer forked hello_received instance keep lost may_close "
-        "opened reactor resolver"
+        "abandon add_link advertised_address authenticated dialers forget_dialer forked hello_received instance keep "
+        "lost may_close opened reactor resolver"
     )
 
     def __init__(
@@ -374,6 +374,12 @@ class Communication(Completable):
     def is_connected(self, peer_id: str) -> bool:
         peer = self.peers.get(peer_id)
         return peer is not None and peer.connected
+
+    def advertised_address(self, peer_id: str) -> str | None:
+        """Return the address that a peer advertises: "" if it does not listen, and None if it is not connected."""
+        peer = self.peers.get(peer_id)
+        link = peer.link if peer is not None and peer.connected else None
+        return link.peer.listen if link is not None and link.peer is not None else None
 
     def forget_dialer(self, dialer: Dialer) -> None:
         dialer.close()

@@ -51,7 +51,7 @@ class DialerOwner(Protocol):
 
     @property
     def reactor(self) -> Reactor: ...
-    def is_connected(self, peer_id: str) -> bool: ...
+    def advertised_address(self, peer_id: str) -> str | None: ...
     def add_link(
         self, sock: socket.socket, address: str, context: ContextCache, source: Dialer
     ) -> Link | None: ...
@@ -77,6 +77,8 @@ class Dialer:
         """Set permanently by `close`, from any thread; the I/O thread may change `state` at the same moment."""
         self.last_error: LailaError | None = None
         self.peer_id = ""
+        self._advertised = ""
+        """The address that the peer advertised on this dialer's last link."""
         self.attempts = 0
         self.link: Link | None = None
         self._communication = communication
@@ -122,10 +124,14 @@ class Dialer:
         if attempts == self.attempts and self.state is not DialerState.UP:
             self._attempt()
 
+    def _has_other_link(self) -> bool:
+        """Return whether the peer is connected and has not moved. If it has, another node may have this address now."""
+        return self._communication.advertised_address(self.peer_id) == self._advertised
+
     def _attempt(self) -> None:
         if self.closed:
             return
-        if self.peer_id and self._communication.is_connected(self.peer_id):
+        if self._has_other_link():
             self.state = DialerState.UP  # the peer has dialed this node in the meantime
             return
         if self.state is not DialerState.SELF:
@@ -169,7 +175,8 @@ class Dialer:
         if self.closed:
             return
         self.state = DialerState.UP
-        self.peer_id = link.peer_id
+        assert link.peer is not None
+        self.peer_id, self._advertised = link.peer_id, link.peer.listen
         self.last_error = None
         self._up_at = time.monotonic()
         self._addresses = []
@@ -190,8 +197,8 @@ class Dialer:
             self._drops += 1
             self._attempt_later(random.uniform(0.05, 0.1) * 2**self._drops)  # noqa: S311  jitter, not a secret
             return
-        if established and self._communication.is_connected(self.peer_id):
-            self.state = DialerState.UP  # the peer has another link
+        if established and self._has_other_link():
+            self.state = DialerState.UP
             return
         if established and time.monotonic() - self._up_at > _STABLE_AFTER:
             self._backoff = self._communication.limits.reconnect_min

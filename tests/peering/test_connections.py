@@ -196,6 +196,19 @@ def test_an_error_in_a_patrol_does_not_end_the_io_thread() -> None:
         reactor.close()
 
 
+def test_the_old_address_of_a_peer_that_has_moved_is_still_dialed() -> None:
+    """Another node may take the address over, as happens when containers restart in a different order."""
+    with node("a") as (a, _), node("moves") as (moves, old), DefaultPolicy(limits=FAST) as successor:
+        dialer = a.communication.maintain("127.0.0.1", old.port, SECRET)
+        wait_until(lambda: dialer.state is DialerState.UP)
+        old.close()
+        a.add_peer(moves.listen("127.0.0.1:0", SECRET).address, SECRET)
+        attempts = dialer.attempts
+        wait_until(lambda: dialer.attempts > attempts + 1, "the old address is dialed")
+        successor.listen(old.address, SECRET)
+        wait_until(lambda: dialer.peer_id == successor.global_id, "the successor is found")
+
+
 def test_a_balanced_address_that_led_to_the_node_itself_is_dialed_again() -> None:
     with node("a") as (a, at_a), node("b") as (b, at_b), slow_line(at_a.port) as balancer:
         events: list[str] = []
