@@ -237,7 +237,8 @@ def test_an_empty_node_stands_in_for_a_lost_one_whose_address_is_gone(cluster: C
 
 
 @pytest.mark.thorough
-def test_nodes_may_swap_their_addresses(cluster: Cluster) -> None:
+def test_nodes_may_swap_their_addresses(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    override_timeouts(monkeypatch, identity_cache=600)  # the new membership alone must make it check again
     cluster.start()
     with cluster.open() as running:
         save(running, "plan")

@@ -134,6 +134,8 @@ class MemberConnections:
             return
         if advertised_place(replica) == where:
             self.alternates = [*self.alternates, self.open(where)]
+            # That node may have been reached over another link since, and have left the current address.
+            self._verified.pop(id, None)
         else:
             self._switch(id, replica, self.open(where))
 
