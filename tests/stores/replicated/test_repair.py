@@ -548,7 +548,7 @@ def test_one_that_goes_away_in_the_middle_is_given_up(bench: Bench) -> None:
     bench.replicas[C].faults["put"] = gone
     report = bench.repair.run()
     assert report.unreachable == {bench.replicas[C].where: "the disk is gone"}
-    assert fails[0] < 25  # not tried forevery name
+    assert fails[0] < 25  # not tried for every name
     assert report.repairs == 5
     assert not report.ok
 

@@ -200,7 +200,8 @@ def test_loads_begin_no_second_upload_to_a_replica_that_is_behind(nodes: Nodes) 
         nodes.lines[2].up = RATE
         store.save("model", artifact())
         view, copy = store.view, store._register.read("model")
-        replicas = store._register.members.replicas.by_id  # the membership has the advertised addresses instead
+        # Not the membership, which holds the addresses that the nodes advertise.
+        replicas = store._register.members.replicas.by_id
         [behind] = [id for id, replica in replicas.items() if f":{nodes.lines[2].port}/" in replica.where]
         for _ in range(3):
             store._register._read_repair(view, "model", copy, [behind], {})
