@@ -26,7 +26,7 @@ from tests.locks.servers import PASSWORD, PostgresServer, RedisServer, running
 from tests.support.histories import kind_of
 
 CLIENTS = Path(__file__).parents[3] / "docs" / "examples" / "clients"
-PATIENCE = 120.0
+SEARCH_TIMEOUT = 120.0
 Start = Callable[[Workload, ClientId], Client]
 
 
@@ -51,7 +51,7 @@ def of_postgres(server: PostgresServer, name: str, level: str) -> Start:
 
 def trials(folder: Path, start: Start, name: str, **options: Any) -> Iterator[list[Judgement]]:
     """Yield the judgements of short trials, as long as the test needs more: a short one may show nothing."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + SEARCH_TIMEOUT
     while time.monotonic() < deadline:
         workload = workloads.make(name, prefix=f"{time.monotonic_ns()}-", **options)
         for made in trial(folder, start, progress_timeout=60.0, op_timeout=60.0, seconds=0.3):
@@ -60,7 +60,7 @@ def trials(folder: Path, start: Start, name: str, **options: Any) -> Iterator[li
         with (folder / "history.jsonl").open() as lines:
             assert list(map(str, judge_history(lines))) == list(map(str, made.judgements))
         yield made.judgements
-    pytest.fail(f"no trial showed it in {PATIENCE:g} s")
+    pytest.fail(f"no trial showed it in {SEARCH_TIMEOUT:g} s")
 
 
 def assert_ok(found: Iterator[list[Judgement]]) -> None:
