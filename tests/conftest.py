@@ -35,9 +35,8 @@ WAITING = ("tests/locks/", "tests/volumecheck/", "tests/codec/test_data_types.py
 """These tests mostly wait. They run early, while images are built; later they left the processors idle for 80 s. The
 last is one file that imports torch and JAX, and would end after all others.
 """
-PREPARING = (
-    Path(__file__).parents[1] / ".build" / "containers.lock"
-)  # held by tools/test for as long as it prepares
+# Held by tools/test for as long as it prepares.
+PREPARING = Path(__file__).parents[1] / ".build" / "containers.lock"
 _workers: list[int] = []
 
 # Python collects after 700 new objects. Imports and histories make millions that stay.

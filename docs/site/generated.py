@@ -119,9 +119,8 @@ def names(within: str, *chosen: str) -> Iterator[str]:
 def _members(kind: type, listed: list[type]) -> Iterator[str]:
     """The public members that have a docstring, but not those of a base class among `listed`."""
     bases = [base for base in listed if base is not kind and issubclass(kind, base)]
-    hidden = {
-        name for base in kind.__mro__ for name in vars(base).get("_unlisted", "").split()
-    }  # as from Tab
+    # Hide the names that tab completion hides.
+    hidden = {name for base in kind.__mro__ for name in vars(base).get("_unlisted", "").split()}
     for name in sorted({*dir(kind)} - hidden):
         owner = next(base for base in kind.__mro__ if name in vars(base))
         if name.startswith("_") or not owner.__module__.startswith("laila") or owner in bases:

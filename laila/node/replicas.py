@@ -449,9 +449,8 @@ def completed(
             member |= {"state": view["state"], "error": view["error"] or member["error"]}
         # "everything": the number of local names is the best estimate
         members.append(member | {"owed": missed if isinstance(missed, int) else view["names"] or 1})
-    healthy = all(
-        entry["state"] in COUNTING for entry in members
-    )  # errors of one member are shown with that member
+    # Errors of one member are shown with that member.
+    healthy = all(entry["state"] in COUNTING for entry in members)
     return {
         **view,
         **{name: found[name] for name in ("number", "changing", "quorum")},

@@ -147,9 +147,8 @@ def what_is_named_is_there(m: Manifests) -> None:
     (source,) = m.node["envFrom"]
     settings = m.named("ConfigMap", source["configMapRef"]["name"])
     assert settings["immutable"] is True
-    assert re.fullmatch(
-        r"laila-node-[a-z0-9]{10}", settings["metadata"]["name"]
-    )  # a change is a rolling update
+    # A change is a rolling update.
+    assert re.fullmatch(r"laila-node-[a-z0-9]{10}", settings["metadata"]["name"])
     assert not any("namespace" in thing["metadata"] for thing in m.things)
     assert all(thing["metadata"]["labels"]["app.kubernetes.io/part-of"] == "laila" for thing in m.things)
 

@@ -84,9 +84,8 @@ class TestRedisLock(LeasedLock):
             time.sleep(0.1)
             before = raw.info("stats")["total_commands_processed"]
             assert waiting.exception(20) is not None
-            assert (
-                raw.info("stats")["total_commands_processed"] - before < 100
-            )  # those inside of scripts, and the two INFO of each request, count too
+            # Those inside of scripts, and the two INFO of each request, count too.
+            assert raw.info("stats")["total_commands_processed"] - before < 100
 
     def test_many_readers_are_woken_by_each_other(self, server):
         """More than one release rings for; here no lease ends in time."""

@@ -121,9 +121,8 @@ class ServedPoolConformance(SharedPoolConformance):
     def test_it_goes_on_when_its_server_is_back(self, own: Any) -> None:
         with self.make_at(own.url) as pool, ThreadPoolExecutor(4) as threads:
             pool.put_many([(f"k{i}", writer.of_round(i)) for i in range(5)])
-            list(
-                threads.map(pool.get, [f"k{i % 5}" for i in range(40)])
-            )  # so that it has several connections
+            # So that it has several connections.
+            list(threads.map(pool.get, [f"k{i % 5}" for i in range(40)]))
             own.stop()
             for use in (lambda: pool.get("k1"), lambda: pool.swap("k", None, record()), pool.probe):
                 with pytest.raises(errors.StorageError) as caught:
@@ -132,9 +131,8 @@ class ServedPoolConformance(SharedPoolConformance):
                     caught.value
                 )
             own.start()
-            assert pool.swap(
-                "new", None, record(b"new")
-            )  # the first thing: nothing has noticed the new server yet
+            # The first thing: nothing has noticed the new server yet.
+            assert pool.swap("new", None, record(b"new"))
             assert pool.count() == (6 if self.keeps else 1)
             if self.keeps:
                 assert content(pool.get("k3")) == content(writer.of_round(3))

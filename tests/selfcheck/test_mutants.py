@@ -125,9 +125,8 @@ def test_whole_nodes_raise_no_alarm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, topology: str, names: str, faults: str
 ) -> None:
     monkeypatch.delenv("CI", raising=False)  # what this machine cannot do is not the question here
-    make_workload = (
-        trials.make_workload
-    )  # with few agents, as on a network volume: each list reads all of them
+    # With few agents, as on a network volume: each list reads all of them.
+    make_workload = trials.make_workload
     monkeypatch.setattr(
         trials, "make_workload", lambda _, *more: make_workload(shared_volume(kind="sshfs"), *more)
     )

@@ -18,9 +18,8 @@ TESTS = Path(__file__).parents[1] / "container" / "test_docker_driver.py"
 def test_without_an_engine(tmp_path: Path, ci: str, code: int, word: str) -> None:
     environment = {**os.environ, "DOCKER_HOST": f"unix://{tmp_path}/no-engine.sock", "CI": ci}
     words = [sys.executable, "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", str(TESTS), "-k", "absent"]
-    words.append(
-        f"--basetemp={tmp_path / 'tmp'}"
-    )  # else it ends by deleting the folders of earlier full runs
+    # Otherwise it ends by deleting the folders of earlier full runs.
+    words.append(f"--basetemp={tmp_path / 'tmp'}")
     done = subprocess.run(words, capture_output=True, text=True, env=environment, check=False, timeout=1200)
     assert (done.returncode, word in done.stdout, "no container engine answers" in done.stdout) == (
         code,

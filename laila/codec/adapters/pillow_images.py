@@ -55,9 +55,8 @@ def _split_ratio(ratio: Any) -> tuple[Any, ...]:
 
 
 def _join_ratio(numerator: int, denominator: int) -> Any:
-    require(
-        max(numerator.bit_length(), denominator.bit_length()) < 2048, "it is too long"
-    )  # reducing is quadratic
+    # Reducing a fraction takes quadratic time.
+    require(max(numerator.bit_length(), denominator.bit_length()) < 2048, "it is too long")
     return TiffImagePlugin.IFDRational(numerator, denominator)
 
 

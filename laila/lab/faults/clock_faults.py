@@ -57,9 +57,8 @@ class ClockReading:
             if len(numbers := [float(word) for word in output.stdout.split()]) == 3:
                 first, wall, last = numbers
                 return cls(wall, (first + last) / 2, (last - first) / 2, began + half_duration, half_duration)
-            return cls(
-                numbers[0] + 0.5, None, 0.5, began + half_duration, half_duration
-            )  # `date` prints whole seconds
+            # `date` prints whole seconds.
+            return cls(numbers[0] + 0.5, None, 0.5, began + half_duration, half_duration)
         except (ValueError, IndexError):
             message = (output.stdout + output.stderr).decode("utf-8", "replace").strip()[-200:]
             raise LabError(

@@ -296,9 +296,8 @@ class PacketQueue:
         enlarge_buffer(self.link, 16 << 20)
         self.link.bind((0, 0))
         self._configure((1, struct.pack(">BBH", 1, 0, 0)))  # bind
-        self._configure(
-            (2, struct.pack(">IB", 64, 2))
-        )  # copy 64 bytes of each packet: enough to know its flow
+        # Copy 64 bytes of each packet: enough to know its flow.
+        self._configure((2, struct.pack(">IB", 64, 2)))
         self._configure((3, struct.pack(">I", 65536)))  # maximum number of waiting packets
         # The mask and the flags: accept packets when the queue is full; give them whole.
         self._configure((4, struct.pack(">I", 5)), (5, struct.pack(">I", 5 if whole else 1)))

@@ -393,9 +393,8 @@ class Trial:
         """
         began = time.monotonic()
         while not self.active_faults and (refused := self._only_refused(since - self.history.began)):
-            waits_for_lock = all(
-                op.op == "acquire" and op.outcome == FAIL for op in refused
-            )  # somebody has the lock
+            # Another client holds the lock.
+            waits_for_lock = all(op.op == "acquire" and op.outcome == FAIL for op in refused)
             seconds = (
                 self.progress_timeout if waits_for_lock else min(self.progress_timeout, _REFUSAL_TIMEOUT)
             )

@@ -82,9 +82,8 @@ class ReplicasClient(ClientBase):
         except QuorumLost as error:
             if error.needed < len(locations):
                 raise
-            self._join(
-                self._nodes, len(self._nodes)
-            )  # a majority opens a store, but a new one needs all nodes
+            # A majority opens a store, but a new one needs all nodes.
+            self._join(self._nodes, len(self._nodes))
             store = open_store()
         self._store = self.resources.enter_context(store)
 

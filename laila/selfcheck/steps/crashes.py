@@ -143,9 +143,8 @@ def kill_and_heal(session: LailaSession) -> str:
     if len(survivors) > 1:  # and one of them works on another survivor
         workers += [(name, [survivors[number - 1]]) for number, name in enumerate(survivors)]
     with ExitStack() as stack:
-        stack.callback(
-            lambda: session.acknowledged.update(load.acknowledged(victim))
-        )  # even if this step fails
+        # Record the acknowledged writes even if this step fails.
+        stack.callback(lambda: session.acknowledged.update(load.acknowledged(victim)))
         stack.enter_context(load.work(workers))
         times, lost, calls = _kill_and_restart(session, victim, survivors, load)
         load.phase = "after"

@@ -240,9 +240,8 @@ class AgentRegistry:
         parent, fence = "" if before is None else before.signed.root, 0 if hold is None else hold.fence
         artifact.name_as(agent_id, sequence=registration.sequence, parent=parent, fence=fence)
         path, data = files.registration(agent_id), artifact.to_bytes(key=files.signer)
-        marker = (
-            files.pending / f"{agent_id}.{registration.sequence}"
-        )  # for the summary; the id was checked above
+        # The summary reads this marker. The id was validated above.
+        marker = files.pending / f"{agent_id}.{registration.sequence}"
         files.make_directory(files.pending)
         write_in_place(marker)
         if before is not None:

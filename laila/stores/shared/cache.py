@@ -163,9 +163,8 @@ class Cache:
                     if head.size >= _SETTLE_THRESHOLD:
                         # A settled fingerprint saves the next call from hashing the copy again.
                         time.sleep(min(Fingerprint.of(path.lstat()).unsettled, SETTLE_TIME) * 1.1)
-                artifact = self._load_verified(
-                    path, head, trust
-                )  # the lock keeps other processes from evicting it
+                # The lock keeps other processes from evicting it.
+                artifact = self._load_verified(path, head, trust)
             except FileNotFoundError:
                 return None
             except ArtifactError:

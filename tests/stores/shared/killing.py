@@ -185,9 +185,8 @@ def at_moments(writers: Ours, kills: int) -> Iterator[dict[str, Any]]:
                     os.write(pipe, b".")
 
         pid, pipe = in_child(write)
-        first = (
-            os.read(pipe, 1) if number % 4 == 0 else b""
-        )  # on a busy machine the others may not have begun
+        # On a busy machine the others may not have begun.
+        first = os.read(pipe, 1) if number % 4 == 0 else b""
         time.sleep(rng.uniform(0.0, 0.03))
         os.kill(pid, signal.SIGKILL)
         done = killed(pid)

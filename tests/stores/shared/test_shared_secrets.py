@@ -45,7 +45,6 @@ def test_a_secret_that_cannot_be_read_is_an_error(
     monkeypatch.setenv("LAILA_SECRET_FILE", str(tmp_path / "missing"))
     with pytest.raises(BadConfig, match="missing cannot be read: No such file"):
         SharedArtifactStore(shared)
-    monkeypatch.setenv(
-        "LAILA_SECRET_FILE", "/run/secrets/laila_secret_of_no_one"
-    )  # images name one in any case
+    # Images name one in any case.
+    monkeypatch.setenv("LAILA_SECRET_FILE", "/run/secrets/laila_secret_of_no_one")
     SharedArtifactStore(shared).close()

@@ -156,9 +156,8 @@ class PodPlacement(Pods):
             raise LabError(
                 f"{machine} is already cordoned, and not by this run: choose another node, or uncordon it"
             )
-        self._set_unschedulable(
-            machine, True, resourceVersion=version
-        )  # fails if the machine has changed since
+        # Fails if the machine has changed since.
+        self._set_unschedulable(machine, True, resourceVersion=version)
 
     def cordoned(self) -> tuple[str, ...]:
         """A user who may not list machines cannot have cordoned any, so that is not an error."""

@@ -131,9 +131,8 @@ class LoopDisks:
         def detached() -> bool:
             for device in self._attached().values():
                 self._unmount(device)
-                volume_mounts.run(
-                    "losetup", "--detach", device
-                )  # a mounted device is detached with its last mount
+                # A mounted device is detached with its last mount.
+                volume_mounts.run("losetup", "--detach", device)
             return not self._devices()
 
         left = unmount(self.directory)

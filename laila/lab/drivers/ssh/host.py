@@ -153,9 +153,8 @@ class SshHost:
         arguments = [python, _PYTHON, f"{root}/agent.py", "--book", f"{root}/faults", *spare]
         # The agent enters the shell above it: that is in the host's namespaces, and lives as long as the agent.
         script = f"{shlex.join([*arguments, '--lease', f'{AGENT_LEASE:g}'])} {'--pid $$' if mounts else ''}; exit $?"
-        sudo = (
-            ["sudo", "-n"] if privileges["sudo"] else []
-        )  # it removes the environment, so `env` is below it
+        # sudo clears the environment, so `env` comes after it.
+        sudo = ["sudo", "-n"] if privileges["sudo"] else []
         return self._start(shlex.join([*sudo, *with_marks(marks, ["/bin/sh", "-c", script])]), marks[TOKEN])
 
     def python(self, marks: Mapping[str, str], *arguments: str) -> Program:

@@ -99,9 +99,8 @@ class QuorumRounds:
             stored.update(answers.got)
             if alone or view.enough(WRITE, stored):
                 return stored, _unknown(answers), answers
-            unknown.update(
-                answers.silent, answers.failed
-            )  # an error may be about another version of the round
+            # An error may be about another version of the round.
+            unknown.update(answers.silent, answers.failed)
         answers = self._put_round(view, [copy], limit, frozenset(stored)).at(0)
         stored.update(answers.got)
         return stored, (unknown | _unknown(answers)) - stored, answers

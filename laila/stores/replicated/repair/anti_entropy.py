@@ -161,9 +161,8 @@ class AntiEntropyWorker:
                 with self._mutex:
                     if self._stopped.is_set() or self._clock.now() < self._due[name]:
                         continue
-                    self._due[name] = self._clock.now() + _jittered(
-                        pause
-                    )  # it may be brought forward while it runs
+                    # It may be brought forward while it runs.
+                    self._due[name] = self._clock.now() + _jittered(pause)
                 try:
                     problem = task()
                 except Exception as error:  # no error may end this thread
