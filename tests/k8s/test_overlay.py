@@ -180,4 +180,5 @@ def test_another_secret_in_three_rounds(cluster: Cluster, tmp_path: Path) -> Non
         assert len(seen) == 3, "every round is a Secret of its own"
         now = nodes.exec("laila-0", "cat", "/run/secrets/laila/secret").stdout.decode()
         assert now == (nodes.place / "secret/secret.txt").read_text() != first
-        assert nodes.exec("laila-2", "laila", "replicas", "verify").code == 0
+        # laila-0 restarted last, and the cluster's DNS may not resolve its name yet.
+        nodes.until(lambda: nodes.exec("laila-2", "laila", "replicas", "verify").code == 0, "verify", 60)
