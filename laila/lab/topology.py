@@ -24,6 +24,7 @@ VOLUME_KINDS = (PLAIN, *NETWORK_KINDS)
 MAX_NODES = 32
 """With more nodes than this on one machine, a run would measure the machine."""
 BESIDE, HERE = "beside", "here"
+TEST = "test"
 
 
 def check_name(what: str, name: str) -> None:
@@ -367,6 +368,11 @@ class Topology:
     @property
     def names(self) -> tuple[str, ...]:
         return tuple(node.name for node in self.nodes)
+
+    @property
+    def test_name(self) -> str:
+        """The name of the test's own process in schedules and histories: `test`, or `_test` if a node has that name."""
+        return f"_{TEST}" if TEST in self.all_names else TEST
 
     @property
     def all_nodes(self) -> tuple[NodeSpec, ...]:

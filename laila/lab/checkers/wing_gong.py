@@ -5,8 +5,8 @@ its end, and the model must allow it. A point of the search is the set of ordere
 point is visited twice. Four rules keep the search small without changing its answer:
 
 - A call that is possible now and changes nothing is ordered at once: it cannot prevent another call.
-- An open call is tried only where it makes another call possible, and after all closed calls. Of identical open calls
-  only the earliest unused one is tried.
+- An open call is tried after all closed calls and, unless effects are cumulative, only where it makes another call
+  possible. Of identical open calls only the earliest unused one is tried.
 - A point is skipped if a visited point has the same ordered calls and state, but used fewer of the open calls.
 - Ordered calls are kept as a number (all calls before it) and a bit set for the few after it.
 
@@ -34,11 +34,7 @@ BITS_PER_POINT = 2000
 """A large point counts as one extra point for each multiple of this number of bits."""
 
 Step = Callable[[Any, tuple[Any, ...]], Any]
-"""Maps (state, what) to the next state, or to IMPOSSIBLE.
-
-States are hashable. If two states differ by an open call, a call that is possible in both and changes both leads to the
-same state.
-"""
+"""Maps (state, what) to the next state, or to IMPOSSIBLE. States are hashable."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,10 +82,19 @@ class SearchResult:
 
 
 def search(
-    initial: Hashable, step: Step, calls: Iterable[ModelCall], bounds: Bounds = DEFAULT_BOUNDS
+    initial: Hashable,
+    step: Step,
+    calls: Iterable[ModelCall],
+    bounds: Bounds = DEFAULT_BOUNDS,
+    *,
+    cumulative: bool = False,
 ) -> SearchResult:
-    """Search for an order of the calls. No call may end before it starts."""
-    return _Search(initial, step, calls, bounds).run()
+    """Search for an order of the calls. No call may end before it starts.
+
+    Pass `cumulative` if effects may add up, as increments and appends do. Without it the search is faster, and assumes
+    that calls overwrite: if two states differ by an open call, a call that changes both leads to the same state.
+    """
+    return _Search(initial, step, calls, bounds, cumulative).run()
 
 
 @dataclass(slots=True)
@@ -114,7 +119,10 @@ class _Point:
 
 
 class _Search:
-    def __init__(self, initial: Hashable, step: Step, calls: Iterable[ModelCall], bounds: Bounds) -> None:
+    def __init__(
+        self, initial: Hashable, step: Step, calls: Iterable[ModelCall], bounds: Bounds, cumulative: bool
+    ) -> None:
+        self.cumulative = cumulative
         ordered = sorted(calls, key=attrgetter("start"))
         self.closed = [call for call in ordered if call.end < math.inf]
         self.opened = [call for call in ordered if call.end == math.inf]
@@ -205,7 +213,7 @@ class _Search:
         return point.first < len(self.opened) and self.opened[point.first].start <= point.until
 
     def _open_branches(self, point: _Point) -> list[tuple[int, Any]]:
-        """Return the open calls that make another call possible."""
+        """Return the open calls that are worth trying, the earliest last."""
         step, state, opened = self.step, point.state, self.opened
         possible: list[tuple[int, Any]] = []
         impossible: list[tuple[Any, ...]] = []
@@ -218,6 +226,8 @@ class _Search:
                     impossible.append(opened[number].what)
                 elif after != state and not self._has_unused_twin(point, number):
                     possible.append((-1 - number, after))
+        if self.cumulative:
+            return possible[::-1]
         number = point.base
         while number < len(self.starts) and self.starts[number] <= point.until:
             if (
