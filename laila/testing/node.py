@@ -188,5 +188,6 @@ class TrialResult:
             return self
         undecided = [str(one) for one in self.judgements if one.verdict is Verdict.UNKNOWN]
         lines = [f"verdict: {self.verdict}", self.error, causes.as_text(self.result.causes), *undecided]
+        lines += [one.remark for one in self.judgements if one.verdict is Verdict.ILLEGAL]
         text = "\n".join(filter(None, lines)) + client_errors.summarize(self.result.client_errors)
         raise AssertionError(f"{text}\nreport: {self.folder / REPORT}\nagain: {self.command}")

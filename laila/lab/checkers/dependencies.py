@@ -5,11 +5,17 @@ cycles with two anti-dependencies in a row (Cerone and Gotsman, Analysing Snapsh
 cycle exists is decided in linear time; only the choice of a short one has a limit.
 
 Snapshot isolation also requires an order for the appends that no read observed. Finding one takes a bounded search.
+
+Strong levels add a dependency from each transaction to those that began after its end: to all of them, or to those of
+its session (Daudjee and Salem, Lazy Database Replication with Snapshot Isolation, 2006).
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
 from itertools import combinations
 from typing import Any
 
@@ -24,28 +30,23 @@ G_NONADJACENT = "G-nonadjacent (a cycle with missed appends, no two in a row)"
 G2 = "G2 (a cycle with two missed appends in a row)"
 WRITE_CONFLICT = "write conflict (appends to one list that fit in no order)"
 REAL_TIME = "real-time cycle (stale read or reordered write)"
+SESSION = "session cycle (a client's transactions are out of order)"
 
-WW, WR, RW, RT = range(4)
-"""The kinds of dependencies: write-write, write-read, read-write (anti-dependency), real time. Of several between two
-transactions the lowest counts, because it makes the most levels forbid a cycle.
+WW, WR, RW, SO, RT = range(5)
+"""The kinds of dependencies: write-write, write-read, read-write (anti-dependency), session order, real time. Of the
+first three the lowest counts between two transactions, because it makes the most levels forbid a cycle.
 """
 _BECAUSE = (
     "{b} appended {element} to {key} after {a} had appended to it",
     "{b} read the {element} that {a} appended to {key}",
     "{a} read {key} without the {element} that {b} appended",
+    "the same client ran {a} before {b}",
     "{a} ended before {b} began",
 )
-_FORBIDDEN = ((G0,), (G1C,), (G_SINGLE, G_NONADJACENT), (G2,), (REAL_TIME,))
+_FORBIDDEN = ((G0,), (G1C,), (G_SINGLE, G_NONADJACENT), (G2,))
 """The cycles that each search finds. A search allows more dependencies than the one before it."""
-_SNAPSHOTS = 2
-"""The search that takes no two anti-dependencies in a row."""
-LEVELS: Mapping[str, int] = {
-    "read-committed": 2,
-    "snapshot-isolation": 3,
-    "serializable": 4,
-    "strict-serializable": 5,
-}
-"""The isolation levels, and how many of the searches each needs."""
+_COMMITS, _SNAPSHOTS, _SERIAL = 1, 2, 3
+"""The searches that take no anti-dependencies, no two in a row, and any."""
 MAX_LISTED = 6
 """The maximum number of dependencies in an explanation."""
 VISITS = 200_000
@@ -53,18 +54,44 @@ VISITS = 200_000
 
 Dependency = tuple[int, Any, Any]
 """The kind, and the key and the element that show it."""
+Edges = dict[int, dict[int, Dependency]]
+
+
+@dataclass(frozen=True, slots=True)
+class Level:
+    """An isolation level, defined by the cycles that it forbids."""
+
+    search: int
+    """The last of the searches that it needs."""
+    order: int = 0
+    """SO or RT if transactions must also take effect in that order."""
+
+    @property
+    def snapshots(self) -> bool:
+        """Whether the level forbids some cycles with anti-dependencies."""
+        return self.search >= _SNAPSHOTS
+
+    def implies(self, other: Level) -> bool:
+        return self.search >= other.search and self.order >= other.order
+
+
+LEVELS: Mapping[str, Level] = {
+    "read-committed": Level(_COMMITS),
+    "snapshot-isolation": Level(_SNAPSHOTS),
+    "strong-session-snapshot-isolation": Level(_SNAPSHOTS, SO),
+    "strong-snapshot-isolation": Level(_SNAPSHOTS, RT),
+    "serializable": Level(_SERIAL),
+    "strict-serializable": Level(_SERIAL, RT),
+}
+"""The isolation levels by the names that Elle uses. Each comes after all that it implies."""
 
 
 class Dependencies:
-    """The graph of `ops`, which are in the order of their ends. A transaction's number is its index."""
+    """What the lists show about `ops`, which are in the order of their ends. A transaction's number is its index."""
 
-    def __init__(self, ops: Sequence[Op], isolation: str) -> None:
-        self.ops, self.searches = ops, LEVELS[isolation]
-        self.snapshots = self.searches > _SNAPSHOTS
-        """Whether the level forbids some cycles with anti-dependencies."""
-        self.edges: dict[int, dict[int, Dependency]] = {number: {} for number in range(len(ops))}
-        self.undecided = ""
-        """Why `conflicts` gave up."""
+    def __init__(self, ops: Sequence[Op], committed: Collection[int]) -> None:
+        self.ops, self.committed = ops, committed
+        self.edges: Edges = {number: {} for number in range(len(ops))}
 
     def add(self, first: int, second: int, kind: int, key: Any = None, element: Any = None) -> None:
         """Record that `first` must come before `second`."""
@@ -72,20 +99,71 @@ class Dependencies:
         if first != second and (second not in edges or kind < edges[second][0]):
             edges[second] = (kind, key, element)
 
-    def anomalies(self, committed: Collection[int]) -> Iterator[Explanation]:
+    @cached_property
+    def components(self) -> list[list[int]]:
+        """The groups of transactions that depend on each other. Read it only after the last `add`."""
+        return list(cycles.components(self.edges))
+
+    def successions(self, order: int) -> Iterator[tuple[int, int]]:
+        """Pair each transaction with those that ended last before it began; for SO, within its session.
+
+        The other pairs follow from these.
+        """
+        ops = self.ops
+        groups: dict[str, list[int]] = defaultdict(list)
+        for number in sorted(self.committed):
+            groups[ops[number].client if order == SO else ""].append(number)
+        for group in groups.values():
+            ended = 0
+            latest: list[int] = []
+            for number in sorted(group, key=lambda number: ops[number].start):
+                while (op := ops[group[ended]]).end < ops[number].start:
+                    if op.ok:
+                        latest = [one for one in latest if ops[one].end >= op.start] + [group[ended]]
+                    ended += 1
+                for one in latest:
+                    yield one, number
+
+
+class LevelCheck:
+    """The search for what one level forbids. It leaves the graph unchanged, so that all levels can share it."""
+
+    def __init__(self, graph: Dependencies, level: Level) -> None:
+        self.graph, self.level, self.ops = graph, level, graph.ops
+        self.undecided = ""
+        """Why `conflicts` gave up."""
+
+    @cached_property
+    def edges(self) -> Edges:
+        """The dependencies of the graph, and those of the level's order."""
+        if not self.level.order:
+            return self.graph.edges
+        edges = {number: dict(own) for number, own in self.graph.edges.items()}
+        for first, second in self.graph.successions(self.level.order):
+            edges[first][second] = self._succession(first, second)
+        return edges
+
+    @cached_property
+    def components(self) -> list[list[int]]:
+        return list(cycles.components(self.edges)) if self.level.order else self.graph.components
+
+    def anomalies(self) -> Iterator[Explanation]:
         """Yield a short forbidden cycle for each group of transactions that depend on each other."""
-        if self.searches == len(_FORBIDDEN):
-            self._add_real_time(committed)
-        suspects = {number for component in cycles.components(self.edges) for number in component}
-        for search in range(self.searches):
-            graph = self._graph(search, suspects)
-            for component in cycles.components(graph):
-                cycle = cycles.short_cycle(graph, component)
-                cycle = self._without_waits(_simple(cycle) if search == _SNAPSHOTS else cycle)
-                steps = [(a, b, self._edge(a, b)) for a, b in zip(cycle, [*cycle[1:], cycle[0]], strict=True)]
-                kind = _cycle_name([edge[0] for _, _, edge in steps])
-                if kind in _FORBIDDEN[search]:  # otherwise an earlier search has reported this group
-                    yield self._explain(kind, steps)
+        for search in range(self.level.search + 1):
+            yield from self._cycles(self.graph.edges, self.graph.components, search, _FORBIDDEN[search])
+        if self.level.order:
+            yield from self._cycles(self.edges, self.components, self.level.search, (SESSION, REAL_TIME))
+
+    def _cycles(
+        self, edges: Edges, components: Iterable[list[int]], search: int, kinds: Collection[str]
+    ) -> Iterator[Explanation]:
+        graph = _graph(edges, search, {number for component in components for number in component})
+        for component in cycles.components(graph):
+            cycle = cycles.short_cycle(graph, component)
+            steps = self._steps(edges, _simple(cycle) if search == _SNAPSHOTS else cycle)
+            kind = _cycle_name([edge[0] for _, _, edge in steps])
+            if kind in kinds:  # otherwise an earlier search has reported this group
+                yield self._explain(kind, steps)
 
     def conflicts(self, unread: Iterable[tuple[Any, Sequence[int]]]) -> Iterator[Explanation]:
         """Yield the groups of transactions whose unread appends fit in no order under snapshot isolation.
@@ -93,9 +171,9 @@ class Dependencies:
         `unread` maps each key to the transactions whose appends were never read. Only pairs within a component
         matter: all others can follow the order of the components. The graph must have no forbidden cycle.
         """
-        if self.searches != _SNAPSHOTS + 1:  # a serial order is such an order, and weaker levels need none
+        if self.level.search != _SNAPSHOTS:  # a serial order is such an order, and weaker levels need none
             return
-        components = list(cycles.components(self.edges))
+        components = self.components
         places = {number: place for place, component in enumerate(components) for number in component}
         pairs: dict[int, dict[tuple[int, int], Any]] = {}
         for key, writers in unread:
@@ -150,40 +228,23 @@ class Dependencies:
         )
         return None
 
-    def _edge(self, first: int, second: int) -> Dependency:
-        return self.edges[first].get(second, (RT, None, None))
+    def _succession(self, first: int, second: int) -> Dependency:
+        """Return the dependency that counts between two transactions that the level's order puts in sequence."""
+        known = self.graph.edges[first].get(second)
+        # an anti-dependency would allow their snapshots to be concurrent
+        if known is None or (known[0] == RW and self.level.search == _SNAPSHOTS):
+            return self.level.order, None, None
+        return known
 
-    def _add_real_time(self, committed: Collection[int]) -> None:
-        """Add an edge to each transaction from those that ended last before it began. The others follow from these."""
-        ops, ended = self.ops, 0
-        latest: list[int] = []
-        for number in sorted(committed, key=lambda number: ops[number].start):
-            while ops[ended].end < ops[number].start:
-                if ops[ended].ok:
-                    latest = [one for one in latest if ops[one].end >= ops[ended].start] + [ended]
-                ended += 1
-            for one in latest:
-                self.add(one, number, RT)
-
-    def _graph(self, search: int, nodes: Collection[int]) -> cycles.Graph:
-        """Return the graph to search.
-
-        For snapshots, each transaction appears twice: as 2n, and as 2n + 1 for the end of an anti-dependency, from
-        which no other one starts.
-        """
-        max_kind = (WW, WR, RW, RW, RT)[search]
-        graph = {
-            a: [b for b, edge in self.edges[a].items() if edge[0] <= max_kind and b in nodes] for a in nodes
-        }
-        if search != _SNAPSHOTS:
-            return graph
-        doubled = {2 * a: [2 * b + (self.edges[a][b][0] == RW) for b in graph[a]] for a in graph}
-        return doubled | {a + 1: [b for b in successors if b % 2 == 0] for a, successors in doubled.items()}
-
-    def _without_waits(self, cycle: Sequence[int]) -> list[int]:
-        """Leave out the transactions that a cycle enters and leaves by real time."""
-        around = zip([cycle[-1], *cycle], cycle, [*cycle[1:], cycle[0]], strict=False)
-        return [b for a, b, c in around if not self.edges[a][b][0] == self.edges[b][c][0] == RT]
+    def _steps(self, edges: Edges, cycle: Sequence[int]) -> list[tuple[int, int, Dependency]]:
+        """Return the dependencies of a cycle, skipping transactions that it enters and leaves by the level's order."""
+        following = dict(zip(cycle, [*cycle[1:], cycle[0]], strict=True))
+        waits = {a for a, b in following.items() if edges[a][b][0] in (SO, RT)}
+        kept = [b for at, b in enumerate(cycle) if b not in waits or cycle[at - 1] not in waits]
+        return [
+            (a, b, self._succession(a, b) if a in waits else edges[a][b])
+            for a, b in zip(kept, [*kept[1:], kept[0]], strict=True)
+        ]
 
     def _explain(self, kind: str, steps: Sequence[tuple[int, int, Dependency]]) -> Explanation:
         """Name the transactions T1, T2, … in the order of their starts, as the report lists them."""
@@ -203,6 +264,20 @@ class Dependencies:
         return Explanation.of(kind, text, (self.ops[n] for n in numbers), self.ops[listed[0][0]])
 
 
+def _graph(edges: Edges, search: int, nodes: Collection[int]) -> cycles.Graph:
+    """Return the graph to search.
+
+    For snapshots, each transaction appears twice: as 2n, and as 2n + 1 for the end of an anti-dependency, from which no
+    other one starts.
+    """
+    max_kind = (WW, WR, RT, RT)[search]
+    graph = {a: [b for b, edge in edges[a].items() if edge[0] <= max_kind and b in nodes] for a in nodes}
+    if search != _SNAPSHOTS:
+        return graph
+    doubled = {2 * a: [2 * b + (edges[a][b][0] == RW) for b in graph[a]] for a in graph}
+    return doubled | {a + 1: [b for b in successors if b % 2 == 0] for a, successors in doubled.items()}
+
+
 def _simple(doubled: Sequence[int]) -> list[int]:
     """Return the transactions of a cycle of the doubled graph, each once.
 
@@ -219,6 +294,8 @@ def _cycle_name(kinds: Sequence[int]) -> str:
     """Return the name of a cycle with these dependencies."""
     if RT in kinds:
         return REAL_TIME
+    if SO in kinds:
+        return SESSION
     if RW not in kinds:
         return G1C if WR in kinds else G0
     if kinds.count(RW) == 1:

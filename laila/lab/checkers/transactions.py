@@ -15,12 +15,12 @@ import json
 import math
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from itertools import pairwise
+from dataclasses import dataclass, field, replace
+from itertools import chain, islice, pairwise
 from operator import attrgetter
 from typing import Any
 
-from laila.lab.checkers.dependencies import RW, WR, WW, Dependencies
+from laila.lab.checkers.dependencies import LEVELS, RW, WR, WW, Dependencies, Level, LevelCheck
 from laila.lab.checkers.operations import (
     FAIL,
     UNKNOWN,
@@ -53,7 +53,8 @@ UNREAD = 64
 def judge(ops: Iterable[Op], isolation: str) -> list[Judgement]:
     """Judge transactions against one of `dependencies.LEVELS`. Their steps must pass `protocol.validation_error`.
 
-    Returns a judgement for each kind of anomaly that was found, the earliest first; without any, one judgement.
+    Returns a judgement for each kind of anomaly that was found, the earliest first; without any, one judgement. The
+    remark of the first names the strongest level that held.
     """
     check = f"{isolation} transactions"
     txns = sorted((op for op in ops if op.op == "txn"), key=attrgetter("end", "start", "client"))
@@ -62,34 +63,65 @@ def judge(ops: Iterable[Op], isolation: str) -> list[Judgement]:
     lists = _lists(txns)
     if reason := invalid_times(txns) or next((one.ambiguous for one in lists if one.ambiguous), ""):
         return [conclude(check, DURING, len(txns), reason=reason)]
-    wrong_reads = [one.first_violation() for one in lists]
-    commits = _commits(txns, lists)
-    violations = [
-        [why for why in (wrong, one.lost(commits)) if why is not None]
-        for one, wrong in zip(lists, wrong_reads, strict=True)
-    ]
-    found = [why for explanations in violations for why in explanations]
-    committed = {number for number, op in enumerate(txns) if op.ok}
-    committed.update(one.writers[element] for one in lists for element in one.places)
-    graph = Dependencies(txns, isolation)
-    for one, explanations in zip(lists, violations, strict=True):
-        if (
-            not explanations
-        ):  # a list with a violation has no order, and would give cycles that never happened
-            found += one.connect(graph, committed)
-    found += graph.anomalies(committed)
-    found = found or list(graph.conflicts((one.key, one.unread(committed)[:UNREAD]) for one in lists))
+    analysis = _Analysis(txns, lists)
+    found, reason = analysis.check(LEVELS[isolation])
     if found:
-        return _by_kind(check, found, len(txns))
-    reason = _why_vacuous(txns, lists) or graph.undecided
-    seen, missed = map(sum, zip(*(one.visibility() for one in lists), (0, 0), strict=True))
-    if missed > seen and not reason:
-        reason = (
-            f"other transactions read only {seen:,} acknowledged appends, so the store may have lost the rest; "
-            "strict-serializable forbids stale reads"
-        )
-    excuses = excused("acknowledged appends that all later reads lack, which may be stale", missed)
-    return [conclude(check, DURING, len(txns), reason=reason, excuses=excuses)]
+        first, *others = _by_kind(check, found, len(txns))
+        return [replace(first, remark=analysis.strongest()), *others]
+    excuses = excused("acknowledged appends that all later reads lack, which may be stale", analysis.missed)
+    judgement = conclude(check, DURING, len(txns), reason=reason, excuses=excuses)
+    return [judgement if analysis.vacuous else replace(judgement, remark=analysis.strongest())]
+
+
+class _Analysis:
+    """What a history shows whatever the level: wrong reads, and the dependencies between its transactions."""
+
+    def __init__(self, txns: Sequence[Op], lists: Sequence[_List]) -> None:
+        wrong_reads = [one.first_violation() for one in lists]
+        commits = _commits(txns, lists)
+        violations = [
+            [why for why in (wrong, one.lost(commits)) if why is not None]
+            for one, wrong in zip(lists, wrong_reads, strict=True)
+        ]
+        self.violations = [why for explanations in violations for why in explanations]
+        committed = {number for number, op in enumerate(txns) if op.ok}
+        committed.update(one.writers[element] for one in lists for element in one.places)
+        self.lists, self.graph = lists, Dependencies(txns, committed)
+        for one, explanations in zip(lists, violations, strict=True):
+            # a list with a violation has no order, and would give cycles that never happened
+            if not explanations:
+                self.violations += one.connect(self.graph, committed)
+        seen, self.missed = map(sum, zip(*(one.visibility() for one in lists), (0, 0), strict=True))
+        self.vacuous = _why_vacuous(txns, lists, seen, self.missed)
+
+    def check(self, level: Level, limit: int | None = None) -> tuple[list[Explanation], str]:
+        """Return the anomalies that a level forbids; if there are none, why it is undecided, or an empty string.
+
+        With a `limit`, the search ends when it has found that many.
+        """
+        search = LevelCheck(self.graph, level)
+        direct = (why for why in self.violations if level.snapshots or why.kind != LOST_UPDATE)
+        unread = ((one.key, one.unread(self.graph.committed)[:UNREAD]) for one in self.lists)
+        for anomalies in (chain(direct, search.anomalies()), search.conflicts(unread)):
+            if found := list(islice(anomalies, limit)):
+                return found, ""
+        incomplete = next((one.incomplete for one in self.lists if one.incomplete and level.snapshots), "")
+        return [], incomplete or search.undecided or self.vacuous
+
+    def strongest(self) -> str:
+        """Name the strongest level whose verdict would be ok. There are two if neither implies the other."""
+        held: list[str] = []
+        undecided: list[str] = []
+        for name, level in reversed(list(LEVELS.items())):
+            if not any(LEVELS[stronger].implies(level) for stronger in held):
+                found, reason = self.check(level, limit=1)
+                if not found:
+                    (undecided if reason else held).append(name)
+        if held:
+            text = f"the strongest {'levels' if held[1:] else 'level'} that held: {' and '.join(held)}"
+        else:
+            text = "no isolation level is known to have held" if undecided else "no isolation level held"
+        return text + (f" (undecided: {', '.join(reversed(undecided))})" if undecided else "")
 
 
 def _commits(ops: Sequence[Op], lists: Sequence[_List]) -> dict[int, float]:
@@ -236,7 +268,7 @@ class _List:
             graph.add(first, second, WW, self.key, element)
         for second, element in unread if order else ():
             graph.add(order[-1][0], second, WW, self.key, element)
-        if len(unread) > UNREAD and graph.snapshots:
+        if len(unread) > UNREAD:
             self.incomplete = (
                 f"the appends of {len(unread)} transactions to {self.key} were never read, "
                 "so their order is unknown"
@@ -252,14 +284,11 @@ class _List:
                     yield self._violation(G1B, reader, seen, detail, writer)
                     continue
                 graph.add(writer, reader, WR, self.key, element)
-            if graph.snapshots:
-                for writer, element in order[len(seen) : len(seen) + 1] or unread[:UNREAD]:
-                    graph.add(reader, writer, RW, self.key, element)
-                if reader in self.appends and (other := updaters.setdefault(len(seen), reader)) != reader:
-                    detail = (
-                        f"as did {describe(self.ops[other])}; then both appended to it, and both committed"
-                    )
-                    yield self._violation(LOST_UPDATE, reader, seen, detail, other)
+            for writer, element in order[len(seen) : len(seen) + 1] or unread[:UNREAD]:
+                graph.add(reader, writer, RW, self.key, element)
+            if reader in self.appends and (other := updaters.setdefault(len(seen), reader)) != reader:
+                detail = f"as did {describe(self.ops[other])}; then both appended to it, and both committed"
+                yield self._violation(LOST_UPDATE, reader, seen, detail, other)
 
 
 def _lists(ops: Sequence[Op]) -> list[_List]:
@@ -280,14 +309,19 @@ def _lists(ops: Sequence[Op]) -> list[_List]:
     return list(lists.values())
 
 
-def _why_vacuous(ops: Sequence[Op], lists: Sequence[_List]) -> str:
+def _why_vacuous(ops: Sequence[Op], lists: Sequence[_List], seen: int, missed: int) -> str:
     """Return why a correct history proves nothing, or an empty string if it does prove something."""
     if not any(one.reads and (one.places or any(ops[writer].ok for writer in one.appends)) for one in lists):
         return "no list had both an acknowledged append and a read"
     during = [op for op in ops if op.key != CLOSING]
     if len(during) < len(ops) and not concurrent(during):  # only a run of the lab can be given more clients
         return "no two transactions ran at the same time, so their isolation was not tested: use more clients"
-    return next((one.incomplete for one in lists if one.incomplete), "")
+    if missed > seen:
+        return (
+            f"other transactions read only {seen:,} acknowledged appends, so the store may have lost the rest; "
+            "strong-snapshot-isolation and strict-serializable forbid stale reads"
+        )
+    return ""
 
 
 def _raw(element: Hashable) -> Any:

@@ -77,6 +77,7 @@ class Judgement:
         workload: The workload that issued the operations.
         loss: A lost write after `why`, if `why` is a different kind of violation.
         excuses: What an ok verdict had to excuse, and how often; empty if nothing.
+        remark: What else the checker found out, such as the strongest isolation level that held.
     """
 
     check: str
@@ -89,6 +90,7 @@ class Judgement:
     workload: str = ""
     loss: Explanation | None = None
     excuses: str = ""
+    remark: str = ""
 
     def __str__(self) -> str:
         describe = (
@@ -96,6 +98,7 @@ class Judgement:
             if self.why is None
             else "; later, ".join(map(str, filter(None, (self.why, self.loss))))
         )
+        describe = "; ".join(filter(None, (describe, self.remark)))
         return f"{self.check} {self.name}: {self.verdict.value}" + (f", {describe}" if describe else "")
 
     def to_dict(self) -> dict[str, Any]:
@@ -142,6 +145,11 @@ def excused(what: str, count: int) -> str:
 def format_excuses(judgements: Iterable[Judgement]) -> str:
     """Format the excuses of these judgements as a suffix for a summary; empty if there are none."""
     return "".join(f"; {one.name}: {one.excuses}" for one in judgements if one.excuses)
+
+
+def format_remarks(judgements: Iterable[Judgement]) -> str:
+    """Format the remarks of these judgements as a suffix for a summary; empty if there are none."""
+    return "".join(f"; {one.remark}" for one in judgements if one.remark)
 
 
 def judge_each(

@@ -144,6 +144,7 @@ class RunResult:
         if not self.judgements:
             return "Every step succeeded."
         checks = ", ".join(dict.fromkeys(str(one["check"]) for one in self.judgements))
+        checks += "".join(f"; {one['remark']}" for one in self.judgements if one.get("remark"))
         kinds = counted(str(one["what"]) for one in self.faults)
         operations = sum(int(one["operations"]) for one in self.judgements)
         during = f"under faults ({kinds})" if kinds else "without faults"

@@ -11,7 +11,7 @@ from functools import partial
 
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab import idle_links, workloads
-from laila.lab.checkers.verdict import Verdict, format_excuses
+from laila.lab.checkers.verdict import Verdict, format_excuses, format_remarks
 from laila.lab.faults.base import FaultContext, Unrecovered
 from laila.lab.faults.schedule import HOOK
 from laila.lab.report import causes
@@ -232,10 +232,13 @@ def verdict_of(workload: str, client_kind: str, context: StepContext) -> str:
         raise LabError("nothing was judged")
     if groups := causes.grouped(one.to_dict() for one in found):
         firsts = {(group[0]["check"], group[0]["name"]) for group in groups}
-        context.fail(causes.summary(groups), [str(one) for one in found if (one.check, one.name) in firsts])
+        context.fail(
+            causes.summary(groups) + format_remarks(found),
+            [str(one) for one in found if (one.check, one.name) in firsts],
+        )
     if undecided := [str(one) for one in found if one.verdict is Verdict.UNKNOWN]:
         raise LabError("; ".join(undecided)[:500])
-    names = ", ".join(dict.fromkeys(one.check for one in found))
+    names = ", ".join(dict.fromkeys(one.check for one in found)) + format_remarks(found)
     return f"{sum(one.operations for one in found)} operations judged: {names}{format_excuses(found)}"
 
 

@@ -23,7 +23,7 @@ from laila.lab.workloads.base import ClientId
 from tests.support.effort import amount
 from tests.support.histories import kind_of, seeded
 
-COMMITTED, SNAPSHOT, SERIALIZABLE, STRICT = LEVELS
+COMMITTED, SNAPSHOT, SESSION, STRONG, SERIALIZABLE, STRICT = LEVELS
 State = dict[Any, list[Any]]
 
 
@@ -41,6 +41,8 @@ def possible(ops: Sequence[Op], level: str, states: Sequence[State] = ({},)) -> 
 
     The levels are defined by the states that a transaction may read (Crooks and others, Seeing is Believing, 2017).
     """
+    if level in (SESSION, STRONG):
+        return can_run([op for op in ops if op.outcome != FAIL], level, [], {})
     if not any(op.ok for op in ops):
         return True
     for op in ops:
@@ -51,6 +53,32 @@ def possible(ops: Sequence[Op], level: str, states: Sequence[State] = ({},)) -> 
             after.setdefault(key, []).append(element)
         rest = [one for one in ops if one is not op]
         if (not op.ok or may_read(op, level, states)) and possible(rest, level, [*states, after]):
+            return True
+    return False
+
+
+def can_run(waiting: Sequence[Op], level: str, running: Sequence[Op], state: State) -> bool:
+    """Try every order in which a store with snapshots can begin and commit the transactions."""
+
+    def written(op: Op) -> set[Any]:
+        return {key for what, key, _ in op.value if what == "append"}
+
+    unfinished = [op for op in (*waiting, *running) if op.ok]
+    if not unfinished:
+        return True
+    for op in running:
+        after = dict(state)
+        for what, key, element in op.value:
+            if what == "append":
+                after[key] = [*after.get(key, []), element]
+        if can_run(waiting, level, [one for one in running if one is not op], after):
+            return True
+    for op in waiting:
+        if any(one.end < op.start and (level == STRONG or one.client == op.client) for one in unfinished):
+            continue
+        if any(written(op) & written(one) for one in running) or (op.ok and not may_read(op, level, [state])):
+            continue
+        if can_run([one for one in waiting if one is not op], level, [*running, op], state):
             return True
     return False
 
@@ -106,7 +134,7 @@ def some_transactions(rng: random.Random) -> list[Op]:
         step = rng.choice(reads)
         whole = states[-1].get(step[1], [])
         step[2] = rng.choice((whole[:1], whole[:-1], whole, step[2][::-1], step[2][1:], whole * 2))
-    return [txn(*op) for op in ops]
+    return [txn(*op, client=rng.choice(("n/0", "n/1"))) for op in ops]
 
 
 def unread_appends(rng: random.Random) -> list[Op]:
@@ -131,6 +159,63 @@ def test_it_agrees_with_a_search_through_all_orders() -> None:
             else:
                 assert possible(ops, level), (seed, level)
     assert kinds.keys() >= {"ok", G0, G1A, G1B, G1C, G_SINGLE, G2, REAL_TIME, LOST_UPDATE, DIVERGED}
+    assert dependencies.SESSION in kinds
+
+
+def old_snapshots(rng: random.Random) -> list[Op]:
+    """Three to five transactions of two clients. Each reads from one snapshot, which may be stale."""
+    states: list[State] = [{}]
+    ops = []
+    for number in range(rng.randint(3, 5)):
+        snapshot, key = rng.choice(states[-3:]), rng.choice("wxyz")
+        steps = [["r", one, snapshot.get(one, [])] for one in rng.sample("wxyz", rng.randint(0, 3))]
+        if not steps or rng.random() < 0.8:
+            steps.append(["append", key, number])
+            states.append(states[-1] | {key: [*states[-1].get(key, []), number]})
+        start, end = number - rng.choice((0, 0, 1, 3)), number + rng.choice((0.5, 0.5, 2))
+        ops.append(txn(steps, start, end, OK if rng.random() < 0.9 else UNKNOWN, rng.choice(("n/0", "n/1"))))
+    if rng.random() < 0.6:
+        ops.append(txn([["r", key, states[-1].get(key, [])] for key in "wxyz"], 9, 10))
+    return ops
+
+
+def test_the_strongest_levels_are_those_of_a_search_through_all_orders() -> None:
+    stronger = {
+        COMMITTED: {SNAPSHOT},
+        SNAPSHOT: {SESSION, SERIALIZABLE},
+        SESSION: {STRONG},
+        STRONG: {STRICT},
+        SERIALIZABLE: {STRICT},
+        STRICT: set(),
+    }
+    remarks = set()
+    for seed in range(amount(1000, 30_000)):
+        ops = old_snapshots(seeded(seed))
+        held = {level for level in LEVELS if possible(ops, level)}
+        found = {level: judge(ops, level) for level in LEVELS}
+        assert held == {level for level in LEVELS if worst(found[level]) is not Verdict.ILLEGAL}, seed
+        if worst(found[COMMITTED]) is Verdict.OK:
+            (remark,) = {judged[0].remark for judged in found.values()}
+            strongest = {level for level in held if not stronger[level] & held}
+            assert set(remark.partition("that held: ")[2].split(" and ")) == strongest, seed
+            remarks.add(remark)
+        else:
+            assert not any("that held" in judged[0].remark for judged in found.values()), seed
+    assert len(remarks) == 8, "each level alone, and serializable beside each of the strong snapshot levels"
+
+
+@pytest.mark.parametrize("between", [0, 1])
+@pytest.mark.parametrize(("level", "kind"), [(SESSION, dependencies.SESSION), (STRONG, REAL_TIME)])
+def test_write_skew_needs_concurrency_at_the_strong_levels(level: str, kind: str, between: int) -> None:
+    ops = [
+        txn([["r", "x", []], ["append", "y", 1]], 0, 1),
+        *[txn([["r", "z", []]], 2, 3)] * between,
+        txn([["r", "y", []], ["append", "x", 1]], 4, 5),
+        txn([["r", "x", [1]], ["r", "y", [1]]], 6, 7),
+    ]
+    (found,) = judge(ops, level)
+    assert (kind_of(found), len(found.why.operations)) == (kind, 2)
+    assert found.remark == "the strongest level that held: snapshot-isolation"
 
 
 def test_it_finds_an_order_of_unread_appends_if_there_is_one() -> None:
@@ -226,8 +311,8 @@ def played(store: str, count: int = 400) -> list[Op]:
 @pytest.mark.parametrize(
     ("store", "kept", "kinds"),
     [
-        (STRICT, 4, set()),
-        (SNAPSHOT, 2, {G2}),
+        (STRICT, 6, set()),
+        (SNAPSHOT, 4, {G2}),
         (COMMITTED, 1, {G_SINGLE}),
         ("no isolation", 0, {G0, G1B}),
         ("last write wins", 0, {DIVERGED}),
@@ -236,7 +321,9 @@ def played(store: str, count: int = 400) -> list[Op]:
 def test_a_store_passes_its_own_level_and_fails_the_next(store: str, kept: int, kinds: set[str]) -> None:
     ops = played(store)
     found = [judge(ops, level) for level in LEVELS]
-    assert [worst(one) for one in found] == [Verdict.OK] * kept + [Verdict.ILLEGAL] * (4 - kept)
+    assert [worst(one) for one in found] == [Verdict.OK] * kept + [Verdict.ILLEGAL] * (6 - kept)
+    remark = f"the strongest level that held: {list(LEVELS)[kept - 1]}" if kept else "no isolation level held"
+    assert [one.remark for judged in found for one in judged if one.remark] == [remark] * 6
     assert {sum(one.operations for one in judged) for judged in found} == {len(ops)}
     assert kinds <= {kind_of(one) for judged in found[kept : kept + 1] for one in judged}
 
@@ -270,7 +357,8 @@ def test_a_cycle_is_explained_in_words_and_in_the_report() -> None:
         "serializable transactions G2: illegal, G2 (a cycle with two missed appends in a row): "
         "T2 must come before T1, because T2 read y without the 1 that T1 appended; "
         "T1 must come before T2, because T1 read x without the 2 that T2 appended. "
-        "T1 is by n/0 (1.0000 to 3.0000 s), T2 is by n/1 (2.0000 to 4.0000 s)"
+        "T1 is by n/0 (1.0000 to 3.0000 s), T2 is by n/1 (2.0000 to 4.0000 s); "
+        "the strongest level that held: strong-snapshot-isolation"
     )
     rows = found.to_dict()["why"]["rows"]
     assert [(evidence_page.describe_operation(row), row["offender"]) for row in rows] == [
@@ -303,4 +391,5 @@ def test_too_many_appends_that_no_read_has_are_no_pass() -> None:
         txn([["r", "x", []]], 0, 1)
     ]
     assert [kind_of(*judge(ops, level)) for level in (COMMITTED, SERIALIZABLE)] == ["ok", "unknown"]
+    assert "held: read-committed (undecided: snapshot-isolation, " in judge(ops, COMMITTED)[0].remark
     assert kind_of(*judge(ops[1:], SERIALIZABLE)) == "ok"

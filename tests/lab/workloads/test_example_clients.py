@@ -77,7 +77,7 @@ def assert_finds(found: Iterator[list[Judgement]], kind: str) -> None:
     ("level", "isolation"),
     [
         ("read committed", "read-committed"),
-        ("repeatable read", "snapshot-isolation"),
+        ("repeatable read", "strong-snapshot-isolation"),
         ("serializable", "serializable"),
     ],
 )
