@@ -84,6 +84,7 @@ exit codes: 0 ok, 1 a check failed, 2 unknown or error
     "judge": """\
   laila lab judge store/latest/history.edn --as cas --initial 0
   laila lab judge history.edn --as append --isolation snapshot-isolation
+  laila lab judge history.json --as bank --total 100
   laila lab judge etcd_000.log --as cas
   laila lab judge lab-runs/RUN/history.jsonl --as set --json
 
@@ -171,19 +172,25 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
     "fault list": [_RUN],
     "recheck": [_DIRECTORY, option("--write", "update report.html and junit.xml with the new verdicts")],
     "judge": [
-        option("FILE", "the history: laila's JSON lines, Jepsen's EDN, or Porcupine's test log format"),
+        option(
+            "FILE", "the history: laila's JSON lines, Jepsen's EDN or JSON, or a log of Porcupine's tests"
+        ),
         option(
             "--as MODEL",
-            "the model to check against: register, cas, set, or append (transactions on lists)",
+            "the model to check against: register, cas, set, append (transactions on lists), "
+            "kv (strings with get, put and append), bank, lock or queue",
             dest="model",
             required=True,
         ),
         option("--initial VALUE=nil", "initial value of each register, in EDN (default: nil)"),
         option(
             "--isolation LEVEL",
-            "isolation level for append: read-committed, snapshot-isolation, serializable (default) or "
-            "strict-serializable",
+            "isolation level for append: read-committed, snapshot-isolation, strong-session-snapshot-isolation, "
+            "strong-snapshot-isolation, serializable (default) or strict-serializable",
         ),
+        option("--total N", "the money in a bank (default: as recorded, or the total that most reads have)"),
+        option("--negative-balances", "allow a bank's accounts to be overdrawn"),
+        option("--redelivery", "allow a queue to deliver a message more than once"),
         option("--search SECONDS=20", "CPU time limit for the search on each key (default: 20)"),
     ],
     "report": [_DIRECTORY, option("--out FILE", "output file (default: DIRECTORY/report.html)")],

@@ -10,7 +10,8 @@ from laila.cli.output import print_result
 from laila.errors import BadConfig
 from laila.lab.checkers.wing_gong import Bounds
 from laila.lab.history import edn
-from laila.lab.history.judge import JudgeOptions, judge_file
+from laila.lab.history.judge import judge_file
+from laila.lab.history.models import JudgeOptions
 from laila.lab.report import recheck as rechecking
 from laila.lab.report import render as page
 from laila.lab.report import run_folder
@@ -38,9 +39,15 @@ def judge(options: argparse.Namespace) -> int:
         raise BadConfig(
             f'--initial must be one EDN value, such as 0 or "a", not {options.initial!r}'
         ) from None
-    found = judge_file(
-        options.file, options.model, JudgeOptions(initial, Bounds(options.search), options.isolation or "")
+    chosen = JudgeOptions(
+        initial=initial,
+        bounds=Bounds(options.search),
+        isolation=options.isolation or "",
+        total=options.total,
+        negative_balances=options.negative_balances,
+        redelivery=options.redelivery,
     )
+    found = judge_file(options.file, options.model, chosen)
     judged = [one.to_dict() for one in found.judgements]
     print_result(options, {"verdict": found.verdict.value, "judgements": judged}, found.text)
     return {"ok": 0, "illegal": 1, "unknown": 2}[found.verdict.value]

@@ -130,7 +130,7 @@ def strays(lock: LockHistory) -> list[Explanation]:
     return [
         Explanation(
             STRAY,
-            f"{one.client} released {one.key} ({one.end:.4f} s), and had never acquired it",
+            f"{one.client} released {one.key or 'the lock'} ({one.end:.4f} s), and had never acquired it",
             (one,),
             one,
         )
@@ -237,7 +237,7 @@ def _why_vacuous(lock: LockHistory, waits: int) -> str:
         return (
             f"the lock was acquired {len(lock.holds)} times, and testing mutual exclusion takes at least two"
         )
-    if not (waited := count_waits(lock)):
+    if not (waited := count_waits(lock) + lock.refusals):
         return "no client had to wait for the lock, so exclusion was not tested"
     return "" if waited >= waits else f"clients waited for the lock {waited} times; a verdict needs {waits}"
 
@@ -299,6 +299,8 @@ class LockHistory:
     """Successful releases by clients that had never acquired the lock."""
     indeterminate: list[tuple[Op, Op]]
     """Acquisitions with unknown outcome, each with the later successful release that proves that it succeeded."""
+    refusals: int = 0
+    """Requests that were refused during another client's hold, in a history whose clients need not wait."""
 
 
 def holds_by_lock(ops: Iterable[Op], lease: float = 0.0) -> dict[str, LockHistory]:

@@ -56,7 +56,8 @@ def judge(ops: Sequence[Op], key: str, redelivery: bool = False, within: float =
     violations = list(_invalid_deliveries(deliveries, sent, redelivery))
     count, delivered = len(violations), {hashable(op.result) for op in deliveries}
     missing = [op for message, op in sent.items() if op.ok and message not in delivered]
-    last = max((op for op in dequeues if op.ok), key=attrgetter("start"), default=None)
+    # the dequeues of one Jepsen drain share their times, and the empty one is the last of them
+    last = max((op for op in dequeues if op.ok), key=lambda op: (op.start, op.result is None), default=None)
     # a trial that ends early is judged too: then its last dequeue is one of the load, and has waited for nothing
     arrivals = [*enqueues, *(op for op in dequeues if redelivery and op.outcome == UNKNOWN)]
     waited = max((op.start for op in arrivals), default=0.0) + within

@@ -1,4 +1,4 @@
-"""Jepsen's histories as operations: from EDN, and from log lines such as those of Porcupine's tests.
+"""Jepsen's histories as operations: from EDN, from JSON, and from log lines such as those of Porcupine's tests.
 
 A history is a sequence of events (https://github.com/jepsen-io/history). A process invokes an operation, and its next
 event completes it: `ok`, `fail` (it had no effect) or `info` (unknown). An operation without a completion is unknown.
@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op, hashable, short, shortened
-from laila.lab.history import edn
-from laila.lab.workloads.protocol import validation_error
+from laila.lab.history import edn, json_events
+from laila.lab.workloads.protocol import OPS, validation_error
 
 Event = tuple[int, Any]
 """The position of an event in the text, in characters, and its map."""
@@ -26,6 +26,11 @@ _FIELDS = frozenset({"process", "type", "f", "value", "index", "error"})
 _COMMENTS = frozenset({"time", "node", "exception", "debug", "final?"})
 """Fields that Jepsen and its tests add, and that do not change what an operation did."""
 _KNOWN = _FIELDS | _COMMENTS
+_QUERIES = frozenset({"read", "get", "dequeue", "drain", "acquire"})
+"""The functions that are invoked with nil, and complete with their result."""
+_KEY_ADVICE = "; either all events have a :key, or none"
+_EMPTY = ("empty", "exhausted")
+"""What Jepsen's clients give as the error or the value of a failed dequeue if the queue had no message."""
 _LOGGED = re.compile(
     r"(?<!\S)(\d++|:nemesis)[ \t]++:(\w++)[ \t]++:(\S++)([^\n]*+)",
 )
@@ -52,12 +57,13 @@ def is_edn(text: str) -> bool:
 
 
 def read(text: str, functions: Mapping[str, str]) -> JepsenHistory:
-    """Read a history in EDN or in log lines. `functions` maps each `:f` that it may have to the name of the operation.
+    """Read a history in EDN, JSON or log lines. `functions` maps each `:f` that it may have to an operation's name.
 
     Raises EdnError, with the position, if the text is not such a history.
     """
     history = JepsenHistory()
-    pairs = list(_pairs(edn.values(text, unwrap=True) if is_edn(text) else _logged(text), history))
+    fields = _KNOWN | {"key"} if "get" in functions else _KNOWN
+    pairs = list(_pairs(_events(text), fields, history))
     keys: dict[str, Any] | None = {} if _has_keys(pairs) else None
     for pair in pairs:
         try:
@@ -65,6 +71,12 @@ def read(text: str, functions: Mapping[str, str]) -> JepsenHistory:
         except ValueError as error:
             raise BadEvent(str(error), pair.position) from None
     return history
+
+
+def _events(text: str) -> Iterator[Event]:
+    if json_events.is_json(text):
+        return json_events.values(text)
+    return edn.values(text, unwrap=True) if is_edn(text) else _logged(text)
 
 
 def _logged(text: str) -> Iterator[Event]:
@@ -101,7 +113,7 @@ class _Pair:
     error: str = ""
 
 
-def _pairs(events: Iterable[Event], history: JepsenHistory) -> Iterator[_Pair]:
+def _pairs(events: Iterable[Event], fields: frozenset[str], history: JepsenHistory) -> Iterator[_Pair]:
     """Yield each operation when it is invoked, and complete it later. Events of the nemesis go to `history`."""
     running: dict[str, _Pair] = {}
     index = -1
@@ -114,16 +126,17 @@ def _pairs(events: Iterable[Event], history: JepsenHistory) -> Iterator[_Pair]:
         index = given if type(given) is int and index < given < 2**53 else index + 1
         # Elle's histories may leave out the function
         process, kind, function = str(event["process"]), str(event["type"]), str(event.get("f", "txn"))
+        value = [event["key"], event.get("value")] if "key" in event else event.get("value")
         if process == "nemesis":
             history.nemesis.append((index, function))
-        elif not _KNOWN.issuperset(event):
-            raise BadEvent(_unknown_field(min(event.keys() - _KNOWN)), position)
+        elif not fields.issuperset(event):
+            raise BadEvent(_unknown_field(min(event.keys() - fields)), position)
         elif kind == "invoke":
             if process in running:
                 raise BadEvent(
                     f"process {shortened(process)} invokes before its last operation is complete", position
                 )
-            running[process] = _Pair(position, process, function, event.get("value"), index)
+            running[process] = _Pair(position, process, function, value, index)
             yield running[process]
         elif kind not in _OUTCOMES:
             raise BadEvent(f":type must be :invoke, :ok, :fail or :info, not {short(kind)}", position)
@@ -132,7 +145,7 @@ def _pairs(events: Iterable[Event], history: JepsenHistory) -> Iterator[_Pair]:
                 f"process {shortened(process)} completes an operation that it did not invoke", position
             )
         else:
-            pair.position, pair.outcome, pair.result = position, _OUTCOMES[kind], event.get("value")
+            pair.position, pair.outcome, pair.result = position, _OUTCOMES[kind], value
             pair.end = math.inf if kind == "info" else index
             pair.error = "" if event.get("error") is None else short(event["error"])
     history.pending = len(running)
@@ -140,7 +153,7 @@ def _pairs(events: Iterable[Event], history: JepsenHistory) -> Iterator[_Pair]:
 
 def _unknown_field(name: str) -> str:
     advice = (
-        "write each :value as [key value]"
+        "write each :value as [key value], or use --as kv for Porcupine's key-value logs"
         if name == "key"
         else "remove it if it does not change the operation"
     )
@@ -148,9 +161,11 @@ def _unknown_field(name: str) -> str:
 
 
 def _has_keys(pairs: Sequence[_Pair]) -> bool:
-    """Whether all values are `[key value]` (jepsen.independent). A read shows it; without reads, a swap does."""
-    if reads := [pair.value for pair in pairs if pair.function == "read"]:
-        return all(map(_is_pair, reads))
+    """Whether all values are `[key value]` (jepsen.independent). A query shows it; without any, a swap does."""
+    # the strings of a put or an append cannot be mistaken for pairs either
+    telling = _QUERIES | {"put", "append"}
+    if values := [pair.value for pair in pairs if pair.function in telling]:
+        return all(map(_is_pair, values))
     swaps = [pair.value for pair in pairs if pair.function == "cas"]
     return bool(swaps) and all(_is_pair(one) and list(map(_is_pair, one)) == [False, True] for one in swaps)
 
@@ -165,36 +180,63 @@ def _operation(pair: _Pair, functions: Mapping[str, str], keys: dict[str, Any] |
     key, value, result = "", pair.value, pair.result if pair.outcome == OK else None
     if keys is not None:
         key, value, result = _key(pair, keys), value[1], result and result[1]
-    if pair.outcome == OK:
+    outcome = pair.outcome
+    if outcome == OK:
         _check_completion(pair.function, value, result)
-    if pair.function == "read":
-        value, result = None, [] if name == "list" and result is None else result
-    elif name == "cas":
-        result = True if pair.outcome == OK else None
-    elif name != "txn":
-        result = None
+        result = _result(name, result)
+    elif name == "dequeue" and outcome == FAIL and (pair.error in _EMPTY or pair.result in _EMPTY):
+        outcome = OK
+    if name in ("put", "append") and type(value) is not str:
+        raise ValueError(f"the value of :{name} must be a string, not {short(value)}{_KEY_ADVICE}")
+    if name in ("acquire", "release") and value is not None:
+        raise ValueError(f":{name} must be invoked with nil or [key nil], not with {short(value)}")
+    if pair.function in _QUERIES:
+        value = None
     op = Op(
-        f"process {pair.process}",
-        "",
-        name,
-        key,
-        value,
-        result,
-        pair.start,
-        pair.end,
-        pair.outcome,
-        pair.error,
+        f"process {pair.process}", "", name, key, value, result, pair.start, pair.end, outcome, pair.error
     )
-    if wrong := validation_error(op):
+    # `_result` has checked the balances, whose accounts have names here
+    if name in OPS and name != "balances" and (wrong := validation_error(op)):
         raise ValueError(wrong)
     return op
+
+
+def _result(name: str, value: Any) -> Any:
+    """Return the result of a successful operation from the value of its completion. Raises ValueError."""
+    if name in ("cas", "transfer"):
+        return True
+    if name == "balances":
+        return _balances(value)
+    if name == "list" and value is None:
+        return []
+    if name == "get" and value is None:
+        return ""
+    if name == "get" and type(value) is not str:
+        raise ValueError(f"a :get must return a string or nil, not {short(value)}{_KEY_ADVICE}")
+    if name == "drain" and not isinstance(value, list):
+        raise ValueError(f"a :drain must return the list of its messages, not {short(value)}")
+    return value if name in _QUERIES or name in ("list", "txn") else None
+
+
+def _balances(value: Any) -> dict[str, int | None]:
+    """Return the balances by the names of their accounts. Raises ValueError."""
+    balances = dict(enumerate(value)) if type(value) is list else value
+    if not isinstance(balances, dict) or any(
+        one is not None and type(one) is not int for one in balances.values()
+    ):
+        raise ValueError(f"a :read of a bank must return a map from accounts to integers, not {short(value)}")
+    # the reader of EDN turns the key 1 into "<1>"
+    named = {str(name).removeprefix("<").removesuffix(">"): one for name, one in balances.items()}
+    if len(named) < len(balances):
+        raise ValueError("two accounts have the same name; rename one")
+    return named
 
 
 def _key(pair: _Pair, keys: dict[str, Any]) -> str:
     """Return the name of an operation's key. Raises ValueError."""
     values = [pair.value, pair.result] if pair.outcome == OK else [pair.value]
     if not all(map(_is_pair, values)):
-        raise ValueError("the reads or swaps have keys, so every value must be [key value]")
+        raise ValueError("other operations have keys, so every value must be [key value]")
     key = pair.value[0]
     if hashable(values[-1][0]) != hashable(key):
         raise ValueError(
@@ -211,9 +253,9 @@ def _check_completion(function: str, value: Any, result: Any) -> None:
         steps = result if isinstance(result, list) else ()
         if any(isinstance(step, list) and step and isinstance(step[-1], edn.EdnSet) for step in steps):
             raise ValueError("a transaction must read lists, not sets, because the order matters")
-    elif function == "read":
+    elif function in _QUERIES:
         if value is not None and value != result:  # Knossos copies the result into the invocation
-            raise ValueError(f"a :read must be invoked with nil or [key nil], not with {short(value)}")
+            raise ValueError(f"a :{function} must be invoked with nil or [key nil], not with {short(value)}")
     elif value != result:
         raise ValueError(
             f"a :{function} of {short(value)} completes with {short(result)}; :ok must repeat the value"

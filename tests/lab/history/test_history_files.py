@@ -14,7 +14,8 @@ import pytest
 from laila.cli.main import main
 from laila.errors import BadConfig
 from laila.lab.history import edn
-from laila.lab.history.judge import MODELS, judge_file
+from laila.lab.history.judge import judge_file
+from laila.lab.history.models import MODELS
 from tests.support.histories import seeded
 
 ROOT = Path(__file__).parents[3]
@@ -50,6 +51,15 @@ def as_vector(short: str) -> str:
 def as_log(short: str) -> str:
     lines = [f"INFO  jepsen.util - {p}\t:{t}\t:{f}\t{v}\n" for p, t, f, v in events(short)]
     return "".join(["INFO  jepsen.core - Worker 0 starting\n", *lines])
+
+
+def as_json_lines(short: str) -> str:
+    lines = "".join(json.dumps(event) + "\n" for _, event in edn.values(as_edn(short)))
+    return lines.replace("<", "").replace(">", "")
+
+
+def as_json(short: str) -> str:
+    return json.dumps([json.loads(line) for line in as_json_lines(short).splitlines()], indent=1)
 
 
 # -- EDN
@@ -91,7 +101,7 @@ SKEW = (
 """Write skew if process 1 commits: it and process 0 each append to the list that the other one found empty."""
 
 
-@pytest.mark.parametrize("form", [as_edn, as_vector, as_log])
+@pytest.mark.parametrize("form", [as_edn, as_vector, as_log, as_json])
 @pytest.mark.parametrize(
     ("model", "short", "code", "args"),
     [
@@ -143,6 +153,80 @@ def test_a_history_of_jepsen_gets_its_verdict(
 ) -> None:
     found, text = judge(form(short), model)
     assert (found, args in text) == (code, True), text
+
+
+MOVED = (
+    "1 invoke read nil; 1 ok read {1 5, 2 5}; 0 invoke transfer {:from 1 :to 2 :amount 2}; "
+    "0 ok transfer {:from 1 :to 2 :amount 2}; 1 invoke read nil; "
+)
+HELD = "0 invoke acquire nil; 0 ok acquire nil; "
+REFUSED = "1 invoke acquire nil; 1 fail acquire nil; "
+RELEASED = "0 invoke release nil; 0 ok release nil; "
+TAKEN = "1 invoke acquire nil; 1 ok acquire nil"
+QUEUED = (
+    "0 invoke enqueue 1; 0 ok enqueue 1; 0 invoke enqueue 2; 0 ok enqueue 2; "
+    "1 invoke dequeue nil; 1 ok dequeue 1; "
+)
+PUT = '0 invoke put "a"; 0 ok put "a"; 0 invoke append "b"; 0 ok append "b"; 1 invoke get nil; '
+
+
+@pytest.mark.parametrize("form", [as_edn, as_json_lines])
+@pytest.mark.parametrize(
+    ("args", "short", "code", "message"),
+    [
+        ("bank", MOVED + "1 ok read {2 7, 1 3}", 0, "ok: 3 operations, bank"),
+        ("bank", MOVED.replace("{1 5, 2 5}", "[5 5]") + "1 ok read [3 7]", 0, "ok"),
+        ("bank", MOVED + "1 ok read {2 5, 1 3}", 1, "[3, 5] (index 4 to 5) has a total of 8, not 10"),
+        ("bank --total 0", MOVED + "1 ok read {1 3, 2 7}", 1, "has a total of 10, not 0"),
+        ("bank", MOVED + "1 ok read {1 -1, 2 11}", 1, "has -1 in account 1"),
+        ("bank --negative-balances", MOVED + "1 ok read {1 -1, 2 11}", 0, "ok"),
+        ("bank", MOVED + "1 ok read {1 nil, 2 10}", 1, "has 1 accounts, not 2"),
+        ("bank", MOVED + "1 ok read {1 3, 9 7}", 1, "has 2 accounts, not 3"),
+        ("bank", MOVED + "1 ok read {1 5, 2 5}", 2, "no transfer was observed"),
+        ("bank", "1 invoke read nil; 1 ok read {}", 2, "no read through any node found"),
+        ("lock", HELD + REFUSED + RELEASED + TAKEN, 0, "mutual exclusion"),
+        ("lock", HELD + "1 invoke acquire nil; " + RELEASED + "1 ok acquire nil", 0, "ok"),
+        ("lock", HELD + RELEASED + REFUSED + TAKEN, 2, "exclusion was not tested"),
+        ("lock", HELD + TAKEN, 1, "held it: process 0 (from index 1 on) and process 1 (from index 3 on)"),
+        ("lock", HELD + RELEASED.replace(" ok", " fail") + TAKEN, 1, "two holders"),
+        ("lock", HELD + REFUSED + RELEASED.replace(" ok", " info") + TAKEN, 0, "ok"),
+        ("lock", HELD.replace(" ok", " info") + RELEASED + TAKEN, 2, "process 0 continues after :info"),
+        ("lock", RELEASED + TAKEN, 1, "process 0 released the lock (index 1)"),
+        ("lock", (HELD + RELEASED + TAKEN).replace("ok acquire nil", "ok acquire 7"), 1, "both with token 7"),
+        ("lock", HELD.replace("nil", "[:a nil]") + TAKEN.replace("nil", "[:b nil]"), 2, "on 2 keys"),
+        ("queue", QUEUED + "1 invoke drain nil; 1 ok drain [2]", 0, "queue"),
+        ("queue", QUEUED + "1 invoke drain nil; 1 ok drain [2 1]", 1, "delivered twice"),
+        ("queue --redelivery", QUEUED + "1 invoke drain nil; 1 ok drain [2 1]", 0, "ok"),
+        ("queue --redelivery", QUEUED + "1 invoke drain nil; 1 ok drain [1]", 1, "message is lost"),
+        ("queue", QUEUED + "2 invoke drain nil; 1 invoke drain nil; 1 ok drain []", 2, "not drained"),
+        ("queue", QUEUED + "1 invoke dequeue nil; 1 fail dequeue nil :error :empty", 1, "message is lost"),
+        ("queue", QUEUED + "1 invoke dequeue nil; 1 fail dequeue :exhausted", 1, "message is lost"),
+        ("queue", QUEUED + "1 invoke dequeue nil; 1 fail dequeue nil :error :down", 2, "not drained"),
+        ("kv", PUT + '1 ok get "ab"', 0, "ok: 3 operations, linearizable key-value store"),
+        ("kv", PUT + '1 ok get "a"', 1, "'a' (index 4 to 5); it began after the append of 'b'"),
+        ("kv", PUT.replace(";", ' :key "k";') + '1 ok get nil :key "k"', 1, "key k: a read that no order"),
+        ("kv", PUT + "1 info get nil", 2, "nothing to judge"),
+        ("append", SKEW.format("ok", "[1]"), 1, "\nthe strongest level that held: strong-snapshot-isolation"),
+    ],
+)
+def test_each_model_gives_its_verdict(
+    judge: Judge, form: Callable[[str], str], args: str, short: str, code: int, message: str
+) -> None:
+    found, text = judge(form(short), *args.split())
+    assert (found, message in text) == (code, True), text
+
+
+@pytest.mark.parametrize("model", ["bank", "lock", "queue"])
+def test_a_history_of_laila_is_judged_with_its_recorded_options(model: str) -> None:
+    files = sorted(HISTORIES.glob(f"{model}-*.jsonl"))
+    expected = {file.stem: json.loads(ours(file.stem).splitlines()[0])["verdict"] for file in files}
+    assert {file.stem: judge_file(file, model).verdict.value for file in files} == expected != {}
+
+
+def test_options_override_the_recorded_ones(judge: Judge) -> None:
+    assert judge(ours("bank-right-total-holds"), "bank", "--total", "11")[0] == 1
+    assert "overdrawn" not in judge(ours("bank-account-is-overdrawn"), "bank", "--negative-balances")[1]
+    assert judge(ours("queue-message-comes-twice"), "queue", "--redelivery")[0] == 0
 
 
 def in_turn(short: str) -> str:
@@ -272,7 +356,26 @@ def test_of_several_workloads_the_model_takes_its_own(judge: Judge) -> None:
     [
         ("", ("cas",), "has no operations: give JSON lines"),
         ("some text\n", ("cas",), "has no operations"),
-        ('{"process": 1, "type": "ok"}\n', ("cas",), "has no operations"),
+        ('{"process": 1, "type": "ok"}\n', ("cas",), "line 1: process 1 completes an operation"),
+        ('{"a": 1}\n', ("cas",), "has no operations"),
+        (as_json("0 invoke write 1")[:-1], ("cas",), "line 7: the input ends before the ]"),
+        (as_json("0 invoke write 1") * 2, ("cas",), "line 8: the input continues after the ]"),
+        ("\n" + as_json_lines(ONE + "1 invoke read nil")[:-5], ("cas",), "line 4: it is not valid JSON"),
+        ('{"type": "ok", "type": "fail"}', ("cas",), "an object has a duplicate key"),
+        ('{"type": ' + "[" * 101 + "]" * 101 + "}", ("cas",), "nested more than 100 deep"),
+        (as_edn("0 invoke put 1"), ("kv",), "the value of :put must be a string"),
+        (as_edn(PUT + "1 ok get 1"), ("kv",), "a :get must return a string"),
+        (as_edn(PUT + '2 invoke put "c" :key 1'), ("kv",), "either all events have a :key, or none"),
+        (as_edn('0 invoke get nil :key 1; 0 ok get "" :key 2'), ("kv",), "completes with the key 2"),
+        (as_edn(MOVED + "1 ok read {1 2.5}"), ("bank",), "line 6: a :read of a bank must return a map"),
+        (as_edn(MOVED + '1 ok read {1 3, "1" 7}'), ("bank",), "two accounts have the same name"),
+        (as_edn("0 invoke transfer 5"), ("bank",), "a transfer must have from, to and amount"),
+        (as_edn("0 invoke acquire :a"), ("lock",), ":acquire must be invoked with nil or"),
+        (as_edn("0 invoke acquire nil; 0 ok acquire false"), ("lock",), "token must be an integer"),
+        (as_edn("0 invoke drain nil; 0 ok drain 5"), ("queue",), "a :drain must return the list"),
+        ("", ("lock", "--total", "0"), "--total requires --as bank"),
+        ("", ("queue", "--negative-balances"), "--negative-balances requires --as bank"),
+        ("", ("bank", "--redelivery"), "--redelivery requires --as queue"),
         (as_edn(ONE + "1 invoke read nil")[:-9], ("cas",), "line 3: the input ends before the }"),
         (as_edn(ONE + "1 ok read 1"), ("cas",), "line 3: process 1 completes an operation that it did not"),
         (as_edn("0 invoke write 1; 0 ok read 1"), ("cas",), "line 2: process 0 completes an operation"),
@@ -310,7 +413,7 @@ def test_of_several_workloads_the_model_takes_its_own(judge: Judge) -> None:
         (as_edn("0 invoke txn [[:w 1 1]]"), ("append",), "line 1: a transaction must be a list of"),
         (as_edn(SKEW.format("ok", "[1]")), ("append", "--isolation", "some"), "choose from read-committed"),
         ("", ("cas", "--isolation", "serializable"), "--isolation requires --as append"),
-        ("", ("queue",), "--as must be one of register, cas, set"),
+        ("", ("stack",), "--as must be one of register, cas, set"),
         ("", ("set", "--initial", "0"), "--initial is for registers"),
         ("", ("cas", "--initial", "[1"), "--initial must be one EDN value"),
         ("", ("cas", "--search", "nan"), "--search must be greater than 0"),
@@ -331,12 +434,16 @@ def test_no_damage_gives_a_traceback(tmp_path: Path) -> None:
     rng, file = seeded(11), tmp_path / "history"
     texts = [
         form(short)
-        for form in (as_edn, as_vector, as_log)
+        for form in (as_edn, as_vector, as_log, as_json, as_json_lines)
         for short in (
             SKEW.format("ok", "[1]"),
             ADDED + "1 ok read #{1}",
             KEYED + "0 ok read [7 1]",
             TWO + "0 invoke cas [1 3]; 0 ok cas 1",
+            MOVED + "1 ok read {1 3, 2 7}",
+            HELD + RELEASED + TAKEN,
+            QUEUED + "1 invoke drain nil; 1 ok drain [2]",
+            PUT + '1 ok get "ab"',
         )
     ]
     judged = 0
@@ -357,10 +464,13 @@ def test_no_damage_gives_a_traceback(tmp_path: Path) -> None:
 
 @pytest.mark.real
 def test_the_comparison_reports_each_file_whose_verdict_differs(tmp_path: Path) -> None:
-    """Checkouts in the form of Porcupine's and Knossos', with histories of this file."""
+    """Checkouts in the form of Porcupine's, Knossos' and elle-cli's, with histories of this file."""
     right, wrong = (TWO + f"1 invoke read nil; 1 ok read {value}" for value in (2, 1))
     files = {
-        "p/porcupine_test.go": "checkJepsen(t, 0, true)\ncheckJepsen(t, 1, false)\n",
+        "p/porcupine_test.go": 'checkJepsen(t, 0, true)\ncheckJepsen(t, 1, false)\ncheckKv(t, "a", true, true)',
+        "p/test_data/kv/a.txt": as_edn(PUT + '1 ok get "ab"'),
+        "e/test.sh": 'run_test 1 "--model mutex histories/a.json"\nrun_test 0 "--model counter histories/b"',
+        "e/histories/a.json": as_json(HELD + TAKEN),
         "p/test_data/jepsen/etcd_000.log": as_log(right),
         "p/test_data/jepsen/etcd_001.log": as_log(wrong),
         "k/data/cas-register/good/right.edn": as_vector(right),
@@ -376,8 +486,9 @@ def test_the_comparison_reports_each_file_whose_verdict_differs(tmp_path: Path) 
         done = subprocess.run(args, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
         return done.returncode, done.stdout + done.stderr
 
-    code, text = compare("p")
-    assert (code, "p: 2 histories: 1 ok, 1 illegal" in text) == (0, True), text
+    code, text = compare("p", "e")
+    assert "e: 2 histories: 1 illegal, 1 without a model" in text
+    assert (code, "p: 3 histories: 2 ok, 1 illegal" in text) == (0, True), text
     code, text = compare("k")
     assert (code, "bad/right.edn: DIFFERS: expected illegal, got ok" in text) == (1, True), text
     assert "good/idle.edn: nothing to judge" in text
