@@ -337,10 +337,10 @@ class Topology:
         """Raise BadConfig for a role whose name means something else in a schedule."""
         for role in roles:
             check_name("role", role)
-            if role in (*self.names, "most", "healed") or role.startswith(("new-", "every-")):
+            if role in (*self.names, TEST, "most", "healed") or role.startswith(("new-", "every-")):
                 raise BadConfig(
-                    f"give the role {role!r} another name: not that of a node, not most or healed, and not one that "
-                    "begins with new- or every-"
+                    f"give the role {role!r} another name: not that of a node, not test, most or healed, and not one "
+                    "that begins with new- or every-"
                 )
 
     def _check_volumes(self) -> None:

@@ -115,7 +115,7 @@ class Lab:
 
         Raises:
             BadConfig: A value is not a container, or a node name is invalid.
-            LabError: A container is not running, has no network of its own, or shares no network with the others.
+            LabError: A container is not running, or has no network of its own.
         """
         import laila.lab.drivers.compose.attached as adopted
 

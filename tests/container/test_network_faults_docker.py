@@ -119,6 +119,24 @@ class TestNetworkFaultsOfContainers(FaultConformance):
                 unsupported_reason(other, Packets)
 
 
+@pytest.mark.thorough
+class TestLinksOfTheTest(FaultConformance):
+    driver_name = "docker"
+    heals_alone = True
+    specs: ClassVar[tuple[str, ...]] = (
+        "partition@test",
+        "one-way@node1/test",
+        "one-way:new=1@test/node3",
+        "latency:ms=60@test.node1/node2",
+        "loss:percent=25@test/node1",
+        "bandwidth:kbit=800@test/node3",
+        "reset@test/node2",
+        "reset:again=1@test/node2",
+        "refuse@test/node3",
+    )
+    turns: ClassVar[tuple[str, ...]] = ("partition@test/node1+loss:percent=25@test/node2",)
+
+
 @pytest.mark.usefixtures("faults_image")
 @pytest.mark.thorough(but=["seen_while_it_lasts", "nothing_else", "starts_anew"])
 class TestBySideContainers(FaultConformance):

@@ -42,6 +42,15 @@ def need_engine(image: str = IMAGE) -> None:
         pytest.skip(why)
 
 
+def need_testcontainers(image: str = IMAGE) -> None:
+    """Like `need_engine`, and turn off the reaper of testcontainers, whose image would have to be pulled."""
+    need_engine(image)
+    from testcontainers.core.config import testcontainers_config
+
+    os.environ["TESTCONTAINERS_RYUK_DISABLED"] = "true"
+    testcontainers_config.ryuk_disabled = True
+
+
 def engine_access() -> dict[str, dict[str, str]]:
     """The mounts by which a container uses this machine's engine: its socket, `docker` and the compose plugin."""
     words = ["docker", "info", "--format", "{{json .ClientInfo.Plugins}}"]

@@ -15,7 +15,7 @@ import pytest
 from laila.lab import run_registry
 from laila.lab.checkers import atomic
 from laila.lab.run.plan import Plan
-from tests.support.compose_projects import ROOT, need_engine, redis_image
+from tests.support.compose_projects import ROOT, need_engine, need_testcontainers, redis_image
 from tests.support.effort import amount
 
 EXAMPLE = ROOT / "docs" / "examples" / "keyvalue"
@@ -117,6 +117,16 @@ def test_the_safe_setting_passes_and_the_other_is_caught(
     assert done.stdout.count("\n.F ") == 1, done.stdout
     assert found in done.stdout
     assert run_registry.runs() == []
+
+
+@pytest.mark.container
+@pytest.mark.thorough
+def test_an_application_inside_pytest_loses_its_database(tmp_path: Path) -> None:
+    need_testcontainers(IMAGE)
+    shutil.copytree(ROOT / "docs" / "examples" / "ratelimit", tmp_path, dirs_exist_ok=True)
+    done = pytest_in(tmp_path, REDIS_IMAGE=redis_image())
+    assert done.returncode == 0, done.stdout
+    assert "2 passed" in done.stdout
 
 
 def test_the_document_of_schedules_shows_valid_schedules() -> None:

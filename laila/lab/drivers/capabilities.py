@@ -89,7 +89,11 @@ class Agents(Capability):
 
     @abc.abstractmethod
     def open(self, name: str) -> LineChannel:
-        """Start an agent as root in the node's namespaces. It undoes its faults when its input is closed."""
+        """Start an agent as root in the node's namespaces. It undoes its faults when its input is closed.
+
+        If `Packets.require_test_links` passes, `name` may be `Topology.test_name`. That agent runs in the network of
+        this process, needs no root, and can only measure.
+        """
 
     @abc.abstractmethod
     def can_reach(self, name: str) -> bool:
@@ -112,6 +116,12 @@ class PublishedPort:
     number: int
     address: str = ""
     """The host address that the port is bound to; empty for all addresses."""
+
+
+NO_TEST_LINKS = (
+    "the lab can break the test's own links only to containers; use --driver docker or compose, or make the client a "
+    "node"
+)
 
 
 class Packets(Capability):
@@ -137,6 +147,18 @@ class Packets(Capability):
 
     def require_feature(self, feature: str) -> None:
         """Raise `Unsupported` if the agents are known to lack a feature, a key of `fault_agent.FEATURES`."""
+
+    def require_test_links(self) -> None:
+        """Raise `Unsupported` unless faults can act between the test's own process and the nodes."""
+        raise Unsupported(NO_TEST_LINKS)
+
+    def test_ips(self, name: str) -> tuple[str, ...]:
+        """Return the source addresses that the test's packets may have, as a running node sees them.
+
+        Other programs on the test's machine share them, and so do containers that dial a published port of the node.
+        Raises `Unsupported` as `require_test_links` does.
+        """
+        raise Unsupported(NO_TEST_LINKS)
 
 
 Pair = tuple[str, str]

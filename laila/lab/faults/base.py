@@ -340,15 +340,22 @@ class Fault(abc.ABC):
         raise error(f"{self.spec}: waited {timeout:g} s for {what}")
 
 
-def named(context: FaultContext, spec: FaultSpec) -> tuple[tuple[str, ...], ...]:
-    """Return the groups of a spec, or one random node if it has none. Raises BadConfig for unknown nodes."""
+def named(context: FaultContext, spec: FaultSpec, *, with_test: bool = False) -> tuple[tuple[str, ...], ...]:
+    """Return the groups of a spec, or one random node if it has none. Raises BadConfig for unknown nodes.
+
+    With `with_test`, a group may contain the test's own process.
+    """
     if not spec.groups:
         working = [name for name in context.names if name not in context.idle()]
         return ((context.rng.choice(working or context.names),),)
-    if unknown := [name for group in spec.groups for name in group if name not in context.names]:
+    test = context.driver.topology.test_name
+    valid = (*context.names, test) if with_test else context.names
+    if unknown := [name for group in spec.groups for name in group if name not in valid]:
         known = f"the nodes are {', '.join(context.names)}, or {ALL} for all"
         if roles := context.role_names:
             known += f"; the roles are {', '.join(roles)}"
+        if with_test or test in unknown:
+            known += f"; in network faults, {test} is the test's own process"
         raise BadConfig(f"{spec}: there is no node {', '.join(unknown)}; {known}")
     return spec.groups
 

@@ -3,6 +3,7 @@
 They affect routes between nodes, and are proven with new connections. The nodes connect to each other before the
 injection, because a route that did not work then proves nothing. A proof tests the affected routes, and checks that the
 others still work. Latency, loss and bandwidth apply to each direction separately, as over long distances.
+The test's own process can be an end of a route, like a node that is always running.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from typing import Any, ClassVar, TypeVar
 
 from laila.common.concurrency import in_parallel
 from laila.errors import BadConfig, LabError
-from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
-from laila.lab.drivers.capabilities import REFUSED, RESET, Dial, Links, Packets, Unsupported
+from laila.lab.drivers.base import ALIVE, Driver, NodeState, unsupported_reason
+from laila.lab.drivers.capabilities import NO_TEST_LINKS, REFUSED, RESET, Dial, Links, Packets, Unsupported
 from laila.lab.faults import fault_journal, link_selection
 from laila.lab.faults.base import (
     Fault,
@@ -29,7 +30,7 @@ from laila.lab.faults.base import (
 from laila.lab.faults.link_selection import LinkSelection, Route, shown
 from laila.lab.faults.network import ANSWERED, Effect, PacketControl, ProxyControl, by_packets
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.remote.fault_agent import HOLD
+from laila.lab.remote.fault_agent import HOLD, PROBE_PORTS
 
 T = TypeVar("T")
 SILENCE_TIMEOUT = 0.8
@@ -50,6 +51,9 @@ NEW = "--tcp-flags FIN,SYN,RST,ACK SYN"
 OPEN = "--tcp-flags SYN,RST NONE"
 """Packets of open connections, without the resets that a rule itself sends."""
 REJECT = "-j REJECT --reject-with tcp-reset"
+_OPEN_THE_FIREWALL = (
+    f"if this machine has a firewall, open the ports {PROBE_PORTS[0]} to {PROBE_PORTS[-1]} to its containers"
+)
 
 
 class NetworkFault(Fault):
@@ -70,31 +74,40 @@ class NetworkFault(Fault):
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
-        if why := self.no_links(context.driver):
+        if why := self.no_links(context.driver, spec):
             raise BadConfig(f"{spec}: {why}")
         self.selection: LinkSelection = self._choose()
         self.nodes = self.selection.nodes
+        self._test = self.driver.topology.test_name
+        self._node_ends = [name for name in self.selection.ends if name != self._test]
         self._baseline: dict[Route, Dial] = {}
 
     @classmethod
     def unsupported_reason(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
-        if why := cls.no_links(driver):
+        if why := cls.no_links(driver, spec):
             return why
+        with_test = _names_test(driver, spec)
         try:
-            driver.require(Packets).require_feature(cls.agent_feature)
+            packets = driver.require(Packets)
+            if with_test:
+                packets.require_test_links()
+            packets.require_feature(cls.agent_feature)
         except Unsupported as error:
-            return str(error) if unsupported_reason(driver, Links) else cls.proxy_limitation
+            if unsupported_reason(driver, Links):
+                return str(error)
+            return NO_TEST_LINKS if with_test else cls.proxy_limitation
         return ""
 
     @staticmethod
-    def no_links(driver: Driver) -> str:
-        """Why there is no link to break, and what to do about it; empty when there are two nodes or more."""
+    def no_links(driver: Driver, spec: FaultSpec | None = None) -> str:
+        """Why there is no link to break, and what to do about it; empty if there are two ends or more."""
         first, *others = driver.topology.names
-        if others:
+        if others or _names_test(driver, spec):
             return ""
         return (
-            f"a network fault acts between two nodes, and {first} is the only one; make the program that talks to it "
-            f"a node too, or use pause@{first} to make it stop answering its clients"
+            f"a network fault acts between two nodes, and {first} is the only one; write "
+            f"@{driver.topology.test_name}/{first} for the link from the test to a container, or use pause@{first} to "
+            "make it stop answering its clients"
         )
 
     @cached_property
@@ -111,7 +124,7 @@ class NetworkFault(Fault):
 
     def inject(self) -> None:
         by = "packets" if by_packets(self.driver) else "links"
-        self.save_facts(id=self.id, by=by, nodes=list(self.selection.ends), links=self.selection.links)
+        self.save_facts(id=self.id, by=by, nodes=self._node_ends, links=self.selection.links)
         affected = self._sample(self.selection.affected)
         self._baseline = in_parallel(
             partial(self.control.dial, timeout=CONNECT_TIMEOUT),
@@ -120,11 +133,15 @@ class NetworkFault(Fault):
         if not affected:
             apart = not any(map(self._linked, self.selection.affected))
             why = "no network joins the ends of" if apart else "no node runs at one end of"
-            raise LabError(f"{self.spec}: {why} {shown(self.selection.affected)}")
+            remedy = "; put them on the same network" if apart else ""
+            raise LabError(f"{self.spec}: {why} {shown(self.selection.affected)}{remedy}")
         if not any(self._baseline[route].ok for route in affected):
             how = self._baseline[affected[0]].outcome
-            raise LabError(f"{self.spec}: no connection between these nodes worked before the fault ({how})")
-        for route in self._sample(self.selection.links, _MAX_KEPT_OPEN) if self.uses_open_connections else ():
+            remedy = f"; {_OPEN_THE_FIREWALL}" if self._test in affected[0] else ""
+            raise LabError(
+                f"{self.spec}: no connection between these nodes worked before the fault ({how}){remedy}"
+            )
+        for route in self._kept_routes() if self.uses_open_connections else ():
             self.control.ping(route, CONNECT_TIMEOUT)
         self.control.apply(self.selection.affected, self._effect())
 
@@ -140,6 +157,13 @@ class NetworkFault(Fault):
             undo_by_agents(driver, "clear", {node: {"fault": facts["id"]} for node in facts["nodes"]})
 
     def prove(self) -> str:
+        if self._test in self.selection.ends and not any(
+            self.driver.state(name) in ALIVE for name in self._node_ends
+        ):
+            raise FaultHadNoEffect(
+                f"{self.spec}: {', '.join(self._node_ends)} went down before the fault was proven; stop it later, as "
+                f"in {self.spec}+kill@{self._node_ends[0]}:delay=1"
+            )
         observed = self._observe()
         if not (count := self.control.hits()):
             raise FaultHadNoEffect(f"{self.spec}: none of the {self.control.unit} was affected")
@@ -189,7 +213,7 @@ class NetworkFault(Fault):
 
     def _sample(self, routes: Iterable[Route], limit: int = _MAX_PROBED) -> list[Route]:
         """At most `limit` routes between running nodes, evenly spaced. Routes that did not work before are left out."""
-        running = {name for name in self.context.names if self.driver.state(name) is NodeState.RUNNING}
+        running = self._running()
         known = [
             route
             for route in routes
@@ -198,8 +222,20 @@ class NetworkFault(Fault):
         known = list(filter(self._linked, known))
         return known[:: max(1, -(-len(known) // limit))]
 
+    def _running(self) -> set[str]:
+        """The running nodes, and the test."""
+        nodes = {name for name in self.context.names if self.driver.state(name) is NodeState.RUNNING}
+        return nodes | {self._test}
+
+    def _kept_routes(self) -> list[Route]:
+        """The routes on which a proof keeps a connection open. The test opens its own, as a client does."""
+        links = [link[::-1] if link[1] == self._test else link for link in self.selection.links]
+        return self._sample(links, _MAX_KEPT_OPEN)
+
     def _linked(self, route: Route) -> bool:
         """Whether the ends of a route share a network. A compose file may keep them apart."""
+        if self._test in route:
+            return True
         try:
             near, far = map(self.driver.require(Packets).subnets, route)
         except Unsupported:  # a proxy connects all nodes
@@ -244,7 +280,9 @@ class NetworkFault(Fault):
         """Wait until all of them connect."""
         dial = partial(self.control.dial, timeout=CONNECT_TIMEOUT)
         found = self._until_all(self._sample(routes), dial, lambda one: one.ok, "new connections", error)
-        slowest = max((one.seconds for one in found.values()), default=0.0)
+        if not found:
+            return "new connections could not be measured"
+        slowest = max(one.seconds for one in found.values())
         return f"new connections answer within {slowest * 1000:.1f} ms"
 
     def _check_others(self) -> str:
@@ -258,10 +296,11 @@ class NetworkFault(Fault):
         If `wanted` is given, each attempt must end with one of its outcomes. While the nodes are down, packets sent to
         them must still hit the fault. Raises FaultHadNoEffect.
         """
-        affected, state = self.selection.affected, self.driver.state
+        affected = self.selection.affected
         running = routes or self._sample(affected)
+        senders = set() if running else self._running()
         found = self._until_all(
-            running or [route for route in affected if state(route[0]) is NodeState.RUNNING][:_MAX_PROBED],
+            running or [route for route in affected if route[0] in senders][:_MAX_PROBED],
             partial(self.control.dial, timeout=SILENCE_TIMEOUT),
             lambda one: not one.ok and (not wanted or one.outcome in wanted),
             "new connections to fail",
@@ -270,10 +309,7 @@ class NetworkFault(Fault):
 
     def _ping_all(self, wanted: str, error: type[LabError] = FaultHadNoEffect) -> str:
         """Wait until each kept connection does what is wanted: ANSWERED or RESET."""
-        routes, ping = (
-            self._sample(self.selection.links, _MAX_KEPT_OPEN),
-            partial(self.control.ping, timeout=2.0),
-        )
+        routes, ping = self._kept_routes(), partial(self.control.ping, timeout=2.0)
         found = self._until_all(
             routes, ping, lambda message: message == wanted, f"open connections to be {wanted}", error
         )
@@ -292,6 +328,10 @@ class NetworkFault(Fault):
         wanted = f"{minimum:g} to {maximum:g}{unit}"
         found = self._until_all(routes, number, lambda one: minimum <= one <= maximum, wanted, error)
         return ", ".join(f"{shown([route])} {one:.1f}{unit}" for route, one in found.items()) or "none"
+
+
+def _names_test(driver: Driver, spec: FaultSpec | None) -> bool:
+    return spec is not None and any(driver.topology.test_name in group for group in spec.groups)
 
 
 def _counted(found: Mapping[Route, object]) -> str:
@@ -352,7 +392,7 @@ class OneWay(NetworkFault, kind="one-way"):
         routes = self._sample(
             self.selection.affected, _MAX_PROBED if self.uses_open_connections else _MAX_MEASURED
         )
-        back = [route[::-1] for route in routes]
+        back = self._sample(route[::-1] for route in routes)
         if self.uses_open_connections:
             cut = f"{shown(self.selection.affected)}: {self._cut()} when dialed"
             return f"{cut}, the other way {self._connect(back)}, {self._ping_all(ANSWERED)}"

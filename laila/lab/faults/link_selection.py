@@ -2,7 +2,7 @@
 
 `@node1` separates node1 from all others, `@node1/node2.node3` one group from the other, and `@*` every pair. If no
 nodes are named, a random one is separated from the others. A partition can also have a shape, whose nodes are chosen at
-random.
+random. The test's own process is an end only if the fault names it, as in `@test/node1`.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class LinkSelection:
 
     @property
     def ends(self) -> tuple[str, ...]:
-        """Every node at either end of an affected route."""
+        """Both ends of every affected route: nodes, and perhaps the test."""
         return tuple(dict.fromkeys(itertools.chain.from_iterable(self.affected)))
 
 
@@ -55,10 +55,16 @@ def both(links: Iterable[Route]) -> tuple[Route, ...]:
     return tuple(route for a, b in links for route in ((a, b), (b, a)))
 
 
-def of(names: Sequence[str], affected: Iterable[Route], nodes: Iterable[str]) -> LinkSelection:
-    """Build a LinkSelection in which these routes are affected."""
+def of(names: Sequence[str], affected: Iterable[Route], shaded: Iterable[str]) -> LinkSelection:
+    """Build a LinkSelection in which these routes are affected. `names` are all nodes, without the test.
+
+    If only the test is `shaded`, the nodes at the other ends of its routes take its place.
+    """
     chosen = tuple(dict.fromkeys(affected))
-    unaffected = tuple(route for route in itertools.permutations(names, 2) if route not in set(chosen))
+    ends = list(itertools.chain.from_iterable(chosen))
+    routes = itertools.permutations(dict.fromkeys([*names, *ends]), 2)
+    unaffected = tuple(route for route in routes if route not in set(chosen))
+    nodes = [name for name in shaded if name in names] or [name for name in ends if name in names]
     return LinkSelection(chosen, unaffected, tuple(dict.fromkeys(nodes)))
 
 
@@ -66,7 +72,7 @@ def groups_of(context: FaultContext, spec: FaultSpec) -> Groups:
     """Like `base.named`, but `*` gives one group per node. Raises BadConfig if a node is in two groups."""
     if spec.groups == ((ALL,),):
         return tuple((name,) for name in context.names)
-    groups = named(context, spec)
+    groups = named(context, spec, with_test=True)
     every = list(itertools.chain.from_iterable(groups))
     if twice := sorted({name for name in every if every.count(name) > 1}):
         raise BadConfig(f"{spec}: {', '.join(twice)} cannot be on two sides")

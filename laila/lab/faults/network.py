@@ -5,7 +5,8 @@ Faults use both controls in the same way, and proofs open their own connections.
 `PacketControl` needs an agent in each node's network. Packets are dropped, refused or reset at both ends: a restarted
 node has a new network without rules, and until it gets them again, the rules at the other end keep it cut off. Loss and
 delay are applied where packets arrive, and bandwidth limits where they leave. `packet_rules` builds the rules,
-including those for paths through published ports.
+including those for paths through published ports. On a link with the test's own process, the node has the rules for
+both directions, and the test's agent only measures.
 
 `ProxyControl` works with drivers that route links through a proxy.
 """
@@ -22,10 +23,12 @@ from ipaddress import ip_address
 from typing import Any, ClassVar
 
 from laila.common.concurrency import in_parallel
+from laila.common.host_port import split_address
 from laila.errors import LabError
 from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import Driver, unsupported_reason
 from laila.lab.drivers.capabilities import CONNECTED, RESET, TIMED_OUT, Agents, Dial, Links, Packets, Pipe
+from laila.lab.drivers.linux import local_addresses
 from laila.lab.faults import packet_rules
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.link_selection import Route
@@ -54,6 +57,10 @@ class Effect:
     once: bool = False
     """Only connections that are open now are affected."""
 
+    def rules(self, matches: Iterable[Match]) -> list[str]:
+        """Return the iptables rules that apply the effect to these packets."""
+        return [rule for match in matches for rule in match.rules(self.rule, self.tcp_flags)]
+
 
 def by_packets(driver: Driver) -> bool:
     return unsupported_reason(driver, Packets) == ""
@@ -72,9 +79,11 @@ class PacketControl:
         self._context = context
         self._packets = context.driver.require(Packets)
         self._fault = fault
+        self._test = context.driver.topology.test_name
         self._touched: set[str] = set()
         self._kept: dict[Route, tuple[AgentClient, int]] = {}
-        self._sinks: dict[str, tuple[AgentClient, int]] = {}
+        self._sinks: dict[tuple[str, str], tuple[AgentClient, int]] = {}
+        """The agent and the port of each sink, by its end and the address that it listens on."""
         self._ips: dict[str, list[str]] = {}
         self._working_address: dict[Route, str] = {}
         self._routes: set[Route] = set()
@@ -92,7 +101,7 @@ class PacketControl:
 
         Call it again after a restart, to replace the rules that are out of date.
         """
-        nodes = self._alive(name for route in routes for name in route)
+        nodes = self._alive(name for route in routes for name in route if name != self._test)
         self._touched = self._touched | nodes  # a new set, because another thread may be counting
         agents = in_parallel(self._context.agent, nodes)  # before anything is changed
         addresses = self._expected_addresses(nodes)
@@ -100,11 +109,8 @@ class PacketControl:
         self._routes.update(routes)
 
         def change(node: str) -> None:
-            if effect.once:
-                matches = self._open_connections(node, routes, addresses)
-            else:
-                matches = packet_rules.at_node(node, routes, effect.ends, addresses)
-            rules = [rule for match in matches for rule in match.rules(effect.rule, effect.tcp_flags)]
+            rules = self._rules_with_nodes(node, routes, effect, addresses)
+            rules += self._rules_with_test(node, routes, effect, addresses)  # last, for their exemptions
             agent, installed = self._rules.get(node, (None, []))
             if rules == (installed if agent is agents[node] else []):
                 return
@@ -118,6 +124,30 @@ class PacketControl:
             self._replaced.append(self._counters.pop(node, Counter()))
 
         in_parallel(change, nodes)
+
+    def _rules_with_nodes(
+        self, node: str, routes: Sequence[Route], effect: Effect, addresses: Mapping[str, Addresses]
+    ) -> list[str]:
+        """Return a node's rules for its routes to and from other nodes."""
+        routes = [route for route in routes if self._test not in route]
+        if effect.once:
+            return effect.rules(self._open_connections(node, routes, addresses))
+        return effect.rules(packet_rules.at_node(node, routes, effect.ends, addresses))
+
+    def _rules_with_test(
+        self, node: str, routes: Sequence[Route], effect: Effect, addresses: Mapping[str, Addresses]
+    ) -> list[str]:
+        """Return a node's rules for its routes to and from the test."""
+        link = node, self._test
+        routes = [route for route in routes if route in (link, link[::-1])]
+        if not routes:
+            return []
+        ips = self._packets.test_ips(node)
+        if effect.once:
+            matches = self._open_connections(node, routes, {**addresses, self._test: Addresses(ips)})
+        else:
+            matches = packet_rules.with_test(node, routes, ips)
+        return packet_rules.test_exemptions(link, ips, addresses) + effect.rules(matches)
 
     def _expected_addresses(self, ends: Iterable[str]) -> dict[str, Addresses]:
         """Return the addresses of all nodes.
@@ -178,11 +208,11 @@ class PacketControl:
 
     def arrived(self, route: Route, count: int) -> float:
         """Send `count` messages in one direction. Returns the fraction that arrived, 0 to 1."""
-        tag = secrets.token_hex(4)
+        tag, host = secrets.token_hex(4), self._sink_host(route)
         self._probe_sink(route, "burst", count / 1000, tag=tag, count=count)
         far, seen, changed = self._context.agent(route[1]), -1, time.monotonic()
         while time.monotonic() - changed < 0.3:  # until nothing has arrived for 0.3 s
-            now = int(far.must("sink", tag=tag)["arrived"])
+            now = int(far.must("sink", tag=tag, host=host)["arrived"])
             if now != seen:
                 seen, changed = now, time.monotonic()
             if seen >= count:
@@ -229,14 +259,17 @@ class PacketControl:
                 raise
 
     def _alive(self, names: Iterable[str]) -> set[str]:
-        """The nodes that have a network now."""
-        return {name for name in names if self._context.driver.require(Agents).can_reach(name)}
+        """The ends that have a network now."""
+        agents = self._context.driver.require(Agents)
+        return {name for name in names if name == self._test or agents.can_reach(name)}
 
     def _addresses(self, route: Route) -> list[str]:
         """Return the addresses of the far end, or its last known ones if it is not running.
 
         The one that answered before comes first, followed by those in a subnet of the near end.
         """
+        if self._test in route:
+            return [self._address_on_test_link(route)]
         if self._alive(route[1:]):
             self._ips[route[1]] = list(self._packets.ips(route[1]))
         near = self._packets.subnets(route[0])
@@ -248,11 +281,29 @@ class PacketControl:
             ),
         )
 
+    def _address_on_test_link(self, route: Route) -> str:
+        """Return the address of the far end, on the network by which the test reaches the node."""
+        node = route[1] if route[0] == self._test else route[0]
+        if self._alive([node]) or route not in self._working_address:
+            ip, _ = split_address(self._context.driver.reach(node, PROBE_PORTS[0]))
+            try:
+                return ip if node == route[1] else local_addresses.source_for(ip)
+            except OSError as error:
+                raise LabError(
+                    f"the test has no route to {node} at {ip}; put it on a bridge network"
+                ) from error
+        return self._working_address[route]
+
+    def _sink_host(self, route: Route) -> str:
+        """The address on which the far end's sink listens: all at a node, but only one on the user's own machine."""
+        return self._address_on_test_link(route) if route[1] == self._test else ""
+
     def _target(self, route: Route) -> dict[str, Any]:
-        agent, port = self._sinks.get(route[1], (None, PROBE_PORTS[0]))
+        host = self._sink_host(route)
+        agent, port = self._sinks.get((route[1], host), (None, PROBE_PORTS[0]))
         if self._alive(route[1:]) and agent is not (now := self._context.agent(route[1])):
-            port = int(now.must("sink")["port"])
-            self._sinks[route[1]] = now, port
+            port = int(now.must("sink", host=host)["port"])
+            self._sinks[route[1], host] = now, port
         return {"host": next(iter(self._addresses(route))), "port": port}
 
     def _probe_sink(

@@ -3,21 +3,29 @@
 Packets go from one node to another directly, or through a port that one of the two publishes on its host. On the second
 path NAT or the engine's proxy replaces the address of the node that dialed, so the other node cannot tell it from other
 clients. The rules for such a path, in both directions, are therefore at the end that dials.
+
+The lab changes nothing in the test's own network, so the rules for a link with the test are all at the node.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import ip_address
 
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.capabilities import Interface, Packets, PublishedPort
 from laila.lab.faults.link_selection import Route
-from laila.lab.remote.fault_agent import PROBE_PORTS
+from laila.lab.faults.probes import SOURCE_PORTS
+from laila.lab.remote.fault_agent import EXEMPT, PROBE_PORTS
 
 IN, OUT = "in", "out"
 _NOT_A_PROBE = f"-m multiport ! --ports {PROBE_PORTS[0]}:{PROBE_PORTS[-1]}"
+_FROM_OUTSIDE = "! -i lo"
+"""A relay in the node's network passes packets on over loopback with their sender's address. They were already hit."""
+_PROTOCOLS = ("tcp", "udp")
+_NOT_THE_TESTS_PORTS = f"53,{SOURCE_PORTS[0]}:{SOURCE_PORTS[-1]}"
+"""DNS, which podman serves on the gateway, and the ports from which the lab checks that a node is up."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,11 +62,15 @@ class Match:
             return []
         protocol = "tcp" if tcp_flags else self.protocol
         count = f"{_NOT_A_PROBE} -m comment --comment {label(self.route)}"
-        parts = [(one, count) for one in ([protocol] if protocol else ["tcp", "udp"])] + [(protocol, action)]
+        parts = [(one, count) for one in ([protocol] if protocol else _PROTOCOLS)] + [(protocol, action)]
         return [
             " ".join(filter(None, (self.addresses, one and f"-p {one}", self.ports, tcp_flags, last)))
             for one, last in parts
         ]
+
+    def exemption(self) -> str:
+        """The rule that hides these packets from the fault's later rules. The match must have a protocol."""
+        return f"{self.addresses} -p {self.protocol} {self.ports} {EXEMPT}"
 
 
 def label(route: Route) -> str:
@@ -75,11 +87,43 @@ def at_node(
     """
     found = []
     for route in (route for route in routes if node in route):
-        end, option, peer = (OUT, "-d", route[1]) if node == route[0] else (IN, "-s", route[0])
+        end, peer = (OUT, route[1]) if node == route[0] else (IN, route[0])
         if end in ends:
-            found += [Match(route, f"{option} {ip}") for ip in addresses[peer].ips]
+            found += [Match(route, _remote(end, ip)) for ip in addresses[peer].ips]
         found += _through_host(route, end, addresses[node], addresses[peer])
     return found
+
+
+def with_test(node: str, routes: Sequence[Route], test_ips: Sequence[str]) -> list[Match]:
+    """Return the packets of these routes between a node and the test.
+
+    ICMP passes, because the test's machine is also the node's router, which IPv6 finds by neighbor discovery.
+    """
+    return [
+        Match(route, _remote(OUT if node == route[0] else IN, ip), protocol)
+        for route in routes
+        for ip in test_ips
+        for protocol in _PROTOCOLS
+    ]
+
+
+def test_exemptions(link: Route, test_ips: Sequence[str], addresses: Mapping[str, Addresses]) -> list[str]:
+    """Return the rules that spare packets with an address of the test that are not the test's. `link` is (node, test).
+
+    These are the node's connections to the published ports of nodes, and those with `_NOT_THE_TESTS_PORTS`.
+    """
+    found = []
+    for route, end, option in ((link, OUT, "--dports"), (link[::-1], IN, "--sports")):
+        ports = f"-m multiport {option} {_NOT_THE_TESTS_PORTS}"
+        found += [replace(match, ports=ports) for match in with_test(link[0], [route], test_ips)]
+        for peer in addresses.values():
+            found += _through_host(route, end, addresses[link[0]], peer)
+    return [match.exemption() for match in found]
+
+
+def _remote(end: str, ip: str) -> str:
+    """The packets that arrive from an address (IN), or leave for it (OUT)."""
+    return f"-s {ip} {_FROM_OUTSIDE}" if end == IN else f"-d {ip}"
 
 
 def _through_host(route: Route, end: str, node: Addresses, peer: Addresses) -> list[Match]:
@@ -99,7 +143,12 @@ def _through_host(route: Route, end: str, node: Addresses, peer: Addresses) -> l
             yield f"{own} {interface.address.ip} ! {remote} {interface.address.network}"
 
     return [
-        Match(route, host, port.protocol, f"{port_option} {port.number}")
+        Match(
+            route,
+            f"{host} {_FROM_OUTSIDE}" if end == IN else host,
+            port.protocol,
+            f"{port_option} {port.number}",
+        )
         for port in peer.published
         for host in hosts(port)
     ]
@@ -108,8 +157,8 @@ def _through_host(route: Route, end: str, node: Addresses, peer: Addresses) -> l
 def of_connection(ends: Route, port: int, remote_ip: str, remote_port: int) -> list[Match]:
     """The packets of one TCP connection in both directions, in the network of the first of its `ends`."""
     return [
-        Match(ends[::-1], f"-s {remote_ip}", "tcp", f"--sport {remote_port} --dport {port}"),
-        Match(ends, f"-d {remote_ip}", "tcp", f"--dport {remote_port} --sport {port}"),
+        Match(ends[::-1], _remote(IN, remote_ip), "tcp", f"--sport {remote_port} --dport {port}"),
+        Match(ends, _remote(OUT, remote_ip), "tcp", f"--dport {remote_port} --sport {port}"),
     ]
 
 

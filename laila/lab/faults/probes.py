@@ -15,11 +15,13 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from ipaddress import ip_address
 
 from laila.common.host_port import format_address, split_address
 from laila.common.line_channel import Output
 from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.drivers.linux import local_addresses
 from laila.lab.remote.fault_agent import PROBE_PORTS
 
 EXEC_TIMEOUT = 30.0
@@ -28,6 +30,9 @@ DISK_TIMEOUT = 60.0
 """The same for a program that waits for a disk."""
 _SILENCE_TIMEOUT = 1.0
 """Seconds without an answer that count as silence; an answer takes milliseconds."""
+SOURCE_PORTS = PROBE_PORTS[len(PROBE_PORTS) // 4 :]
+"""The ports from which the lab connects to a node's own port. The lower probe ports are left to sinks."""
+Sources = Sequence[tuple[str, int]]
 _HERE = ""
 _ERRNOS = {
     "No space left on device": "ENOSPC",
@@ -141,19 +146,39 @@ def exit_message(driver: Driver, name: str) -> str:
 # -- the port
 
 
-def connect_probe(host: str, port: int, timeout: float, sources: Sequence[int] = ()) -> tuple[float, str]:
+def own_sources(host: str) -> Sources:
+    """Return the local addresses by which a network fault tells the lab's connections to `host` from the test's.
+
+    They name an interface, so that runs on different networks do not compete for the few ports.
+    """
+    with suppress(ValueError, OSError):  # a host name, or no route: not a container of this machine
+        if not ip_address(host).is_loopback:
+            local = local_addresses.source_for(host)
+            return [(local, port) for port in SOURCE_PORTS]
+    return ()
+
+
+def connect_from(sources: Sources, host: str, port: int, timeout: float) -> socket.socket:
+    """Connect from the first free address of `sources`, or else from any port. Raises OSError."""
+    for source in sources:
+        try:
+            return socket.create_connection((host, port), timeout, source)
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+    return socket.create_connection((host, port), timeout)
+
+
+def connect_probe(host: str, port: int, timeout: float, sources: Sources = ()) -> tuple[float, str]:
     """Connect and wait for a byte. Return the elapsed seconds and the failure reason, which is empty on success.
 
     Any byte is an answer, whatever the protocol: the probe sends an HTTP request, and other servers answer it with an
     error. A frozen program's port still accepts connections, because the kernel does that, but no byte comes back.
-    The connection comes from the first free port of `sources`, else from any port.
-    This function also runs standalone on a node, so it uses only `errno`, `socket` and `time`.
+    This function and `connect_from` also run standalone on a node, so they use only `errno`, `socket` and `time`.
     """
     began, why = time.monotonic(), ""
     try:
-        with socket.create_connection(
-            (host, port), timeout, ("", sources[0]) if sources else None
-        ) as connection:
+        with connect_from(sources, host, port, timeout) as connection:
             connection.settimeout(max(0.01, timeout - (time.monotonic() - began)))
             connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
             if not connection.recv(1):
@@ -161,8 +186,6 @@ def connect_probe(host: str, port: int, timeout: float, sources: Sequence[int] =
     except TimeoutError:
         why = f"is silent for {time.monotonic() - began:.1f} s"
     except OSError as error:
-        if sources and error.errno == errno.EADDRINUSE:
-            return connect_probe(host, port, timeout, sources[1:])
         why = f"refuses ({error.strerror or error})"
     return time.monotonic() - began, why
 
@@ -216,16 +239,18 @@ class PeerProbe:
         if not self.port:
             return None
         if self.source == _HERE:
-            return connect_probe(self.host, self.port, timeout)
+            return connect_probe(self.host, self.port, timeout, own_sources(self.host))
         if self.driver.state(self.source) is not NodeState.RUNNING:
             return None
-        # From these ports, a network fault does not count it as the system's. The lower ones are left to sinks.
-        sources = PROBE_PORTS[len(PROBE_PORTS) // 4 :]
+        # From these ports, a network fault does not count it as the system's.
+        sources = [("", port) for port in SOURCE_PORTS]
         call = (
             f"print(json.dumps(connect_probe(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]), {sources})))"
         )
         imports = "from __future__ import annotations\nimport errno, json, socket, sys, time"
-        program = f"{imports}\n{inspect.getsource(connect_probe)}\n{call}"
+        program = "\n".join(
+            [imports, inspect.getsource(connect_from), inspect.getsource(connect_probe), call]
+        )
         try:
             args = ["python3", "-c", program, self.host, str(self.port), str(timeout)]
             output = self.driver.exec(self.source, args, timeout=timeout + EXEC_TIMEOUT)

@@ -163,17 +163,20 @@ class Tables:
     """Manages iptables rules, and ip6tables rules for IPv6 peers, with one chain per fault and table.
 
     No chain affects connections of `spare`, an address and a port of this machine (`ADDRESS,PORT`). `journal` is a
-    directory with an empty file named after each fault, so that another program can clear them.
+    directory with an empty file named after each fault, so that another program can clear them. With `disabled`,
+    iptables is never run.
     """
 
-    def __init__(self, spare: str = "", journal: str = "") -> None:
+    def __init__(self, spare: str = "", journal: str = "", disabled: bool = False) -> None:
         address, _, port = spare.rpartition(",")
         self._journal = journal
         self._exempt_rules = (ipaddress.ip_address(address).version if address else 0, [
             f"-p tcp -s {address} --dport {port} {EXEMPT}", f"-p tcp -d {address} --sport {port} {EXEMPT}"
         ])  # fmt: skip
         self._programs = {
-            version: find_program(name, f"{name}-nft", f"{name}-legacy") for version, name in TABLES.items()
+            version: find_program(name, f"{name}-nft", f"{name}-legacy")
+            for version, name in TABLES.items()
+            if not disabled
         }
 
     def install(self, name: str, table: str, hooks: list[str], rules: list[str]) -> None:
@@ -182,6 +185,8 @@ class Tables:
         Each of the `rules` begins with a source (-s) or destination (-d) address. The change is atomic for each IP
         version.
         """
+        if not self._programs:
+            raise AgentError("this agent cannot change the network: it was started with --measure-only")
         if self._journal:
             Path(self._journal, name).touch()
         chain = f"LAILA-{name}"
@@ -459,15 +464,16 @@ def mounts_at(known: IO[str], place: str) -> list[str]:
 class Sink:
     """Receives the measurements of other agents on one port, over both TCP and UDP.
 
-    A TCP message begins with its length in 8 bytes, and is acknowledged with one byte.
+    A TCP message begins with its length in 8 bytes, and is acknowledged with one byte. `host` is the address to listen
+    on; by default, all addresses.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, host: str = "") -> None:
         self.arrived: dict[bytes, int] = {}
         """Datagrams by tag, their first 8 bytes."""
         for port in PROBE_PORTS:
             try:
-                self._listen(port)
+                self._listen(host, port)
                 break
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
@@ -478,16 +484,16 @@ class Sink:
         for target in (self._accept, self._count):
             threading.Thread(target=target, daemon=True).start()
 
-    def _listen(self, port: int) -> None:
-        dual = socket.has_dualstack_ipv6()
-        family = socket.AF_INET6 if dual else socket.AF_INET
+    def _listen(self, host: str, port: int) -> None:
+        dual = not host and socket.has_dualstack_ipv6()
+        family = socket.AF_INET6 if dual or ":" in host else socket.AF_INET
         with contextlib.ExitStack() as on_error:
             self._udp = on_error.enter_context(socket.socket(family, socket.SOCK_DGRAM))
             enlarge_buffer(self._udp, 8 << 20)  # avoids losses here
             if dual:
                 self._udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-            self._udp.bind(("", port))
-            self._tcp = socket.create_server(("", port), family=family, dualstack_ipv6=dual, backlog=128)
+            self._udp.bind((host, port))
+            self._tcp = socket.create_server((host, port), family=family, dualstack_ipv6=dual, backlog=128)
             on_error.pop_all()
 
     def _accept(self) -> None:
@@ -527,15 +533,16 @@ class Probes:
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        self._sink: Sink | None = None
+        self._sinks: dict[str, Sink] = {}
         self._kept: dict[int, socket.socket] = {}
 
-    def sink(self, tag: str = "") -> dict[str, Any]:
-        """The port of this agent's sink, and the number of datagrams with `tag` that have arrived there."""
+    def sink(self, tag: str = "", host: str = "") -> dict[str, Any]:
+        """The port of this agent's sink on `host`, and the number of datagrams with `tag` that have arrived there."""
         with self._lock:
-            if self._sink is None:
-                self._sink = Sink()
-            return {"port": self._sink.port, "arrived": self._sink.arrived.get(tag.encode(), 0)}
+            if host not in self._sinks:
+                self._sinks[host] = Sink(host)
+            sink = self._sinks[host]
+            return {"port": sink.port, "arrived": sink.arrived.get(tag.encode(), 0)}
 
     def probe(
         self,
@@ -928,6 +935,7 @@ def main() -> int:
         "--try", dest="probe", action="store_true", help="print the faults that work here, and exit"
     )
     parser.add_argument("--clear", action="store_true", help="undo the recorded faults and exit")
+    parser.add_argument("--measure-only", action="store_true", help="change nothing; this needs no root")
     args = parser.parse_args()
     if args.child:
         action, *rest = json.loads(args.child)
@@ -944,7 +952,7 @@ def main() -> int:
         return 0
     if args.pid:
         enter(args.pid, "net", CLONE_NEWNET)
-    agent = Agent(args.pid, args.lease, Tables(args.spare, args.book))
+    agent = Agent(args.pid, args.lease, Tables(args.spare, args.book, disabled=args.measure_only))
     serve(agent)
     failed = agent.undo_all()
     for one in failed:

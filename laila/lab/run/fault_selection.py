@@ -79,7 +79,7 @@ def _no_target(spec: FaultSpec, driver: Driver, workload_names: Collection[str])
         return driver.topology.excluded_faults[spec.kind] or "the topology excludes it"
     kind = faults.fault_class(spec)
     if issubclass(kind, NetworkFault):
-        return kind.no_links(driver)
+        return kind.no_links(driver, spec)
     return kind.unsupported_reason(driver, spec) if issubclass(kind, Damage) else ""
 
 

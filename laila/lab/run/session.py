@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -12,6 +11,7 @@ from laila.errors import LabError
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Clients
+from laila.lab.faults.probes import connect_from, own_sources
 from laila.lab.report.result import Summary
 from laila.lab.run.client import Client
 from laila.lab.run.client_programs import ProgramKey, Programs
@@ -82,11 +82,11 @@ class SystemSession:
             last = self.driver.logs(node).decode("utf-8", "replace").strip().rpartition("\n")[2]
             raise LabError(f"{node} exited before it was ready; its last output: {last or 'nothing'}")
         try:
-            address = split_address(self.driver.reach(node, port))
+            host, port = split_address(self.driver.reach(node, port))
         except LabError:  # it has just exited, or this machine has no route to it and cannot tell
             return self.driver.state(node) is NodeState.RUNNING
         try:
-            socket.create_connection(address, 1.0).close()
+            connect_from(own_sources(host), host, port, 1.0).close()
         except OSError:
             return False
         return True

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import time
 import urllib.error
 import urllib.request
@@ -19,7 +18,7 @@ from laila.lab.drivers.docker import engine
 from laila.lab.run import fault_selection, persistent_labs
 from laila.lab.run.plan import Plan
 from laila.testing import ClientResult, Invocation, Lab, Node, ok
-from tests.support.compose_projects import ROOT, need_engine
+from tests.support.compose_projects import ROOT, need_testcontainers
 
 pytestmark = pytest.mark.container
 IMAGE = "laila-base:3.13"
@@ -30,14 +29,10 @@ PORT = 8000
 @pytest.fixture(scope="module")
 def containers() -> Iterator[dict[str, Any]]:
     """A leader and a follower of the example, as users of testcontainers start them; and one on another network."""
-    need_engine(IMAGE)
-    os.environ["TESTCONTAINERS_RYUK_DISABLED"] = "true"
-    from testcontainers.core.config import testcontainers_config
+    need_testcontainers(IMAGE)
     from testcontainers.core.container import DockerContainer
     from testcontainers.core.network import Network
     from testcontainers.core.wait_strategies import HttpWaitStrategy
-
-    testcontainers_config.ryuk_disabled = True
 
     def node(name: str) -> Any:
         return (
@@ -193,15 +188,16 @@ def test_what_cannot_be_a_node_is_refused(containers: dict[str, Any], tmp_path: 
         ({"leader": "laila-none"}, LabError, "leader: the engine could not find the container laila-none"),
         ({"leader": leader, "again": name}, BadConfig, "leader and again are the same container"),
         ({"Leader_1": leader}, BadConfig, "Leader_1"),
-        (
-            {"leader": leader, "other": other},
-            LabError,
-            "leader shares no network with other, .*with_network",
-        ),
     ]
     for given, error, text in wrong:
         with pytest.raises(error, match=text):
             Lab.adopt(given, out=tmp_path)
+    with Lab.adopt({"leader": leader, "other": other}, out=tmp_path) as lab:
+        with (
+            pytest.raises(LabError, match="leader-other; put them on the same network"),
+            lab.fault("partition"),
+        ):
+            raise AssertionError("not here")
     with DockerContainer(IMAGE).with_command(["sleep", "60"]).with_kwargs(network_mode="host") as own:
         with pytest.raises(LabError, match="other has no network of its own .it has `host`"):
             Lab.adopt({"leader": leader, "other": own}, out=tmp_path)

@@ -215,6 +215,31 @@ def test_adopted_containers_are_reached_and_their_network_is_left(
         network.remove()
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize("mode", ["host", "bridge"])
+def test_the_job_is_cut_off_from_a_node(start_job: StartJob, mode: str) -> None:
+    """Both at the node's address and at its published port, which testcontainers dials at the job's gateway."""
+    program = """
+        import docker
+        from laila.lab.drivers.capabilities import Packets
+        def answers(address, timeout):
+            try:
+                return bool(urllib.request.urlopen(f"http://{address}/", timeout=timeout).read())
+            except OSError:
+                return False
+        gateway = docker.from_env().networks.get("bridge").attrs["IPAM"]["Config"][0]["Gateway"]
+        with start(services={"a": {**NODE, "ports": ["8000"]}}) as lab:
+            with lab.fault("partition@test/a"):
+                port = lab.driver.require(Packets).published_ports("a")[0].number
+                paths = [lab.nodes["a"].address(8000), f"{gateway}:{port}"]
+                during = [answers(path, 1) for path in paths]
+            assert get(lab.nodes["a"], "")
+            after = [answers(path, 30) for path in paths]
+        print(json.dumps([during, after]))
+        """
+    assert run(start_job(network_mode=mode), program) == [[False, False], [True, True]]
+
+
 @collects
 def test_gc_takes_the_run_of_a_job_when_that_job_has_ended(client: Any, start_job: StartJob) -> None:
     """The first job has this machine's host name, as with `--network host`. Its pids still mean nothing here."""

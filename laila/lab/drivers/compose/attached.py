@@ -6,7 +6,6 @@ none of them. The engine, not the lab, applies their restart policies.
 
 from __future__ import annotations
 
-import itertools
 import time
 from collections.abc import Mapping
 from contextlib import closing
@@ -153,7 +152,6 @@ class AdoptedContainers(AttachedContainers):
     def prepare(self) -> None:
         for name in self._topology.names:
             _require_usable(name, self._nodes.get(name).attrs)
-        self._require_shared_networks()
         self._record_states()
 
     def describe(self) -> dict[str, str]:
@@ -188,18 +186,6 @@ class AdoptedContainers(AttachedContainers):
             port for port, published in exposed.items() if port.endswith("/tcp") and (published or direct)
         ]
         return min((int(port.partition("/")[0]) for port in ports), default=0)
-
-    def _require_shared_networks(self) -> None:
-        """Raise LabError unless each node shares a network with another node."""
-        names = self._topology.names
-        networks = {name: set(self._nodes.get(name).attrs["NetworkSettings"]["Networks"]) for name in names}
-        connected = {a for a, b in itertools.permutations(names, 2) if networks[a] & networks[b]}
-        if len(names) > 1 and (isolated := [name for name in names if name not in connected]):
-            others = ", ".join(name for name in names if name != isolated[0])
-            raise LabError(
-                f"{isolated[0]} shares no network with {others}, and network faults act between nodes: put them on "
-                "the same network (in testcontainers, with `.with_network(network)`)"
-            )
 
 
 def _require_usable(name: str, attrs: Mapping[str, Any]) -> None:

@@ -28,10 +28,10 @@ from laila.lab.drivers.capabilities import (
 )
 from laila.lab.drivers.docker import containers, podman
 from laila.lab.drivers.docker.engine import NO_OWN_NETWORK, tar_of
-from laila.lab.drivers.docker.fault_agents import AgentLauncher
+from laila.lab.drivers.docker.fault_agents import AgentLauncher, start_for_test
 from laila.lab.drivers.docker.nodes import NodeContainers
 from laila.lab.drivers.docker.run_engine import CLOCKS_DIR
-from laila.lab.drivers.linux import cgroups, clock_shift, disks
+from laila.lab.drivers.linux import cgroups, clock_shift, disks, local_addresses
 from laila.lab.drivers.linux.cgroups import Usage
 
 
@@ -95,6 +95,8 @@ class ContainerAgents(Agents):
 
     def open(self, name: str) -> LineChannel:
         nodes = self._nodes
+        if name == nodes.driver.topology.test_name:
+            return start_for_test(nodes.engine.run_id)
         require_state(nodes.driver, name, ALIVE, "start a fault agent for")
         container = nodes.get(name)
         if nodes.engine.job is not None and containers.interfaces(container):
@@ -127,6 +129,22 @@ class ContainerPackets(Packets):
     def require_feature(self, feature: str) -> None:
         if reason := self._agents.launcher.missing_feature(feature):
             raise Unsupported(reason)
+
+    def require_test_links(self) -> None:
+        engine = self._nodes.engine
+        if engine.job is None and engine.remote_reason:
+            raise Unsupported(
+                f"the lab cannot measure the test's own links, because {engine.remote_reason}; run the tests in a "
+                "container of that engine with its socket mounted (docs/lab/drivers.md), or make the client a node"
+            )
+
+    def test_ips(self, name: str) -> tuple[str, ...]:
+        """The engine's proxy and masquerading use a gateway's address. Plain DNAT keeps any address of the sender."""
+        self.require_test_links()
+        if self._nodes.engine.job is not None:
+            self._nodes.connect_job(name)  # this may give it another address
+        gateways = {str(interface.gateway) for interface in self.interfaces(name)}
+        return tuple(sorted(gateways | local_addresses.assigned()))
 
     def ips(self, name: str) -> tuple[str, ...]:
         networks = self._nodes.get(name).attrs["NetworkSettings"]["Networks"].values()

@@ -37,9 +37,18 @@ def start_on_host(pid: int, run_id: str, *, lease: float = 0.0) -> LineChannel:
 
     The agent has its own session, so that Ctrl-C does not kill it before its controller has healed the fault.
     """
+    return _start_here(run_id, "--pid", str(pid), "--lease", f"{lease:g}")
+
+
+def start_for_test(run_id: str) -> LineChannel:
+    """Start the agent that measures links from the test's end, in the network of this process. Raises LabError."""
+    return _start_here(run_id, "--measure-only")
+
+
+def _start_here(run_id: str, *args: str) -> LineChannel:
     path = f"{os.environ.get('PATH', '')}:{_SYSTEM_PATHS}"
     environment = {"PATH": path, supervisor.RUN: run_id, supervisor.HELPER: "agent"}
-    argv = [sys.executable, "-I", str(AGENT), "--pid", str(pid), "--lease", f"{lease:g}"]
+    argv = [sys.executable, "-I", str(AGENT), *args]
     return LineChannel(LocalProgram(argv, environment))
 
 
