@@ -1,0 +1,237 @@
+"""A testcontainers module for laila: one node, or a cluster, for tests that only need something to talk to.
+
+It requires the `lab` extra. See docs/library/testcontainers.md.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import time
+from collections.abc import Collection
+from contextlib import ExitStack, closing
+from typing import Any, Self
+
+from testcontainers.core.container import DockerContainer
+from testcontainers.core.network import Network
+from testcontainers.core.waiting_utils import WaitStrategy
+
+from laila.common.host_port import format_address
+from laila.common.secret import check_secret, new_secret
+from laila.errors import BadConfig, LabError
+from laila.lab.drivers.docker.engine import missing_image
+from laila.stores.replicated.store import ReplicatedStore
+
+__all__ = ["LailaCluster", "LailaContainer"]
+
+_IMAGE = "laila-node:dev"
+_PEER_PORT = 7400
+_STATUS_PORT = 7480
+_SECRET_FILE = "/run/secrets/laila_secret"  # noqa: S105  the path at which the image expects it
+_STORE = "store"
+_POLL_INTERVAL = 0.1
+"""Seconds between two checks for whether a node is ready."""
+
+
+class LailaContainer(DockerContainer):
+    """A laila node in a container, with a pool in memory and a replica. `start` returns when the node is ready.
+
+    Configure the node through its environment, as in `.with_env("LAILA_POOLS", "scratch=memory")`.
+
+    Example:
+        with LailaContainer() as node:
+            peer = laila.add_peer(node.get_connection_url(), node.secret)
+            laila.memorize(laila.constant(42, nickname="answer"), policy=peer).wait()
+
+    Args:
+        image: The node's image. `tools/image node` builds the default one.
+        secret: The secret that peers must know. Random by default.
+        **kwargs: Passed to testcontainers' `DockerContainer`.
+
+    Attributes:
+        secret: The secret that peers must know.
+
+    Raises:
+        WeakSecret: The secret is too easy to guess.
+    """
+
+    def __init__(self, image: str = _IMAGE, *, secret: str | None = None, **kwargs: Any) -> None:
+        self.secret = new_secret() if secret is None else check_secret(secret)
+        super().__init__(image, **kwargs)
+        self.env = {"LAILA_REPLICAS": f"{_STORE}=/var/lib/laila/replica", **self.env}
+        self.with_exposed_ports(_PEER_PORT, _STATUS_PORT)
+        # A copy, unlike a mount, also works with a remote engine and from inside a container.
+        self.with_copy_into_container(self.secret.encode(), _SECRET_FILE)
+        self.waiting_for(_Ready())
+
+    def start(self) -> Self:
+        """Start the container, and wait until the node is ready.
+
+        Raises:
+            LabError: The default image has not been built, or the node exited, as it does with an invalid setting.
+            TimeoutError: The node was not ready within testcontainers' startup timeout.
+        """
+        # No registry has the default image, so an attempt to pull it would end in a misleading error.
+        if self.image == _IMAGE and not self.get_docker_client().client.images.list(name=_IMAGE):
+            raise LabError(missing_image(_IMAGE))
+        super().start()
+        return self
+
+    def get_connection_url(self) -> str:
+        """Return the node's address for `laila.add_peer`, such as `tcp://localhost:32768`."""
+        return f"tcp://{self._address(_PEER_PORT)}"
+
+    def get_replica_url(self) -> str:
+        """Return the address of the node's replica for a `ReplicatedStore`, such as `laila://localhost:32768/store`."""
+        return f"laila://{self._address(_PEER_PORT)}/{_STORE}"
+
+    def get_status_url(self) -> str:
+        """Return the URL of the node's status page. `/status.json` and `/metrics` are below it."""
+        return f"http://{self._address(_STATUS_PORT)}"
+
+    def _address(self, port: int) -> str:
+        """Raises LabError for a node that is down."""
+        self.reload()
+        if self.status not in ("running", "paused"):
+            raise LabError(f"the node has no address, because its container is {self.status}; start it first")
+        # The public `get_exposed_port` refuses a container that is paused.
+        return format_address(self.get_container_host_ip(), self._get_exposed_port(port))
+
+
+class LailaCluster:
+    """Several `LailaContainer` nodes on their own network, which are peers and hold the replicas of one store.
+
+    As a context manager, it starts the nodes on entry and removes them on exit.
+
+    Example:
+        with LailaCluster(3) as cluster, cluster.get_store() as store:
+            store.save("notes", artifact)
+
+    Args:
+        size: The number of nodes.
+        image: The nodes' image. `tools/image node` builds the default one.
+        secret: The secret that peers must know. Random by default.
+
+    Attributes:
+        nodes: The containers by name: `node1`, `node2` and so on. `Lab.adopt` accepts this mapping.
+        network: The testcontainers `Network`, on which other containers reach a node as `node1:7400`.
+        secret: The secret that peers must know.
+
+    Raises:
+        BadConfig: `size` is not a positive integer.
+        WeakSecret: The secret is too easy to guess.
+    """
+
+    def __init__(self, size: int = 3, *, image: str = _IMAGE, secret: str | None = None) -> None:
+        if not isinstance(size, int) or size < 1:
+            raise BadConfig(f"the size of a cluster is its number of nodes, at least 1, not {size!r}")
+        self.secret = new_secret() if secret is None else check_secret(secret)
+        self.network = Network()
+        self.nodes = {
+            f"node{number}": LailaContainer(image, secret=self.secret) for number in range(1, size + 1)
+        }
+        self._cleanup: ExitStack | None = None
+        for name, node in self.nodes.items():
+            peers = ",".join(f"{other}:{_PEER_PORT}" for other in self.nodes if other != name)
+            node.with_envs(LAILA_NAME=name, LAILA_ADVERTISE=f"{name}:{_PEER_PORT}", LAILA_PEERS=peers)
+            node.with_network(self.network).with_network_aliases(name)
+            node.waiting_for(_NoWait())
+
+    def start(self) -> Self:
+        """Start the nodes, and wait until each is ready and connected to the others. On failure, remove them again.
+
+        Raises:
+            LabError: The cluster is already running, the default image has not been built, or a node exited.
+            TimeoutError: A node was not ready within testcontainers' startup timeout.
+        """
+        if self._cleanup is not None:
+            raise LabError("the cluster is already running; use either `with` or start()")
+        with ExitStack() as cleanup:
+            cleanup.enter_context(self.network)
+            for node in self.nodes.values():
+                cleanup.enter_context(node)
+            for name, node in self.nodes.items():
+                _Ready({other: one for other, one in self.nodes.items() if other != name}).wait_until_ready(
+                    node
+                )
+            self._cleanup = cleanup.pop_all()
+        return self
+
+    def stop(self) -> None:
+        """Remove the nodes, their data and the network. Does nothing if the cluster is not running."""
+        cleanup, self._cleanup = self._cleanup, None
+        if cleanup is not None:
+            cleanup.close()
+
+    def get_replica_urls(self) -> list[str]:
+        """Return the addresses of all replicas, for a `ReplicatedStore`. Raises LabError if a node is down."""
+        return [node.get_replica_url() for node in self.nodes.values()]
+
+    def get_store(self, **options: Any) -> ReplicatedStore:
+        """Open the cluster's store. The caller must close it.
+
+        Args:
+            **options: Passed to `ReplicatedStore`, such as `timeout`.
+
+        Raises:
+            LabError: A node is down.
+        """
+        return ReplicatedStore(self.get_replica_urls(), secret=self.secret, **options)
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        self.stop()
+
+
+class _NoWait(WaitStrategy):
+    """For the nodes of a cluster: a node with a blank replica cannot be ready before its peers have started."""
+
+    def wait_until_ready(self, container: Any) -> None:
+        """Return immediately."""
+
+
+class _Ready(WaitStrategy):
+    """Waits until a node is ready and connected to these peers. Fails as soon as any of them exits."""
+
+    def __init__(self, peers: dict[str, LailaContainer] | None = None) -> None:
+        super().__init__()
+        self._peers = peers or {}
+
+    def wait_until_ready(self, container: Any) -> None:
+        deadline = time.monotonic() + self._startup_timeout
+        while why := _why_not_ready(container, self._peers):
+            for node in (container, *self._peers.values()):
+                _raise_if_exited(node)
+            if time.monotonic() > deadline:
+                raise TimeoutError(
+                    f"{_name(container)} was not ready within {self._startup_timeout:g} s: {why}"
+                )
+            time.sleep(_POLL_INTERVAL)
+
+
+def _why_not_ready(node: LailaContainer, peers: Collection[str]) -> str:
+    try:
+        address = node.get_status_url().removeprefix("http://")
+        with closing(http.client.HTTPConnection(address, timeout=5)) as connection:
+            connection.request("GET", "/status.json")
+            status = json.load(connection.getresponse())
+    except (LabError, OSError, http.client.HTTPException, ValueError) as error:
+        return f"its status port does not answer ({error})"
+    if not status["ready"]:
+        return "; ".join(status["reasons"]) or f"it is {status['state']}"
+    connected = {peer["peer_name"] for peer in status["peers"] if peer["state"] == "up"}
+    missing = [name for name in peers if name not in connected]
+    return f"it is not connected to {', '.join(missing)}" if missing else ""
+
+
+def _raise_if_exited(node: LailaContainer) -> None:
+    node.reload()
+    if node.status in ("exited", "dead"):
+        output = node.get_wrapped_container().logs(tail=3).decode("utf-8", "replace").strip()
+        raise LabError(f"{_name(node)} exited before it was ready; its last output: {output or 'nothing'}")
+
+
+def _name(node: LailaContainer) -> str:
+    return str(node.env.get("LAILA_NAME", "the node"))
