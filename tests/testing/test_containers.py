@@ -68,6 +68,14 @@ def test_each_node_is_a_peer_with_its_own_memory(cluster: LailaCluster) -> None:
         assert [laila.exists(nickname="answer", policy=peer).data for peer in peers] == [True, False, False]
 
 
+def test_a_program_on_the_clusters_network_finds_all_members(cluster: LailaCluster) -> None:
+    with cluster.get_store() as store:
+        save(store, "first")
+    code, output = cluster.nodes["node2"].exec("laila replicas members --replica laila://node1:7400/store")
+    assert code == 0, output
+    assert b"laila://node3:7400/store" in output
+
+
 def test_nodes_repair_the_replica_that_the_test_cannot_reach(cluster: LailaCluster, tmp_path: Path) -> None:
     with cluster.get_store() as store, Lab.adopt(cluster.nodes, out=tmp_path) as lab:
         save(store, "before")

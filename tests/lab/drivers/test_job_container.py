@@ -217,27 +217,36 @@ def test_adopted_containers_are_reached_and_their_network_is_left(
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("mode", ["host", "bridge"])
-def test_the_job_is_cut_off_from_a_node(start_job: StartJob, mode: str) -> None:
+def test_the_job_is_cut_off_from_a_node(client: Any, start_job: StartJob, mode: str) -> None:
     """Both at the node's address and at its published port, which testcontainers dials at the job's gateway."""
-    program = """
-        import docker
-        from laila.lab.drivers.capabilities import Packets
-        def answers(address, timeout):
-            try:
-                return bool(urllib.request.urlopen(f"http://{address}/", timeout=timeout).read())
-            except OSError:
-                return False
-        gateway = docker.from_env().networks.get("bridge").attrs["IPAM"]["Config"][0]["Gateway"]
-        with start(services={"a": {**NODE, "ports": ["8000"]}}) as lab:
-            with lab.fault("partition@test/a"):
-                port = lab.driver.require(Packets).published_ports("a")[0].number
-                paths = [lab.nodes["a"].address(8000), f"{gateway}:{port}"]
-                during = [answers(path, 1) for path in paths]
-            assert get(lab.nodes["a"], "")
-            after = [answers(path, 30) for path in paths]
-        print(json.dumps([during, after]))
-        """
-    assert run(start_job(network_mode=mode), program) == [[False, False], [True, True]]
+    gateway = client.networks.get("bridge").attrs["IPAM"]["Config"][0]["Gateway"]
+    network = client.networks.create(f"laila-test-job-{os.getpid()}")
+    settings = {
+        "entrypoint": ["python3", "-m", "http.server"],
+        "ports": {8000: None},
+        "network": network.name,
+    }
+    node = client.containers.run(IMAGE, [], detach=True, **settings)
+    try:
+        port = client.api.port(node.id, 8000)[0]["HostPort"]
+        program = f"""
+            def answers(address, timeout):
+                try:
+                    return bool(urllib.request.urlopen("http://" + address, timeout=timeout).read())
+                except OSError:
+                    return False
+            with Lab.adopt({{"web": "{node.id}"}}) as lab:
+                with lab.fault("partition@test/web"):
+                    paths = [lab.nodes["web"].address(8000), "{gateway}:{port}"]
+                    during = [answers(path, 1) for path in paths]
+                assert get(lab.nodes["web"], "")
+                after = [answers(path, 30) for path in paths]
+            print(json.dumps([during, after]))
+            """
+        assert run(start_job(network_mode=mode), program) == [[False, False], [True, True]]
+    finally:
+        node.remove(force=True, v=True)
+        network.remove()
 
 
 @collects
