@@ -24,7 +24,7 @@ import operator
 from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 
-from laila.lab.checkers.missed_writes import late_writes, later_loss, lost_or_stale
+from laila.lab.checkers.missed_writes import late_writes, later_loss, lost_or_stale, lost_writes
 from laila.lab.checkers.operations import FAIL, OK, Op, describe, hashable, short
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, judge_each
 
@@ -68,7 +68,8 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
     old = [(read, newer) for read, newer in rest if newer is not None]
     missed = [(zones.ops[read], zones.ops[newer].value) for read, newer in old]
     loss = later_loss(why, missed, lambda at: zones.explain(*old[at]), ops)
-    return conclude(CHECK, key, len(zones.ops), [why], count=1 + len(rest), loss=loss)
+    lost = lost_writes(loss or why, ops)
+    return conclude(CHECK, key, len(zones.ops), [why], count=1 + len(rest), loss=loss, affected=lost)
 
 
 def _why_vacuous(writes: Sequence[Op], reads: Sequence[Op]) -> str:

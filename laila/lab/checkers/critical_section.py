@@ -53,6 +53,7 @@ def judge(ops: Sequence[Op], key: str, tokens: Mapping[int, Any], leased: bool) 
         count=count,
         loss=found.loss,
         excuses=found.excuses,
+        affected=found.affected,
     )
 
 

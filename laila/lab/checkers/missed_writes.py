@@ -13,8 +13,8 @@ from __future__ import annotations
 
 import bisect
 import math
-from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import accumulate
 from operator import attrgetter
@@ -90,6 +90,58 @@ def later_loss(
         if len(tried) == _MAX_CANDIDATES:
             break
     return None
+
+
+def lost_writes(why: Explanation, ops: Sequence[Op]) -> list[Op]:
+    """Return the acknowledged changes that the register lost; none unless `why` explains a lost write.
+
+    These are the changes between an old value and the register's return to it, in `why` and in every other rollback.
+    """
+    if why.anomaly != LOST_WRITE:
+        return []
+    offender, old = why.offender, _found(why.offender)
+    changes = [op for op in ops if op.ok and _stored(op) is not _NOTHING]
+    written = _written_by([op for op in ops if op.start <= offender.end])[old]
+    rollbacks = sorted([(written, offender.start), *_rollbacks(changes, ops)])
+    latest = [-math.inf, *accumulate((until for _, until in rollbacks), max)]
+    lost = [op for op in changes if op.end < latest[bisect.bisect_left(rollbacks, (op.start,))]]
+    # A change that overlaps the write of the old value is newer if it was read after that write.
+    newer = {_found(op) for op in why.operations if written < op.start and op.end < offender.start} - {old}
+    sources = {
+        _stored(op): op for op in sorted(changes, key=attrgetter("start")) if op.start < offender.start
+    }
+    return lost + [sources[value] for value in newer & sources.keys()]
+
+
+def _written_by(ops: Sequence[Op]) -> dict[Hashable, float]:
+    """Return, for each value, the time by which all changes to it had taken effect."""
+    ends: dict[Hashable, list[float]] = defaultdict(list, {None: [-math.inf]})
+    for op in ops:
+        ends[_stored(op)].append(op.end)
+    for op in ops:
+        if len(own := ends.get(_found(op), [])) == 1:  # a read of the value proves its only write
+            own[0] = min(own[0], op.end)
+    return {value: max(own) for value, own in ends.items()}
+
+
+def _rollbacks(changes: Sequence[Op], ops: Sequence[Op]) -> Iterator[tuple[float, float]]:
+    """Yield when a value was written and until when every node returned it.
+
+    A value is left out if another one of that time was found later: then the nodes only lagged.
+    """
+    finds: dict[Hashable, dict[str, float]] = defaultdict(dict)
+    for op in sorted(ops, key=attrgetter("start")):
+        if op.node and (value := _found(op)) is not _NOTHING:
+            finds[value][op.node] = op.start
+    nodes = {node for by_node in finds.values() for node in by_node}
+    last_found = {value: max(by_node.values()) for value, by_node in finds.items()}
+    ordered = sorted(changes, key=attrgetter("end"))
+    outlived = [-math.inf, *accumulate((last_found.get(_stored(op), -math.inf) for op in ordered), max)]
+    for value, written in _written_by(ops).items():
+        if value in finds and finds[value].keys() == nodes:
+            until = min(finds[value].values())
+            if outlived[bisect.bisect_left(ordered, until, key=attrgetter("end"))] <= last_found[value]:
+                yield written, until
 
 
 def late_writes(ops: Sequence[Op]) -> tuple[str, str]:

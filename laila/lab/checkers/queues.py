@@ -79,7 +79,17 @@ def judge(ops: Sequence[Op], key: str, redelivery: bool = False, within: float =
             ops, due, unanswered, [(sent[hashable(op.result)], op) for op in deliveries]
         )
     excuses = excused("missing messages that unanswered dequeues may have taken", len(due))
-    return conclude(CHECK, key, len(ops), violations, reason, count=count, loss=loss, excuses=excuses)
+    return conclude(
+        CHECK,
+        key,
+        len(ops),
+        violations,
+        reason,
+        count=count,
+        loss=loss,
+        excuses=excuses,
+        affected=due if loss else (),
+    )
 
 
 def _why_excuse_is_weak(

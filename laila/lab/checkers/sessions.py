@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 
 from laila.lab.checkers import cycles
 from laila.lab.checkers.atomic import impossible
-from laila.lab.checkers.missed_writes import later_loss, lost_or_stale
+from laila.lab.checkers.missed_writes import later_loss, lost_or_stale, lost_writes
 from laila.lab.checkers.operations import FAIL, OK, Op, by_client, describe, invalid_times
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, excused, judge_each
 
@@ -62,7 +62,8 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
         old = [why for why in rest if why.kind in (BACKWARDS, OWN)]
         missed = [(why.offender, _number(why.operations[0])) for why in old]
         loss = later_loss(first, missed, old.__getitem__, ops)
-        return conclude(CHECK, key, count, [first], count=len(found), loss=loss)
+        lost = lost_writes(loss or first, ops)
+        return conclude(CHECK, key, count, [first], count=len(found), loss=loss, affected=lost)
     if not steps:
         reason = "no client read it twice, or after it wrote it, so there was nothing to compare"
     elif all(id(read) in late for _, read in steps):

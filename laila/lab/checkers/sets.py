@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Hashable, Iterable, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -64,7 +64,15 @@ def judge(ops: Sequence[Op], key: str, noun: str = "element") -> Judgement:
         reason = f"the last list is empty, so the set may have lost every {noun}"
     excuses = excused(f"missing {noun}s that unanswered removals may have taken", absent)
     return conclude(
-        CHECK, key, count, violations, reason, count=len(listings.wrong), loss=loss, excuses=excuses
+        CHECK,
+        key,
+        count,
+        violations,
+        reason,
+        count=len(listings.wrong),
+        loss=loss,
+        excuses=excuses,
+        affected=[*listings.lost_additions, *listings.lost_removals()],
     )
 
 
@@ -78,6 +86,7 @@ class _Listings:
         self.contents = [dict.fromkeys(hashable(one) for one in op.result) for op in lists]
         self.wrong: set[Hashable] = set()
         """The elements that a list wrongly contains or lacks."""
+        self.lost_additions: list[Op] = []
         self.first: dict[Hashable, Op] = {}
         """For each element, the list with it that ended first."""
         for op, contents in sorted(zip(lists, self.contents, strict=True), key=lambda pair: pair[0].end):
@@ -99,6 +108,15 @@ class _Listings:
     def excused(self) -> int:
         """Return the number of elements that are gone, although none of their removals was acknowledged."""
         return sum(not any(op.ok for op in self.removed[element]) for element in self.gone)
+
+    def lost_removals(self) -> Iterator[Op]:
+        """Yield the acknowledged removals whose element is in the last list of every node that listed after them."""
+        last = {op.node: (op, contents) for op, contents in zip(self.lists, self.contents, strict=True)}
+        for element in self.wrong & self.gone.keys():
+            if (removal := self.gone[element]).op == "remove":
+                later = [contents for op, contents in last.values() if op.start > removal.end]
+                if later and all(element in contents for contents in later):
+                    yield removal
 
     def violations(self) -> list[Explanation]:
         """Return the first violation of each list with an unexpected element, and of the first lists that lack one."""
@@ -168,6 +186,7 @@ class _Listings:
             return []
         missed = {one: missed[one] for _, one in due if one in missed}
         why, lost = self._explain_missing(missed, missed)
+        self.lost_additions = [self.added[one] for one in lost]
         if lost and why.anomaly != LOST_WRITE:
             return [why, self._explain_missing(lost, missed)[0]]
         return [why]

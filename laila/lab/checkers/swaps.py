@@ -16,7 +16,7 @@ from itertools import accumulate
 from typing import Any, Final
 
 from laila.lab.checkers.atomic import impossible
-from laila.lab.checkers.missed_writes import Overwrites, late_writes, lost_or_stale
+from laila.lab.checkers.missed_writes import Overwrites, late_writes, lost_or_stale, lost_writes
 from laila.lab.checkers.operations import FAIL, OK, Op, describe, hashable, invalid_times, short
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, judge_each
 from laila.lab.checkers.wing_gong import (
@@ -64,9 +64,12 @@ def judge(
         return conclude(CHECK, key, count, reason=reason)
     found = decide(calls, bounds)
     if found.blocked is not None:
-        return conclude(CHECK, key, count, [lost_or_stale(explain(calls, found.blocked, ops), ops)])
+        why = lost_or_stale(explain(calls, found.blocked, ops), ops)
+        return conclude(CHECK, key, count, [why], affected=lost_writes(why, ops))
     if found.reason:
-        return conclude(CHECK, key, count, _without_source(calls, ops), found.reason)
+        violations = _without_source(calls, ops)
+        lost = [op for why in violations for op in lost_writes(why, ops)]
+        return conclude(CHECK, key, count, violations, found.reason, affected=lost)
     if needs_swap and not any(op.op == "cas" and op.ok and op.result is True for op in ops):
         return conclude(CHECK, key, count, reason="no swap succeeded, so there is nothing to judge")
     reason, excuses = late_writes(ops)

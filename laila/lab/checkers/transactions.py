@@ -66,7 +66,7 @@ def judge(ops: Iterable[Op], isolation: str) -> list[Judgement]:
     analysis = _Analysis(txns, lists)
     found, reason = analysis.check(LEVELS[isolation])
     if found:
-        first, *others = _by_kind(check, found, len(txns))
+        first, *others = _by_kind(check, found, len(txns), [op for one in lists for op in one.lost_appends])
         return [replace(first, remark=analysis.strongest()), *others]
     excuses = excused("acknowledged appends that all later reads lack, which may be stale", analysis.missed)
     judgement = conclude(check, DURING, len(txns), reason=reason, excuses=excuses)
@@ -141,7 +141,9 @@ def _commits(ops: Sequence[Op], lists: Sequence[_List]) -> dict[int, float]:
     return commits
 
 
-def _by_kind(check: str, found: Iterable[Explanation], operations: int) -> list[Judgement]:
+def _by_kind(
+    check: str, found: Iterable[Explanation], operations: int, lost: Sequence[Op]
+) -> list[Judgement]:
     """Create a judgement for each kind. Reports add up their operations, so all but the first count only their own."""
     kinds: dict[str, list[Explanation]] = defaultdict(list)
     for why in sorted(found, key=lambda why: why.offender.end):
@@ -149,7 +151,7 @@ def _by_kind(check: str, found: Iterable[Explanation], operations: int) -> list[
     counts = [len(explanations[0].operations) for explanations in kinds.values()]
     counts[:1] = [max(operations - sum(counts[1:]), own) for own in counts[:1]]
     return [
-        conclude(check, kind.partition(" (")[0], count, explanations)
+        conclude(check, kind.partition(" (")[0], count, explanations, affected=lost if kind == LOST else ())
         for (kind, explanations), count in zip(kinds.items(), counts, strict=True)
     ]
 
@@ -169,6 +171,8 @@ class _List:
     """The reader, the elements, and how many elements the reader had appended before; in the order of time."""
     places: dict[Hashable, int] = field(default_factory=dict)
     """The elements of the longest read, with their places in it."""
+    lost_appends: list[Op] = field(default_factory=list)
+    """The transactions with an append that no final read has; `lost` finds them."""
     ambiguous: str = ""
     """Why the list cannot be judged."""
     incomplete: str = ""
@@ -234,14 +238,20 @@ class _List:
         if not final:
             return None
         there, (reader, seen) = {element for _, seen in final for element in seen}, final[-1]
-        for element, writer in self.writers.items():
-            op = self.ops[writer]
-            if element not in there and commits.get(writer, math.inf) < self.ops[reader].start:
-                detail = f"without the {_format(element)} of {describe(op)}" + (
-                    "" if op.ok else ", whose commit was seen"
-                )
-                return self._violation(LOST, reader, seen, detail, writer)
-        return None
+        missing = [
+            (element, writer)
+            for element, writer in self.writers.items()
+            if element not in there and commits.get(writer, math.inf) < self.ops[reader].start
+        ]
+        if not missing:
+            return None
+        self.lost_appends = [self.ops[writer] for _, writer in missing]
+        element, writer = missing[0]
+        op = self.ops[writer]
+        detail = f"without the {_format(element)} of {describe(op)}"
+        if not op.ok:
+            detail += ", whose commit was seen"
+        return self._violation(LOST, reader, seen, detail, writer)
 
     def unread(self, committed: Collection[int]) -> list[int]:
         """Return the committed transactions whose last append no read has."""

@@ -78,6 +78,7 @@ class Judgement:
         loss: A lost write after `why`, if `why` is a different kind of violation.
         excuses: What an ok verdict had to excuse, and how often; empty if nothing.
         remark: What else the checker found out, such as the strongest isolation level that held.
+        affected: All operations that the violations affect, such as the lost writes. The report marks each one.
     """
 
     check: str
@@ -91,6 +92,7 @@ class Judgement:
     loss: Explanation | None = None
     excuses: str = ""
     remark: str = ""
+    affected: tuple[Op, ...] = ()
 
     def __str__(self) -> str:
         describe = (
@@ -107,6 +109,10 @@ class Judgement:
             "verdict": self.verdict.value,
             "why": None if self.why is None else self.why.to_dict(),
             "loss": None if self.loss is None else self.loss.to_dict(),
+            "affected": [
+                {"client": op.client, "node": op.node, "op": op.op, "start": round(op.start, 6)}
+                for op in self.affected
+            ],
         }
 
 
@@ -120,17 +126,21 @@ def conclude(
     count: int = 0,
     loss: Explanation | None = None,
     excuses: str = "",
+    affected: Iterable[Op] = (),
 ) -> Judgement:
     """Build a judgement: illegal if there are violations, unknown if there is a `reason`, otherwise ok.
 
     The explanation is the violation whose offender ended first; ties go to the one listed first. `count` is the total
     number of violations, if not all are listed. `loss` is the first lost write, which an earlier violation must not
-    hide. An unknown verdict includes the `excuses` in its reason.
+    hide. An unknown verdict includes the `excuses` in its reason. `affected` are the operations that the report
+    marks if the verdict is illegal, in any order.
     """
     if violations:
         first = min(violations, key=lambda why: why.offender.end)
         loss = None if loss is first else loss
-        return Judgement(check, name, Verdict.ILLEGAL, operations, first, count or len(violations), loss=loss)
+        count = count or len(violations)
+        marked = tuple(sorted({id(op): op for op in affected}.values(), key=lambda op: (op.start, op.client)))
+        return Judgement(check, name, Verdict.ILLEGAL, operations, first, count, loss=loss, affected=marked)
     if reason:
         reason += f" ({excuses})" if excuses else ""
         return Judgement(check, name, Verdict.UNKNOWN, operations, reason=reason)

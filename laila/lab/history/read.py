@@ -149,7 +149,9 @@ def mark_uncertain(one: Judgement, because: str) -> Judgement:
     if one.why is None:
         return one
     reason = f"{because}: {one.why.kind}: {one.why.text}"
-    return replace(one, verdict=Verdict.UNKNOWN, why=None, loss=None, violations=0, reason=reason)
+    return replace(
+        one, verdict=Verdict.UNKNOWN, why=None, loss=None, affected=(), violations=0, reason=reason
+    )
 
 
 def _damaged_lines(damaged: list[tuple[int, str]]) -> list[Judgement]:
