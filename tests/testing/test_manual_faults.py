@@ -11,6 +11,7 @@ import pytest
 from laila.errors import BadConfig
 from laila.selfcheck.topologies import shared_volume
 from laila.testing import Lab, Node, TrialResult
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.usefixtures("paced")]
 
@@ -111,6 +112,33 @@ def test_an_operator_replaces_the_leader_while_it_is_down(lab: Lab) -> None:
         "elect ran on node2 (node2)",
         "restart ran on node2 (done)",
     ]
+
+
+def test_roles_are_recorded_although_no_fault_names_them(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    chosen, confirmed = ["node1"], set()
+
+    def is_chosen(node: Node) -> bool:
+        holder = chosen[-1]
+        node.exec("true")
+        confirmed.add((node.name, holder))
+        return node.name == holder
+
+    def fail_over() -> None:
+        wait_until(lambda: len(confirmed) == 2, "a query of each node")
+        chosen.append("node2")
+        wait_until(lambda: len(confirmed) == 4, "another query of each node")
+
+    monkeypatch.setattr(
+        lab, "roles", {"chosen": is_chosen, "typo": lambda node: node.exec("sh", "-c", "nosuch")}
+    )
+    ran = lab.run("register", during=fail_over).check()
+    assert sorted(text for _, _, text in events(ran, "role", "role-end") if "chosen" in text) == [
+        "node1 has the role chosen",
+        "node1 no longer has the role chosen: no",
+        "node2 had the role chosen to the end",
+        "node2 has the role chosen",
+    ]
+    assert ["the role typo cannot run" in text for _, _, text in events(ran, "note")] == [True, True]
 
 
 def test_a_failover_that_does_not_come_is_no_pass(lab: Lab) -> None:

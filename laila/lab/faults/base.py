@@ -121,6 +121,8 @@ class FaultContext:
     roles: Mapping[str, Callable[[str], object]] = field(default_factory=dict)
     hooks: Mapping[str, Callable[[str], object]] = field(default_factory=dict)
     """Roles and hooks in Python, as functions of a node's name. They override the topology's of the same name."""
+    on_role: Callable[[str, str, str, float], None] = lambda role, node, why_not, asked: None
+    """Receives the answer to each query of a role, and the monotonic time at which the query began."""
     idle: Callable[[], Collection[str]] = tuple
     """The nodes that are currently down or paused because of a fault."""
     last_injected: dict[str, float] = field(default_factory=dict)

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import re
 import threading
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
+from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -30,6 +32,8 @@ POLL_INTERVAL = 0.25
 """Seconds between two queries of a role."""
 TIMEOUT = 120.0
 """The minimum default of the option `timeout`."""
+IN_ROLE_QUERY = ContextVar("in_role_query", default=False)
+"""Whether this thread runs the function of a role. Its commands repeat every second, so histories leave them out."""
 _CANNOT_RUN = (126, 127)
 """The exit codes of a shell for a command that it cannot execute, or does not find."""
 _NOT_FOUND = re.compile(rb"^sh: .* not found$", re.MULTILINE)
@@ -59,7 +63,7 @@ class Roles:
     def holders(self, role: str) -> list[str]:
         """The running nodes that have the role, in a seeded random order. Raises LabError for a missing command."""
         if role not in self._holders:
-            self._answers[role] = answers = in_parallel(partial(self._query, role), self._context.names)
+            self._answers[role] = answers = in_parallel(partial(self.query, role), self._context.names)
             found = [node for node, why in answers.items() if not why]
             self._holders[role] = self._context.rng.sample(found, len(found)) if found[1:] else found
         return self._holders[role]
@@ -131,14 +135,24 @@ class Roles:
 
         return replace(spec, groups=tuple(tuple(map(node, group)) for group in spec.groups))
 
-    def _query(self, role: str, node: str) -> str:
-        """Why the node does not have the role; empty when it has."""
+    def query(self, role: str, node: str) -> str:
+        """Why the node does not have the role now; empty when it has. Raises LabError for a missing command."""
+        asked = time.monotonic()
+        why_not = self._ask(role, node)
+        self._context.on_role(role, node, why_not, asked)
+        return why_not
+
+    def _call_function(self, role: str, node: str) -> object:
+        IN_ROLE_QUERY.set(True)  # the thread ends with this call
+        return self._context.roles[role](node)
+
+    def _ask(self, role: str, node: str) -> str:
         driver = self._context.driver
         try:
             if (state := driver.state(node)) is not NodeState.RUNNING:
                 return str(state.value)
             if role in self._context.roles:
-                output = _call(self._context.roles[role], node, ROLE_TIMEOUT)
+                output = _call(partial(self._call_function, role), node, ROLE_TIMEOUT)
             else:
                 output = driver.exec(node, _argv(driver.topology.roles[role]), timeout=ROLE_TIMEOUT)
             if not isinstance(output, Output):  # a function may return the result of `node.exec` too

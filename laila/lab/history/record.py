@@ -7,7 +7,7 @@ clock is used only where it is known to be the same clock. `what` is one of:
 - `workload`: the options of a workload.
 - `end`: the last line of a history with workloads. Their lines announce it, so a file without it is incomplete.
 - `op`: an operation issued by a step.
-- The kind of an event: step, up, link, lost, kill, refused, note.
+- The kind of an event: step, up, link, lost, kill, refused, role, role-end, note.
 
 Events are flushed immediately, and operations within FLUSH_INTERVAL seconds, because thousands of system calls per
 second would slow the clients down. A killed controller therefore loses at most that interval.
@@ -62,6 +62,7 @@ FLUSH_INTERVAL = 0.05
 WORKLOAD = "workload"
 END = "end"
 STEP = "op"
+ROLE, ROLE_END = "role", "role-end"
 READS = frozenset({"remember", "exists", "load", "read"})
 """Operations of steps that change nothing: a failed one certainly had no effect."""
 PLOTTED = READS | {"memorize", "forget", "create", "write"}
@@ -144,10 +145,12 @@ class History(HistorySummary, Closable):
         """Seconds since the run began."""
         return time.monotonic() - self.began
 
-    def event(self, what: str, text: str, *, node: str = "", peer: str = "", at: float | None = None) -> None:
+    def event(
+        self, what: str, text: str, *, node: str = "", peer: str = "", role: str = "", at: float | None = None
+    ) -> None:
         """Add an event of a node, of its view of a peer, or of the run. `at` is a monotonic time."""
         record = {"t": round((at or time.monotonic()) - self.began, 6), "what": what, "text": text}
-        record |= {key: value for key, value in (("node", node), ("peer", peer)) if value}
+        record |= {key: value for key, value in (("node", node), ("peer", peer), ("role", role)) if value}
         self._append(record, flush=True)
 
     def op(self, op: str, outcome: Outcome, *, client: str, at: str, phase: str, **fields: Any) -> None:

@@ -13,6 +13,7 @@ from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Pausing
 from laila.lab.faults import fault_class, fault_journal, validate_spec
 from laila.lab.faults.base import FaultContext, FaultRecord
+from laila.lab.faults.roles import IN_ROLE_QUERY
 from laila.lab.faults.schedule import FaultSpec, schedule
 from laila.lab.faults.turns import ScheduledFault, run_turn
 from laila.lab.history.record import History
@@ -144,6 +145,8 @@ class ManualActions:
 
     def note_command(self, name: str, text: str) -> None:
         """Record a command that the test runs on a node."""
+        if IN_ROLE_QUERY.get():
+            return
         self.note("note", text, name)
         if trial := self._trial:
             trial.history.event("note", text[:300], node=name)

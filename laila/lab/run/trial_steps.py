@@ -20,6 +20,7 @@ from laila.lab.run import fault_selection
 from laila.lab.run.client import Client
 from laila.lab.run.exits import ExitWatch
 from laila.lab.run.plan import NONE, Plan
+from laila.lab.run.role_watch import RoleWatch
 from laila.lab.run.steps import CheckFailed, SkipStep, Step, StepContext
 from laila.lab.run.system import system_of
 from laila.lab.run.trial import PROGRESS_TIMEOUT, Trial
@@ -106,7 +107,7 @@ def _run_trial(plan: Plan, observer: Observer, key_suffix: str, context: StepCon
         context, replace(plan, faults=NONE) if context.session.skip_faults else plan, key_suffix
     )
     try:
-        with observer(trial):
+        with observer(trial), RoleWatch(trial.context, context.history).watching():
             trial.run()
     except (LailaError, CheckFailed) as error:
         message, exits = str(error), trial.exits.summary()
