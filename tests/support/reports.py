@@ -14,11 +14,11 @@ from typing import Any
 from laila.lab import idle_links
 from laila.lab.checkers import integrity
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
-from laila.lab.checkers.verdict import Judgement, Verdict
+from laila.lab.checkers.verdict import Explanation, Judgement, Verdict, conclude
 from laila.lab.faults.base import FaultRecord
-from laila.lab.history.record import History
+from laila.lab.history.record import History, HistorySummary
 from laila.lab.report import render as report
-from laila.lab.report.result import RunResult, StepResult
+from laila.lab.report.result import RunResult, StepResult, Summary, Tile
 from laila.lab.report.run_folder import SavedRun, write_json
 from laila.lab.workloads import make
 from tests.support.browser import Browser
@@ -153,6 +153,57 @@ def run_folder(path: Path, ops: Sequence[Op], seconds: float, **changes: Any) ->
     write_json(path / "result.json", result.to_dict())
     report.publish(SavedRun(path, result, history, environment))
     return Made(path, list(ops), judgements, result)
+
+
+def campaign(path: Path, state: str) -> RunResult:
+    """Write the report of a search that ends in this state: steps and a hundred short faults, but no operations."""
+    nodes = ("api", "db", "worker")
+    faults = []
+    for n in range(3, 103):
+        node, times = nodes[n % 3], (n, n + 0.1, n + 0.4, n + 0.5)
+        record = FaultRecord(f"drop-reply:n={n}@{node}", "drop-reply", (node,), *times, "dropped", "forwards")
+        faults.append(record.to_dict(0.0))
+    paste = '@pytest.mark.faults("drop-reply:n=102@api")'
+    steps = (
+        StepResult("learn", "watch the links", "ok", "2 links", 0, 3, ("api-db: 12 exchanges", "  COMMIT")),
+        StepResult("search", "search for a fault", state, "an order is charged once", 3, 100, (paste,)),
+    )
+    summary = Summary("No fault broke a rule.", (Tile("100", "trials"), Tile("12 / 14", "exchanges covered")))
+    result = RunResult("run", "shop", "compose", "", nodes, 7, "again --seed 7", 1.8e9, 104, steps)
+    result = replace(result, faults=tuple(faults), summary=summary, directory=path)
+    report.publish(SavedRun(path, result, HistorySummary(), {}))
+    return result
+
+
+def shop(path: Path) -> str:
+    """Write the report of a user's workload in the test's own process, and return its URL.
+
+    There are 50 orders a second. They take 2 ms, or 16 ms during a fault from 4 to 6 s. Those of the fifth second are
+    affected. A rule is evaluated all the time, and takes 400 ms. The role `primary` moves from db to standby.
+    """
+    orders = []
+    for n in range(500):
+        start, took = n / 50 + 0.001, 0.016 if 200 <= n < 300 else 0.002
+        arguments = {"order": n, "item": "book"}
+        orders.append(Op("test/shop/0", "test", "place()", "", arguments, {"paid": 5}, start, start + took))
+    rules = [
+        Op("test/rules", "test", "charged", "always", None, n < 18, n / 2, n / 2 + 0.4) for n in range(19)
+    ]
+    why = Explanation.of("a broken rule", "order 200 has no charge", (orders[200], rules[-1]), rules[-1])
+    judgement = replace(conclude("always", "charged", 19, [why], affected=orders[200:250]), workload="shop")
+    fault = FaultRecord("latency@test/db", "latency", ("db",), 4, 4, 6, 6, "slow", "fast")
+    fault.traffic = {("db", "test"): 100}
+    steps = (StepResult("judge-shop", "shop", "failed", why.kind, 10, 0, (str(judgement),)),)
+    result = RunResult("run", "shop", "compose", "", ("db", "standby"), 7, "again", 1.8e9, 10, steps)
+    result = replace(result, judgements=(judgement.to_dict(),), faults=(fault.to_dict(0.0),))
+    with History(path / "history.jsonl") as history:
+        for op in (*orders, *rules):
+            history.invoke("shop", op)
+        for what, node, at in (("role", "db", 1), ("role", "standby", 5), ("role-end", "db", 7)):
+            history.event(what, what, node=node, role="primary", at=history.began + at)
+    write_json(path / "result.json", result.to_dict())
+    (path / "report.html").write_text(report.from_folder(path), encoding="utf-8")
+    return (path / "report.html").as_uri()
 
 
 class Window(Browser):

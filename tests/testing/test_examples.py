@@ -14,6 +14,7 @@ import pytest
 
 from laila.lab import run_registry
 from laila.lab.checkers import atomic
+from laila.lab.report import evidence_page, run_folder
 from laila.lab.run.plan import Plan
 from tests.support.compose_projects import ROOT, need_engine, need_testcontainers, redis_image
 from tests.support.effort import amount
@@ -92,6 +93,11 @@ def test_sentinel_loses_acknowledged_writes_in_a_failover(tmp_path: Path) -> Non
     (result,) = tmp_path.glob("lab-runs/*/result.json")
     (record,) = json.loads(result.read_text())["faults"]
     assert re.search(r"; r\d had the role primary within [\d.]+ s; at its end: ", record["proof"])
+    page = evidence_page.page_data(run_folder.read(result.parent))
+    # While one Sentinel still names the old primary, the final lists show only stale reads.
+    assert page["affected"] or "lost write" not in done.stdout
+    (primary,) = page["roles"]
+    assert len(primary["holders"]) > 1
     assert run_registry.runs() == []
 
 

@@ -13,7 +13,7 @@ import json
 import math
 import re
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -21,10 +21,11 @@ from laila.lab import idle_links
 from laila.lab.checkers.locks import ACQUIRE, holds_by_lock
 from laila.lab.checkers.operations import FAIL, OK, OUTCOMES, UNKNOWN, Op, describe_compound, short, shortened
 from laila.lab.history import client_errors
-from laila.lab.history.record import HistorySummary, Invoked
-from laila.lab.report import causes
+from laila.lab.history.record import ROLE, ROLE_END, HistorySummary, Invoked
+from laila.lab.report import affected, causes
 from laila.lab.report.result import RunResult
 from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, JUNIT, RESULT, SavedRun
+from laila.lab.topology import TEST
 
 T = TypeVar("T")
 MAX_KEYS = 24
@@ -35,6 +36,11 @@ VERBS: Mapping[str, str] = {"get": "reads", "put": "writes", "cas": "swaps", "li
 """Verbs for operations, as the page shows them; other operations get an s."""
 MAX_ERROR_LENGTH = 128
 """The maximum length of an error message on the page, in characters."""
+MAX_ARGUMENTS = 6
+"""The maximum number of arguments that are shown for an operation of a user's workload."""
+RULE_KEYS = frozenset({"always", "eventually", "at the end", "sometimes"})
+"""The keys of the operations that are evaluations of a user's rules."""
+HOLD = "hold"
 TABLES = ("client", "node", "workload", "op", "key")
 MAX_EVENTS = 2000
 """The maximum number of events listed; the latest are kept."""
@@ -55,7 +61,9 @@ def page_data(run: SavedRun) -> dict[str, Any]:
     extra = {node["name"]: node.get("label") or "extra" for node in extra_nodes}
     named = [*result.nodes, *(event["node"] for event in events if event.get("node") in extra)]
     named += [node for fault in injected for node in fault["nodes"]] + ops["tables"]["node"]
-    names = list(dict.fromkeys(named))
+    test = f"_{TEST}" if TEST in (*result.nodes, *extra) else TEST
+    names = sorted(dict.fromkeys(named), key=lambda name: name != test)
+    found = causes_of(run)[:MAX_CAUSES]
     node_rows = [
         {**node_row(name, names, name in result.nodes, events, end), "extra": extra.get(name, "")}
         for name in names
@@ -67,13 +75,16 @@ def page_data(run: SavedRun) -> dict[str, Any]:
         "when": time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(result.started)),
         "end": end,
         "tiles": tiles(result),
-        "meaning": {step.key: step.explanation for step in result.steps if step.state in ("failed", "error")},
+        "finding": finding(result, found),
         "checked": checked(result),
         "notChecked": not_checked(result, environment),
-        "causes": [_cause_data(one) for one in causes_of(run)[:MAX_CAUSES]],
+        "causes": [_cause_data(one) for one in found],
+        "affected": affected.groups(result.judgements),
         "faults": injected,
         "clientErrors": list(map(client_errors.line, result.client_errors)) if result.errors else [],
         "lanes": node_rows,
+        "test": test,
+        "roles": role_spans(events, end),
         "ops": ops,
         "volume": result.summary.details.get("volume"),
         "damage": result.summary.details.get("damage", {}).get("cases", []),
@@ -86,6 +97,28 @@ def page_data(run: SavedRun) -> dict[str, Any]:
 
 
 # -- results ------------------------------------------------------------------------------------------------
+
+
+def finding(result: RunResult, found: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Decide where the page states each failure, so that none is repeated. `found` are the run's causes.
+
+    `sentence` is the header. The others are indexes of steps: `step` is the one in the header, if any; `explained` are
+    those that only summarize causes; `problems` are all other steps that went wrong.
+    """
+    bad = result.bad_steps
+    explained = [step for step in bad if result.causes_explain(step)]
+    problems = [result.steps.index(step) for step in bad if step not in explained]
+    sentence, first = result.sentence, None
+    if bad and bad[0] in explained:
+        sentence = found[0]["headline"]
+    elif bad:
+        first = problems.pop(0)
+    return {
+        "sentence": sentence,
+        "step": first,
+        "explained": [result.steps.index(step) for step in explained],
+        "problems": problems,
+    }
 
 
 def checked(result: RunResult) -> list[dict[str, Any]]:
@@ -185,12 +218,11 @@ def _cause_data(cause: Mapping[str, Any]) -> dict[str, Any]:
         same = {name: row[name] for name in ("client", "node", "outcome", "offender")}
         rows.append({**same, "from": row["start"], "to": row["end"], "text": describe_operation(row)})
     return {
-        **{name: cause[name] for name in ("at", "node", "client", "fault", "log_title", "log", "count")},
+        **{name: cause[name] for name in ("at", "node", "client", "fault", "log_title", "log", "headline")},
         "title": ", ".join(filter(None, (cause["check"], cause["names"][0]))),
         "kind": why.get("title", why["kind"]),
         "text": why["text"],
         "evidence": why.get("evidence", ""),
-        "names": len(cause["names"]),
         "rows": rows,
     }
 
@@ -198,8 +230,13 @@ def _cause_data(cause: Mapping[str, Any]) -> dict[str, Any]:
 def describe_operation(row: Mapping[str, Any]) -> str:
     """An operation in a few words: `node1/0 writes 17`, `node2/0 reads nothing`."""
     op, value, result = row["op"], row.get("value"), row.get("result")
-    verb = VERBS.get(op, f"{op}es" if op.endswith(("s", "sh", "ch", "x")) else f"{op}s")
-    parts = [row["client"], verb, *([format_value(value)] if value is not None else [])]
+    if row.get("key") in RULE_KEYS:
+        parts = [row["client"], "checks", f"{op} ({row['key']})"]
+    elif affected.is_user_operation(op):
+        parts = [row["client"], "calls", f"{op.removesuffix('()')}({format_arguments(value)})"]
+    else:
+        verb = VERBS.get(op, f"{op}es" if op.endswith(("s", "sh", "ch", "x")) else f"{op}s")
+        parts = [row["client"], verb, *([format_value(value)] if value is not None else [])]
     if steps := describe_compound(op, value, result):
         parts, result = [row["client"], steps], None
     if row["outcome"] == FAIL:
@@ -208,7 +245,7 @@ def describe_operation(row: Mapping[str, Any]) -> str:
         parts.append("(no response)")
     elif result is not None or op in ("read", "get", "dequeue"):
         found = "nothing" if result is None else format_value(result)
-        parts.append(found if value is None else f"→ {found}")
+        parts.append(found if len(parts) == 2 else f"→ {found}")
     return " ".join(parts)
 
 
@@ -226,8 +263,8 @@ def tiles(result: RunResult) -> list[dict[str, Any]]:
         elif counts[UNKNOWN]:
             text = f"histories ok, {counts[UNKNOWN]} undecided"
         found.append(tile(number, text, bool(counts["illegal"])))
-    operations = sum(result.operations.values())
-    found.append(tile(f"{operations:,}", "client operations"))
+    if operations := sum(result.operations.values()):
+        found.append(tile(f"{operations:,}", "client operations"))
     found += [tile(one.number, one.text, one.bad) for one in result.summary.tiles]
     return found
 
@@ -276,6 +313,22 @@ def peer_spans(node: str, peer: str, events: Iterable[Mapping[str, Any]], end: f
         elif event.get("peer") == peer and event["what"] in ("link", "healed"):
             marks += [(event["t"], "renewed"), (event["t"], "")]
     return _spans(marks, end)
+
+
+def role_spans(events: Iterable[Mapping[str, Any]], end: float) -> list[dict[str, Any]]:
+    """Return each role with its holders, and for each holder the spans during which it had the role."""
+    marks: dict[str, dict[str, list[tuple[float, str]]]] = defaultdict(lambda: defaultdict(list))
+    for event in events:
+        if event["what"] in (ROLE, ROLE_END):
+            ended = event["text"] if event["what"] == ROLE_END else ""
+            marks[event["role"]][event["node"]].append((event["t"], ended))
+    return [
+        {
+            "name": role,
+            "holders": [{"node": node, "spans": _spans(own, end)} for node, own in holders.items()],
+        }
+        for role, holders in sorted(marks.items())
+    ]
 
 
 def _spans(marks: Iterable[tuple[float, str]], end: float) -> list[dict[str, Any]]:
@@ -328,12 +381,22 @@ def columns(found: Iterable[Invoked]) -> dict[str, Any]:
         ],
         "tables": {name: list(table) for name, table in tables.items()},
         "rows": [row(client, node) for client, node, *_ in kinds],
+        "categories": [_category(op, key) for *_, op, key in kinds],
         "texts": list(texts),
     }
 
 
+def _category(op: str, key: str) -> str:
+    """Return `rule`, `hold` or `request`. Only requests count in latency and throughput."""
+    if key in RULE_KEYS:
+        return "rule"
+    return HOLD if op == HOLD else "request"
+
+
 def _argument(op: Op) -> str:
     """The value of an operation. The steps of a transaction have its answer too."""
+    if affected.is_user_operation(op.op):
+        return format_arguments(op.value)
     return (
         describe_compound(op.op, op.value, op.result)
         if op.op in ("txn", "transfer")
@@ -350,7 +413,7 @@ def _holds(history: HistorySummary) -> list[Invoked]:
     kept = [*history.succeeded.kept, *history.unsuccessful.kept]
     locked = {workload for workload, op in kept if op.op == ACQUIRE and history.succeeded.every == 1}
     return [
-        (workload, Op(one.client, one.acquired.node, "hold", key, None, one.token, one.got, one.until))
+        (workload, Op(one.client, one.acquired.node, HOLD, key, None, one.token, one.got, one.until))
         for workload in locked
         for key, taken in holds_by_lock(op for name, op in kept if name == workload).items()
         for one in taken.holds
@@ -373,6 +436,14 @@ def format_value(value: Any) -> str:
     if isinstance(value, list) and len(value) == 2 and all(isinstance(one, str) for one in value):
         return f"[{short(value[0])}, {short(value[1])}]"
     return shortened(json.dumps(value, separators=(",", ":"), default=str))
+
+
+def format_arguments(arguments: Any) -> str:
+    """The arguments of a user's operation, as in a call: `order=17, item=book`."""
+    if not isinstance(arguments, dict):
+        return format_value(arguments)
+    shown = [f"{name}={format_value(value) or 'null'}" for name, value in arguments.items()]
+    return ", ".join(shown if len(shown) <= MAX_ARGUMENTS else [*shown[:MAX_ARGUMENTS], "…"])
 
 
 def _index(known: dict[T, int], item: T) -> int:

@@ -43,7 +43,7 @@ def render(run: SavedRun) -> str:
         "TITLE": html.escape(f"{result.verdict.value}: laila lab, {result.topology}"),
         "VERDICT": result.verdict.value,
         "HEADLINE": result.verdict.value.upper(),
-        "SENTENCE": html.escape(result.sentence),
+        "SENTENCE": html.escape(data["finding"]["sentence"]),
         "PLAIN": _plain(data),
         "SCRIPTS": " ".join(_hashes(page)),
         "DATA": json.dumps(data, separators=(",", ":"), default=str).replace("<", "\\u003c"),
@@ -84,6 +84,7 @@ def _plain(data: Mapping[str, Any]) -> str:
     lines += [
         f"{one['title']}: {one['kind']}: {one['text']}; fault: {one['fault']}" for one in data["causes"]
     ]
+    lines += [group["text"] for group in data["affected"]]
     lines += [f"client error: {one}" for one in data["clientErrors"]]
     lines += [
         f"not checked: {one['what']}{': ' * bool(one['why'])}{one['why']}" for one in data["notChecked"]

@@ -122,14 +122,24 @@ class RunResult:
         return RunVerdict.OK if states == {"ok"} and not self.left_behind else RunVerdict.UNKNOWN
 
     @property
+    def bad_steps(self) -> list[StepResult]:
+        """The steps that failed or raised an error. The first is the one that `sentence` describes."""
+        bad = [step for state in ("failed", "error") for step in self.steps if step.state == state]
+        if bad and bad[0].key.startswith("judge-") and self.causes:  # report the earliest
+            bad.sort(key=lambda step: not step.detail.startswith(self.causes[0]["headline"]))
+        return bad
+
+    def causes_explain(self, step: StepResult) -> bool:
+        """Whether a step failed only because of illegal judgements, which the causes describe better."""
+        prefixes = tuple(f"judge-{one.get('workload')}-" for one in self.judgements if one.get("why"))
+        return step.state == "failed" and f"{step.key}-".startswith(prefixes)
+
+    @property
     def sentence(self) -> str:
         """The verdict as a sentence."""
-        bad = [step for state in ("failed", "error") for step in self.steps if step.state == state]
         if self.verdict is RunVerdict.OK:
             return (self.summary.sentence or self._trial_sentence) + self._caveats
-        if bad:
-            if bad[0].key.startswith("judge-") and self.causes:  # report the earliest
-                bad.sort(key=lambda step: not step.detail.startswith(self.causes[0]["headline"]))
+        if bad := self.bad_steps:
             return f"{bad[0].title}: {bad[0].detail}"
         return "The run ended too early for a verdict."
 

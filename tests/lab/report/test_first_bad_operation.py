@@ -286,7 +286,11 @@ def test_all_stale_reads_of_a_run_are_one_cause(tmp_path: Path, capsys: pytest.C
     assert (len(stale), count > 20) == (4, True)
 
     whys = evidence_page.page_data(folders.read(made.path))["causes"]
-    assert [(why["count"], why["names"]) for why in whys] == [(count, 4), (1, 1), (1, 1)]
+    assert [why["headline"].partition("the first of ")[2] for why in whys] == [
+        f"{count:,} violations on 4 keys",
+        "",
+        "",
+    ]
     assert main(["lab", "recheck", str(made.path)]) == 1
     text = capsys.readouterr().out
     assert text.count("stale read") == 1

@@ -395,6 +395,9 @@ def test_a_browser_draws_it(tmp_path: Path, state: str, headline: str) -> None:
     drawn = re.sub(r"<script.*?</script>", "", drawn, flags=re.DOTALL)  # what it drew, not what it draws with
     assert f"<h1>{headline}</h1>" in drawn
     assert drawn.count("<b>connected</b>") == 2
-    assert ("could not be judged" in drawn, ": failed</h3>" in drawn) == (state == "error", state == "failed")
+    assert ("card problem error" in drawn, "card problem failed" in drawn) == (
+        state == "error",
+        state == "failed",
+    )
     assert "said &lt;so&gt;" in drawn
     assert 'href="logs/a.log"' in drawn

@@ -16,7 +16,17 @@ from laila.lab.history.record import History
 from laila.lab.report import render as report
 from laila.lab.report.result import RunResult, StepResult
 from laila.lab.report.run_folder import SavedRun
-from tests.support.reports import CUT, NODES, Made, Window, clients_at_work, run_folder, with_a_stale_read
+from tests.support.reports import (
+    CUT,
+    NODES,
+    Made,
+    Window,
+    campaign,
+    clients_at_work,
+    run_folder,
+    shop,
+    with_a_stale_read,
+)
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -298,10 +308,11 @@ def test_the_first_bad_operation_is_explained_and_found_in_the_picture(window: W
     offender = window.text("#causes .operations .bad .description")
     assert offender.startswith(f"{why.offender.client} reads {why.offender.result[:20]}")
     assert window.text("#causes .card p") == f"{why.text}."
-    assert window.text("#causes h3").startswith(f"Stale read ({why.kind})")
+    assert window.text("header p").startswith(f"stale read ({why.kind})")
     facts = window.text("#causes dl")
     assert f"{why.offender.node} answered client {why.offender.client}" in facts
     assert "none was active; partition@node2/node1 (6.00 to 10.50 s) was healed" in facts
+    window.run("document.querySelector('#causes dl summary').click()")
     assert window.text("#causes pre") == f"0.01 s  {why.offender.node} <started>"
     lefts = window.run(
         "return [...document.querySelectorAll('#causes .bar')].map(one => one.getBoundingClientRect().left)"
@@ -327,6 +338,104 @@ def test_the_first_bad_operation_is_explained_and_found_in_the_picture(window: W
     )
     assert view(window)[0] > 0
     assert why.text in window.text("#picked")
+    assert window.errors() == []
+
+
+def test_the_finding_is_stated_once_with_the_timeline_below_it(window: Window, bad: Made) -> None:
+    window.open(bad.page)
+    why = next(one.why for one in bad.judgements if one.why is not None)
+    assert [window.text("main").count(text) for text in (why.kind, why.text)] == [1, 1]
+    assert window.text("#problems") == window.text("#finding") == ""
+    assert window.run("return $('timeline').offsetTop") < 600
+
+
+def test_another_failure_is_not_hidden_by_the_finding(window: Window, bad: Made, tmp_path: Path) -> None:
+    stuck = StepResult("trial", "trial", "failed", "no recovery", evidence=("node1 exited",))
+    left = StepResult("remove", "remove", "error", "a volume is left", evidence=("it is busy",))
+    window.open(run_folder(tmp_path / "run", bad.ops, SECONDS, steps=(stuck, bad.result.steps[1], left)).page)
+    for text in ("no recovery", "node1 exited", "stale read", "a volume is left", "it is busy"):
+        assert window.text("main").count(text) == 1, text
+
+
+def pixel(window: Window, seconds: float, y: str) -> list[int]:
+    """The colour of the timeline at this time, and at the height that the expression `y` gives."""
+    window.settle()
+    data = f"canvas.getContext('2d').getImageData(xOf({seconds}) * ratio, ({y}) * ratio, 1, 1).data"
+    return list(window.run(f"return Array.from({data})")[:3])
+
+
+def tooltip(window: Window, seconds: float, y: str) -> str:
+    window.run("canvas.scrollIntoView({block: 'start', behavior: 'instant'})")
+    window.settle()
+    at = window.run(
+        f"const box = canvas.getBoundingClientRect(); return [box.left + xOf({seconds}), box.top + {y}]"
+    )
+    window.point(*map(int, at))
+    window.settle()
+    return window.text("#tip")
+
+
+def test_every_affected_operation_is_marked(window: Window, tmp_path: Path) -> None:
+    window.open(shop(tmp_path))
+    assert "50 affected operations, sent between 4.00 and 4.98 s" in window.text("#causes")
+    lost, row = variable(window, "lost"), "geometry.places[0].marks + 4"
+    assert [t for t in (3.9, 4.001, 4.501, 4.981, 5.1) if pixel(window, t, row) == lost] == [
+        4.001,
+        4.501,
+        4.981,
+    ]
+    assert "test/shop/0: place() at 4." in tooltip(window, 4.5, row)
+
+
+def test_the_tests_process_has_a_lane_with_the_users_operations(window: Window, tmp_path: Path) -> None:
+    window.open(shop(tmp_path))
+    faults = window.run("return lanes.map(one => [one.name, one.faults.length])")
+    assert faults == [["test", 1], ["db", 1], ["standby", 0]]
+    assert 'test/shop/0 calls place(order=200, item=book) → {"paid":5}' in window.text("#causes")
+    assert "test/rules checks charged (always) → false" in window.text("#causes")
+    assert "answered" not in window.text("#causes")
+    window.run("timeline.show(3.95, 4.1)")
+    lines = tooltip(window, 4.01, "geometry.places[0].work + 35").splitlines()
+    assert lines[:2] == ["test/shop/0: place(order=200, item=book)", '{"paid":5} (affected operation)']
+    assert window.errors() == []
+
+
+def test_a_lane_shows_the_holders_of_a_role(window: Window, tmp_path: Path) -> None:
+    window.open(shop(tmp_path))
+    rows, held = [f"geometry.roles.rows[{n}].top + 1" for n in (0, 1)], variable(window, "role")
+    assert [[t for t in (0.5, 3, 6.5, 8) if pixel(window, t, row) == held] for row in rows] == [
+        [3, 6.5],
+        [6.5, 8],
+    ]
+    assert tooltip(window, 3, f"{rows[0]} + 5").startswith("db was primary from about 1.00 s to 7.00 s")
+
+
+def test_latency_and_throughput_count_requests_but_not_rules(window: Window, tmp_path: Path) -> None:
+    window.open(shop(tmp_path))
+    chart, rates = "geometry.charts.latency + 5", "50/s succeeded, 0/s refused, 0/s without a response"
+    assert tooltip(window, 2.05, chart).splitlines()[1:] == [rates, "median 2 ms, p99 2 ms"]
+    assert tooltip(window, 5.05, chart).splitlines()[1:] == [
+        rates,
+        "median 16 ms, p99 16 ms",
+        "during latency@test/db",
+    ]
+    assert pixel(window, 2.5, chart) == variable(window, "card") != pixel(window, 5.5, chart)
+    assert pixel(window, 2.05, "geometry.charts.throughput + 30") == variable(window, "op")
+    window.run("document.querySelector('#by-outcome button').click()")
+    assert "median" not in tooltip(window, 2.05, chart)
+
+
+@pytest.mark.parametrize("state", ["ok", "failed"])
+def test_a_run_without_operations_shows_the_evidence_of_its_steps(
+    window: Window, tmp_path: Path, state: str
+) -> None:
+    result = campaign(tmp_path, state)
+    window.open((tmp_path / "report.html").as_uri())
+    page = window.text("main")
+    for step in result.steps:
+        assert {page.count(text) for text in (step.detail, *step.evidence)} == {1}
+    assert "client operations" not in page
+    assert window.run("return geometry.charts.bottom - geometry.charts.top") == 0
     assert window.errors() == []
 
 
@@ -360,7 +469,7 @@ def test_a_check_without_a_trial_has_the_same_picture(window: Window, tmp_path: 
         report.publish(SavedRun(tmp_path, made, history, {}))
     window.open((tmp_path / "report.html").as_uri())
     assert window.text("#count") == "40 operations"
-    assert "kill -9 under load, and heal: failed" in window.text("#problems")
+    assert window.text("header p") == "kill -9 under load, and heal: a wrong value"
     window.point(*place(window, "node1", 5.0))
     window.settle()
     assert re.fullmatch(r"node1 was down at (4\.9|5\.0)\d s: killed at 4\.00 s", window.text("#tip"))

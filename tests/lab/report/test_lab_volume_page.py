@@ -63,14 +63,14 @@ def test_the_holds_of_locks_are_drawn_between_their_operations(tmp_path: Path) -
     ],
 )
 def test_bad_numbers_are_marked(facts: dict[str, Any], number: str, bad: bool) -> None:
-    _operations, tile = evidence_page.tiles(result(**facts))
+    (tile,) = evidence_page.tiles(result(**facts))
     assert (tile["number"], tile.get("bad", False)) == (number, bad)
 
 
 def test_a_topology_without_a_shared_volume_says_nothing_of_one(tmp_path: Path) -> None:
     data = evidence_page.page_data(SavedRun(tmp_path, result(), HistorySummary(), {}))
     assert (data["volume"], data["damage"]) == (None, [])
-    assert [tile["text"] for tile in data["tiles"]] == ["client operations"]
+    assert data["tiles"] == []
 
 
 def result(**facts: Any) -> RunResult:

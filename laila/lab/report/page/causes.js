@@ -1,33 +1,60 @@
-// The first invalid operation of each cause, and the steps that failed.
+// The evidence for the finding in the header, the other causes, and the other steps that failed.
 "use strict";
 
 (function () {
-  const [first, ...others] = data.causes.map(causeCard);
-  if (first) $("causes").append(el("h2", {}, "First invalid operation"), first);
-  if (others.length)
-    $("causes").append(
-      el("details", {class: "more"}, el("summary", {}, `${plural(others.length, "more cause")}`), ...others),
-    );
-  for (const step of result.steps.filter((step) => step.state === "failed" || step.state === "error"))
-    $("problems").append(problemCard(step));
+  const [first, ...others] = data.causes,
+    leading = result.steps[data.finding.step];
+  if (leading && (leading.explanation || leading.evidence.length)) $("finding").append(problemCard(leading));
+  if (first) {
+    const heading = data.finding.sentence.includes(first.headline) ? null : el("h3", {}, first.headline);
+    $("causes").append(el("div", {class: "card why"}, heading, ...explain(first)));
+  }
+  // Only two more causes come before the timeline, which must stay close to the top.
+  others.forEach((cause, index) =>
+    $(index < 2 ? "causes" : "problems").append(
+      el("details", {class: "card why"}, el("summary", {}, `Also: ${cause.headline}`), ...explain(cause)),
+    ),
+  );
+  for (const step of data.finding.problems.map((index) => result.steps[index])) {
+    const heading = el("h3", {}, `${step.title}: ${step.state === "failed" ? "failed" : "could not be judged"}`);
+    $("problems").append(problemCard(step, heading, el("div", {}, step.detail)));
+  }
 
-  function problemCard(step) {
-    const list = el(
-      "ul",
-      {class: "mono"},
-      ...step.evidence.map((line) => el("li", line.startsWith("  ") ? {class: "sub"} : {}, line.trim())),
-    );
+  function problemCard(step, ...head) {
     return el(
       "div",
       {class: "card problem " + step.state},
-      el("h3", {}, `${step.title}: ${step.state === "failed" ? "failed" : "could not be judged"}`),
-      el("div", {}, step.detail),
-      data.meaning[step.key] ? el("p", {class: "why-it-matters"}, data.meaning[step.key]) : null,
-      step.evidence.length ? list : null,
+      ...head,
+      step.explanation ? el("p", {class: "why-it-matters"}, step.explanation) : null,
+      evidenceList(step.evidence),
     );
   }
 
-  function causeCard(cause) {
+  function showButton(from, to) {
+    const pad = Math.max(0.002, (to - from) * 0.25);
+    return makeButton("Show in the timeline", {class: "plain"}, () => timeline.show(from - pad, to + pad, true));
+  }
+
+  function facts(cause) {
+    const totals = (cause === first ? data.affected : []).map((group) => [
+      "In all",
+      el("b", {class: "affected"}, group.text),
+      showButton(group.ops[0].start, group.ops.at(-1).start),
+    ]);
+    const log = cause.log.length
+      ? el("details", {}, el("summary", {}, cause.log_title), el("pre", {}, cause.log.join("\n")))
+      : cause.log_title;
+    const hasNode = cause.node && cause.node !== data.test;
+    return [
+      ["Later", cause.evidence],
+      ["Node", hasNode && `${cause.node} answered client ${cause.client} at ${formatExact(cause.at)}`],
+      ["Fault", cause.fault],
+      ["Log", (hasNode || cause.log.length) && log],
+      ...totals,
+    ].filter(([, content]) => content);
+  }
+
+  function explain(cause) {
     const at = timeScale(cause.rows),
       bad = cause.rows.find((row) => row.offender),
       list = el("ol", {class: "operations"});
@@ -55,38 +82,15 @@
         ),
       );
     }
-    const first = Math.min(...cause.rows.map((row) => row.from)),
-      last = Math.max(...cause.rows.map((row) => row.to ?? row.from)),
-      pad = Math.max(0.002, (last - first) * 0.25);
-    const showButton = makeButton("Show in the timeline", {class: "plain"}, () =>
-      timeline.show(first - pad, last + pad, true),
-    );
-    const facts = [
-      ["Later", cause.evidence],
-      ["Node", `${cause.node} answered client ${cause.client} at ${formatExact(cause.at)}`],
-      ["Fault", cause.fault],
-      [
-        "Count",
-        cause.count > 1
-          ? `the first of ${plural(cause.count, "violation")}${cause.names > 1 ? ` on ${cause.names} keys` : ""}`
-          : "",
-      ],
-      ["Log", cause.log_title, cause.log.length ? el("pre", {}, cause.log.join("\n")) : null],
-    ].filter(([, text]) => text);
-    return el(
-      "div",
-      {class: "card why"},
-      el("h3", {}, cause.kind[0].toUpperCase() + cause.kind.slice(1), el("small", {}, cause.title)),
+    const from = Math.min(...cause.rows.map((row) => row.from)),
+      to = Math.max(...cause.rows.map((row) => row.to ?? row.from)),
+      scale = at.linear ? "Drawn to scale" : "In chronological order, not to scale";
+    return [
       el("p", {}, cause.text + "."),
       list,
-      el(
-        "p",
-        {class: "when"},
-        at.linear ? "In chronological order, drawn to scale. " : "In chronological order; distances are not to scale. ",
-        showButton,
-      ),
-      el("dl", {}, ...facts.flatMap(([name, ...parts]) => [el("dt", {}, name), el("dd", {}, ...parts)])),
-    );
+      el("p", {class: "when"}, `Check: ${cause.title}. ${scale}. `, showButton(from, to)),
+      el("dl", {}, ...facts(cause).flatMap(([name, ...parts]) => [el("dt", {}, name), el("dd", {}, ...parts)])),
+    ];
   }
 
   // Maps times to positions in percent. If a linear scale would hide small gaps, it keeps only their order.

@@ -23,6 +23,11 @@ function makeButton(text, attributes, action) {
   return button;
 }
 
+function evidenceList(lines) {
+  if (!lines.length) return null;
+  return el("ul", {class: "evidence mono", tabindex: "0"}, ...lines.map((line) => el("li", {}, line.trimEnd())));
+}
+
 $("facts").textContent = [
   `laila lab, ${result.topology}`,
   `${result.nodes.length} nodes as ${{docker: "containers", compose: "containers", ssh: "machines"}[result.driver] || "processes"}`,

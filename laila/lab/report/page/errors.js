@@ -7,6 +7,6 @@ if (data.clientErrors.length)
       "div",
       {class: "card problem error"},
       el("h3", {}, "Most common client errors"),
-      el("ul", {class: "mono"}, ...data.clientErrors.map((line) => el("li", {}, line))),
+      evidenceList(data.clientErrors),
     ),
   );

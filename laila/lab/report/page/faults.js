@@ -16,7 +16,7 @@
       "tr",
       {},
       el("td", {class: "number"}, `${formatSeconds(fault.from)} – ${formatSeconds(fault.to)}`),
-      el("td", {}, el("b", {}, fault.label), el("small", {}, fault.nodes.join(", "))),
+      el("td", {}, el("b", {}, fault.spec), el("small", {}, fault.nodes.join(", "))),
       el(
         "td",
         {},

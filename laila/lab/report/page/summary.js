@@ -43,6 +43,7 @@ if (!data.notChecked.length) {
   $("not-checked-card").remove();
   $("proven").classList.add("alone");
 }
+if (result.verdict === "ok") $("timeline").before($("tiles"));
 for (const tile of data.tiles)
   $("tiles").append(
     el("div", {class: tile.bad ? "tile bad" : "tile"}, el("b", {}, tile.number), el("span", {}, tile.text)),

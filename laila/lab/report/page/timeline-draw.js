@@ -7,7 +7,8 @@ const canvas = $("plot"),
   LINE = 15,
   BAR = 9,
   PEER_ROW = 12,
-  PAD = 12;
+  PAD = 12,
+  MAX_FAULT_LABELS = 12;
 let colours = {},
   hatch = null,
   geometry = null,
@@ -34,6 +35,8 @@ function readTheme() {
     "ok",
     "unknown",
     "pick",
+    "lost",
+    "role",
   ])
     colours[name] = style.getPropertyValue("--" + name).trim();
   const tile = document.createElement("canvas"),
@@ -56,16 +59,19 @@ function layout() {
   const width = canvas.parentNode.clientWidth,
     gutter = width < 640 ? 0 : 132,
     steps = result.steps.some((step) => step.seconds > 0) ? STEPS : 0;
-  let y = AXIS + steps + 10;
+  const roles = layoutRoles(AXIS + steps + 10);
+  let y = roles.bottom;
   const places = lanes.map((lane) => {
     const seen = peerRows(lane),
       height = lane.rows.length ? Math.max(46, Math.min(156, lane.rows.length * 13)) : 0,
       refused = lane.refused.length ? PEER_ROW : 0;
     const life = y + 4 + LINE * Math.max(1, ...lane.faults.map((fault) => fault.level + 1)),
-      work = life + BAR + 6;
+      marks = life + BAR + 6,
+      work = marks + (lane.affected.length ? MARK_ROW : 0);
     const place = {
       top: y,
       life,
+      marks,
       work,
       height,
       row: lane.rows.length ? height / lane.rows.length : 0,
@@ -77,9 +83,10 @@ function layout() {
     y = place.bottom + PAD;
     return place;
   });
-  const overview = $("overview");
+  const overview = $("overview"),
+    charts = layoutCharts(y);
   ratio = Math.min(2, window.devicePixelRatio || 1);
-  geometry = {width, left: gutter, right: 10, height: y + 4, places, steps, head: AXIS + steps};
+  geometry = {width, left: gutter, right: 10, height: charts.bottom + 4, places, roles, charts, steps, head: AXIS + steps};
   for (const [one, height] of [
     [canvas, geometry.height],
     [overview, 44],
@@ -146,10 +153,7 @@ function draw() {
   ctx.font = FONT(11);
   ctx.textBaseline = "alphabetic";
   drawAxis(ctx);
-  ctx.save();
-  ctx.beginPath();
-  ctx.rect(g.left, 0, plotWidth(), g.height);
-  ctx.clip();
+  clipToPlot(ctx);
   drawSteps(ctx);
   lanes.forEach((lane, i) => drawFaults(ctx, lane, g.places[i]));
   const bins = fewEnoughForBars() ? null : histogram();
@@ -159,14 +163,26 @@ function draw() {
     drawUptime(ctx, lane, g.places[i]);
     if (bins) drawColumns(ctx, bins, i);
     else drawBars(ctx, lane, g.places[i]);
+    if (bins) drawRuleTicks(ctx, lane, g.places[i]);
+    drawAffected(ctx, lane, g.places[i]);
     drawPeers(ctx, lane, g.places[i]);
   });
   lanes.forEach((lane, i) => drawLabels(ctx, lane, g.places[i]));
   outlineCauses(ctx);
   ctx.restore();
+  drawRoles(ctx);
+  drawCharts(ctx);
   drawGutter(ctx, bins);
   drawInvalidOps(ctx);
   timeline.drawn = performance.now() - began;
+}
+
+// Lasts until `ctx.restore()`.
+function clipToPlot(ctx) {
+  ctx.save();
+  ctx.beginPath();
+  ctx.rect(geometry.left, 0, plotWidth(), geometry.height);
+  ctx.clip();
 }
 
 const FONT = (size, weight) =>
@@ -253,7 +269,10 @@ function drawLabels(ctx, lane, place) {
     one(lane.name, timeline.from, timeline.to, colours.ink, 0);
     ctx.font = FONT(11, 600);
   }
-  const captions = lane.faults.map((fault) => [
+  // Among many faults, a label that is wider than its own would seem to name the next ones too.
+  const shown = lane.faults.filter((fault) => fault.healed >= timeline.from && fault.from <= timeline.to),
+    fits = (fault) => ctx.measureText(fault.label).width < xOf(fault.healed) - xOf(fault.from);
+  const captions = (shown.length > MAX_FAULT_LABELS ? shown.filter(fits) : shown).map((fault) => [
     fault.label.replace("-9", "−9"),
     fault.from,
     fault.healed,
@@ -276,6 +295,12 @@ function drawLabels(ctx, lane, place) {
 }
 
 function drawUptime(ctx, lane, place) {
+  if (lane.name === data.test) {
+    ctx.fillStyle = colours.soft;
+    ctx.font = FONT(10.5);
+    ctx.textAlign = "left";
+    ctx.fillText("the test's own process", geometry.left + 4, place.life + BAR);
+  }
   lane.life.forEach((span, index) => {
     const from = xOf(span.from),
       to = xOf(span.to),
@@ -329,7 +354,8 @@ function histogram() {
       last = firstAfter(lane.list, timeline.to);
     for (let at = firstAfter(lane.list, begin * width); at < last; at++) {
       const i = lane.list[at];
-      if (matches[i]) own[ops.outcome[i]][Math.floor(ops.start[i] / width) - begin] += ops.weight[ops.outcome[i]];
+      if (matches[i] && isRequest(i))
+        own[ops.outcome[i]][Math.floor(ops.start[i] / width) - begin] += ops.weight[ops.outcome[i]];
     }
     for (let bin = 0; bin < size; bin++) {
       up = Math.max(up, own[OK][bin]);
@@ -381,6 +407,13 @@ function drawColumns(ctx, bins, number) {
   ctx.fillRect(geometry.left, base, geometry.width, 1);
 }
 
+// The histogram does not count evaluations of rules, so each gets a tick below it.
+function drawRuleTicks(ctx, lane, place) {
+  ctx.fillStyle = colours.soft;
+  for (const i of lane.list.subarray(...visible(lane)))
+    if (matches[i] && isRule(i)) ctx.fillRect(xOf(ops.start[i]), place.work + place.height + 2, 2, 5);
+}
+
 function drawBars(ctx, lane, place) {
   if (!place.height) return;
   const [first, last] = visible(lane),
@@ -401,6 +434,8 @@ function drawBars(ctx, lane, place) {
       y = place.work + ops.row[i] * place.row + 1,
       width = Math.max(1.2, to - from - 0.9);
     ctx.fillStyle = colour[ops.outcome[i]];
+    if (affectedAs.has(i)) ctx.fillStyle = colours.lost;
+    else if (isRule(i) && ops.outcome[i] === OK) ctx.fillStyle = colours.soft;
     if (ops.outcome[i] === OPEN) drawOpenBar(ctx, from, y, width, height);
     else ctx.fillRect(from, y, width, height);
     if (ops.outcome[i] === REFUSED && width > 7) {
@@ -432,12 +467,8 @@ function drawBarLabel(ctx, i, x, y, width, height) {
     room = width - (from - x) - 6,
     main = answer ? " → " + answer : " " + value;
   // Values start with the name of their client, so the end is the part worth showing.
-  for (const text of [
-    `${kind.op}${value ? " " + value : ""}${answer ? " → " + answer : ""}`,
-    kind.op + main,
-    `${kind.op} …${main.slice(-7)}`,
-    kind.op,
-  ])
+  const shorter = kind.op.endsWith("()") ? [formatCall(i)] : [kind.op + main, `${kind.op} …${main.slice(-7)}`];
+  for (const text of [formatCall(i) + (answer ? " → " + answer : ""), ...shorter, kind.op])
     if (ctx.measureText(text).width < room) {
       ctx.fillStyle = colours.card;
       ctx.fillText(text, from + 3, y + height - (height - 7) / 2);
@@ -491,7 +522,7 @@ function drawGutter(ctx, bins) {
     const place = g.places[i];
     ctx.strokeStyle = colours.line;
     ctx.lineWidth = 1;
-    if (i) {
+    if (i || data.roles.length) {
       ctx.beginPath();
       ctx.moveTo(0, Math.round(place.top - PAD / 2) - 1.5);
       ctx.lineTo(g.width, Math.round(place.top - PAD / 2) - 1.5);
@@ -506,6 +537,11 @@ function drawGutter(ctx, bins) {
     ctx.font = FONT(10.5);
     ctx.textAlign = "right";
     if (lane.extra) ctx.fillText(lane.extra, g.left - 10, place.life + BAR + 14);
+    if (lane.affected.length) {
+      ctx.fillStyle = colours.lost;
+      ctx.fillText(countAffected(lane.affected), g.left - 10, place.marks + 9, g.left - 14);
+      ctx.fillStyle = colours.soft;
+    }
     if (bins && place.height) {
       ctx.fillText(`up to ${Math.round(bins.up / bins.width).toLocaleString("en")}/s`, g.left - 10, place.work + 9);
     } else if (place.row >= 10) {
@@ -594,7 +630,7 @@ function drawOverview() {
       good = new Uint32Array(size),
       bad = new Uint32Array(size);
     for (let i = 0; i < ops.n; i++)
-      if (matches[i])
+      if (matches[i] && isRequest(i))
         (ops.outcome[i] === OK ? good : bad)[Math.min(size - 1, Math.floor((ops.start[i] / timeline.whole) * size))] +=
           ops.weight[ops.outcome[i]];
     let max = 1;
@@ -616,6 +652,8 @@ function drawOverview() {
       paint.fillStyle = colours.refused;
       paint.fillRect(g.left + bin * 2, 44 - h - b, 1.5, b);
     }
+    paint.fillStyle = colours.lost;
+    for (const op of affected) paint.fillRect(at(op.start) - 1, 0, 2, 6);
     paint.fillStyle = colours.failed;
     for (const one of invalidOps) paint.fillRect(at(one.at) - 1, 0, 2, 44);
   }

@@ -112,12 +112,18 @@
       const found = result.steps.find((one) => one.began <= t && t <= one.began + one.seconds);
       return found && {lines: [`${found.title}: ${found.state}`, found.detail, formatSeconds(found.seconds)]};
     }
+    if (y < g.roles.bottom - 4) return roleAt(t, y, near);
+    if (y >= g.charts.top) return chartsAt(t);
     const number = g.places.findIndex((place) => y >= place.top - 4 && y <= place.bottom + 4);
     if (number < 0) return null;
     const lane = lanes[number],
       place = g.places[number],
       bad = invalidOps.find((one) => one.node === lane.name && Math.abs(one.at - t) < near * 2.5);
     if (bad && y < place.work) return {lines: [bad.text, `at ${formatExact(bad.at)}`], bad};
+    if (y >= place.marks && y < place.work) {
+      const found = affectedAt(lane, t, near);
+      if (found) return found;
+    }
     if (y >= place.work && y < place.work + place.height) {
       const found = operationAt(lane, place, number, t, y, near);
       if (found) return found;
@@ -393,6 +399,9 @@
       ops.n && key("background:var(--op)", "succeeded"),
       ops.n && key("background:var(--refused)", "refused"),
       ops.n && key("background:linear-gradient(90deg,var(--open),transparent)", "no response (outcome unknown)"),
+      ops.kinds.some((kind) => kind.category === "rule") && key("background:var(--soft);width:4px", "rule evaluated"),
+      ...data.affected.map((group) => key("background:var(--lost)", group.noun)),
+      data.roles.length && key("background:var(--role)", "node has the role"),
       data.faults.length &&
         key(
           "background:repeating-linear-gradient(135deg,var(--fault) 0 1.5px,transparent 1.5px 5px);border-top:2px solid var(--fault);border-radius:0;height:12px",

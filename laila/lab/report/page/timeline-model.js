@@ -27,6 +27,7 @@ const ops = (function () {
     op: raw.tables.op[op],
     key: raw.tables.key[key],
     row: raw.rows[i],
+    category: raw.categories[i],
     lane: data.lanes.findIndex((lane) => lane.name === raw.tables.node[node]),
   }));
   const weight = [raw.every.ok, raw.every.others, raw.every.others];
@@ -47,6 +48,28 @@ const ops = (function () {
   };
 })();
 
+const isRequest = (i) => ops.kinds[ops.kind[i]].category === "request",
+  isRule = (i) => ops.kinds[ops.kind[i]].category === "rule";
+
+// The operations that checkers list as affected, including those that sampling left out of `ops`.
+const affected = data.affected.flatMap((group) => group.ops.map((op) => ({...op, noun: group.noun})));
+
+// By index in `ops`: the noun for an affected operation, such as "lost write".
+const affectedAs = (function () {
+  const key = (client, start) => `${client} ${Math.round(start * 1e6)}`,
+    nouns = new Map(affected.map((op) => [key(op.client, op.start), op.noun])),
+    found = new Map();
+  for (let i = 0; nouns.size && i < ops.n; i++) {
+    const noun = nouns.get(key(ops.kinds[ops.kind[i]].client, ops.start[i]));
+    if (noun) found.set(i, noun);
+  }
+  return found;
+})();
+
+// The test's own process is no target of faults, but its links are.
+const hits = (fault, name) =>
+  fault.nodes.includes(name) || (name === data.test && fault.traffic?.some((one) => one.link.includes(name)));
+
 // Stacks the labels of overlapping faults on one node.
 function levels(faults) {
   const ends = [];
@@ -66,7 +89,8 @@ const lanes = (function () {
     list: [],
     rows: [],
     longest: 0,
-    faults: levels(data.faults.filter((fault) => fault.nodes.includes(lane.name))),
+    faults: levels(data.faults.filter((fault) => hits(fault, lane.name))),
+    affected: affected.filter((op) => op.node === lane.name),
   }));
   for (let i = 0; i < ops.n; i++) found[ops.kinds[ops.kind[i]].lane].list.push(i);
   for (const lane of found) {
@@ -138,12 +162,19 @@ const timeline = {
   },
 };
 
+// An operation with its argument: "write 17", or "place(order=17)" in a user's workload.
+function formatCall(i) {
+  const name = ops.kinds[ops.kind[i]].op,
+    value = ops.texts[ops.value[i]];
+  if (name.endsWith("()")) return `${name.slice(0, -2)}(${value})`;
+  return value ? `${name} ${value}` : name;
+}
+
 function describeOperation(i) {
   const kind = ops.kinds[ops.kind[i]],
-    value = ops.texts[ops.value[i]],
     answer = ops.texts[ops.answer[i]],
     open = ops.end[i] === Infinity;
-  const what = `${kind.op}${value ? " " + value : ""}${kind.key ? " of " + kind.key : ""}`;
+  const what = isRule(i) ? `rule ${kind.op} (${kind.key})` : formatCall(i) + (kind.key ? " of " + kind.key : "");
   const outcomeText = [answer || "done", `refused: ${answer}`, `outcome unknown: ${answer || "no response"}`][
     ops.outcome[i]
   ];
@@ -152,7 +183,7 @@ function describeOperation(i) {
     : `${formatExact(ops.start[i])} to ${formatExact(ops.end[i])}, ${((ops.end[i] - ops.start[i]) * 1000).toFixed(2)} ms`;
   return [
     `${kind.client}: ${what}`,
-    outcomeText,
+    affectedAs.has(i) ? `${outcomeText} (${affectedAs.get(i)})` : outcomeText,
     `${when}${kind.node === kind.client.split("/")[0] ? "" : ", via " + kind.node}${kind.workload ? ", " + kind.workload : ""}`,
   ];
 }
@@ -160,7 +191,7 @@ function describeOperation(i) {
 (function filters() {
   const place = (kind) => kind.client.replace(/[#:].*$/, ""),
     collator = new Intl.Collator("en", {numeric: true}).compare;
-  const by = {workload: (kind) => kind.workload, key: (kind) => kind.key, client: place},
+  const by = {workload: (kind) => kind.workload, operation: (kind) => kind.op, key: (kind) => kind.key, client: place},
     outcomes = [true, true, true];
   for (const [name, of] of Object.entries(by)) {
     const values = [...new Set(ops.kinds.map(of))].filter(Boolean).sort(collator),

@@ -1,0 +1,51 @@
+// A lane for each role, with a row for each node that had it. Two primaries at once show as overlapping bars.
+"use strict";
+
+const ROLE_ROW = 16;
+
+function layoutRoles(top) {
+  const rows = [];
+  let y = top + (data.roles.length ? 6 : 0);
+  for (const role of data.roles) {
+    role.holders.forEach((holder, index) => {
+      rows.push({...holder, role: role.name, first: index === 0, top: y});
+      y += ROLE_ROW;
+    });
+    y += PAD;
+  }
+  return {rows, bottom: y};
+}
+
+function drawRoles(ctx) {
+  const g = geometry;
+  ctx.textAlign = "left";
+  for (const row of g.roles.rows) {
+    if (row.first && g.left) {
+      ctx.fillStyle = colours.role;
+      ctx.font = FONT(14, 650);
+      ctx.fillText(row.role, 0, row.top + 12, g.left - 8);
+    }
+    ctx.font = FONT(11, 600);
+    for (const span of row.spans.filter((one) => one.to >= timeline.from && one.from <= timeline.to)) {
+      const x = xOf(Math.max(span.from, timeline.from)),
+        width = Math.max(2, xOf(Math.min(span.to, timeline.to)) - x),
+        label = [`${row.node} is ${row.role}`, row.node].find((text) => ctx.measureText(text).width + 8 < width);
+      ctx.fillStyle = colours.role;
+      ctx.fillRect(x, row.top, width, ROLE_ROW - 2);
+      ctx.fillStyle = colours.card;
+      if (label) ctx.fillText(label, x + 4, row.top + 11);
+    }
+  }
+}
+
+function roleAt(t, y, near) {
+  const row = geometry.roles.rows.find((one) => one.top <= y && y < one.top + ROLE_ROW),
+    span = row?.spans.find((one) => one.from - near <= t && t <= one.to + near);
+  if (!span) return null;
+  return {
+    lines: [
+      `${row.node} was ${row.role} from about ${formatSeconds(span.from)} to ${formatSeconds(span.to)}`,
+      span.ended,
+    ],
+  };
+}
