@@ -44,6 +44,8 @@ gc.set_threshold(20_000)
 
 # The suite runs a hundred trials, many of them in other processes. Tests of the settling time choose their own.
 os.environ.setdefault("LAILA_LAB_SETTLE", "0.5")
+# Many runs fail on purpose, and do not belong on the page of the job that runs this suite.
+os.environ.pop("GITHUB_STEP_SUMMARY", None)
 
 hypothesis.settings.register_profile(
     "no time limits",

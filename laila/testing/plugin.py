@@ -2,7 +2,7 @@
 
 pytest loads it wherever laila-kit is installed, so it imports nothing else until a test requests a lab. Consecutive
 tests that need the same lab share it: it is restored between them, and replaced after a failure. Under pytest-xdist
-each worker has its own labs, and sends its summary lines to the controller.
+each worker has its own labs, and sends its summary lines and its part of the job summary to the controller.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import pytest
 
 if TYPE_CHECKING:
     from laila.lab.checkers.operations import Op
+    from laila.lab.report.result import RunResult
     from laila.lab.run.plan import Plan
     from laila.testing.lab import Lab
     from laila.testing.node import Node
@@ -31,6 +32,7 @@ _ATTEMPTS = pytest.StashKey[list["_Attempt"]]()
 """The failed attempts of a test. A plugin such as pytest-rerunfailures runs the same item again."""
 _LABS = pytest.StashKey["Labs"]()
 _WORKER_OUTPUT = "laila_labs"
+_WORKER_SECTIONS = "laila_job_summary"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -44,7 +46,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--lab-out",
         default="lab-runs",
         metavar="DIR",
-        help="directory for the reports, histories and logs of failed tests (default: lab-runs)",
+        help="directory for the reports, histories and logs of runs (default: lab-runs)",
+    )
+    group.addoption(
+        "--lab-evidence",
+        choices=("failed", "all"),
+        default="failed",
+        help="with --lab-evidence=all, also keep the reports, histories and logs of the runs of tests that pass "
+        "(default: failed)",
     )
     group.addoption(
         "--lab-keep",
@@ -84,6 +93,17 @@ class Labs:
     key: tuple[Any, ...] = ()
     lab: Lab | None = None
     messages: list[str] = field(default_factory=list)
+    results: list[tuple[RunResult, str]] = field(default_factory=list)
+    """The runs for GitHub's job summary, each with its title."""
+    sections: list[tuple[bool, str]] = field(default_factory=list)
+    """The parts of the job summary, also those of workers: whether the run was ok, and the text."""
+
+    def summarize(self, result: RunResult, title: str) -> None:
+        """Add a run to the job summary, which is written at the end, when it is known which reports are kept."""
+        from laila.lab.report import job_summary
+
+        if job_summary.requested():
+            self.results.append((result, title))
 
     def get_or_start(self, key: tuple[Any, ...], start: Callable[[], Lab]) -> Lab:
         """Return the running lab if it has this key; otherwise replace it with a new one."""
@@ -140,13 +160,29 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
     finally:
         if (output := getattr(session.config, "workeroutput", None)) is not None:
             output[_WORKER_OUTPUT] = labs.messages
+        if labs.results or labs.sections:
+            _write_job_summary(labs, output)
+
+
+def _write_job_summary(labs: Labs, worker_output: dict[str, Any] | None) -> None:
+    """Write the job summary, with the runs that are not ok first. A worker sends its part to the controller."""
+    from laila.lab.report import job_summary
+
+    for result, title in labs.results:
+        labs.sections.append((result.verdict.exit_code == 0, job_summary.section(result, title)))
+    if worker_output is not None:
+        worker_output[_WORKER_SECTIONS] = labs.sections
+    elif job_summary.requested():
+        job_summary.append(text for _, text in sorted(labs.sections, key=lambda section: section[0]))
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
     """Collect the summary lines of a pytest-xdist worker that has finished. One that crashed has none."""
-    messages = (getattr(node, "workeroutput", None) or {}).get(_WORKER_OUTPUT, ())
-    node.config.stash[_LABS].messages.extend(messages)
+    labs, output = node.config.stash[_LABS], getattr(node, "workeroutput", None) or {}
+    labs.messages.extend(output.get(_WORKER_OUTPUT, ()))
+    # After an interrupt, pytest-xdist calls this hook twice for one worker.
+    labs.sections.extend(output.pop(_WORKER_SECTIONS, ()))
 
 
 def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
@@ -228,7 +264,10 @@ def _finish_test(item: pytest.Item, lab: Lab, out: Path) -> None:
         return
     if item.config.getoption("verbose") >= 0:
         labs.messages += [f"{item.nodeid}: {one.verdict}, {one.summary or one.error}" for one in lab.runs]
-    _clean(directories, out)
+    for run in lab.runs:
+        note = " (the test did not fail)" if run.result.verdict.exit_code else ""
+        labs.summarize(run.result, item.nodeid + note)
+    _discard_evidence(item, directories, out)
     try:
         lab.controller.restore()
     except BaseException as error:
@@ -298,7 +337,15 @@ def _record_failure(
     item: pytest.Item, failure: str, directories: list[Path], keep: Lab | None = None
 ) -> None:
     """Record a failed attempt, and list its reports in the summary. The nodes of `keep` are left running."""
+    from laila.errors import BadConfig
+    from laila.lab.report import run_folder
+
     labs = item.config.stash[_LABS]
+    for directory in directories:
+        with contextlib.suppress(BadConfig):  # the test has moved or removed it
+            result = run_folder.read(directory, history=False).result
+            note = "" if result.verdict.exit_code else " (but the test failed)"
+            labs.summarize(result, item.nodeid + note)
     lines = [f"{item.nodeid}: {directory / 'report.html'}" for directory in directories]
     if keep is not None:
         labs.lab = None
@@ -319,14 +366,17 @@ def _remove_attempts(item: pytest.Item, out: Path) -> None:
         for run in run_registry.runs():
             if run.run_id == attempt.kept:
                 persistent_labs.down(run)
-        _clean(attempt.directories, out)
         messages[:] = [line for line in messages if line not in attempt.lines]
+        _discard_evidence(item, attempt.directories, out)
         lines = [line for line in attempt.failure.splitlines() if not line.startswith("report: ")]
         messages.append(f"{item.nodeid}: passed when it ran again, after {'; '.join(lines)}")
 
 
-def _clean(directories: list[Path], out: Path) -> None:
-    """Remove the directories of reports, and `out` if that leaves it empty."""
+def _discard_evidence(item: pytest.Item, directories: list[Path], out: Path) -> None:
+    """Remove the reports of a test that passed, and `out` if it is then empty; or list them if they are kept."""
+    if item.config.getoption("--lab-evidence") == "all":
+        item.config.stash[_LABS].messages += [f"{item.nodeid}: {one / 'report.html'}" for one in directories]
+        return
     for directory in directories:
         shutil.rmtree(directory, ignore_errors=True)
     with contextlib.suppress(OSError):  # it does not exist, or holds the reports of other tests

@@ -143,10 +143,35 @@ def session(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
     (folder / "home").mkdir()
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LAILA_LAB_HOME", str(folder / "home"))
+        patch.setenv("GITHUB_STEP_SUMMARY", str(folder / "summary.md"))
         done = run(
             folder, "-n", "2", "--dist", "loadfile", "--junit-xml", "out.xml", test_one=ONE, test_two=TWO
         )
     return folder, done.stdout + done.stderr
+
+
+def test_the_job_summary_has_each_run_of_the_workers_once(session: tuple[Path, str]) -> None:
+    folder, _ = session
+    summary = (folder / "summary.md").read_text()
+    assert re.findall("<h3>. (.*)</h3>", summary) == [
+        "FAILED: test_one.py::test_mended",
+        "OK: test_one.py::test_trial",
+        "OK: test_one.py::test_same_lab",
+        "OK: test_one.py::test_mended (but the test failed)",
+    ]
+    reports = re.findall("Report: <code>(.*)</code>", summary)
+    assert [(folder / report).is_file() for report in reports] == [True, True]
+
+
+def test_the_evidence_of_a_passing_run_can_be_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GITHUB_STEP_SUMMARY", str(tmp_path / "summary.md"))
+    done = run(
+        tmp_path, "--lab-evidence=all", test_it=f"{HEAD}\ndef test_it(lab):\n    lab.run('register')\n"
+    )
+    assert done.returncode == 0, done.stdout
+    (report,) = tmp_path.glob("lab-runs/*/report.html")
+    assert f"test_it.py::test_it: {report}" in done.stdout
+    assert str(report.relative_to(tmp_path)) in (tmp_path / "summary.md").read_text()
 
 
 def test_what_passes_and_what_does_not(session: tuple[Path, str]) -> None:

@@ -16,7 +16,7 @@ from laila.errors import BadConfig
 from laila.lab import drivers
 from laila.lab.drivers import Choice
 from laila.lab.faults.schedule import LONGEST
-from laila.lab.report import causes, run_folder
+from laila.lab.report import causes, job_summary, run_folder
 from laila.lab.run import progress
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, RunOptions, plan_check
@@ -49,6 +49,7 @@ def check(options: argparse.Namespace) -> int:
             display.print(f"not checked by the {choice.name} driver: {'; '.join(missing)}")
         with interruptible(), LabController(topology, run_options, display) as lab:
             result = lab.run(plan, last=True)
+    job_summary.write(result, f"laila lab check {options.topology}")
     text = f"\n{result.verdict.value.upper()}: {result.sentence}{result.errors}"
     if result.causes:
         text += f"\n{causes.as_text(result.causes)}"

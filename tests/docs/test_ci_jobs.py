@@ -1,0 +1,52 @@
+"""The CI jobs in the documentation match their schemas, and use options and paths that exist."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support import pages
+
+pytestmark = pytest.mark.real
+
+ROOT = Path(__file__).parents[2]
+SCHEMAS = {
+    "GitHub Actions": ["vendor.github-workflows"],
+    "GitLab": ["vendor.gitlab-ci", "--regex-variant=nonunicode"],
+}
+
+
+def job(section: str) -> str:
+    (block,) = [one for one in pages.blocks("docs/lab/ci.md") if one.section == section]
+    return block.text
+
+
+def python(directory: Path, *argv: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [sys.executable, "-m", *argv], cwd=directory, capture_output=True, text=True, timeout=120
+    )
+
+
+@pytest.mark.parametrize("section", SCHEMAS)
+def test_the_job_matches_its_schema(section: str, tmp_path: Path) -> None:
+    (tmp_path / "job.yml").write_text(job(section))
+    (tmp_path / "misspelled.yml").write_text(job(section).replace("timeout", "timout"))
+    done = python(
+        tmp_path, "check_jsonschema", "--builtin-schema", *SCHEMAS[section], "job.yml", "misspelled.yml"
+    )
+    assert "misspelled.yml" in done.stdout, done.stderr
+    assert "job.yml" not in done.stdout
+
+
+@pytest.mark.parametrize("section", SCHEMAS)
+def test_the_job_uses_real_options_and_paths(section: str, tmp_path: Path) -> None:
+    (image,) = re.findall(r"vendor/laila/(\S+)", job(section))
+    assert (ROOT / image / "Dockerfile").is_file()
+    (command,) = re.findall(r"pytest tests .*", job(section))
+    (tmp_path / "tests").mkdir()
+    done = python(tmp_path, *command.split())
+    assert done.returncode == pytest.ExitCode.NO_TESTS_COLLECTED, done.stderr
