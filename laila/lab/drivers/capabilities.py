@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import abc
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface
 from pathlib import Path
@@ -75,6 +75,25 @@ class Clients(Capability):
 
         Raises BadConfig if the topology has no client, or if one of the client's files is missing.
         """
+
+
+# -- assertions
+
+SDK_VARIABLE = "ANTITHESIS_SDK_LOCAL_OUTPUT"
+MAX_SDK_OUTPUT = 64 << 20
+"""The maximum size in bytes of a service's file. Of a larger one, a driver need only read more than this."""
+
+
+class SdkOutput(Capability):
+    """Reads the files to which the Antithesis SDK writes the assertions of each service."""
+
+    missing = "the {driver} driver does not collect assertions; use --driver compose, docker, process or ssh"
+    local = False
+    """Whether this process reads the files directly, which is cheap."""
+
+    @abc.abstractmethod
+    def read(self) -> Mapping[str, bytes | LabError]:
+        """Return the file of each node and other service, running or not, or the error. A missing file is empty."""
 
 
 # -- network

@@ -13,6 +13,7 @@ from typing import Any
 
 from laila.common.host_port import format_address
 from laila.common.line_channel import LineChannel, Output, Program
+from laila.errors import LabError
 from laila.lab.drivers import launch
 from laila.lab.drivers.address_cache import AddressCache
 from laila.lab.drivers.base import (
@@ -25,7 +26,7 @@ from laila.lab.drivers.base import (
     require_state,
     starting_node,
 )
-from laila.lab.drivers.capabilities import Clients, Clocks, Pausing
+from laila.lab.drivers.capabilities import MAX_SDK_OUTPUT, Clients, Clocks, Pausing, SdkOutput
 from laila.lab.drivers.clients import ClientLauncher, LocalPrograms, ProgramClients, read_files
 from laila.lab.drivers.linux import clock_shift
 from laila.lab.drivers.supervised import Request, SupervisedFiles, SupervisedNodes, read_chunks, with_marks
@@ -35,6 +36,9 @@ from laila.lab.topology import BESIDE, Topology, VolumeSpec
 
 class HostedDriver(Driver):
     """Runs nodes through the supervisor of their machine. Subclasses create the run's directories and reach them."""
+
+    _local = False
+    """Whether the nodes run on this machine."""
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
@@ -46,6 +50,7 @@ class HostedDriver(Driver):
                 self, self._local_clients, HostedClientLauncher(self, self._root, self._actual_port)
             ),
             Pausing: self._nodes,
+            SdkOutput: HostedSdkOutput(self.topology.all_names, self._request, local=self._local),
             Clocks: HostedClocks(self, self._request),
         }
 
@@ -180,6 +185,7 @@ class HostedDriver(Driver):
     def _environment(self, name: str) -> dict[str, str]:
         root = self._root(name)
         environment = launch.environment(self.topology, name, self._layout(name))
+        environment |= launch.sdk_environment(environment, f"{root}/nodes/{name}/assertions")
         if clock_shift.enabled(self.run):
             environment |= clock_shift.environment(
                 f"{root}/{clock_shift.LIBRARY}", f"{root}/nodes/{name}/clock"
@@ -203,6 +209,24 @@ class HostedClientLauncher(ClientLauncher):
 
     def open_on_node(self, name: str, argv: Sequence[str], environment: Mapping[str, str]) -> LineChannel:
         return self._driver.open(name, with_marks(environment, argv))
+
+
+class HostedSdkOutput(SdkOutput):
+    """A node's file is next to its log, and so outside its state directory and its disk."""
+
+    def __init__(self, names: Sequence[str], request: Request, *, local: bool) -> None:
+        self.local = local
+        self._names = names
+        self._request = request
+
+    def read(self) -> Mapping[str, bytes | LabError]:
+        found: dict[str, bytes | LabError] = {}
+        for name in self._names:
+            try:
+                found[name] = read_chunks(self._request, name, "assertions", stop_after=MAX_SDK_OUTPUT)
+            except LabError as error:
+                found[name] = error
+        return found
 
 
 class HostedClocks(Clocks):

@@ -24,6 +24,7 @@ from typing import NamedTuple
 
 from laila.common.secret import new_secret
 from laila.errors import BadConfig
+from laila.lab.drivers.capabilities import SDK_VARIABLE
 from laila.lab.topology import FileSpec, NodeSpec, Topology
 
 CONTAINER_STATE_DIR = "/var/lib/node"
@@ -68,6 +69,11 @@ def environment(topology: Topology, name: str, layout: Layout) -> dict[str, str]
     """Return a node's environment variables. Raises as `command` does."""
     variables = topology.node(name).environment
     return {key: _expand(value, topology, name, layout) for key, value in variables.items()}
+
+
+def sdk_environment(own: Mapping[str, str | None], path: str) -> dict[str, str]:
+    """Return the variable that sends the Antithesis SDK's output to a file, unless a service has set it to ''."""
+    return {} if own.get(SDK_VARIABLE) == "" else {SDK_VARIABLE: path}
 
 
 def _expand(text: str, topology: Topology, name: str, layout: Layout) -> str:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import math
 import secrets
 import threading
 from collections.abc import Callable, Mapping, Sequence
@@ -241,10 +242,12 @@ class SupervisedFiles(Files):
         return Output(result["code"], *(base64.b64decode(result[stream]) for stream in ("stdout", "stderr")))
 
 
-def read_chunks(request: Request, name: str, op: str, **fields: Any) -> bytes:
-    """Read a whole file or log from a node's supervisor, one chunk at a time."""
+def read_chunks(
+    request: Request, name: str, op: str, *, stop_after: float = math.inf, **fields: Any
+) -> bytes:
+    """Read a file or log from a node's supervisor in chunks, to its end or until it exceeds `stop_after` bytes."""
     chunks: list[bytes] = []
-    while not chunks or len(chunks[-1]) == _CHUNK:
+    while not chunks or (len(chunks[-1]) == _CHUNK and len(chunks) * _CHUNK <= stop_after):
         result = request(name, op, offset=len(chunks) * _CHUNK, limit=_CHUNK, **fields)
         chunks.append(base64.b64decode(result["data"]))
     return b"".join(chunks)

@@ -1,8 +1,9 @@
 """Judge a saved history: from the lines of `history.jsonl` to judgements, without a cluster.
 
 Lines whose `what` is `invoke` are operations, each with its `workload`. Lines whose `what` is `workload` hold the
-options of a workload. All other lines are skipped. Unreadable lines are reported by number, and turn a violation into
-an unknown verdict, because such a line could explain it.
+options of a workload. Lines whose `what` is `assertion` come from the services. All other lines are skipped.
+Unreadable lines are reported by number, and turn a violation into an unknown verdict, because such a line could explain
+it.
 
 The same applies to the history of a killed run, which lacks its last line and the operations that were in flight.
 """
@@ -19,6 +20,7 @@ from typing import Any
 from laila.errors import BadConfig
 from laila.lab.checkers.operations import INVOKED, Op, gc_paused
 from laila.lab.checkers.verdict import Judgement, Verdict, conclude
+from laila.lab.history import assertions
 from laila.lab.history.record import END, WORKLOAD
 from laila.lab.workloads import make
 from laila.lab.workloads.protocol import validation_error
@@ -40,6 +42,7 @@ class SavedHistory:
 
     ops: dict[str, list[Op]] = field(default_factory=lambda: defaultdict(list))
     options: dict[str, dict[str, Any]] = field(default_factory=dict)
+    sdk_assertions: list[assertions.AssertionRecord] = field(default_factory=list)
     damaged: list[tuple[int, str]] = field(default_factory=list)
     """Line number (the first is 1) and reason."""
     incomplete: bool = False
@@ -53,6 +56,7 @@ def judge_history(lines: Iterable[str | bytes]) -> list[Judgement]:
     saved = read(lines)
     judged = [(workload, _judge(workload, saved)) for workload in saved.options]
     found = [replace(one, workload=name) for name, judgements in judged for one in judgements]
+    found += assertions.judge(saved.sdk_assertions)
     if saved.damaged:
         why = f"line {saved.damaged[0][0]} cannot be read and may hold the missing operation; without it"
         found = [*(mark_uncertain(one, why) for one in found), *_damaged_lines(saved.damaged)]
@@ -127,6 +131,8 @@ def _add_record(record: Any, saved: SavedHistory) -> None:
             raise ValueError("a workload must have a name, and its options must be an object")
         saved.options[record["workload"]] = options
         saved.incomplete |= record.get("until") == END
+    elif what == assertions.ASSERTION:
+        saved.sdk_assertions.append(assertions.from_record(record))
     elif what == END:
         saved.incomplete = False
     elif record.keys() >= {"op", "start"}:

@@ -6,6 +6,7 @@ clock is used only where it is known to be the same clock. `what` is one of:
 - `invoke`: an operation of a workload's client (`laila.lab.checkers.operations`).
 - `workload`: the options of a workload.
 - `end`: the last line of a history with workloads. Their lines announce it, so a file without it is incomplete.
+- `assertion`: an assertion inside a service (`laila.lab.history.assertions`).
 - `op`: an operation issued by a step.
 - The kind of an event: step, up, link, lost, kill, refused, role, role-end, note.
 
@@ -27,6 +28,7 @@ from typing import Any, Generic, TypeVar
 from laila.common.closable import Closable
 from laila.lab.checkers.operations import FAIL, INVOKED, OK, UNKNOWN, Op
 from laila.lab.client_connection import Outcome
+from laila.lab.history.assertions import ASSERTION, AssertionRecord
 from laila.lab.history.client_errors import ErrorCounts
 from laila.lab.threads import PollingLock
 
@@ -112,7 +114,7 @@ class HistorySummary:
             self._invoked(record["workload"], Op.from_record(record))
         elif record.keys() >= {"t", "text"}:
             self.events.append(record)
-        elif what not in (WORKLOAD, END):
+        elif what not in (WORKLOAD, ASSERTION, END):
             raise KeyError(f"a {what} record needs t and text")
 
     def _invoked(self, workload: str, op: Op) -> None:
@@ -181,6 +183,10 @@ class History(HistorySummary, Closable):
         with self._lock:
             if self._write(line):
                 self._invoked(workload, op)
+
+    def assertion(self, record: AssertionRecord) -> None:
+        """Add an assertion that a service has made, or the reason why its assertions cannot be read."""
+        self._append(record.to_record())
 
     def _append(self, record: dict[str, Any], flush: bool = False) -> None:
         line = _line(record)

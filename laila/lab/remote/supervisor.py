@@ -426,6 +426,10 @@ class Supervisor:
         path = self.node(node) / "log"
         return part(path, offset, limit) if path.exists() else {"data": ""}
 
+    def op_assertions(self, node: str, offset: int, limit: int) -> dict[str, Any]:
+        path = self.node(node) / "assertions"
+        return part(path, offset, limit) if path.is_file() else {"data": ""}
+
 
 class Host(Supervisor):
     """The operations on a whole host, which the ssh driver uses."""

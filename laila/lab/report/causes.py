@@ -96,10 +96,12 @@ def as_text(causes: Iterable[Record]) -> str:
     lines = []
     for one in causes:
         why = one["why"]
+        # An assertion inside a service has no client but the service itself.
+        answered = "" if one["client"] == one["node"] else f" answered client {one['client']}"
         lines += [
             f"{one['check']} {one['names'][0]}: {one['headline']}",
             f"  why: {'; '.join(filter(None, (why['text'], why.get('evidence'))))}",
-            f"  node: {one['node']} answered client {one['client']}{_writer(why)}",
+            f"  node: {one['node']}{answered}{_writer(why)}",
             f"  fault: {one['fault']}",
             f"  log: {one['log_title']}",
             *(f"    {line}" for line in one["log"]),

@@ -61,6 +61,7 @@ def page_data(run: SavedRun) -> dict[str, Any]:
     extra = {node["name"]: node.get("label") or "extra" for node in extra_nodes}
     named = [*result.nodes, *(event["node"] for event in events if event.get("node") in extra)]
     named += [node for fault in injected for node in fault["nodes"]] + ops["tables"]["node"]
+    named += [event["node"] for event in events if event["what"] == "bad" and event.get("node")]
     test = f"_{TEST}" if TEST in (*result.nodes, *extra) else TEST
     names = sorted(dict.fromkeys(named), key=lambda name: name != test)
     found = causes_of(run)[:MAX_CAUSES]

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.lab import idle_links
-from laila.lab.history import client_errors
+from laila.lab.history import assertions, client_errors
 
 Record = Mapping[str, Any]
 """A JSON object."""
@@ -151,7 +151,7 @@ class RunResult:
     @property
     def _trial_sentence(self) -> str:
         """The sentence for a successful run, if the system supplies none."""
-        if not self.judgements:
+        if all(one.get("workload") == assertions.WORKLOAD for one in self.judgements):  # there was no trial
             return "Every step succeeded."
         checks = ", ".join(dict.fromkeys(str(one["check"]) for one in self.judgements))
         checks += "".join(f"; {one['remark']}" for one in self.judgements if one.get("remark"))

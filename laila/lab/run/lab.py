@@ -30,6 +30,7 @@ from laila.lab.report.evidence_page import causes_of
 from laila.lab.report.result import RunResult, StepResult
 from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, RESULT, SavedRun
 from laila.lab.run import fault_selection, trial_steps
+from laila.lab.run.assertions import AssertionCollector
 from laila.lab.run.manual import ManualActions
 from laila.lab.run.plan import Plan, RunOptions
 from laila.lab.run.progress import ProgressDisplay
@@ -85,6 +86,7 @@ class LabController:
         self._environment: dict[str, Any] = {}
         self._left_behind: Sequence[str] = ()
         self.driver = register(topology, self._choice.name, mode)
+        self._assertions = AssertionCollector(self.driver)
         try:
             self.manual = ManualActions(self.driver, self.seed, self.wait_ready)
             """Injects faults and controls nodes outside of a plan. Its actions appear in the reports of runs."""
@@ -120,6 +122,7 @@ class LabController:
         """Take over nodes that are already running, instead of starting them."""
         self._prepared = True
         self.driver.prepare()
+        self._assertions.start()
         self._started = True
 
     def run(self, plan: Plan, *, last: bool = False) -> RunResult:
@@ -148,7 +151,8 @@ class LabController:
         with History(directory / HISTORY) as history:
             context = open_context(self.driver, history, self.progress, self.seed)
             runner = StepRunner(context, fail_fast=self.options.fail_fast)
-            runner.run([*opening, *plan.steps, *trial, *plan.final_steps], cleanup)
+            checks = [*plan.steps, *trial, *plan.final_steps]
+            runner.run([*opening, *checks], cleanup, self._assertions.steps if checks else None)
             result = self._write_report(directory, context, runner.results)
         if runner.interrupt is not None and not last:
             raise runner.interrupt
@@ -166,6 +170,7 @@ class LabController:
             return
         self._closed = True
         with uninterruptible(), closing(self.driver):
+            self._assertions.close()
             self.manual.close()
             if self._prepared:
                 self._left_behind = healing.end(self.driver)
@@ -176,6 +181,7 @@ class LabController:
 
     def keep(self) -> None:
         """Close the lab, but leave its nodes running as a persistent lab."""
+        self._assertions.close()
         self.manual.close()
         self.driver.run = run_registry.make_persistent(self.driver.run)
         self._closed = True
@@ -257,6 +263,7 @@ class LabController:
                 self._save_environment(directory)
             self._prepared = True
             self.driver.prepare()
+            self._assertions.start()
             if plan.trial:
                 trial_steps.announce_faults(context, plan)
             return f"{self.driver.name} driver ({self._choice.reason}), run {self.run_id}"

@@ -39,6 +39,11 @@ class ProgressDisplay:
         """Announce all steps, as a mapping from key to title, before the first one begins."""
         self.rows = {key: Row(title) for key, title in steps.items()}
 
+    def add(self, key: str, title: str) -> None:
+        """Announce a step that was not planned, and that runs next."""
+        finished = {other: row for other, row in self.rows.items() if row.state != "waiting"}
+        self.rows = finished | {key: Row(title)} | self.rows
+
     def begin(self, key: str) -> None:
         self._running = self.rows[key]
         self._running.state, self._running.began = "working", time.monotonic()

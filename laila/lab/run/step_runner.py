@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from laila.errors import LabError, LailaError
@@ -31,14 +31,23 @@ class StepRunner:
         self._fail_fast = fail_fast
         self._errors: dict[str, Exception] = {}
 
-    def run(self, steps: Sequence[Step], cleanup: Step | None = None) -> None:
+    def run(
+        self,
+        steps: Sequence[Step],
+        cleanup: Step | None = None,
+        late_steps: Callable[[StepContext], Sequence[Step]] | None = None,
+    ) -> None:
         """Run the steps, and then `cleanup`, which always runs and cannot be interrupted.
 
         If the first step fails, the others are skipped. If a later vital step fails, only those marked `always` run.
+        `late_steps` is called before the cleanup, and returns steps that could not be planned in advance.
         """
         self._context.progress.plan({step.key: step.title for step in (*steps, cleanup) if step})
         try:
             self._run_in_order(steps)
+            for step in late_steps(self._context) if late_steps else ():
+                self._context.progress.add(step.key, step.title)
+                self._run_one(step)
         except KeyboardInterrupt as interrupt:
             self.interrupt = interrupt
             for step in steps[len(self.results) :]:

@@ -15,7 +15,7 @@ from laila.common.concurrency import wait_until
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import DOWN, NodeState, record, require_state
 from laila.lab.drivers.compose import health
-from laila.lab.drivers.compose.file import HEALTHY
+from laila.lab.drivers.compose.file import HEALTHY, ONE_OFF_LABEL, PROJECT_LABEL, SERVICE_LABEL
 from laila.lab.drivers.compose.services import containers_of, running_services, service_of
 from laila.lab.drivers.compose.source import ContainerSource
 from laila.lab.drivers.docker.engine import NO_OWN_NETWORK, connect, error_summary
@@ -37,6 +37,10 @@ class AttachedContainers(ContainerSource):
         self._nodes = nodes
         self._driver = nodes.driver
         self._topology = nodes.driver.topology
+
+    def containers(self) -> dict[str, Any]:
+        """Return the containers of the system under test, by the names that reports use."""
+        return {name: one for name in self._topology.names if (one := self.find(name)) is not None}
 
     def _record_states(self) -> None:
         """Save the state of each node for `release`."""
@@ -139,6 +143,16 @@ class RunningProject(AttachedContainers):
             )
         return containers[0] if containers else None
 
+    def containers(self) -> dict[str, Any]:
+        """Services that are not nodes are included. Further replicas have the names of their containers."""
+        found, client = super().containers(), self._nodes.engine.client
+        labels = [f"{PROJECT_LABEL}={self._topology.attach}", f"{ONE_OFF_LABEL}=False"]
+        for one in client.containers.list(all=True, filters={"label": labels}, ignore_removed=True):
+            if one not in found.values():
+                service = one.labels[SERVICE_LABEL]
+                found[one.name if service in found else service] = one
+        return found
+
     def start(self, name: str) -> None:
         if self._nodes.state(name) is not NodeState.RUNNING:  # otherwise it was running before this run
             super().start(name)
@@ -155,7 +169,7 @@ class AdoptedContainers(AttachedContainers):
         self._record_states()
 
     def describe(self) -> dict[str, str]:
-        found = {name: one for name in self._topology.names if (one := self.find(name)) is not None}
+        found = self.containers()
         return {
             "nodes are": "containers that the lab did not start",
             "containers": ", ".join(f"{name} is {one.name}" for name, one in found.items()),

@@ -14,7 +14,7 @@ from laila.errors import BadConfig
 from laila.lab.drivers.base import shared_with
 from laila.lab.drivers.capabilities import DataDirectory
 from laila.lab.drivers.compose.file import Table
-from laila.lab.drivers.docker.run_engine import CLOCKS_DIR
+from laila.lab.drivers.docker.run_engine import LAB_MOUNTS
 
 _BIND = "is a path on this machine; mount a named volume instead"
 _UNMANAGED = (
@@ -118,7 +118,7 @@ def storage(
     found = []
     for service, node in nodes.items():
         written = [
-            one for one in mounts.get(service, ()) if one.get("RW") and one["Destination"] != CLOCKS_DIR
+            one for one in mounts.get(service, ()) if one.get("RW") and one["Destination"] not in LAB_MOUNTS
         ]
         if not written:
             found.append(DataDirectory(node, "/", why=_NONE))

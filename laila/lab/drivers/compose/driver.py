@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from laila.common.line_channel import LineChannel, Output
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver, ExitStatus, Files, NodeAddress, NodeState
-from laila.lab.drivers.capabilities import Clients, Clocks, Disks, DiskThrottling, StateDisks
+from laila.lab.drivers.capabilities import Clients, Clocks, Disks, DiskThrottling, SdkOutput, StateDisks
 from laila.lab.drivers.clients import LocalPrograms, ProgramClients
 from laila.lab.drivers.compose import attached
 from laila.lab.drivers.compose import file as compose_file
@@ -26,7 +26,8 @@ from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.capabilities import container_capabilities
 from laila.lab.drivers.docker.clients import ContainerClientLauncher
 from laila.lab.drivers.docker.nodes import ContainerFiles, NodeContainers
-from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, RunEngine
+from laila.lab.drivers.docker.run_engine import LAB_MOUNTS, RunEngine
+from laila.lab.drivers.docker.sdk_output import AttachedSdkOutput
 from laila.lab.drivers.linux import disks
 from laila.lab.remote import supervisor
 from laila.lab.run_registry import Run
@@ -77,10 +78,13 @@ class ComposeDriver(Driver):
         self._capabilities[Clients] = ProgramClients(
             self, self._local_clients, ContainerClientLauncher(self._nodes)
         )
-        if self.borrowed:
+        if isinstance(self._source, attached.AttachedContainers):
             for capability in (Disks, StateDisks, DiskThrottling):
                 self._capabilities[capability] = attached.NO_DISKS
             self._capabilities[Clocks] = attached.NO_CLOCKS
+            self._capabilities[SdkOutput] = AttachedSdkOutput(self._engine, self._source.containers)
+        else:
+            self._capabilities[SdkOutput] = self._project.sdk_volume
 
     # -- the run
 
@@ -169,7 +173,7 @@ class ComposeDriver(Driver):
             for mount in self._nodes.get(name).attrs["Mounts"]
             if mount.get("RW")
             and mount.get("Type") in ("volume", "bind")
-            and mount["Destination"] != CLOCKS_DIR
+            and mount["Destination"] not in LAB_MOUNTS
         ]
         if len(writable) != 1:
             mounts = ", ".join(sorted(writable)) or "no volume"

@@ -14,6 +14,7 @@ from functools import cached_property, partial
 from typing import Any
 
 from laila.errors import BadConfig, LabError
+from laila.lab.drivers import launch
 from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.capabilities import DataDirectory
 from laila.lab.drivers.compose import disks as compose_disks
@@ -25,12 +26,14 @@ from laila.lab.drivers.compose.services import containers_of, service_of
 from laila.lab.drivers.docker import podman
 from laila.lab.drivers.docker.engine import NODE_LABEL, has_start_interval, tar_of
 from laila.lab.drivers.docker.job_container import in_container
-from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, RunEngine
+from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, SDK_DIR, RunEngine
+from laila.lab.drivers.docker.sdk_output import SdkVolume
 from laila.lab.drivers.linux import clock_shift, disks
 from laila.lab.remote import supervisor
 from laila.lab.topology import HERE, Topology
 
 _CLOCKS = "laila-lab-clocks"
+_ASSERTIONS = "laila-lab-assertions"
 _PRELOAD = "LD_PRELOAD"
 
 
@@ -39,6 +42,7 @@ class ComposeProject:
 
     def __init__(self, driver: Driver, engine: RunEngine) -> None:
         self.name = f"laila-{engine.run_id}"
+        self.sdk_volume = SdkVolume(engine)
         self._driver = driver
         self._topology = driver.topology
         self._engine = engine
@@ -60,8 +64,9 @@ class ComposeProject:
                 raise LabError(f"{error}; the engine lacks the image {', '.join(missing)}") from error
             raise
         self._require_free_ports(table)
+        container = self.container(service_of(self._topology, self._topology.names[0]))
+        self.sdk_volume.prepare(self._reported_names(table).values(), container.attrs["Config"]["Image"])
         if clock_shift.enabled(self._driver.run):  # a volume can be filled only once a container mounts it
-            container = self.container(service_of(self._topology, self._topology.names[0]))
             library = tar_of(clock_shift.LIBRARY, clock_shift.library(), 0o755, 0)
             self._engine.request("fill the clock volume", lambda: container.put_archive(CLOCKS_DIR, library))
 
@@ -166,6 +171,7 @@ class ComposeProject:
         adapted = compose_file.adapt(table, self.name, engine.labels(), labels, publish, keep_ports=keep)
         self._add_disks(adapted, names)
         self._add_clocks(adapted, names)
+        self._add_sdk_volume(adapted)
         adapt_to_engine(adapted, engine.client)
         self._share_files(adapted)
         return adapted
@@ -227,6 +233,21 @@ class ComposeProject:
                 environment = {**environment, _PRELOAD: f"{environment[_PRELOAD]}:{preloaded}"}
             settings["environment"] |= environment
             compose_file.mount(table, settings, _CLOCKS, CLOCKS_DIR)
+
+    def _add_sdk_volume(self, table: Table) -> None:
+        """Give every service a file for the output of the Antithesis SDK."""
+        self.sdk_volume.create()
+        table["volumes"][_ASSERTIONS] = {"name": self.sdk_volume.name, "external": True}
+        for service, name in self._reported_names(table).items():
+            settings = table["services"][service]
+            settings["environment"] |= launch.sdk_environment(settings["environment"], SdkVolume.path(name))
+            compose_file.mount(table, settings, _ASSERTIONS, SDK_DIR)
+
+    def _reported_names(self, table: Table) -> dict[str, str]:
+        """A distinct name for each service: that of its node, if it is one."""
+        nodes = {service_of(self._topology, name): name for name in self._topology.all_names}
+        others = [service for service in table["services"] if service not in nodes]
+        return nodes | {one: f"{one}.service" if one in nodes.values() else one for one in others}
 
 
 def _subnets(pools: Sequence[Mapping[str, str]] | None, key: str) -> list[Any]:

@@ -262,13 +262,16 @@ def run_on_volumes(
 
 def _needs_shell(container: Any, directory: str) -> bool:
     """Whether the engine cannot put files there, because the root is read-only or the directory is in memory."""
-    settings = container.attrs["HostConfig"]
-    in_memory = [*(settings.get("Tmpfs") or {})]
-    in_memory += [
+    return bool(container.attrs["HostConfig"].get("ReadonlyRootfs")) or in_memory(container, directory)
+
+
+def in_memory(container: Any, path: str) -> bool:
+    """Whether a path of a container is on a tmpfs, which the engine can neither copy to nor from."""
+    mounts = [*(container.attrs["HostConfig"].get("Tmpfs") or {})]
+    mounts += [
         mount["Destination"] for mount in container.attrs.get("Mounts") or [] if mount.get("Type") == "tmpfs"
     ]
-    prefixes = [f"{path.rstrip('/')}/" for path in in_memory]
-    return bool(settings.get("ReadonlyRootfs")) or any(f"{directory}/".startswith(path) for path in prefixes)
+    return any(f"{path}/".startswith(f"{mount.rstrip('/')}/") for mount in mounts)
 
 
 def _write_with_shell(engine: Any, container: Any, directory: str, name: str, data: bytes) -> None:

@@ -30,14 +30,15 @@ from laila.lab.drivers.base import (
     require_state,
     topology_storage,
 )
-from laila.lab.drivers.capabilities import Clients
+from laila.lab.drivers.capabilities import Clients, SdkOutput
 from laila.lab.drivers.clients import LocalPrograms, ProgramClients
 from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.capabilities import container_capabilities
 from laila.lab.drivers.docker.clients import ContainerClientLauncher
 from laila.lab.drivers.docker.engine import NODE_LABEL, tar_of
 from laila.lab.drivers.docker.nodes import ContainerFiles, NodeContainers
-from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, FILES_DIR, RunEngine, tmpfs_options
+from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, FILES_DIR, SDK_DIR, RunEngine, tmpfs_options
+from laila.lab.drivers.docker.sdk_output import SdkVolume
 from laila.lab.drivers.linux import clock_shift, disks
 from laila.lab.run_registry import Run
 from laila.lab.topology import VOLUME_KINDS, NodeSpec, Topology, VolumeSpec
@@ -58,6 +59,7 @@ class DockerDriver(Driver):
         self._capabilities[Clients] = ProgramClients(
             self, self._local_clients, ContainerClientLauncher(self._nodes)
         )
+        self._capabilities[SdkOutput] = self._sdk_volume = SdkVolume(self._engine)
 
     # -- the run
 
@@ -77,6 +79,8 @@ class DockerDriver(Driver):
         self._prepare_state(self.topology.all_names)
         for spec in self.topology.volumes:
             self._prepare_volume(spec)
+        self._sdk_volume.create()
+        self._sdk_volume.prepare(self.topology.all_names, self.topology.image_of(self.topology.names[0]))
         if volume := engine.create_clock_volume():
             self._fill(volume, tar_of(clock_shift.LIBRARY, clock_shift.library(), 0o755, 0))
 
@@ -249,6 +253,7 @@ class DockerDriver(Driver):
         """The volumes of a node's container, each as `VOLUME:PATH:MODE`."""
         named, node = self._engine.name, self.topology.node(name)
         mounts = [f"{named(f'state-{name}')}:{launch.container_state(node)}:rw"]
+        mounts.append(f"{self._sdk_volume.name}:{SDK_DIR}:rw")
         if node.files:
             mounts.append(f"{named(self._files_volume(node))}:{FILES_DIR}:ro")
         if clock_shift.enabled(self.run):
@@ -279,6 +284,7 @@ class DockerDriver(Driver):
     def _environment(self, name: str) -> dict[str, str]:
         environment = launch.environment(self.topology, name, launch.Layout(FILES_DIR, self.peer_address))
         environment |= containers.volume_environment(self.topology, name)
+        environment |= launch.sdk_environment(environment, SdkVolume.path(name))
         return environment | self._engine.clock_environment(name)
 
 

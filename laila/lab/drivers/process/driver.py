@@ -75,6 +75,7 @@ class ProcessDriver(HostedDriver):
 
     name = "process"
     limitations = (SHARED_NETWORK, SHARED_FILES, NO_RESOURCE_LIMITS)
+    _local = True
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)

@@ -1,0 +1,163 @@
+"""Assertions that services make with the Antithesis SDK: parse its output, and judge the records of a history.
+
+As in Antithesis, the assertions with one message form one property, whichever services make them. A replica that never
+was the leader need not have reached the leader's code.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from laila.lab.checkers.operations import Op
+from laila.lab.checkers.verdict import SOMETIMES, Explanation, Judgement, conclude
+
+WORKLOAD = "sdk-assertions"
+"""The `workload` of the judgements."""
+ASSERTION = "assertion"
+"""The `what` of the records in a history."""
+ALWAYS, UNREACHABLE, READABLE = "always", "unreachable", "readable assertions"
+MAX_DETAILS = 1000
+"""The characters of an assertion's details that an explanation shows. The history has all of them."""
+_FIELDS = {"message": str, "assert_type": str, "hit": bool, "must_hit": bool, "condition": bool}
+_TYPES = ("always", "sometimes", "reachability")
+# Details may hold control characters (C++) and NaN (Python), which strict JSON does not allow.
+_DECODER = json.JSONDecoder(strict=False, parse_constant=str)
+
+
+@dataclass(frozen=True, slots=True)
+class Assertion:
+    """One evaluation of an assertion, or its declaration. Raises ValueError if `fields` are not the SDK's.
+
+    The SDK records no time. The service wrote the line between `start` and `end`, which are in seconds, and negative
+    in a history if that was before the run.
+    """
+
+    service: str
+    fields: Mapping[str, Any]
+    start: float
+    end: float
+
+    def __post_init__(self) -> None:
+        for name, kind in _FIELDS.items():
+            if not isinstance(self.fields, dict) or not isinstance(self.fields.get(name), kind):
+                raise ValueError(f"the assertion has no valid {name!r}")
+        if self.fields["assert_type"] not in _TYPES:
+            raise ValueError(f"the assertion has the unknown type {self.fields['assert_type']!r}")
+
+    @property
+    def message(self) -> str:
+        return _printable(self.fields["message"])
+
+    @property
+    def check(self) -> str:
+        """`ALWAYS`, `UNREACHABLE` or `SOMETIMES`, which includes `reachable`."""
+        if self.fields["assert_type"] == "reachability":
+            return SOMETIMES if self.fields["must_hit"] else UNREACHABLE
+        return ALWAYS if self.fields["assert_type"] == "always" else SOMETIMES
+
+    @property
+    def held(self) -> bool | None:
+        """Whether the evaluation satisfied the assertion; None for a declaration."""
+        if not self.fields["hit"]:
+            return None
+        return bool(self.fields["must_hit" if self.fields["assert_type"] == "reachability" else "condition"])
+
+    @property
+    def place(self) -> str:
+        """The service and the location in its source: `in api at shop.py:17 (charge)`."""
+        text, location = f"in {self.service}", self.fields.get("location")
+        if isinstance(location, dict) and location.get("file"):
+            text += f" at {location['file']}:{location.get('begin_line', '?')}"
+            if function := location.get("function"):
+                text += f" ({function})"
+        return _printable(text)
+
+    def to_record(self) -> dict[str, Any]:
+        times = {"t": self.start, "end": self.end}
+        return {"what": ASSERTION, "service": self.service, **times, "assertion": self.fields}
+
+
+@dataclass(frozen=True, slots=True)
+class UnreadableOutput:
+    """Output of a service that could not be read, and may have held a violation."""
+
+    service: str
+    error: str
+
+    def to_record(self) -> dict[str, Any]:
+        return {"what": ASSERTION, "service": self.service, "error": self.error}
+
+
+AssertionRecord = Assertion | UnreadableOutput
+
+
+def from_record(record: Mapping[str, Any]) -> AssertionRecord:
+    """Read a line of a history. Raises KeyError, TypeError or ValueError if it is damaged."""
+    if "error" in record:
+        return UnreadableOutput(str(record["service"]), str(record["error"]))
+    return Assertion(str(record["service"]), record["assertion"], float(record["t"]), float(record["end"]))
+
+
+def parse(line: bytes) -> Iterator[Any]:
+    """Yield the fields of the assertions in a line of the SDK's output. Raises ValueError where it is not JSON.
+
+    A line may hold several objects, because some SDKs write the newline separately. It begins with zero bytes if
+    another process has truncated the file.
+    """
+    text = line.lstrip(b"\0").decode("utf-8", "replace")
+    while text := text.strip():
+        try:
+            value, end = _DECODER.raw_decode(text)
+        except (ValueError, RecursionError):
+            raise ValueError("it is not valid JSON") from None
+        if isinstance(value, dict) and "antithesis_assert" in value:
+            yield value["antithesis_assert"]
+        text = text[end:]
+
+
+def judge(records: Iterable[AssertionRecord]) -> list[Judgement]:
+    """Return the judgements of all properties, each named after its message; none if there are no records."""
+    properties: dict[tuple[str, str], list[Assertion]] = defaultdict(list)
+    judgements = []
+    for one in records:
+        if isinstance(one, Assertion):
+            properties[one.check, one.message].append(one)
+        else:
+            judgements.append(conclude(READABLE, one.service, 0, reason=one.error))
+    for (check, message), assertions in sorted(properties.items()):
+        judgements += _judge_property(check, message, assertions)
+    return [replace(one, workload=WORKLOAD) for one in judgements]
+
+
+def _judge_property(check: str, message: str, assertions: Sequence[Assertion]) -> Iterator[Judgement]:
+    evaluations = [one for one in assertions if one.held is not None]
+    reason = "" if evaluations else f"it was never reached {assertions[0].place}"
+    if check == SOMETIMES:
+        if evaluations and not any(one.held for one in evaluations):
+            reason = f"it was never true {evaluations[0].place}"
+        yield conclude(check, message, len(evaluations), reason=reason)
+        return
+    yield conclude(check, message, len(evaluations), [_explain(one) for one in evaluations if not one.held])
+    if any(one.held is None and one.fields["must_hit"] for one in assertions):
+        # A separate judgement, so that it keeps its check and name when a later run reaches the assertion.
+        yield conclude(SOMETIMES, f'"{message}" is reached', 0, reason=reason)
+
+
+def _explain(one: Assertion) -> Explanation:
+    text = f'"{one.message}" was {"false" if one.check == ALWAYS else "reached"} {one.place}'
+    if one.end <= 0:
+        text += " before this run began"
+    if details := one.fields.get("details"):
+        shown = _printable(json.dumps(details, ensure_ascii=False))
+        text += f", with the details {shown[:MAX_DETAILS]}{'…' if len(shown) > MAX_DETAILS else ''}"
+    start, end = max(0.0, one.start), max(0.0, one.end)
+    op = Op(one.service, one.service, "assert", one.check, one.message, False, start, end)
+    return Explanation(f'failed assertion "{one.message}"', text, (op,), op)
+
+
+def _printable(text: str) -> str:
+    return text if text.isprintable() else repr(text)[1:-1]
