@@ -5,15 +5,13 @@ This is the one place that chooses between systems. It is above both the lab and
 
 from __future__ import annotations
 
-import importlib.util
-import sys
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from laila.errors import BadConfig
-from laila.lab import topology_file
+from laila.lab import topology_file, user_code
 from laila.lab.run.system import System
 from laila.lab.topology import Topology
 from laila.selfcheck import topologies as own
@@ -69,18 +67,14 @@ def _describes_own_nodes(table: Mapping[str, Any]) -> bool:
 
 def _load_system(reference: str, directory: Path) -> System:
     """Import `FILE.py:CLASS`, and return an instance of that class."""
-    file, _, class_name = reference.rpartition(":")
-    path = (directory / file).resolve()
-    spec = importlib.util.spec_from_file_location(f"_laila_system_{path.stem}", path)
-    if not file.endswith(".py") or spec is None or spec.loader is None:
+    if not user_code.is_reference(reference):
         raise BadConfig(
             f"`system` must be {System.name}, {LailaSystem.name} or FILE.py:CLASS, not {reference!r}"
         )
-    module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)  # dataclasses look it up there
+    system_class = user_code.load(reference, "system", directory)
     try:
-        spec.loader.exec_module(module)
-        system = getattr(module, class_name)()
-    except (Exception, SystemExit) as error:  # whatever the user's file raises
+        system = system_class()
+    except (Exception, SystemExit) as error:  # whatever the user's class raises
         raise BadConfig(f"cannot load the system {reference}: {type(error).__name__}: {error}") from error
     if not isinstance(system, System):
         raise BadConfig(f"the system {reference} is not a subclass of laila.testing.System")

@@ -261,6 +261,10 @@ class Topology:
     volumes: tuple[VolumeSpec, ...] = ()
     client: ClientSpec | None = None
     """The program that runs the operations of workloads."""
+    workloads: tuple[str, ...] = ()
+    """The user's own workloads, each as `FILE.py:CLASS`. They run if a trial names none."""
+    clients_on: tuple[str, ...] = ()
+    """The nodes that get clients. By default each workload decides."""
     system: Configurator | None = field(default=None, compare=False)
     """The `System` that runs on the nodes; None if the topology itself says everything about it."""
 
@@ -331,7 +335,15 @@ class Topology:
                     f"the command of {name!r} must be a string or a list of strings, not {command!r}"
                 )
         self.check_roles(self.roles)
+        self.check_nodes("clients_on", self.clients_on)
         self._check_volumes()
+
+    def check_nodes(self, option: str, names: Iterable[str]) -> None:
+        """Raise BadConfig if an option names something that is not a node."""
+        if unknown := [name for name in names if name not in self.names]:
+            raise BadConfig(
+                f"{option}: there is no node {unknown[0]!r}; the nodes are {', '.join(self.names)}"
+            )
 
     def check_roles(self, roles: Iterable[str]) -> None:
         """Raise BadConfig for a role whose name means something else in a schedule."""

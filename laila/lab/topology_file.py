@@ -10,6 +10,7 @@ from typing import Any
 from laila.common.secret import read_text
 from laila.common.tables import build, parse_toml
 from laila.errors import BadConfig, BadValue
+from laila.lab import user_code
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.topology import MAX_NODES, Topology
 
@@ -72,6 +73,11 @@ def _resolve_paths(table: Table, directory: Path) -> dict[str, Any]:
     files = _strings(files, "`compose` must be a string or a list of strings")
     fields["compose"] = [str((directory / one).resolve()) for one in files]
     fields["profiles"] = _strings(fields.get("profiles", ()), "`profiles` must be a list of strings")
+    if "workloads" in fields:
+        workloads = _strings(fields["workloads"], "`workloads` must be a list of strings")
+        if wrong := [one for one in workloads if not user_code.is_reference(one)]:
+            raise BadConfig(f"write each of `workloads` as FILE.py:CLASS, not {wrong[0]!r}")
+        fields["workloads"] = [str(directory.absolute() / one) for one in workloads]
     if isinstance(client := fields.get("client"), dict):
         fields["client"] = {**client, "directory": str((directory / client.get("directory", "")).resolve())}
     for key in ("nodes", "extra_nodes"):

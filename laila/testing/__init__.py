@@ -9,7 +9,7 @@
         lab.run("register", client=MyClient).check()
 
 `MyClient(node)` needs a method `invoke(op)` that returns `ok(value)`, `fail(reason)` or `unknown(reason)`.
-See docs/lab/testing.md.
+For operations and rules of your own, subclass `RuleBasedWorkload`. See docs/lab/testing.md.
 """
 
 from __future__ import annotations
@@ -18,25 +18,45 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from laila.lab.checkers.rules import Model, OperationCall
     from laila.lab.run.client import ClientResult, fail, ok, unknown
+    from laila.lab.run.node import Node
+    from laila.lab.run.rules.definition import (
+        RuleBasedWorkload,
+        always,
+        at_end,
+        eventually,
+        operation,
+        sometimes,
+        unique,
+    )
     from laila.lab.run.session import SystemSession
     from laila.lab.run.steps import Step
     from laila.lab.run.system import System
     from laila.lab.workloads.base import Invocation
     from laila.testing.lab import Lab
-    from laila.testing.node import Node, TrialResult
+    from laila.testing.result import TrialResult
 
 __all__ = [
     "ClientResult",
     "Invocation",
     "Lab",
+    "Model",
     "Node",
+    "OperationCall",
+    "RuleBasedWorkload",
     "Step",
     "System",
     "SystemSession",
     "TrialResult",
+    "always",
+    "at_end",
+    "eventually",
     "fail",
     "ok",
+    "operation",
+    "sometimes",
+    "unique",
     "unknown",
 ]
 
@@ -46,8 +66,13 @@ _WHERE = {
     "SystemSession": "laila.lab.run.session",
     "Step": "laila.lab.run.steps",
     "System": "laila.lab.run.system",
-    "Node": "laila.testing.node",
-    "TrialResult": "laila.testing.node",
+    "Node": "laila.lab.run.node",
+    "TrialResult": "laila.testing.result",
+    **dict.fromkeys(("Model", "OperationCall"), "laila.lab.checkers.rules"),
+    **dict.fromkeys(
+        ("RuleBasedWorkload", "always", "at_end", "eventually", "operation", "sometimes", "unique"),
+        "laila.lab.run.rules.definition",
+    ),
 }
 
 

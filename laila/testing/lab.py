@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -19,12 +19,14 @@ from laila.lab.report.run_folder import REPORT
 from laila.lab.run.client import Client, ObjectClient, describe_error
 from laila.lab.run.lab import ALREADY_RUNNING, LabController
 from laila.lab.run.manual import ManualActions
+from laila.lab.run.node import Node
 from laila.lab.run.plan import NONE, Plan, RunOptions, prepare_for_faults
+from laila.lab.run.rules.runner import WorkloadFactory
 from laila.lab.run.steps import Step
 from laila.lab.run.system import system_of
 from laila.lab.topology import Topology
 from laila.lab.workloads.base import Workload
-from laila.testing.node import Node, TrialResult
+from laila.testing.result import TrialResult
 
 ClientFactory = Callable[[Node], Any]
 """Creates a client for a node: an object with `invoke(op)` and, optionally, `close()`."""
@@ -57,8 +59,6 @@ class Lab:
         self.runs: list[TrialResult] = []
         self.roles: dict[str, NodeFunction] = {}
         self.hooks: dict[str, NodeFunction] = {}
-        self.ports: set[tuple[str, int]] = set()
-        """The nodes and ports whose addresses were looked up during the latest trial."""
         self._defaults = Plan()
 
     @classmethod
@@ -144,7 +144,11 @@ class Lab:
     @property
     def nodes(self) -> dict[str, Node]:
         """The nodes by name."""
-        return {name: Node(name, self.driver, self) for name in self.topology.names}
+        return {name: Node(name, self) for name in self.topology.names}
+
+    @property
+    def ports(self) -> set[tuple[str, int]]:
+        return self.controller.ports
 
     @property
     def topology(self) -> Topology:
@@ -186,16 +190,17 @@ class Lab:
 
     def run(
         self,
-        *workloads: str | Workload,
+        *workloads: str | Workload | WorkloadFactory,
         client: ClientFactory | None = None,
         faults: str | None = None,
         time: float | None = None,
         clients: int | None = None,
+        clients_on: str | Sequence[str] = (),
         duration: float | None = None,
         settle: float | None = None,
         during: Callable[[], object] | None = None,
     ) -> TrialResult:
-        """Run workloads on all nodes while injecting faults, and judge the history.
+        """Run workloads while injecting faults, and judge the history.
 
         The test's `faults` marker, if it has one, supplies the defaults of `faults` to `settle`.
 
@@ -203,12 +208,16 @@ class Lab:
             lab.run("register", "set", client=Client, faults="kill,partition+latency", time=30).check()
 
         Args:
-            *workloads: Workloads, or their names with options, such as `transactions:isolation=read-committed`.
-            client: Called with a `Node` to create each client. Defaults to the topology's client program.
+            *workloads: Subclasses of `RuleBasedWorkload`, or the names of built-in workloads with their options, such
+                as `transactions:isolation=read-committed`. Defaults to the topology's.
+            client: Called with a `Node` to create each client of a built-in workload. Defaults to the topology's
+                client program.
             faults: A schedule, `all` for every supported fault, or `none`. Defaults to the topology's schedule, or
                 else to `none`.
             time: The minimum duration of the trial in seconds. Defaults to 0, which injects each fault once.
-            clients: The number of clients per workload and node. Defaults to 1.
+            clients: The number of clients per workload and node. Defaults to 1, or to `RuleBasedWorkload.clients`.
+            clients_on: The nodes that get clients; faults may still hit every node. Defaults to the topology's
+                `clients_on`. Without either, a built-in workload runs on all nodes, and your own on none of them.
             duration: The duration in seconds of each fault without `for`. By default the topology decides.
             settle: Seconds for which the clients keep working after the last fault, after which every node must be
                 running. Defaults to 5.
@@ -233,6 +242,7 @@ class Lab:
         plan = replace(
             self._defaults,
             workloads=workloads,
+            clients_on=(clients_on,) if isinstance(clients_on, str) else tuple(clients_on),
             roles=self._by_name(self.roles),
             hooks=self._by_name(self.hooks),
             during=during and partial(_catch, errors, during),
@@ -241,7 +251,6 @@ class Lab:
         )
         if plan.faults is None and not self.topology.faults:
             plan = replace(plan, faults=NONE)
-        self.ports.clear()
         self.runs.append(self._trial_result(self.controller.run(plan)))
         if errors:
             raise errors[0]

@@ -22,9 +22,9 @@ import pytest
 if TYPE_CHECKING:
     from laila.lab.checkers.operations import Op
     from laila.lab.report.result import RunResult
+    from laila.lab.run.node import Node
     from laila.lab.run.plan import Plan
     from laila.testing.lab import Lab
-    from laila.testing.node import Node
 
 _FAILED = pytest.StashKey[str]()
 """The error with which the test failed; empty if it has not."""
@@ -78,7 +78,7 @@ def pytest_configure(config: pytest.Config) -> None:
     )
     config.addinivalue_line(
         "markers",
-        "faults(*schedule, time=0.0, duration=0.0, settle=5.0, clients=1, roles={}, hooks={}): defaults for "
+        "faults(*schedule, time=0.0, duration=0.0, settle=5.0, clients=None, roles={}, hooks={}): defaults for "
         "`lab.run`: the faults to inject, the minimum duration of the trial, the duration of each fault, the settling "
         "time (all in seconds), the clients per workload and node, and functions for the schedule's roles and hooks. "
         "Example: @pytest.mark.faults('kill,partition', time=30)",
@@ -311,7 +311,7 @@ def _faults_marker(request: pytest.FixtureRequest) -> tuple[Plan, dict[str, Any]
         _fail_setup(f"the faults marker takes strings, such as 'kill,partition+latency', not {marker.args!r}")
     try:
         seconds, duration = float(given.get("time", 0.0)), float(given.get("duration", 0.0))
-        clients = int(given.get("clients", 1))
+        clients = None if given.get("clients") is None else int(given["clients"])
         settle = None if given.get("settle") is None else float(given["settle"])
     except (TypeError, ValueError):
         _fail_setup(f"time, duration, settle and clients of the faults marker must be numbers, not {given!r}")

@@ -116,8 +116,8 @@ def _display(
 
 def _trial(options: argparse.Namespace) -> Plan | None:
     """Return the trial that the options ask for, or None for the standard check. Raises BadConfig."""
-    clients = 1 if options.clients is None else options.clients
-    if clients < 1:
+    clients = options.clients
+    if clients is not None and clients < 1:
         raise BadConfig(f"--clients must be at least 1, not {clients}")
     if options.time is not None and not 0 <= options.time < math.inf:
         raise BadConfig(f"--time must be 0 or more seconds, not {options.time:g}")

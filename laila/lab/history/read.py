@@ -17,13 +17,15 @@ from dataclasses import dataclass, field, fields, replace
 from itertools import islice
 from typing import Any
 
-from laila.errors import BadConfig
+from laila.common.tables import build
+from laila.errors import BadConfig, BadValue
 from laila.lab.checkers.operations import INVOKED, Op, gc_paused
 from laila.lab.checkers.verdict import Judgement, Verdict, conclude
 from laila.lab.history import assertions
 from laila.lab.history.record import END, WORKLOAD
 from laila.lab.workloads import make
 from laila.lab.workloads.protocol import validation_error
+from laila.lab.workloads.rule_set import RuleSet
 
 CHECK = "readable history"
 BATCH_SIZE = 200
@@ -142,8 +144,10 @@ def _add_record(record: Any, saved: SavedHistory) -> None:
 def _judge(workload: str, saved: SavedHistory) -> list[Judgement]:
     ops = saved.ops.pop(workload, [])
     try:
+        if "rules" in saved.options[workload]:
+            return build(RuleSet, saved.options[workload], workload).judge(ops)
         judge = make(workload, **saved.options[workload])
-    except BadConfig as error:
+    except (BadConfig, BadValue) as error:
         return [conclude(CHECK, workload, len(ops), reason=str(error))]
     if others := {op.op for op in ops}.difference(judge.ops, judge.optional_ops):
         return [conclude(CHECK, workload, len(ops), reason=f"{workload} has no operation {min(others)}")]

@@ -19,7 +19,7 @@ from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
@@ -50,6 +50,7 @@ class ClientResult:
         invalid: Set by the lab: why the answer is invalid, such as a success with a result that the operation cannot
             have.
         died: Set by the lab: why the client exited or hung, with the end of its stderr.
+        node: The node that answered, if it is known.
     """
 
     outcome: str
@@ -57,39 +58,46 @@ class ClientResult:
     error: str = ""
     invalid: str = ""
     died: str = ""
+    node: str = ""
 
 
-def ok(value: Any = None) -> ClientResult:
+def ok(value: Any = None, *, node: object = "") -> ClientResult:
     """Report that the operation succeeded.
 
     Args:
         value: Its result, if it has one: the value read, whether a compare-and-swap happened, a lock's fencing
             token, or the elements of a set.
+        node: The node that answered, or its name. By default it is the node whose address the call has looked up if
+            there is only one, and otherwise the client's own.
     """
-    return ClientResult(OK, value)
+    return ClientResult(OK, value, node=str(node or ""))
 
 
-def fail(reason: str = "refused") -> ClientResult:
+def fail(reason: str = "refused", *, node: object = "") -> ClientResult:
     """Report that the operation definitely had no effect and never will. If in doubt, use `unknown`.
 
     Args:
         reason: The error to show in the report.
+        node: The node that refused, as for `ok`.
     """
-    return ClientResult(FAIL, error=reason)
+    return ClientResult(FAIL, error=reason, node=str(node or ""))
 
 
-def unknown(reason: str = "no answer") -> ClientResult:
+def unknown(reason: str = "no answer", *, node: object = "") -> ClientResult:
     """Report that the operation may or may not take effect, for example after a timeout or a broken connection.
 
     Args:
         reason: The error to show in the report.
+        node: The node that was asked, as for `ok`.
     """
-    return ClientResult(UNKNOWN, error=reason)
+    return ClientResult(UNKNOWN, error=reason, node=str(node or ""))
 
 
 T = TypeVar("T")
 Requests = Generator[tuple[Invocation, float], ClientResult, T]
 """Yields operations with their timeouts, is sent their outcomes, and returns a result."""
+_CALLERS = ("laila.lab.", "concurrent.futures.")
+"""The modules through which the lab calls a user's code."""
 _HANG_CHECK_INTERVAL = 0.25
 """Seconds between two checks for a hung Python client."""
 
@@ -99,7 +107,7 @@ class _Lookups:
     """The address lookups of a Python client during one call."""
 
     may_have_sent: bool
-    count: int = 0
+    nodes: set[str] = field(default_factory=set)
     error: LabError | None = None
     """The error of the last lookup that failed."""
 
@@ -108,12 +116,12 @@ _lookups: ContextVar[_Lookups | None] = ContextVar("lookups", default=None)
 
 
 @contextmanager
-def address_lookup() -> Iterator[None]:
+def address_lookup(node: str) -> Iterator[None]:
     """Mark a block that looks up a node's address, so that `ObjectClient` can tell when a call has sent nothing."""
     if (lookups := _lookups.get()) is None:
         yield
         return
-    lookups.count += 1
+    lookups.nodes.add(node)
     if sys.exception() not in (None, lookups.error):  # the client is recovering from an attempt of its own
         lookups.may_have_sent = True
     try:
@@ -251,7 +259,7 @@ class ObjectClient(Client):
         _lookups.set(lookups := _Lookups(may_have_sent=self._connected or self._holds_lock))
         try:
             returned = self._client.invoke(invocation)
-            self._keeps_connections |= not lookups.count
+            self._keeps_connections |= not lookups.nodes
             self._connected = self._keeps_connections
         except BaseException as error:  # a user's client may raise anything
             unreachable = error is lookups.error
@@ -267,9 +275,12 @@ class ObjectClient(Client):
             )
         if invocation.op in ("acquire", "release") or returned.outcome == UNKNOWN:
             self._holds_lock = invocation.op == "acquire" and returned.outcome == OK
+        node = returned.node or (min(lookups.nodes) if len(lookups.nodes) == 1 else "")
         if returned.outcome != OK:
-            return ClientResult(returned.outcome, error=str(returned.error))
-        return _succeeded(invocation, protocol.result_from_value, returned.value)
+            return ClientResult(returned.outcome, error=str(returned.error), node=node)
+        if protocol.is_method(invocation.op):
+            return replace(returned, node=node)
+        return _succeeded(invocation, protocol.result_from_value, returned.value, node)
 
 
 def _answer_all(
@@ -293,7 +304,11 @@ def describe_error(error: BaseException) -> str:
     """Describe an exception from a user's client. For a bug in its code, add the last line run in its file."""
     text = f"{type(error).__name__}: {error}"
     frames = list(traceback.walk_tb(error.__traceback__))[1:] if in_code(text) else []
-    locations = [(frame.f_code.co_filename, number) for frame, number in frames]
+    locations = [
+        (frame.f_code.co_filename, number)
+        for frame, number in frames
+        if not frame.f_globals.get("__name__", "").startswith(_CALLERS)
+    ]
     own = [f" ({Path(file).name}, line {number})" for file, number in locations if file == locations[0][0]]
     return text + "".join(own[-1:])
 
@@ -304,13 +319,13 @@ def answer(invocation: Invocation, outcome: Outcome) -> ClientResult:
         return _invalid(outcome.message)
     if not outcome.ok:
         return ClientResult(FAIL if outcome.executed == "no" else UNKNOWN, error=str(outcome)[:300])
-    return _succeeded(invocation, protocol.result, outcome.result)
+    return _succeeded(invocation, protocol.result, outcome.result, outcome.result.get("answered_by"))
 
 
-def _succeeded(invocation: Invocation, result: Callable[..., Any], value: Any) -> ClientResult:
+def _succeeded(invocation: Invocation, result: Callable[..., Any], value: Any, node: object) -> ClientResult:
     """Check a reported success. `result` raises ValueError for a value that the operation cannot have."""
     try:
-        return ok(result(invocation.op, value, invocation.value))
+        return ok(result(invocation.op, value, invocation.value), node=node)
     except ValueError as error:
         return _invalid(f"the client's answer to {invocation.op} is invalid: {error}")
 
@@ -348,7 +363,7 @@ class ClientProcess:
     workload: Workload
     client_id: ClientId
     start: Callable[[Workload, ClientId], Client]
-    sink: Callable[[Workload, Op], None]
+    sink: Callable[[Workload, ClientId, Op], None]
     failures: list[ClientFailure]
     invalid_answers: list[str]
     defects: Defects
@@ -415,7 +430,7 @@ class ClientProcess:
         """Return the client, restarting it if necessary; None if that is not possible right now."""
         if self._invoker is not None and self._invoker.gone:
             self.close()
-        if self._invoker is None and self.alive(self.client_id.node):
+        if self._invoker is None and (self.client_id.observer or self.alive(self.client_id.node)):
             began = time.monotonic()
             try:
                 self._worked = math.inf
@@ -440,7 +455,7 @@ class ClientProcess:
                 if op.outcome == UNKNOWN:
                     return False
                 refused = not op.ok
-                if rng is None and refused:
+                if rng is None and refused and invocation.retry:
                     if time.monotonic() > deadline or in_code(op.error):
                         return False
                     time.sleep(RETRY_DELAY)
@@ -481,7 +496,14 @@ class ClientProcess:
         elif reply.died:
             self._record_failure(started, f"{reply.died} (during {invocation.op})")
         end = math.inf if reply.outcome == UNKNOWN else round(ended - self.began, 6)
-        what = (client_id.name, client_id.node, invocation.op, invocation.key, invocation.value, reply.value)
+        what = (
+            client_id.name,
+            reply.node or client_id.node,
+            invocation.op,
+            invocation.key,
+            invocation.value,
+            reply.value,
+        )
         op = Op(*what, round(started - self.began, 6), end, reply.outcome, reply.error)
         if op.op == "acquire" and op.ok and op.value is None:
             self.holding = op.key
@@ -500,7 +522,7 @@ class ClientProcess:
             "" if op.ok or reply.died or reply.invalid else reply.error or "refused without a reason"
         )
         self.waits_for_lock = op.op == "acquire" and op.outcome == FAIL
-        self.sink(self.workload, op)
+        self.sink(self.workload, client_id, op)
         return op
 
     def _record_failure(self, began: float, text: str) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from laila.errors import BadConfig, LabError
-from laila.lab import faults, workloads
+from laila.lab import faults
 from laila.lab.drivers.base import Driver, unsupported_reason
 from laila.lab.drivers.capabilities import Pods
 from laila.lab.faults.base import FaultContext
@@ -72,7 +72,7 @@ def select(driver: Driver, plan: Plan, workload_names: Collection[str]) -> Selec
 def _no_target(spec: FaultSpec, driver: Driver, workload_names: Collection[str]) -> str:
     """Return why the fault has no target; empty if it has one, or if that is not known."""
     names = set(workload_names)
-    if spec.kind == "kill-holder" and "lock" not in names and names <= set(workloads.WORKLOADS):
+    if spec.kind == "kill-holder" and "lock" not in names:
         return f"none of the workloads has locks ({', '.join(workload_names)}); add lock"
     # If a workload has locks, an excluded kill-holder is a gap in coverage, which the fault itself reports.
     if spec.kind in driver.topology.excluded_faults and spec.kind != "kill-holder":

@@ -11,7 +11,7 @@ import secrets
 import shutil
 import tempfile
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import AbstractContextManager, closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -32,6 +32,7 @@ from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, RESULT, SavedRun
 from laila.lab.run import fault_selection, trial_steps
 from laila.lab.run.assertions import AssertionCollector
 from laila.lab.run.manual import ManualActions
+from laila.lab.run.node import Node
 from laila.lab.run.plan import Plan, RunOptions
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.step_runner import StepRunner
@@ -79,6 +80,8 @@ class LabController:
         self.seed = secrets.randbelow(1 << 31) if self.options.seed is None else self.options.seed
         self.judgements: tuple[Judgement, ...] = ()
         """The checkers' results of the latest run, as objects. Its `RunResult` has them as JSON."""
+        self.ports: set[tuple[str, int]] = set()
+        """The nodes and ports whose addresses clients have looked up during the latest run."""
         driver = self.options.driver
         self._choice = drivers.choose(driver, topology) if isinstance(driver, str) else driver
         self._prepared = self._started = self._closed = False
@@ -103,6 +106,15 @@ class LabController:
     def run_id(self) -> str:
         """The id by which other `laila lab` commands find this lab."""
         return self.driver.run.run_id
+
+    @property
+    def nodes(self) -> dict[str, Node]:
+        """The nodes by name."""
+        return {name: Node(name, self) for name in self.topology.names}
+
+    def fault(self, spec: str) -> AbstractContextManager[list[str]]:
+        """Inject a fault for the duration of a block. See `laila.testing.Lab.fault`."""
+        return self.manual.fault(spec)
 
     def start(self) -> None:
         """Start the nodes and wait until they are ready. Raises LabError or BadConfig if they do not start."""
@@ -139,7 +151,8 @@ class LabController:
             BadConfig: The plan names an unknown workload, fault or node.
             LabError: The nodes are running and do not support a fault that the plan names.
         """
-        plan = plan.with_faults_of(self.topology)
+        plan = plan.for_trial(self.topology, self.nodes)
+        self.ports.clear()
         self._run_count += 1
         number = "" if last and self._run_count == 1 else f"-{self._run_count}"
         trial = trial_steps.steps(self.topology, plan, self.manual.during, key_suffix=number)

@@ -13,6 +13,8 @@ from laila.lab import faults
 from laila.lab.drivers import Choice
 from laila.lab.faults.schedule import LONGEST, FaultSpec, Schedule, schedule
 from laila.lab.run.client import Client
+from laila.lab.run.node import Node
+from laila.lab.run.rules.runner import RuleRunner, WorkloadFactory, resolve
 from laila.lab.run.steps import Step
 from laila.lab.run.system import DEFAULT_FAULTS, system_of
 from laila.lab.run.trial import SETTLE
@@ -64,12 +66,14 @@ class Plan:
         Plan(workloads=("register", "set"), faults="kill,partition+latency", seconds=30)
 
     Args:
-        workloads: Workloads, or their names as `NAME[:OPTION=VALUE]`. Defaults to all that the system offers.
+        workloads: Workloads, their names as `NAME[:OPTION=VALUE]`, subclasses of `RuleBasedWorkload`, or such classes
+            as `FILE.py:CLASS`. Defaults to the topology's, or else to all that the system offers.
         faults: A schedule, `all` for every supported fault, or `none`. Defaults to the topology's schedule, or else
             to `default_faults`.
         default_faults: Faults to inject in random order, skipping those that the driver does not support.
         seconds: The minimum duration of the trial. The faults repeat until it has passed.
-        clients: The number of clients per workload and node.
+        clients: The number of clients per workload and node. By default each workload decides.
+        clients_on: The nodes that get clients. Defaults to the topology's `clients_on`.
         duration: The duration in seconds of each fault without `for`. If 0, the topology decides.
         settle: Seconds for which the clients keep working after the last fault. Defaults to $LAILA_LAB_SETTLE or 5.
         roles: Functions that tell whether the named node has a role. They override the topology's roles.
@@ -84,11 +88,12 @@ class Plan:
         BadConfig: A number is out of range.
     """
 
-    workloads: tuple[str | Workload, ...] = ()
+    workloads: tuple[str | Workload | WorkloadFactory, ...] = ()
     faults: str | None = None
     default_faults: tuple[str, ...] = DEFAULT_FAULTS
     seconds: float = 0.0
-    clients: int = 1
+    clients: int | None = None
+    clients_on: tuple[str, ...] = ()
     duration: float = 0.0
     settle: float | None = None
     roles: Mapping[str, Callable[[str], object]] = field(default_factory=dict)
@@ -103,7 +108,7 @@ class Plan:
         for name, seconds in (("settling time", self.settling_time), ("fault duration", self.duration)):
             if not 0 <= seconds <= LONGEST:
                 raise BadConfig(f"the {name} must be between 0 and {LONGEST:g} seconds, not {seconds:g}")
-        if self.clients < 1:
+        if self.clients is not None and self.clients < 1:
             raise BadConfig(f"a trial needs at least 1 client per workload and node, not {self.clients}")
         if not 0 <= self.seconds < math.inf:
             raise BadConfig(f"the duration of a trial must be 0 or more seconds, not {self.seconds:g}")
@@ -121,8 +126,22 @@ class Plan:
 
     @property
     def workload_names(self) -> list[str]:
-        """The requested workloads as `NAME[:OPTION=VALUE]`."""
-        return [one if isinstance(one, str) else one.name for one in self.workloads]
+        """The requested workloads that need a client, as `NAME[:OPTION=VALUE]`."""
+        return [
+            one if isinstance(one, str) else one.name
+            for one in self.workloads
+            if isinstance(one, str | Workload) and not isinstance(one, RuleRunner)
+        ]
+
+    def for_trial(self, topology: Topology, nodes: Mapping[str, Node]) -> Plan:
+        """Return the plan with the topology's defaults, and new instances of the user's workloads. Raises BadConfig."""
+        topology.check_nodes("clients_on", self.clients_on)
+        requested = self.workloads or (topology.workloads if self.trial and self.client is None else ())
+        return replace(
+            self.with_faults_of(topology),
+            workloads=tuple(resolve(one, nodes, topology.test_name) for one in requested),
+            clients_on=tuple(dict.fromkeys(self.clients_on or topology.clients_on)),
+        )
 
     def schedule(self) -> Schedule | None:
         """Return the requested schedule, or None if the lab chooses the faults. Raises BadConfig if it is invalid."""

@@ -101,7 +101,8 @@ class System:
         if topology.client is None:
             raise BadConfig(
                 f"the topology {topology.name!r} has no client: add a [client] table (docs/lab/clients.md), or, in a "
-                "test, pass a client in Python: lab.run('register', client=Client)"
+                "test, pass a client in Python: lab.run('register', client=Client). For a workload of your own, add "
+                'workloads = ["FILE.py:CLASS"]'
             )
         return dict.fromkeys(workloads.parse(requested or topology.client.workloads), "")
 

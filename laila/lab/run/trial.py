@@ -7,7 +7,6 @@ they complete, so an interrupted trial can be judged too.
 
 from __future__ import annotations
 
-import itertools
 import math
 import random
 import threading
@@ -15,6 +14,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Any
 
@@ -46,6 +46,8 @@ refusal, because on a busy machine a client has taken 20 s to restart.
 """
 _SHORT_FINAL_READS = 10.0
 """Timeout in seconds for the final reads when some of them are known to be impossible."""
+_TEARDOWN_TIMEOUT = 2.0
+"""Seconds for which a failing teardown is retried."""
 _TRAFFIC_WAIT = 5.0
 """Maximum seconds by which a network fault is extended while none has hit the system's traffic. Nodes may exchange
 only heartbeats, laila's every 2 s, and a short fault would miss them by chance.
@@ -73,8 +75,10 @@ class Trial:
     seed: int
     seconds: float = 0.0
     """The minimum duration, until which the turns repeat. Every turn runs at least once, however long that takes."""
-    clients: int = 2
-    """The number of clients per workload and node."""
+    clients: int | None = 2
+    """The number of clients per workload and node. With None, each workload decides."""
+    clients_on: tuple[str, ...] = ()
+    """The nodes that get clients. If empty, each workload decides."""
     op_timeout: float = 5.0
     warmup: float = 1.0
     """How long the clients work before the first fault."""
@@ -100,6 +104,8 @@ class Trial:
     invalid_answers: list[str] = field(default_factory=list)
     _defects: Defects = field(default_factory=Defects)
     _clients: list[ClientProcess] = field(default_factory=list)
+    _starts: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
+    """By workload, when each of its operations began. Those of observers are left out."""
     _latest: dict[tuple[str, str, bool], Op] = field(default_factory=dict)
     """By workload and kind: the last operation that succeeded (True), and the last that did not."""
     _noted: set[int] = field(default_factory=set)
@@ -124,6 +130,7 @@ class Trial:
                 self._final_reads()
                 self._count_traffic()
         finally:
+            teardown_errors = self._tear_down()
             for client in self._clients:
                 client.close()
             self._note_healed()
@@ -134,6 +141,8 @@ class Trial:
             raise FaultHadNoEffect(f"{lost[0].spec}: {lost[0].last_proof}")
         self._check_clients()
         self._check_traffic()
+        if teardown_errors:
+            raise LabError(teardown_errors[0])
 
     def proven_faults(self) -> list[dict[str, Any]]:
         """Return the faults whose effect was proven, as JSON for the report."""
@@ -183,30 +192,38 @@ class Trial:
     def _make_clients(self) -> Iterator[ClientProcess]:
         nodes = self.context.names
         common = (self._defects, self.alive, self.seed, self.history.began, self.op_timeout, self._over)
-        for workload, node, number in itertools.product(self.workloads, nodes, range(self.clients)):
-            client_id = ClientId(
-                f"{node}/{workload.name}/{number}", node, number, len(nodes) * self.clients, nodes
-            )
-            yield ClientProcess(
-                workload,
-                client_id,
-                self.start,
-                self._sink,
-                self.client_failures,
-                self.invalid_answers,
-                *common,
-            )
+        for workload in self.workloads:
+            for client_id in workload.client_ids(nodes, self.clients_on, self.clients):
+                yield ClientProcess(
+                    workload,
+                    client_id,
+                    self.start,
+                    self._sink,
+                    self.client_failures,
+                    self.invalid_answers,
+                    *common,
+                )
 
-    def _sink(self, workload: Workload, op: Op) -> None:
+    def _sink(self, workload: Workload, client_id: ClientId, op: Op) -> None:
+        if op.node != client_id.node and op.node not in self.context.names:
+            self._check_answering_node(op)
         with self._lock:
             self.ops[workload.name].append(op)
-            self._latest[workload.name, protocol.kind(op), op.ok] = op
+            if not client_id.observer:
+                self._starts[workload.name].append(op.start)
+                self._latest[workload.name, protocol.kind(op), op.ok] = op
         self.history.invoke(workload.name, op)
+
+    def _check_answering_node(self, op: Op) -> None:
+        if op.node != self.context.driver.topology.test_name:
+            self.invalid_answers.append(
+                f"{op.client}: {op.op} names the node {op.node!r}; the nodes are {', '.join(self.context.names)}"
+            )
 
     def _reachable_clients(self) -> list[ClientProcess]:
         """Return the clients whose nodes are not stopped or paused by a fault."""
         idle = self.idle()
-        return [client for client in self._clients if client.client_id.node not in idle]
+        return [one for one in self._clients if one.client_id.observer or one.client_id.node not in idle]
 
     def _set_up(self) -> None:
         """Run the setup of each workload on one client."""
@@ -221,6 +238,17 @@ class Trial:
                     f"the workload {name} could not begin on {client.client_id.node}{why}{self._last_failure()}"
                 )
 
+    def _tear_down(self) -> list[str]:
+        """Run the teardown of each workload on its first client. Returns the errors, so that they hide no others."""
+        errors = []
+        for name, client in {one.workload.name: one for one in reversed(self._clients)}.items():
+            done = not client.workload.needs_teardown
+            with suppress(LabError):  # the client has a defect, which `refusal` describes
+                done = done or client.once(client.workload.teardown, "teardown", _TEARDOWN_TIMEOUT)
+            if not done:
+                errors.append(f"the teardown of {name} failed: {client.refusal or 'it did not return'}")
+        return errors
+
     def _final_reads(self) -> None:
         """Run the final reads on all clients in parallel. They find lost data even if the system refuses some clients.
 
@@ -229,6 +257,8 @@ class Trial:
         if self._aborted is not None and not isinstance(self._aborted, Unrecovered):
             return
         self.context.progress("final reads")
+        for workload in self.workloads:
+            workload.faults_active = bool(self.active_faults)
         clients, best_effort = self._reachable_clients(), bool(self._aborted or self.active_faults)
         within = _SHORT_FINAL_READS if best_effort else self.progress_timeout
         pool = ThreadPoolExecutor(len(clients) or 1)
@@ -245,7 +275,7 @@ class Trial:
             )
         if not best_effort and not self.active_faults:
             self.exits.settle(self.progress_timeout)
-            self._require_running(self.context.names)
+            self._require_running()
 
     # -- faults
 
@@ -345,13 +375,13 @@ class Trial:
         if not self.active_faults:
             self._all_served(phase, since)
             self._every_kind_served(since)
-            self._require_running(self.context.names)
+            self._require_running()
         for workload in self.workloads:
             while True:
                 count = self._begun(workload.name, since - self.history.began)
                 needed = _MIN_OPERATIONS_IN_FAULT if self.active_faults else self.min_operations
                 if count >= needed or (
-                    self.active_faults and (self.exits.exits or not self._any_node_works())
+                    self.active_faults and (self.exits.exits or not self._any_client_works(workload))
                 ):
                     break  # after an exit, perhaps no client can work until the fault is healed
                 if time.monotonic() > deadline:
@@ -362,13 +392,14 @@ class Trial:
                     )
                 time.sleep(0.05)
 
-    def _any_node_works(self) -> bool:
-        return any(map(self.alive, set(self.context.names) - self.idle()))
+    def _any_client_works(self, workload: Workload) -> bool:
+        nodes = {client.client_id.node for client in self._clients if client.workload is workload}
+        return any(map(self.alive, nodes - self.idle()))
 
     def _all_served(self, phase: str, since: float) -> None:
         """Wait until every client has completed an operation that started after `since`. Raises NotServed."""
         began = time.monotonic()
-        for client in self._clients:
+        for client in (one for one in self._clients if not one.client_id.observer):
             first_refusal = math.inf
             while client.served < since and not self.active_faults:
                 self._defects.check()
@@ -377,7 +408,7 @@ class Trial:
                 if self.records and client.refusal and not client.waits_for_lock:
                     first_refusal, timeout = min(first_refusal, now), min(timeout, _REFUSAL_TIMEOUT)
                     late = late or now > first_refusal + timeout
-                if late or self.exits.down(client.client_id.node):
+                if late or any(map(self.exits.down, self.context.names)):
                     self._raise_if_refused([client], timeout)
                     raise NotServed(
                         f"{phase}: {client.client_id.name} completed no operation in {timeout:g} s "
@@ -424,20 +455,20 @@ class Trial:
         """Count the operations of a workload that started after `since`."""
         with self._lock:
             count = 0
-            for op in reversed(self.ops[name]):
-                if op.start < since - self.op_timeout - MARGIN:
+            for start in reversed(self._starts[name]):
+                if start < since - self.op_timeout - MARGIN:
                     break
-                count += op.start >= since
+                count += start >= since
             return count
 
-    def _require_running(self, nodes: Sequence[str]) -> None:
+    def _require_running(self) -> None:
         """Raise Unrecovered if a node exited by itself and is still down, even if clients work without it."""
-        if exits := {text for node in nodes if (text := self.exits.down(node))}:
+        if exits := {text for node in self.context.names if (text := self.exits.down(node))}:
             raise Unrecovered(f"{'; '.join(sorted(exits))}, and nothing restarts it")
 
     def _raise_if_refused(self, clients: Sequence[ClientProcess], seconds: float) -> None:
         """Raise Unrecovered if the system refuses these clients, as opposed to the clients being broken."""
-        self._require_running([one.client_id.node for one in clients])
+        self._require_running()
         refusals = [(one.client_id.name, one.refusal) for one in clients if one.refusal]
         if not refusals:
             return

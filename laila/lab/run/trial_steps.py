@@ -21,6 +21,7 @@ from laila.lab.run.client import Client
 from laila.lab.run.exits import ExitWatch
 from laila.lab.run.plan import NONE, Plan
 from laila.lab.run.role_watch import RoleWatch
+from laila.lab.run.rules.runner import RuleRunner
 from laila.lab.run.steps import CheckFailed, SkipStep, Step, StepContext
 from laila.lab.run.system import system_of
 from laila.lab.run.trial import PROGRESS_TIMEOUT, Trial
@@ -73,11 +74,17 @@ def announce_faults(context: StepContext, plan: Plan) -> None:
 
 def client_kinds(topology: Topology, plan: Plan) -> dict[str, str]:
     """Return the names of a plan's workloads, each with the kind of client that runs it. Raises BadConfig."""
-    if plan.client is None:
-        return system_of(topology).workloads(topology, plan.workload_names)
-    if not plan.workloads:
-        raise BadConfig("specify which workload the client is for: lab.run('register', client=Client)")
-    return dict.fromkeys(workloads.parse(plan.workload_names), "")
+    own = [one.name for one in plan.workloads if isinstance(one, RuleRunner)]
+    kinds: dict[str, str] = {}
+    if plan.client is not None:
+        if not plan.workload_names:
+            raise BadConfig("specify which workload the client is for: lab.run('register', client=Client)")
+        kinds = dict.fromkeys(workloads.parse(plan.workload_names), "")
+    elif plan.workload_names or not own:
+        kinds = system_of(topology).workloads(topology, plan.workload_names)
+    if taken := [name for name in own if name in workloads.WORKLOADS or own.count(name) > 1]:
+        raise BadConfig(f"there is already a workload called {taken[0]}; give the class another name")
+    return kinds | dict.fromkeys(own, "")
 
 
 def make_workload(topology: Topology, plan: Plan, name: str) -> Workload:
@@ -133,6 +140,8 @@ def _make_trial(context: StepContext, plan: Plan, key_suffix: str) -> Trial:
     prefix = f"{context.driver.run.run_id.rpartition('-')[2]}{key_suffix}-"
 
     def start_client(workload: Workload, client_id: ClientId) -> Client:
+        if isinstance(workload, RuleRunner):
+            return workload.client(client_id)
         if plan.client is not None:
             return plan.client(client_id.node)
         return session.client(kinds[workload.name], workload, client_id)
@@ -155,6 +164,7 @@ def _make_trial(context: StepContext, plan: Plan, key_suffix: str) -> Trial:
         seed=context.rng.randrange(1 << 31),
         seconds=max(plan.seconds, MIN_PEERING_SECONDS if "peering" in kinds else 0.0),
         clients=plan.clients,
+        clients_on=plan.clients_on,
         op_timeout=thresholds.op_timeout,
         settle=plan.settling_time,
         durations=(plan.duration, plan.duration) if plan.duration else topology.durations,
@@ -162,11 +172,15 @@ def _make_trial(context: StepContext, plan: Plan, key_suffix: str) -> Trial:
         min_operations=thresholds.min_operations,
         progress_timeout=max(PROGRESS_TIMEOUT, thresholds.heal_within, thresholds.ready_within),
         settled=session.wait_settled,
-        alive=lambda node: node not in context.down and context.is_running(node),
+        alive=partial(_can_run_clients, context),
     )
     fault_context.holders, fault_context.writers = trial.holders, trial.writers
     fault_context.idle, fault_context.set_full_speed = trial.idle, trial.set_full_speed
     return trial
+
+
+def _can_run_clients(context: StepContext, node: str) -> bool:
+    return node == context.topology.test_name or (node not in context.down and context.is_running(node))
 
 
 def _fault_context(context: StepContext, plan: Plan) -> FaultContext:

@@ -37,6 +37,7 @@ class Invocation:
         timeout: Its timeout in seconds; 0 means the run's default.
         fields: Any further fields of the request.
         pause: Seconds to wait before the request, to set the pace. The wait is not part of the operation.
+        retry: Whether the lab repeats the request until it succeeds, if it is part of the setup or the final reads.
     """
 
     op: str
@@ -45,6 +46,7 @@ class Invocation:
     timeout: float = 0.0
     fields: Mapping[str, Any] = field(default_factory=dict)
     pause: float = 0.0
+    retry: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +60,8 @@ class ClientId:
     nodes: tuple[str, ...]
     incarnation: int = 0
     """How many earlier clients in this slot ended with an unknown outcome."""
+    observer: bool = False
+    """Whether it only checks the system. Its operations then do not count as progress."""
 
 
 Script = Generator[Invocation, Op, None]
@@ -87,6 +91,17 @@ class Workload(abc.ABC):
     full_speed = False
     """A node is about to die. Clients skip short pauses, and a script may prefer writes, since only those can be lost.
     """
+    faults_active = False
+    """Whether a fault outlasts the trial, so that the final reads run on a system that has not recovered."""
+
+    def client_ids(self, nodes: Sequence[str], placement: Sequence[str], count: int | None) -> list[ClientId]:
+        """Return the clients: `count` on each node of `placement`, by default one on each of all `nodes`."""
+        placement, count = tuple(placement or nodes), count or 1
+        return [
+            ClientId(f"{node}/{self.name}/{number}", node, number, len(placement) * count, placement)
+            for node in placement
+            for number in range(count)
+        ]
 
     def setup(self, client_id: ClientId) -> Script:
         """Create the initial data. One client runs this before the others start. Does nothing by default."""
@@ -98,6 +113,15 @@ class Workload(abc.ABC):
 
     def finish(self, client_id: ClientId) -> Script:
         """Do the final reads. Every client runs this once after all faults are healed. Does nothing by default."""
+        yield from ()
+
+    @property
+    def needs_teardown(self) -> bool:
+        """Whether `teardown` has anything to do."""
+        return False
+
+    def teardown(self, client_id: ClientId) -> Script:
+        """Clean up. One client runs this last, even after an error."""
         yield from ()
 
     def needs_more(self, ops: Sequence[Op]) -> bool:

@@ -105,6 +105,11 @@ _RESULTS: Mapping[str, tuple[str, Callable[[Any], bool], str]] = {
 """For each operation with a result: the response field that holds it, its validator, and the requirement in words."""
 
 
+def is_method(op: str) -> bool:
+    """Whether an operation is a method of a user's workload. Parentheses keep its name apart from built-in ones."""
+    return op.endswith("()")
+
+
 def request(invocation: Invocation) -> dict[str, Any]:
     """Return the fields of a request other than `id`, `op` and `timeout`. Raises BadConfig for an unknown operation."""
     if invocation.op not in _FIELDS:
@@ -162,6 +167,9 @@ def kind(op: Op) -> str:
 
 def validation_error(op: Op) -> str:
     """Return what is wrong with the value or result of a saved operation; empty if checkers can rely on both."""
+    if is_method(op.op):
+        valid = isinstance(op.value, dict | None) and isinstance(op.error, str)
+        return "" if valid else "the arguments must be an object, and the error a string"
     if op.op not in _FIELDS:
         return f"unknown operation {op.op!r}"
     if op.op in _VALUES and not _VALUES[op.op][0](op.value):

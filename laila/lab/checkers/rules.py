@@ -1,0 +1,207 @@
+"""Judge a user's own workload: the evaluations of its rules, the assertions in its operations, and its model.
+
+An evaluation of a rule is an operation whose key is the kind of the rule. Its result says whether the rule held, and
+its error is the message if it did not. It has the outcome `fail` if the rule could not be evaluated. Any other
+operation that is ok and has an error has failed an assertion of its own.
+"""
+
+from __future__ import annotations
+
+import abc
+import json
+import re
+from collections import defaultdict
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass
+from operator import attrgetter
+from typing import Any
+
+from laila.lab.checkers.operations import FAIL, Op, hashable, short, times
+from laila.lab.checkers.verdict import SOMETIMES, Explanation, Judgement, Verdict, conclude
+from laila.lab.checkers.wing_gong import IMPOSSIBLE, ModelCall, search
+
+ALWAYS, EVENTUALLY, AT_END = "always", "eventually", "at the end"
+RULE_KINDS = (ALWAYS, EVENTUALLY, AT_END, SOMETIMES)
+LINEARIZABLE = "linearizable"
+_SHOWN = 4
+"""The maximum number of operations that an explanation shows besides the offender."""
+_MAX_MESSAGE = 400
+_MIN_IDENTIFIER = 6
+"""A shorter argument may appear in a message by coincidence."""
+
+
+def to_json(value: Any) -> Any:
+    """Return a copy of a value as a history stores it: sets become sorted lists, and other objects their `repr`."""
+
+    def convert(other: Any) -> Any:
+        return sorted(other, key=repr) if isinstance(other, set | frozenset) else repr(other)
+
+    try:
+        return json.loads(json.dumps(value, default=convert, allow_nan=False))
+    except (TypeError, ValueError, RecursionError):  # keys that are not strings, NaN, or a cycle
+        return repr(value)
+
+
+def judge_rule(name: str, kind: str, within: float, ops: Sequence[Op]) -> Judgement:
+    """Judge one rule by its evaluations among `ops`. `within` is the time limit of an `eventually` rule, in seconds."""
+    attempts = sorted((op for op in ops if op.op == f"{name}()"), key=attrgetter("start"))
+    held = [op for op in attempts if op.ok and op.result is True]
+    broken = [op for op in attempts if op.ok and op.result is not True]
+    count, title = len(attempts), "the rule is violated"
+    if held and kind in (SOMETIMES, EVENTUALLY):
+        return conclude(kind, name, count)
+    if broken and kind == SOMETIMES:
+        return conclude(kind, name, count, reason="it never held, so the run has not tested that case")
+    if kind == EVENTUALLY:
+        title = f"the rule does not hold within {within:g} s"
+        broken = [op for op in broken if op.start - attempts[0].start >= within]
+    if broken:
+        return conclude(kind, name, count, [_explain(title, broken[0], ops)])
+    if not attempts:
+        return conclude(kind, name, 0, reason="it was not evaluated: the trial ended early or during a fault")
+    if not attempts[-1].ok:
+        return conclude(kind, name, count, reason=f"it could not be evaluated: {attempts[-1].error}")
+    return conclude(kind, name, count, reason="" if held else "the trial ended before its time limit")
+
+
+def judge_operation(name: str, ops: Sequence[Op]) -> list[Judgement]:
+    """Check that an operation succeeded at least once, and that none of its assertions failed."""
+    calls = [op for op in ops if op.op == f"{name}()"]
+    reason = f"every call failed, the last with {calls[-1].error}" if calls else "it was never called"
+    succeeded = any(op.ok for op in calls)
+    found = [conclude(SOMETIMES, f"{name} succeeds", len(calls), reason="" if succeeded else reason)]
+    if failed := [op for op in calls if op.ok and op.error]:
+        why = _explain("an assertion failed", min(failed, key=attrgetter("end")), ops)
+        found.append(conclude(ALWAYS, name, len(calls), [why], count=len(failed)))
+    return found
+
+
+def _explain(title: str, offender: Op, ops: Sequence[Op]) -> Explanation:
+    """Explain a violation by its message, and by the operations whose arguments that message mentions."""
+    message = " ".join(offender.error.split())
+    mentioned = _mentioned(message, [op for op in ops if op is not offender and op.start <= offender.end])
+    text = message if len(message) <= _MAX_MESSAGE else f"{message[:_MAX_MESSAGE]}…"
+    return Explanation.of(title, f"{offender.op}: {text}", [*mentioned[:_SHOWN], offender], offender)
+
+
+def _mentioned(message: str, ops: Sequence[Op]) -> list[Op]:
+    """Return the operations with an argument that the message contains and that few other operations share."""
+    # What pytest appends to an assertion also lists values that are not at fault.
+    words = set(re.findall(r"[\w-]+", message.partition(" assert ")[0].partition(" + where ")[0]))
+    users: dict[str, list[Op]] = defaultdict(list)
+    for op in ops:
+        for value in (op.value or {}).values():
+            if isinstance(value, str) and len(value) >= _MIN_IDENTIFIER and value in words:
+                users[value].append(op)
+    found = {id(op): op for group in users.values() if len(group) <= _SHOWN for op in group}
+    return sorted(found.values(), key=attrgetter("start"))
+
+
+# -- models
+
+
+@dataclass(frozen=True, slots=True)
+class OperationCall:
+    """One call of an operation, as `Model.step` receives it. Values are as in JSON, so a tuple has become a list.
+
+    Example:
+        >>> OperationCall("deposit", {"amount": 5}).arguments["amount"]
+        5
+
+    Attributes:
+        name: The name of the operation's method.
+        arguments: Its arguments by name.
+        result: What it returned; None if its outcome is unknown. Only a model that cannot predict a result, such as
+            a generated id, needs this.
+    """
+
+    name: str
+    arguments: Mapping[str, Any]
+    result: Any = None
+
+
+class Model(abc.ABC):
+    """A sequential specification: what a system would do if it ran one operation at a time.
+
+    Set it as the `model` of a `RuleBasedWorkload`. The lab then checks that the history is linearizable: that each
+    operation could have taken effect at one moment between its call and its return (Herlihy and Wing, 1990).
+
+    Example:
+        ```python
+        class Account(Model):
+            initial = 0
+
+            def step(self, balance, call):
+                if call.name == "deposit":
+                    return balance + call.arguments["amount"], None
+                return balance, balance
+        ```
+
+    Attributes:
+        initial: The state before the first operation. States must be hashable, like tuples and frozensets.
+    """
+
+    initial: Hashable = None
+
+    @abc.abstractmethod
+    def step(self, state: Any, call: OperationCall) -> tuple[Hashable, Any]:
+        """Return the state after a call, and the result that the call must have. Must have no side effects."""
+
+    def partition(self, call: OperationCall) -> Hashable:
+        """Return the object that a call works on, such as its account. Each has its own state and its own search."""
+        return None
+
+
+def judge_model(model: type[Model], ops: Sequence[Op]) -> list[Judgement]:
+    """Check these operations for linearizability, with one judgement for each partition."""
+    partitions: dict[Hashable, list[Op]] = defaultdict(list)
+    try:
+        instance = model()
+        for op in ops:
+            if op.outcome != FAIL:
+                partitions[instance.partition(_call(op))].append(op)
+        found = [
+            _judge_partition(instance, model.__name__ + ("" if key is None else f" {key}"), part)
+            for key, part in partitions.items()
+        ]
+    except Exception as error:  # whatever the user's model raises
+        reason = f"the model does not work: {type(error).__name__}: {error}"
+        return [conclude(LINEARIZABLE, model.__name__, len(ops), reason=reason)]
+    return found or [conclude(LINEARIZABLE, model.__name__, 0, reason="no operation took effect")]
+
+
+def _call(op: Op) -> OperationCall:
+    return OperationCall(op.op.removesuffix("()"), op.value or {}, op.result)
+
+
+def _judge_partition(model: Model, name: str, ops: Sequence[Op]) -> Judgement:
+    searched = [
+        ModelCall(
+            (op.ok and not op.error, op.op, hashable(op.value), hashable(op.result)), op.start, op.end, op
+        )
+        for op in ops
+    ]
+    calls = {one.what: _call(one.op) for one in searched}
+
+    def step(state: Any, what: tuple[Any, ...]) -> Any:
+        call, has_result = calls[what], what[0]
+        returned: Any = model.step(state, call)
+        if not isinstance(returned, tuple) or len(returned) != 2:
+            raise TypeError(f"step must return (state, result) for {call.name}, not {short(returned)}")
+        after, expected = returned
+        matches = not has_result or expected == call.result or to_json(expected) == call.result
+        return after if matches else IMPOSSIBLE
+
+    result = search(model.initial, step, searched, cumulative=True)
+    if result.verdict is not Verdict.ILLEGAL or result.blocked is None:
+        return conclude(LINEARIZABLE, name, len(ops), reason=result.reason)
+    offender = result.blocked.op
+    before = sorted((op for op in ops if op.start <= offender.end), key=attrgetter("start"))
+    text = (
+        f"{offender.op} by {offender.client} {times(offender)} returned {short(offender.result)}, which the model "
+        f"allows in no order of the {len(before)} operations that had begun by then"
+    )
+    why = Explanation.of(
+        "a result that the model does not allow", text, [*before[-_SHOWN:], offender], offender
+    )
+    return conclude(LINEARIZABLE, name, len(ops), [why])

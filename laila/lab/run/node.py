@@ -1,0 +1,111 @@
+"""A node, as tests and their clients see it."""
+
+from __future__ import annotations
+
+import shlex
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import Protocol
+
+from laila.common.line_channel import Output
+from laila.lab.drivers.base import Driver
+from laila.lab.run.client import address_lookup
+from laila.lab.run.manual import ManualActions
+
+
+class LabOfNode(Protocol):
+    """The part of a `Lab` that clients, roles and hooks use."""
+
+    @property
+    def nodes(self) -> dict[str, Node]: ...
+
+    @property
+    def driver(self) -> Driver: ...
+
+    @property
+    def manual(self) -> ManualActions: ...
+
+    @property
+    def ports(self) -> set[tuple[str, int]]: ...
+
+    def fault(self, spec: str) -> AbstractContextManager[list[str]]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """One node of a lab. All methods raise LabError when they fail.
+
+    Example:
+        def test_it_restarts(nodes):
+            east = nodes["east"]
+            east.kill()
+            east.start()
+            assert east.exec("myctl", "status").code == 0
+
+    Attributes:
+        name: The node's name in the topology.
+        lab: The node's lab. Clients, roles and hooks reach the other nodes through `node.lab.nodes`.
+    """
+
+    name: str
+    lab: LabOfNode
+
+    def exec(self, *argv: str, timeout: float = 30.0) -> Output:
+        """Run a program on the node.
+
+        Args:
+            *argv: The program and its arguments.
+            timeout: How long to wait for it, in seconds.
+
+        Returns:
+            Its exit `code`, and its `stdout` and `stderr` as bytes.
+        """
+        self.lab.manual.note_command(self.name, f"exec {shlex.join(argv)}")
+        return self.lab.driver.exec(self.name, argv, timeout=timeout)
+
+    def address(self, port: int) -> str:
+        """Return the `host:port` at which this machine reaches a port of the node.
+
+        The address may change when the node restarts, so call this before each connection; the result is cached.
+
+        Args:
+            port: The port on which the node listens.
+
+        Raises:
+            LabError: The node is neither running nor paused. If a client's `invoke` raises this error before it can
+                have sent anything, the operation counts as failed instead of unknown.
+        """
+        self.lab.ports.add((self.name, port))
+        with address_lookup(self.name):
+            return self.lab.driver.reach(self.name, port)
+
+    @property
+    def state(self) -> str:
+        """`running`, `paused`, `exited` or `absent`."""
+        return self.lab.driver.state(self.name).value
+
+    def logs(self) -> str:
+        """Return everything that the node has written, across all its restarts."""
+        return self.lab.driver.logs(self.name).decode("utf-8", "replace")
+
+    def kill(self) -> None:
+        """Kill the node with SIGKILL, along with every program that runs on it."""
+        self.lab.manual.kill(self.name)
+
+    def start(self) -> None:
+        """Start the node again with the same state, reapply the active faults, and wait until it is ready.
+
+        Under `pause`, `pids`, `nofile` or `oom` it cannot become ready, so the end of that fault waits for it instead.
+        """
+        self.lab.manual.start(self.name)
+
+    def pause(self) -> None:
+        """Freeze the node."""
+        self.lab.manual.pause(self.name)
+
+    def resume(self) -> None:
+        """Resume the node after `pause`."""
+        self.lab.manual.resume(self.name)
+
+    def __str__(self) -> str:
+        return self.name

@@ -1,0 +1,1 @@
+"""Workloads that users write as a class with operations and rules."""

@@ -1,0 +1,190 @@
+"""Runs a `RuleBasedWorkload` as the workload of one trial.
+
+Its clients perform the operations. One more client, the observer, runs the setup and evaluates the rules, so that a
+rule that waits for a broken node does not hold up the load.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import random
+import time
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from laila.errors import BadConfig
+from laila.lab import user_code
+from laila.lab.checkers.operations import Op
+from laila.lab.checkers.rules import ALWAYS, AT_END, EVENTUALLY, to_json
+from laila.lab.checkers.verdict import SOMETIMES, Judgement
+from laila.lab.history.client_errors import in_code
+from laila.lab.run.client import Client, ObjectClient, describe_error
+from laila.lab.run.node import Node
+from laila.lab.run.rules.definition import (
+    OPERATION,
+    ClientState,
+    RuleBasedWorkload,
+    current_client,
+    declarations,
+)
+from laila.lab.run.rules.method_client import SETUP, TEARDOWN, MethodClient
+from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
+from laila.lab.workloads.rule_set import RuleSet, RuleSpec, reference_to
+
+WorkloadFactory = Callable[[], RuleBasedWorkload]
+"""A subclass of `RuleBasedWorkload`, or a function that creates an instance of one."""
+RULE_INTERVAL = 0.1
+"""Seconds between two evaluations of a rule."""
+
+
+def resolve(
+    workload: str | Workload | WorkloadFactory, nodes: Mapping[str, Node], test_name: str
+) -> str | Workload:
+    """Return a runner for a user's class or `FILE.py:CLASS`, and any other workload unchanged. Raises BadConfig."""
+    if isinstance(workload, str) and user_code.is_reference(workload):
+        workload = user_code.load(workload, "workload")
+    if isinstance(workload, str | Workload):
+        return workload
+    if not callable(workload):
+        raise BadConfig(
+            f"a workload must be a name or a subclass of RuleBasedWorkload, not an instance of "
+            f"{type(workload).__name__}; to give the class arguments, use functools.partial"
+        )
+    try:
+        instance = workload()
+    except Exception as error:  # whatever the user's class raises
+        raise BadConfig(
+            f"cannot create the workload {source_of(workload)}: {describe_error(error)}"
+        ) from error
+    if not isinstance(instance, RuleBasedWorkload):
+        raise BadConfig(f"{source_of(workload)} is not a subclass of laila.testing.RuleBasedWorkload")
+    instance.nodes = nodes
+    return RuleRunner(instance, test_name)
+
+
+def source_of(workload: object) -> str:
+    """Return how a test names a workload or a client class."""
+    if isinstance(workload, str):
+        return workload.rpartition(":")[2] if user_code.is_reference(workload) else f'"{workload}"'
+    if isinstance(workload, partial):
+        return f"partial({source_of(workload.func)}, ...)"
+    return str(getattr(workload, "__name__", workload))
+
+
+class RuleRunner(Workload):
+    """The scripts and the clients of one instance of a user's workload."""
+
+    summary = "its rules hold"
+    ops = ()
+
+    def __init__(self, instance: RuleBasedWorkload, test_name: str) -> None:
+        self._instance, self._class = instance, type(instance)
+        self.name = self._class.__name__  # type: ignore[misc]  # one class serves all of the user's classes
+        self._test_name = test_name
+        declared = declarations(self._class)
+        self._operations = {name: one for name, one in declared.items() if one.kind == OPERATION}
+        rules = [
+            RuleSpec(name, one.kind, one.within) for name, one in declared.items() if one.kind != OPERATION
+        ]
+        model = self._class.model
+        self._rule_set = RuleSet(tuple(self._operations), tuple(rules), reference_to(model) if model else "")
+        self._states: dict[tuple[str, int], ClientState] = {}
+        self._held: set[RuleSpec] = set()
+        self._is_set_up = False
+        _ = instance.key  # cached now, before several threads ask for it
+
+    def client_ids(self, nodes: Sequence[str], placement: Sequence[str], count: int | None) -> list[ClientId]:
+        clients = super().client_ids(nodes, placement or (self._test_name,), count or self._class.clients)
+        return [
+            dataclasses.replace(clients[0], name=f"{self.name}/rules", number=-1, observer=True),
+            *clients,
+        ]
+
+    def client(self, client_id: ClientId) -> Client:
+        """Create a client. It gets a new state, because its predecessor may still hang in a call."""
+        state = self._states[client_id.node, client_id.number] = ClientState(client_id.node)
+        return ObjectClient(MethodClient(self._instance, state, self._test_name))
+
+    def setup(self, client_id: ClientId) -> Script:
+        if self._class.setup is not RuleBasedWorkload.setup:
+            yield Invocation(SETUP, "", timeout=self._class.timeout)
+        self._is_set_up = True
+
+    def script(self, client_id: ClientId, rng: random.Random) -> Script:
+        state = self._states[client_id.node, client_id.number]
+        state.rng = rng
+        current_client.set(state)
+        yield from self._observe() if client_id.observer else self._operate(rng)
+
+    def finish(self, client_id: ClientId) -> Script:
+        if client_id.observer:
+            if not self.faults_active:
+                yield from self._decide(self._rules(EVENTUALLY))
+            yield from self._decide(self._rules(AT_END, ALWAYS, SOMETIMES))
+
+    def teardown(self, client_id: ClientId) -> Script:
+        yield Invocation(TEARDOWN, "", timeout=self._class.timeout)
+
+    @property
+    def needs_teardown(self) -> bool:
+        return self._is_set_up and self._class.teardown is not RuleBasedWorkload.teardown
+
+    def judge(self, ops: Sequence[Op]) -> list[Judgement]:
+        return self._rule_set.judge(ops, self._class.model)
+
+    def settings(self) -> dict[str, Any]:
+        return dataclasses.asdict(self._rule_set)
+
+    # -- operations
+
+    def _operate(self, rng: random.Random) -> Script:
+        """Choose operations for as long as any precondition holds. The client starts over when its script ends."""
+        while names := self._enabled():
+            (name,) = rng.choices(names, [self._operations[name].weight for name in names])
+            arguments = {
+                parameter: source(self._instance) if callable(source) else rng.choice(source)
+                for parameter, source in self._operations[name].arguments.items()
+            }
+            recorded = {parameter: to_json(value) for parameter, value in arguments.items()}
+            pause = rng.uniform(0, 2 * self._class.pause)
+            yield Invocation(f"{name}()", "", recorded or None, self._class.timeout, arguments, pause)
+
+    def _enabled(self) -> list[str]:
+        return [
+            name
+            for name, one in self._operations.items()
+            if one.precondition is None or one.precondition(self._instance)
+        ]
+
+    # -- rules
+
+    def _rules(self, *kinds: str) -> list[RuleSpec]:
+        """Return the rules of these kinds, except conditions that have already held."""
+        return [rule for rule in self._rule_set.rules if rule.kind in kinds and rule not in self._held]
+
+    def _evaluation(self, rule: RuleSpec, pause: float = 0.0) -> Invocation:
+        return Invocation(f"{rule.name}()", rule.kind, timeout=self._class.timeout, pause=pause, retry=False)
+
+    def _observe(self) -> Script:
+        while rules := self._rules(ALWAYS, SOMETIMES):
+            for rule in rules:
+                op = yield self._evaluation(rule, RULE_INTERVAL / len(rules))
+                if rule.kind == SOMETIMES and op.result:
+                    self._held.add(rule)
+
+    def _decide(self, rules: list[RuleSpec]) -> Script:
+        """Evaluate the rules in turn until each has a result. Errors are retried, as pools may be stale."""
+        first_attempt: dict[RuleSpec, float] = {}
+        while rules:
+            for rule in rules.copy():
+                op = yield self._evaluation(rule)
+                overdue = op.start - first_attempt.setdefault(rule, op.start) - rule.within
+                if op.ok:
+                    decided = op.result or overdue >= 0
+                else:
+                    decided = overdue >= (0 if in_code(op.error) else self._class.timeout)
+                if decided:
+                    rules.remove(rule)
+            if rules:
+                time.sleep(RULE_INTERVAL)
