@@ -83,7 +83,8 @@ class Lab:
             seed: Reproduces the operations and faults of an earlier run. Random by default.
             out: The directory for reports.
             faults: The faults that will be injected later. Disk and clock faults must be named here, because they
-                need specially prepared nodes.
+                need specially prepared nodes. Name request faults too, so that their proxy is in place before your
+                application connects.
             roles: Functions that tell whether a node has a role. They override the topology's roles.
             hooks: Functions that perform an operator's action on a node. They override the topology's hooks.
 
@@ -100,11 +101,17 @@ class Lab:
                 replace(plan, roles=lab._by_name(lab.roles), hooks=lab._by_name(lab.hooks))
             )
             lab.controller.start()
+            lab.manual.prepare(plan.schedule() or ())
         return lab
 
     @classmethod
     def adopt(
-        cls, containers: Mapping[str, Any], *, seed: int | None = None, out: str | Path = "lab-runs"
+        cls,
+        containers: Mapping[str, Any],
+        *,
+        seed: int | None = None,
+        out: str | Path = "lab-runs",
+        faults: str | None = None,
     ) -> Lab:
         """Use running containers as nodes. Closing the lab heals the containers and leaves them running.
 
@@ -112,6 +119,7 @@ class Lab:
             containers: The containers by node name: testcontainers or Docker SDK objects, names, or ids.
             seed: Reproduces the operations and faults of an earlier run. Random by default.
             out: The directory for reports.
+            faults: The request faults that will be injected later, as for `start`.
 
         Raises:
             BadConfig: A value is not a container, or a node name is invalid.
@@ -124,6 +132,7 @@ class Lab:
         with cls._starting(topology, options, report=False) as lab:
             record(lab.driver, containers=found)
             lab.controller.adopt()
+            lab.manual.prepare(Plan(faults=faults).schedule() or ())
         return lab
 
     @classmethod
@@ -306,6 +315,7 @@ class Lab:
         """Prepare for another test, with this name, command to reproduce it, and defaults of `run`."""
         self.controller.reset(name, command)
         self.runs, self._defaults = [], defaults or Plan()
+        self.manual.prepare(self._defaults.schedule() or ())
 
     def report_failure(self, message: str) -> Path | None:
         """Write a report of what the test did outside of `run`, and return its directory.

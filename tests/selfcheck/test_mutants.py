@@ -17,6 +17,7 @@ from laila.lab.drivers import Choice
 from laila.lab.drivers.linux import disks
 from laila.lab.faults import KINDS
 from laila.lab.faults.process_faults import PodFault
+from laila.lab.faults.requests.base import RequestFault
 from laila.lab.report.result import RunResult, RunVerdict
 from laila.lab.run import trial_steps as trials
 from laila.lab.run.plan import Plan, RunOptions, plan_check
@@ -111,8 +112,10 @@ RUNS = (
 
 
 def test_every_fault_and_workload_is_among_the_runs() -> None:
-    """But for what only packets or pods can have."""
-    here = {kind for kind, fault in KINDS.items() if not issubclass(fault, PodFault)} - {"loss"}
+    """But for what only packets or pods can have, and for request faults, which need a link to be named."""
+    here = {kind for kind, fault in KINDS.items() if not issubclass(fault, PodFault | RequestFault)} - {
+        "loss"
+    }
     assert set(re.split("[,+]", ",".join(faults for _, _, faults in RUNS))) == here
     ours = {*offered_workloads(replicated()), *offered_workloads(shared_volume())}
     assert set(",".join(names for _, names, _ in RUNS).split(",")) == ours

@@ -268,6 +268,18 @@ class Links(Capability):
     def pipe(self, source: str, target: str, deadline: float) -> Pipe:
         """Open a test connection and return both of its ends. Raises OSError, as connecting to a node would."""
 
+    @abc.abstractmethod
+    def requests(self, **arguments: Any) -> dict[str, Any]:
+        """Run a command of `remote.exchanges.RequestRules`. Its rules end when the driver is closed."""
+
+
+class Relays(Capability):
+    """The connections to a node can run through a proxy that sees their requests. `interception` controls it."""
+
+    missing = (
+        "the {driver} driver has no proxy that could see requests; use --driver docker, compose or process"
+    )
+
 
 # -- storage
 

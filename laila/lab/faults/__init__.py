@@ -18,10 +18,21 @@ from laila.lab.faults import (
     process_faults,
 )
 from laila.lab.faults.base import Fault, FaultContext
+from laila.lab.faults.requests import kinds as request_faults
 from laila.lab.faults.roles import Hook, Roles
 from laila.lab.faults.schedule import FaultSpec
 
-_MODULES = (link_faults, disk_faults, power, process_faults, clock_faults, limit_faults, damage, kill_client)
+_MODULES = (
+    link_faults,
+    disk_faults,
+    power,
+    process_faults,
+    clock_faults,
+    limit_faults,
+    damage,
+    kill_client,
+    request_faults,
+)
 KINDS: Mapping[str, type[Fault]] = {
     one.kind: one
     for module in _MODULES

@@ -23,6 +23,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, Capability
+from laila.lab.drivers.interception import Interception
 from laila.lab.faults.schedule import ALL, MOST, TIMING, FaultSpec
 
 T = TypeVar("T")
@@ -127,6 +128,8 @@ class FaultContext:
     """The nodes that are currently down or paused because of a fault."""
     last_injected: dict[str, float] = field(default_factory=dict)
     """For each node, when its latest fault began."""
+    interception: Interception | None = None
+    """The proxies in front of the nodes; None if no process stays to control them."""
     agents: dict[str, AgentClient] = field(default_factory=dict)
     """Open fault agents by node."""
     _opening: dict[str, threading.Lock] = field(default_factory=lambda: defaultdict(threading.Lock))
@@ -239,6 +242,8 @@ class Fault(abc.ABC):
     """The capability that the driver needs."""
     nodes: tuple[str, ...]
     """The nodes that the fault affects. Subclasses set it when they are created."""
+    momentary = False
+    """The fault is over once it has had its effect, so the default duration does not apply."""
 
     def __init_subclass__(cls, kind: str = "") -> None:
         own = {name: one for name, one in vars(cls).items() if isinstance(one, Option)}
@@ -269,6 +274,10 @@ class Fault(abc.ABC):
         The options in `spec` may make a difference.
         """
         return "" if cls.capability is None else unsupported_reason(driver, cls.capability)
+
+    @classmethod  # noqa: B027  most faults need nothing
+    def prepare(cls, context: FaultContext, spec: FaultSpec) -> None:
+        """Do what should happen before clients connect, if the fault is known by then."""
 
     @abc.abstractmethod
     def inject(self) -> None:
@@ -340,6 +349,9 @@ class Fault(abc.ABC):
             return found
         what = waiting_for if isinstance(waiting_for, str) else waiting_for()
         raise error(f"{self.spec}: waited {timeout:g} s for {what}")
+
+    def wait_until_running(self, name: str) -> None:
+        self.wait_for(lambda: self.driver.state(name) is NodeState.RUNNING, NotHealed, f"{name} to run")
 
 
 def named(context: FaultContext, spec: FaultSpec, *, with_test: bool = False) -> tuple[tuple[str, ...], ...]:
@@ -452,9 +464,6 @@ class NodeFault(Fault):
     @abc.abstractmethod
     def _prove_node_healed(self, name: str) -> str:
         """`prove_healed` for one node."""
-
-    def wait_until_running(self, name: str) -> None:
-        self.wait_for(lambda: self.driver.state(name) is NodeState.RUNNING, NotHealed, f"{name} to run")
 
 
 def start_exited(driver: Driver, names: Sequence[str]) -> list[str]:

@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from laila.errors import LailaError
+from laila.lab.drivers import interception
 from laila.lab.drivers.base import Driver
 from laila.lab.faults import fault_class, fault_journal
+from laila.lab.faults.base import undo_by_agents
 from laila.lab.faults.schedule import FaultSpec
+from laila.lab.remote import interceptor
 
 
 def end(driver: Driver) -> list[str]:
@@ -16,10 +19,21 @@ def end(driver: Driver) -> list[str]:
     The registry keeps the run's record as long as anything is left, so that `laila lab gc` can try again.
     """
     failed = heal_all(driver)
-    left = [*(failed if driver.borrowed else ()), *driver.remove()]
+    left = [*(failed + _clear_relays(driver) if driver.borrowed else ()), *driver.remove()]
     if not left:
         driver.run.forget()
     return left
+
+
+def _clear_relays(driver: Driver) -> list[str]:
+    """Remove the rules of relays whose agents were killed, since they redirect to nothing. Returns the failures."""
+    nodes = driver.run.facts.get(interception.FACT, ())
+    try:
+        for chain in interceptor.CHAINS:
+            undo_by_agents(driver, "clear", {node: {"fault": chain} for node in nodes})
+    except LailaError as error:
+        return [f"the proxies of {', '.join(nodes)}: {error}"]
+    return []
 
 
 def heal_all(driver: Driver, ids: Sequence[str] | None = None) -> list[str]:

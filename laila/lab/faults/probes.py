@@ -180,7 +180,7 @@ def connect_probe(host: str, port: int, timeout: float, sources: Sources = ()) -
     try:
         with connect_from(sources, host, port, timeout) as connection:
             connection.settimeout(max(0.01, timeout - (time.monotonic() - began)))
-            connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+            connection.sendall(b"GET / HTTP/1.0\r\nUser-Agent: laila-lab\r\n\r\n")  # exchanges.PORT_PROBE
             if not connection.recv(1):
                 why = "closes the connection without an answer"
     except TimeoutError:
@@ -214,6 +214,8 @@ class PeerProbe:
         spec = driver.topology.node(node)
         port = address.ports.get(spec.probe, address.port)
         declared = spec.ports.get(spec.probe, spec.port or port)
+        if not port:
+            return None
         probes = [cls(driver, address.host, port, name) for name in driver.topology.names if name != node]
         with suppress(LailaError):  # this machine does not reach the port, or the node has none
             probes.insert(0, cls(driver, *split_address(driver.reach(node, declared)), _HERE))

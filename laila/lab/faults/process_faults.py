@@ -17,7 +17,15 @@ from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Driver, NodeState, require_state, unsupported_reason
 from laila.lab.drivers.capabilities import Pausing, Pod, Pods, Unsupported
 from laila.lab.faults import fault_journal
-from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option, start_exited
+from laila.lab.faults.base import (
+    Fault,
+    FaultContext,
+    FaultHadNoEffect,
+    NodeFault,
+    NotHealed,
+    Option,
+    start_exited,
+)
 from laila.lab.faults.probes import KILLED, PeerProbe, exit_message, incarnation
 from laila.lab.faults.schedule import FaultSpec
 
@@ -28,7 +36,7 @@ _FULL_SPEED_SECONDS = 0.05
 class NodeProcesses:
     """Records the main processes and ports of a fault's nodes before the fault, and proves what has changed."""
 
-    def __init__(self, fault: NodeFault) -> None:
+    def __init__(self, fault: Fault) -> None:
         self._fault = fault
         self._driver = fault.driver
         self.ports: dict[str, PeerProbe] = {}

@@ -185,7 +185,8 @@ class _Turn:
             else:
                 self._inject(self._take(lambda wait: wait.record is None and wait.spec.kind != HOOK, first))
         if active_faults := self.active_faults:
-            time.sleep(max(0.0, self.records[-1].injected + self.duration - time.monotonic()))
+            if not all(record.fault.momentary for record in active_faults):
+                time.sleep(max(0.0, self.records[-1].injected + self.duration - time.monotonic()))
             self._heal(active_faults)
 
     def _take(self, alike: Callable[[_Wait], bool], first: _Wait) -> list[_Wait]:
@@ -265,6 +266,8 @@ class _Turn:
             record.proof = record.fault.prove()
             self.context.progress(f"{record.spec}: {record.proof}")
             end.since, timing = since, end.spec.timing
+            if record.fault.momentary:
+                end.seconds = timing.lasts
             if timing.lasts or timing.until or timing.repeat > 1 or end.spec.kind == HOOK:
                 self._waits.append(end)
         return since

@@ -8,6 +8,8 @@ An operation that fails gets an error with a reason.
 The agent undoes all faults when its input ends, on SIGTERM, and when its lease expires without renewal. Chains in the
 kernel have the fault's name, LAILA-<id>, so another agent can clear what a killed agent left. A child process holds
 delayed packets; if it dies, they pass.
+
+Only the operation `relay` needs more files: RELAY_MODULES, next to this one, and Python 3.10.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ import ctypes
 import errno
 import fcntl
 import heapq
+import importlib
 import inspect
 import ipaddress
 import json
@@ -33,6 +36,7 @@ import subprocess
 import sys
 import threading
 import time
+import types
 import zlib
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -47,6 +51,7 @@ SYSTEM_PATHS = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 CLONE_NEWNS, CLONE_NEWNET = 0x00020000, 0x40000000
 EXEMPT = "-j RETURN"
 HOLD = "-j NFQUEUE"
+RELAY_MODULES = ("interceptor", "exchanges", "interference", "relay")
 PROBE_PORTS = range(64900, 64964)
 """The ports of sinks, by which rules distinguish any agent's probes from the system's packets. They are above Linux's
 ephemeral range (32768 to 60999 by default)."""
@@ -73,6 +78,7 @@ FIELDS: dict[str, Any] = {
     "seconds": (0.0, 86400.0),
     "fault": "[0-9a-z]{1,16}",
     "host": "(?s).*",
+    "message": "(?s).*",
     "tag": "[ -~]{8}",
     "path": r"(?s)/[^\0]*",
     "rules": ["-[sd] [0-9a-f.:]+ [ -~]+"],
@@ -129,6 +135,13 @@ def run(argv: list[str], stdin: str = "", name: str = "") -> str:
 def child(*args: Any) -> list[str]:
     """Return the command that runs `hold` or `mount`, as named by the first argument, in another process."""
     return [sys.executable, "-I", os.path.abspath(__file__), "--child", json.dumps(args)]  # noqa: PTH100
+
+
+def import_sibling(name: str) -> Any:
+    """Import a module from the directory of this script, as part of a package so that its relative imports work."""
+    package = sys.modules.setdefault("laila_remote", types.ModuleType("laila_remote"))
+    package.__path__ = [str(Path(__file__).parent)]
+    return importlib.import_module(f"laila_remote.{name}")
 
 
 def enter(pid: int, what: str, flag: int) -> None:
@@ -602,14 +615,19 @@ class Probes:
 
     def connections(self) -> dict[str, Any]:
         """Established TCP connections: local address, local port, peer address, peer port."""
-        found = []
-        for file in (Path("/proc/thread-self/net/tcp"), Path("/proc/thread-self/net/tcp6")):
-            with contextlib.suppress(OSError):  # a kernel without IPv6
-                for line in file.read_text(encoding="ascii").splitlines()[1:]:
-                    _, local, remote, state, *_ = line.split()
-                    if state == "01":  # ESTABLISHED
-                        found.append([*_socket(local), *_socket(remote)])
-        return {"connections": found}
+        return {"connections": tcp_sockets(listening=False)}
+
+
+def tcp_sockets(listening: bool) -> list[list[Any]]:
+    """Return the listening or the established TCP sockets, in the form of `Probes.connections`."""
+    found = []
+    for file in (Path("/proc/thread-self/net/tcp"), Path("/proc/thread-self/net/tcp6")):
+        with contextlib.suppress(OSError):  # a kernel without IPv6
+            for line in file.read_text(encoding="ascii").splitlines()[1:]:
+                _, local, remote, state, *_ = line.split()
+                if state == ("0A" if listening else "01"):
+                    found.append([*_socket(local), *_socket(remote)])
+    return found
 
 
 def _socket(written: str) -> tuple[str, int]:
@@ -628,7 +646,7 @@ def _socket(written: str) -> tuple[str, int]:
 
 OPERATIONS = (  # noqa: SIM905  a list would have 17 lines
     "hello filter hold counters clear left connections sink probe burst hang_up mounts cover remount uncover "
-    "lease detach"
+    "relay lease detach"
 ).split()
 """Methods of `Agent` that can be requested. Their parameters are the fields of the requests."""
 
@@ -648,6 +666,8 @@ class Agent(Probes):
         self.holds: dict[str, QueueProcess] = {}
         self._mounts: list[tuple[str, str, int]] = []
         self._stopping = False
+        self._interceptor: Any = None
+        self._starting_relay = threading.Lock()
 
     def answer(self, request: Any) -> dict[str, Any]:
         """Answer a request. Errors are returned as error responses."""
@@ -758,6 +778,18 @@ class Agent(Probes):
     def left(self) -> dict[str, Any]:
         """Faults that still have a chain in the kernel."""
         return {"faults": sorted(self._tables.names())}
+
+    def relay(self, message: str) -> dict[str, Any]:
+        """Pass a command, in JSON, to the interceptor. The first one starts it."""
+
+        def install(name: str, table: str, hooks: list[str], rules: list[str]) -> None:
+            with self._changing(name):
+                self._tables.install(name, table, hooks, rules)
+
+        with self._starting_relay:
+            if self._interceptor is None:
+                self._interceptor = import_sibling("interceptor").Interceptor(install, tcp_sockets)
+        return dict(self._interceptor.execute(**json.loads(message)))
 
     # -- mounts
 

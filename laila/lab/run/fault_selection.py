@@ -15,6 +15,7 @@ from laila.lab.faults.damage import Damage
 from laila.lab.faults.kill_client import KillClient
 from laila.lab.faults.link_faults import NetworkFault
 from laila.lab.faults.process_faults import Drain, PodFault
+from laila.lab.faults.requests.base import RequestFault
 from laila.lab.faults.schedule import FaultSpec, Schedule
 from laila.lab.run.plan import ALL, NONE, Plan
 
@@ -90,6 +91,8 @@ def _opt_in(spec: FaultSpec, driver: Driver) -> str:
         return f"nodes of the {driver.name} driver are not pods"
     if issubclass(kind, Drain):
         return "it drains machines that all users of the cluster share; name it to include it"
+    if issubclass(kind, RequestFault):
+        return "it needs a link that carries requests; name one, or run a campaign"
     if kind is KillClient:
         return "it needs client programs that run on the nodes and report their pid; name it to include it"
     return ""

@@ -22,6 +22,7 @@ from laila.lab import drivers, idle_links, run_registry
 from laila.lab.checkers.verdict import Judgement
 from laila.lab.drivers.base import ALIVE, Driver, NodeState
 from laila.lab.drivers.capabilities import Pausing
+from laila.lab.drivers.interception import Interception
 from laila.lab.faults import healing
 from laila.lab.history.record import History
 from laila.lab.process_id import ProcessId
@@ -88,10 +89,14 @@ class LabController:
         self._run_count = 0
         self._environment: dict[str, Any] = {}
         self._left_behind: Sequence[str] = ()
+        self._register(topology, mode)
+
+    def _register(self, topology: Topology, mode: str) -> None:
         self.driver = register(topology, self._choice.name, mode)
         self._assertions = AssertionCollector(self.driver)
+        self.interception = Interception(self.driver)
         try:
-            self.manual = ManualActions(self.driver, self.seed, self.wait_ready)
+            self.manual = ManualActions(self.driver, self.seed, self.wait_ready, self.interception)
             """Injects faults and controls nodes outside of a plan. Its actions appear in the reports of runs."""
         except BaseException:
             with closing(self.driver):
@@ -185,6 +190,7 @@ class LabController:
         with uninterruptible(), closing(self.driver):
             self._assertions.close()
             self.manual.close()
+            self.interception.close()
             if self._prepared:
                 self._left_behind = healing.end(self.driver)
             else:
@@ -196,6 +202,7 @@ class LabController:
         """Close the lab, but leave its nodes running as a persistent lab."""
         self._assertions.close()
         self.manual.close()
+        self.interception.close()
         self.driver.run = run_registry.make_persistent(self.driver.run)
         self._closed = True
         self.driver.close()
@@ -243,7 +250,7 @@ class LabController:
         """Prepare for another test: set these two options, forget the manual actions, and restart from the seed."""
         self.options = replace(self.options, name=name, command=command)
         self.manual.close()
-        self.manual = ManualActions(self.driver, self.seed, self.wait_ready)
+        self.manual = ManualActions(self.driver, self.seed, self.wait_ready, self.interception)
         for node in self.topology.names:
             self.manual.note("up", ALREADY_RUNNING, node)
 

@@ -11,10 +11,11 @@ from functools import partial
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Pausing
+from laila.lab.drivers.interception import Interception
 from laila.lab.faults import fault_class, fault_journal, validate_spec
 from laila.lab.faults.base import FaultContext, FaultRecord
 from laila.lab.faults.roles import IN_ROLE_QUERY
-from laila.lab.faults.schedule import FaultSpec, schedule
+from laila.lab.faults.schedule import FaultSpec, Schedule, schedule
 from laila.lab.faults.turns import ScheduledFault, run_turn
 from laila.lab.history.record import History
 from laila.lab.report.run_folder import HISTORY
@@ -36,7 +37,9 @@ _TRIAL_CALLBACKS = (
 class ManualActions:
     """The manual actions of one test. `ready` waits until a node that was started is working."""
 
-    def __init__(self, driver: Driver, seed: int, ready: Callable[[str], None]) -> None:
+    def __init__(
+        self, driver: Driver, seed: int, ready: Callable[[str], None], interception: Interception
+    ) -> None:
         self.driver = driver
         self.history = History(driver.run.path / HISTORY)
         """Copied to the output directory only if the test fails."""
@@ -45,7 +48,9 @@ class ManualActions:
         """The nodes that the test has killed or paused."""
         self._trial: Trial | None = None
         rng = random.Random(seed)  # noqa: S311  repeatable on purpose
-        self.context = FaultContext(driver, driver.topology.names, rng, ready, idle=self.idle)
+        self.context = FaultContext(
+            driver, driver.topology.names, rng, ready, idle=self.idle, interception=interception
+        )
 
     def note(self, what: str, text: str, node: str = "", at: float | None = None) -> None:
         """Add an event to the lab's history."""
@@ -69,7 +74,9 @@ class ManualActions:
 
     @contextmanager
     def during(self, trial: Trial) -> Iterator[None]:
-        """Report the active faults, and those injected inside the block, to a trial."""
+        """Report the active faults, and those injected inside the block, to a trial. It shares the lab's proxies."""
+        trial.context.interception = self.context.interception
+        self.prepare(trial.turns)
         for record in self.active_faults:
             trial.fault_injected(record)
         before = {name: getattr(self.context, name) for name in _TRIAL_CALLBACKS}
@@ -91,6 +98,12 @@ class ManualActions:
             validate_spec(self.context, spec)
             if why := fault_class(spec).unsupported_reason(self.driver, spec):
                 raise LabError(f"{spec} is not supported here: {why}")
+
+    def prepare(self, turns: Schedule) -> None:
+        """Prepare for the supported ones of these faults, before any client connects."""
+        for spec in (spec for turn in turns for spec in turn):
+            if not (kind := fault_class(spec)).unsupported_reason(self.driver, spec):
+                kind.prepare(self.context, spec)
 
     @contextmanager
     def fault(self, text: str) -> Iterator[list[str]]:

@@ -37,8 +37,8 @@ def reach(name: str, port: int) -> str:
     return f"{name}:{port}"
 
 
-LAB: Any = SimpleNamespace(ports=set(), reach=reach)
-UP, DOWN = (Node(name, LAB, LAB) for name in ("up", "down"))
+LAB: Any = SimpleNamespace(ports=set(), driver=SimpleNamespace(reach=reach))
+UP, DOWN = (Node(name, LAB) for name in ("up", "down"))
 
 
 def asks(*nodes: Node) -> Callable[[], ClientResult]:

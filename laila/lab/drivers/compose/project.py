@@ -50,6 +50,8 @@ class ComposeProject:
         """The adapted compose file. Only its owner can read it, because it may contain passwords."""
         self._host_reference = ""
         """Why the project keeps its fixed host ports; empty if they are moved."""
+        self._container_ids: dict[str, str] = {}
+        """By service. Looking up an id is several times faster than searching by labels."""
 
     def create(self) -> None:
         """Create all networks, volumes and containers."""
@@ -88,7 +90,13 @@ class ComposeProject:
 
     def find(self, service: str) -> Any | None:
         """Return the container of a service, or None if there is none."""
-        return next(iter(containers_of(self._engine.client, self.name, service)), None)
+        if service in self._container_ids:
+            with suppress(self._engine.errors.NotFound):
+                return self._engine.client.containers.get(self._container_ids[service])
+        container = next(iter(containers_of(self._engine.client, self.name, service)), None)
+        if container is not None:
+            self._container_ids[service] = container.id
+        return container
 
     def container(self, service: str) -> Any:
         """Return the container of a service. Raises LabError if there is none."""

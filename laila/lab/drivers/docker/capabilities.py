@@ -21,6 +21,7 @@ from laila.lab.drivers.capabilities import (
     Packets,
     Pausing,
     PublishedPort,
+    Relays,
     ResourceLimits,
     Restarts,
     StateDisks,
@@ -47,6 +48,7 @@ def container_capabilities(
         Restarts: ContainerRestarts(nodes, restart_by_policy),
         Agents: agents,
         Packets: ContainerPackets(nodes, agents),
+        Relays: ContainerRelays(nodes),
         Mounts: ContainerMounts(agents),
         Disks: ContainerDisks(nodes, storage),
         StateDisks: state_disks,
@@ -172,6 +174,14 @@ class ContainerPackets(Packets):
         if name not in self._network_modes and (container := self._nodes.find(name)) is not None:
             self._network_modes[name] = str(container.attrs["HostConfig"]["NetworkMode"])
         return self._network_modes.get(name, "")
+
+
+class ContainerRelays(Relays):
+    def __init__(self, nodes: NodeContainers) -> None:
+        self._nodes = nodes
+
+    def why_unusable(self) -> str:
+        return unsupported_reason(self._nodes.driver, Packets)
 
 
 class ContainerMounts(Mounts):

@@ -24,6 +24,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.drivers.docker.containers import ContainerProgram, local_pid
 from laila.lab.drivers.docker.engine import error_summary, missing_image, remote_reason, tar_of
 from laila.lab.remote import supervisor
+from laila.lab.remote.fault_agent import RELAY_MODULES
 
 AGENT = Path(__file__).parents[2] / "remote" / "fault_agent.py"
 IMAGE = "laila-faults:dev"
@@ -154,6 +155,7 @@ class AgentLauncher:
             mem_limit="256m",
             pids_limit=256,
         )
-        side.put_archive("/", tar_of(AGENT.name, AGENT.read_bytes(), 0o444, 0))
+        for file in (AGENT, *map(AGENT.with_stem, RELAY_MODULES)):
+            side.put_archive("/", tar_of(file.name, file.read_bytes(), 0o444, 0))
         side.start()
         return side

@@ -34,6 +34,7 @@ from laila.lab.drivers.capabilities import (
     Links,
     Mounts,
     Packets,
+    Relays,
     ResourceLimits,
     StateDisks,
 )
@@ -86,6 +87,7 @@ class ProcessDriver(HostedDriver):
         self._disks = ProcessStateDisks(self)
         self._capabilities |= {
             Links: self._links,
+            Relays: Relays(),
             Packets: _NO_PACKETS,
             Mounts: ProcessMounts(),
             Disks: ProcessDisks(self, self._disks),

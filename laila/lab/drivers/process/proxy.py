@@ -27,7 +27,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from laila.lab.drivers.process.relay import Connection, Direction, End
+from laila.lab.remote.exchanges import Exchanges, RequestRules
+from laila.lab.remote.relay import Connection, Direction, End
 
 CONTROL = "control"
 """The control socket in the proxy's directory."""
@@ -297,6 +298,9 @@ class ProxyProgram:
 
     def __init__(self, names: Sequence[str], ports: int = 1) -> None:
         self.rules: dict[str, ProxyRule] = {}
+        self.requests = RequestRules()
+        self._armed: dict[object, list[tuple[str, str]]] = {}
+        """For each control client, the targets and names of the request rules that it has added."""
         self.probes: dict[int, tuple[object, int]] = {}
         self.nodes = {name: NodePorts(name, ports) for name in names}
         sources = (ANY_CLIENT, *names)
@@ -324,6 +328,8 @@ class ProxyProgram:
             for port in [port for port, (owner, _) in self.probes.items() if owner is writer]:
                 del self.probes[port]
             self._drop(rule for rule in list(self.rules.values()) if rule.owner is writer)
+            for target, name in self._armed.pop(writer, ()):
+                self.requests.op_disarm(target, name)
             writer.close()
 
     def _answer(self, client: object, line: bytes) -> bytes:
@@ -370,6 +376,11 @@ class ProxyProgram:
     def op_traffic(self, client: object, rule: str) -> list[Pair] | None:
         return self.rules[rule].traffic() if rule in self.rules else None
 
+    def op_requests(self, client: object, command: str, **arguments: Any) -> dict[str, Any]:
+        if command == "arm":
+            self._armed.setdefault(client, []).append((arguments["target"], arguments["rule"]))
+        return self.requests.execute(command, **arguments)
+
     def op_measure(self, client: object, port: int, to: int) -> None:
         """Forward connections from `port` to the port `to` instead of to a node. With `to=0`, stop doing so."""
         self.probes.pop(port, None)
@@ -403,6 +414,9 @@ class ProxyProgram:
                 connection.pump()
 
     def _on_accept(self, forwarder: Forwarder, connection: Connection) -> None:
+        if not connection.is_probe:
+            source, node = forwarder.source or "a client", forwarder.node
+            Exchanges(self.requests, connection, lambda: source, node.name, node.ports[0])
         for rule in self.rules.values():
             if rule.touches(forwarder):
                 rule.watch(forwarder, connection)

@@ -96,6 +96,9 @@ class ProxyControlClient(Links):
     def traffic(self, id: str) -> Counter[Pair]:
         return Counter((source, target) for source, target in self._request_for_rule("traffic", id))
 
+    def requests(self, **arguments: Any) -> dict[str, Any]:
+        return dict(self._request("requests", **arguments))
+
     def probe(self, src: str, dst: str, *, nbytes: int = 0, timeout: float = 2.0) -> Dial:
         deadline = time.monotonic() + timeout
         try:

@@ -4,6 +4,8 @@ asyncio does the reading and writing. Data that cannot be sent immediately, beca
 buffered, up to MAX_BUFFERED bytes per direction. Reading then stops, so that the sender blocks as it would on a slow
 link. Dropped data is not read at all: it waits in the kernel's buffers, which are also limited. When the rule ends, it
 arrives in order, followed by the end of the stream.
+
+The link proxy of the process driver uses it, and so does `interceptor`, inside the fault agent of a container.
 """
 
 from __future__ import annotations
@@ -65,9 +67,13 @@ class End(asyncio.Protocol):
         self.eof_sent = self.write_paused = self._ended = False
         self._queue: deque[tuple[float, bytes | None]] = deque()
         """Data, and the time at which it may be sent. Empty data is the end of the source, None a reset."""
-        self._queued = self._received = 0
+        self.queued = self._received = 0
         self._timer_at = self._send_at = float("inf")
         self._unacked_since: float | None = None
+        self.on_hold = False
+        """Whether data stays in the queue. Reading continues, so that the end of the stream is noticed."""
+        self.slicing: tuple[int, float] | None = None
+        """The size of the pieces in which data is sent, and the seconds between them."""
 
     def arrived(self) -> int:
         """Return the number of bytes that have arrived here, including those still in the kernel's buffer."""
@@ -81,16 +87,19 @@ class End(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self.transport = transport
+        with contextlib.suppress(OSError):  # asyncio sets this only on sockets that it has created itself
+            transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if self.connection.closed:
             self.close(reset=True)
         # Deferred, because asyncio starts reading after this call even if reading is paused.
         self.connection.loop.call_soon(self.connection.pump)
 
     def data_received(self, data: bytes) -> None:
-        self._enqueue(data)
+        self.connection.receive(self, data)
 
     def eof_received(self) -> bool:
-        self._enqueue(b"")
+        self._ended = True
+        self.connection.receive(self, b"")
         return True  # the other direction goes on
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -102,8 +111,8 @@ class End(asyncio.Protocol):
             return
         with contextlib.suppress(OSError), self.transport.get_extra_info("socket").dup() as rest:
             while data := rest.recv(_BLOCK):
-                self._enqueue(data)
-        self._enqueue(None)
+                self.connection.receive(self, data)
+        self.connection.receive(self, None)
 
     def pause_writing(self) -> None:
         self.write_paused = True
@@ -115,14 +124,15 @@ class End(asyncio.Protocol):
 
     # -- forwarding
 
-    def _enqueue(self, data: bytes | None) -> None:
+    def enqueue(self, data: bytes | None) -> None:
+        """Send data on to the other end, as soon as the rules allow it."""
         now = time.monotonic()
         if self.reverse.drop and self._unacked_since is None:
             self._unacked_since = now
         delay = self.direction.delay + random.uniform(-self.direction.jitter, self.direction.jitter)  # noqa: S311  no secret
-        self._ended = not data
+        self._ended |= not data
         self._queue.append((now + max(0.0, delay), data))
-        self._queued += len(data or b"")
+        self.queued += len(data or b"")
         self._received += len(data or b"")
         self.pump()
 
@@ -138,12 +148,13 @@ class End(asyncio.Protocol):
             self._unacked_since = None
         silent = self._unacked_since is not None and now - self._unacked_since > ACK_WINDOW
         held = self.direction.drop or silent
-        while not held and self._queue and self._send(now):
+        while not held and not self.on_hold and self._queue and self._send(now):
             pass
         if self.eof_sent and self.other.eof_sent:
             self.connection.close()
         room = not self._queue or (
-            self._queued < MAX_BUFFERED and (self.direction.delay > 0 or self.direction.jitter > 0)
+            self.queued < MAX_BUFFERED
+            and (self.on_hold or self.direction.delay > 0 or self.direction.jitter > 0)
         )
         if room and not held and not self._ended and not self.other.transport.is_closing():
             self.transport.resume_reading()
@@ -154,6 +165,8 @@ class End(asyncio.Protocol):
         """Send the next data if it is due. Returns whether more may follow at once."""
         (due, data), sink = self._queue[0], self.other
         part = self.direction.part(data or b"")
+        if self.slicing:
+            part = part[: self.slicing[0]]
         if part and self.direction.kbit and due <= now:
             if (
                 self._send_at > self.direction.busy_until
@@ -172,9 +185,9 @@ class End(asyncio.Protocol):
             return False
         self._send_at = float("inf")
         self._queue.popleft()
-        self._queued -= len(part)
+        self.queued -= len(part)
         if len(part) < len(data):
-            self._queue.appendleft((due, data[len(part) :]))
+            self._queue.appendleft((now + self.slicing[1] if self.slicing else due, data[len(part) :]))
         if sink.transport is not None and not sink.transport.is_closing():
             if data:
                 sink.transport.write(part)
@@ -210,11 +223,17 @@ class Connection:
         ended: Callable[[Connection], None],
         *,
         is_probe: bool = False,
+        mark: int = 0,
     ) -> None:
         self.loop = asyncio.get_running_loop()
         self.is_probe = is_probe
         """Whether this is one of the lab's test connections, to which ACK_WINDOW does not apply."""
         self.closed = False
+        self.receive: Callable[[End, bytes | None], None] = End.enqueue
+        """Called with everything that arrives at either end. `exchanges` replaces it, and `on_close`."""
+        self.on_close: Callable[[], None] = lambda: None
+        self._mark = mark
+        """The firewall mark of the onward connection."""
         self._ended, self._target = ended, target
         near, far = self.ends = (End(self, *directions), End(self, *directions[::-1]))
         near.other, far.other = far, near
@@ -230,7 +249,15 @@ class Connection:
 
     async def _dial(self) -> None:
         try:
-            await self.loop.create_connection(lambda: self.ends[1], *self._target)
+            with contextlib.ExitStack() as on_error:
+                family = socket.AF_INET6 if ":" in self._target[0] else socket.AF_INET
+                onward = on_error.enter_context(socket.socket(family))
+                onward.setblocking(False)
+                if self._mark:
+                    onward.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, self._mark)
+                await self.loop.sock_connect(onward, self._target)
+                on_error.pop_all()
+            await self.loop.create_connection(lambda: self.ends[1], sock=onward)
         except OSError:
             self.close(reset=True)
 
@@ -243,4 +270,5 @@ class Connection:
             self._dialing.cancel()
         for end in self.ends:
             end.close(reset=reset)
+        self.on_close()
         self._ended(self)

@@ -1,0 +1,167 @@
+"""The kinds of faults that are aimed at a request. `remote.interference` has the proxy's side of each."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping
+from typing import Any, ClassVar
+
+from laila.errors import BadConfig, LailaError
+from laila.lab.drivers.base import ALIVE, Driver, NodeState
+from laila.lab.faults.base import FaultContext, Option
+from laila.lab.faults.probes import exit_message
+from laila.lab.faults.process_faults import NodeProcesses, restart_exited
+from laila.lab.faults.requests.base import POLL_INTERVAL, RequestFault
+from laila.lab.faults.schedule import FaultSpec
+from laila.lab.remote.interference import LONGEST_WAIT, REPLY, REQUEST, Action
+
+_DELAY = f"the delay; 0 waits until the client closes the connection, for at most {LONGEST_WAIT:g} s"
+_SIDE = f"the direction to act on: {REPLY} or {REQUEST}"
+_MAX_MS = 600_000
+
+
+def _checked_side(spec: FaultSpec, side: str) -> str:
+    if side not in (REQUEST, REPLY):
+        raise BadConfig(f"{spec}: side must be {REPLY} or {REQUEST}, not {side!r}")
+    return side
+
+
+class DropRequest(RequestFault, kind="drop-request"):
+    """The connection is cut just before a request reaches the server."""
+
+    def _action(self) -> Action:
+        return Action("drop", REQUEST)
+
+
+class DropReply(RequestFault, kind="drop-reply"):
+    """A request is delivered, but the connection is cut before its reply reaches the client."""
+
+    def _action(self) -> Action:
+        return Action("drop", REPLY)
+
+
+class DelayRequest(RequestFault, kind="delay-request"):
+    """A request is delivered late, by default after its client has timed out."""
+
+    ms = Option(0.0, _DELAY, " ms", maximum=_MAX_MS)
+
+    def _action(self) -> Action:
+        return Action("delay", REQUEST, self.ms / 1000)
+
+
+class DelayReply(RequestFault, kind="delay-reply"):
+    """A request is delivered, but its reply is delayed, by default until the client times out."""
+
+    ms = Option(0.0, _DELAY, " ms", maximum=_MAX_MS)
+
+    def _action(self) -> Action:
+        return Action("delay", REPLY, self.ms / 1000)
+
+
+class SlowClose(RequestFault, kind="slow-close"):
+    """One side closes a connection, and the other side learns of it late."""
+
+    ms = Option(1000.0, "the delay", " ms", minimum=1, maximum=_MAX_MS)
+    side = Option(REPLY, _SIDE)
+
+    def _action(self) -> Action:
+        return Action("slow-close", _checked_side(self.spec, self.side), self.ms / 1000)
+
+
+class Slice(RequestFault, kind="slice"):
+    """A reply or a request arrives in small pieces."""
+
+    bytes = Option(1, "the size of each piece", " bytes", minimum=1)
+    ms = Option(2.0, "the pause between two pieces", " ms", minimum=0.1, maximum=10_000)
+    side = Option(REPLY, _SIDE)
+
+    def _action(self) -> Action:
+        return Action("slice", _checked_side(self.spec, self.side), self.ms / 1000, self.bytes)
+
+
+class LimitData(RequestFault, kind="limit-data"):
+    """The connection is closed in the middle of a reply or a request."""
+
+    bytes = Option(1, "how much still arrives, counted from the selected request on", " bytes")
+    side = Option(REPLY, _SIDE)
+
+    def _action(self) -> Action:
+        return Action("limit", _checked_side(self.spec, self.side), bytes=self.bytes)
+
+
+class _KillOnMessage(RequestFault):
+    """The proxy holds a message while a thread kills the node, which therefore dies at an exact point."""
+
+    node = Option("", "the node to kill; by default the server")
+    held: ClassVar[str]
+    repeatable = False
+    kills_clients = True
+
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
+        self._victim = self.node or self.server
+        self.driver.topology.check_nodes(str(spec), [self._victim])
+        self.nodes = (self._victim,)
+        self._processes = NodeProcesses(self)
+        self._healing = threading.Event()
+        self._killer = threading.Thread(target=self._kill_on_hit, name=f"kill {self._victim}", daemon=True)
+        self._error: LailaError | None = None
+
+    def _action(self) -> Action:
+        bystander = bool(self.clients) and self.node not in ("", self.server, *self.clients)
+        return Action("hold", self.held, deliver=bystander)
+
+    def inject(self) -> None:
+        self._processes.record(self._victim, ALIVE)
+        self.save_facts(nodes=[self._victim])
+        super().inject()
+        self._killer.start()
+
+    def _kill_on_hit(self) -> None:
+        try:
+            while not self._poll().total:
+                if self._healing.wait(POLL_INTERVAL):
+                    return
+            self.context.before_kill(self._victim)
+            self._processes.kill(self._victim)
+            self._call("disarm")
+        except LailaError as error:
+            self._error = error
+
+    def prove_again(self, masked: Mapping[str, str]) -> str:
+        status = self._wait_for_hits()
+        self._killer.join()
+        if self._error is not None:
+            raise self._error
+        self._processes.prove_state(NodeState.EXITED, self._victim)
+        return f"it hit {status.evidence} until {exit_message(self.driver, self._victim)}"
+
+    def heal(self) -> None:
+        self._healing.set()
+        if self._killer.is_alive():
+            self._killer.join()
+        try:
+            super().heal()
+        finally:
+            self.undo(self.driver, self.facts)
+        if self._status.total:
+            self.context.wait_ready(self._victim)
+
+    @classmethod
+    def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
+        restart_exited(driver, facts, cls.kind)
+
+    def prove_healed(self) -> str:
+        return f"{super().prove_healed()}; {self._processes.prove_replaced(self._victim)}"
+
+
+class KillOnRequest(_KillOnMessage, kind="kill-on-request"):
+    """A node is killed just before a request reaches the server; healing restarts it."""
+
+    held = REQUEST
+
+
+class KillOnReply(_KillOnMessage, kind="kill-on-reply"):
+    """A node is killed after a request was handled, and before its reply arrives; healing restarts it."""
+
+    held = REPLY

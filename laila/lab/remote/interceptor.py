@@ -1,0 +1,187 @@
+"""Routes the incoming TCP connections of a container through `relay`, inside its fault agent.
+
+The kernel redirects each connection to a listener of the agent, which dials the original address. Source NAT gives that
+second connection the client's address, because servers authenticate clients and find their replicas by it. So neither
+side needs any configuration, and connections through published ports are included.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import resource
+import socket
+import struct
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from .exchanges import Exchanges, RequestRules
+from .relay import Connection, Direction
+
+CHAINS = REDIRECT, SOURCE_NAT, REJECT = "relayin", "relayout", "relayold"
+"""The names of the interceptor's chains, by which any agent can remove them."""
+_FIRST_MARK = 0x4C410000
+_SO_ORIGINAL_DST = 80
+_NETLINK_SOCK_DIAG, _SOCK_DESTROY = 4, 21
+_ACCEPT_RETRY_DELAY = 0.1
+
+
+class Interceptor:
+    """Relays connections in a thread of its own.
+
+    Args:
+        install: Creates or replaces a chain, given its name, table, hooks and rules.
+        sockets: Lists the listening or the established TCP sockets, each as local address and port, then the peer's.
+    """
+
+    def __init__(
+        self,
+        install: Callable[[str, str, list[str], list[str]], None],
+        sockets: Callable[[bool], list[list[Any]]],
+    ) -> None:
+        self._install, self._sockets = install, sockets
+        self._rules = RequestRules()
+        self._target = self._outside = ""
+        self._names: Mapping[str, str] = {}
+        self._subnets: list[Any] = []
+        self._redirected: set[tuple[str, int]] = set()
+        self._marks: dict[str, int] = {}
+        self._rejected: list[str] = []
+        self._connections: set[Connection] = set()
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+        dual = socket.has_dualstack_ipv6()
+        family = socket.AF_INET6 if dual else socket.AF_INET
+        self._listener = socket.create_server(("", 0), family=family, dualstack_ipv6=dual, backlog=1024)
+        self._listener.setblocking(False)
+        self._loop = asyncio.new_event_loop()
+        self._loop.add_reader(self._listener, self._accept)
+        threading.Thread(target=self._loop.run_forever, name="relay", daemon=True).start()
+
+    def execute(self, command: str, **arguments: Any) -> dict[str, Any]:
+        """Run `intercept` or a command of `RequestRules` in the relay's thread, and return its result."""
+
+        async def call() -> dict[str, Any]:
+            if command == "intercept":
+                return self._intercept(**arguments)
+            return self._rules.execute(command, **arguments)
+
+        return asyncio.run_coroutine_threadsafe(call(), self._loop).result()
+
+    def _intercept(
+        self,
+        target: str,
+        names: Mapping[str, str],
+        subnets: Sequence[str],
+        outside: str,
+        spare: Sequence[int],
+    ) -> dict[str, Any]:
+        """Redirect every port that is listening now, except `spare`. Returns how many connections that has reset.
+
+        `names` maps addresses to nodes. Any other address beyond `subnets` has the name `outside`.
+        """
+        self._target, self._names, self._outside = target, names, outside
+        self._subnets = [ipaddress.ip_network(one) for one in subnets]
+        own_port = self._listener.getsockname()[1]
+        listening = {
+            (address, port)
+            for bound, port, _, _ in self._sockets(True)
+            for address, name in names.items()
+            if name == target and _accepts(bound, address) and port != own_port and port not in spare
+        }
+        if not (added := listening - self._redirected):
+            return {"reset": 0}
+        self._add_sources(list(names))
+        rules = [
+            f"-d {address} -p tcp --dport {port} --syn -j REDIRECT --to-ports {own_port}"
+            for address, port in sorted(self._redirected | added)
+        ]
+        self._install(REDIRECT, "nat", ["PREROUTING"], rules)
+        self._redirected |= added
+        older = [
+            one for one in self._sockets(False) if tuple(one[:2]) in added and names.get(one[2]) != target
+        ]
+        self._reset(older)
+        return {"reset": len(older)}
+
+    def _reset(self, connections: Sequence[Sequence[Any]]) -> None:
+        """Reset connections that bypass the relay. Otherwise a pooled connection could never be hit."""
+        survivors = [one for one in connections if not _destroy(*one)]
+        for _, port, peer, peer_port in survivors:  # these are reset when their client uses them next
+            match = f"-s {peer} ! -i lo -p tcp --sport {peer_port} --dport {port}"
+            self._rejected.append(f"{match} -j REJECT --reject-with tcp-reset")
+        if survivors:
+            self._install(REJECT, "filter", ["INPUT"], self._rejected)
+
+    def _add_sources(self, addresses: Sequence[str]) -> None:
+        """Give each client address a mark, with which the relay's connections appear to come from it."""
+        if set(addresses) <= self._marks.keys():
+            return
+        for address in addresses:
+            self._marks.setdefault(address, _FIRST_MARK + len(self._marks))
+        rules = [
+            f"-d {'::/0' if ':' in address else '0.0.0.0/0'} -m mark --mark {mark} -j SNAT --to-source {address}"
+            for address, mark in self._marks.items()
+        ]
+        self._install(SOURCE_NAT, "nat", ["POSTROUTING"], rules)
+
+    def _name_of(self, address: str) -> str:
+        if address in self._names:
+            return self._names[address]
+        nearby = any(ipaddress.ip_address(address) in subnet for subnet in self._subnets)
+        return address if nearby else self._outside
+
+    def _accept(self) -> None:
+        try:
+            client, (peer, *_) = self._listener.accept()
+        except (BlockingIOError, ConnectionError):
+            return
+        except OSError:  # no descriptor is left: pause instead of a busy loop
+            self._loop.remove_reader(self._listener)
+            self._loop.call_later(_ACCEPT_RETRY_DELAY, self._loop.add_reader, self._listener, self._accept)
+            return
+        peer = peer.removeprefix("::ffff:")
+        destination = _original_destination(client, ipv6=":" in peer)
+        if destination not in self._redirected:  # somebody has dialed the relay itself
+            client.close()
+            return
+        self._add_sources([peer])
+        connection = Connection(
+            client, destination, (Direction(), Direction()), self._connections.discard, mark=self._marks[peer]
+        )
+        self._connections.add(connection)
+        Exchanges(self._rules, connection, lambda: self._name_of(peer), self._target, destination[1])
+        connection.pump()
+
+
+def _accepts(bound: str, address: str) -> bool:
+    """Whether a socket that listens on `bound` may accept connections to `address`."""
+    return bound in (address, "::") or (ipaddress.ip_address(bound).is_unspecified and ":" not in address)
+
+
+def _original_destination(client: socket.socket, *, ipv6: bool) -> tuple[str, int]:
+    """Return the address that a client dialed before it was redirected; an empty one if it is unknown."""
+    try:
+        packed = client.getsockopt(socket.IPPROTO_IPV6 if ipv6 else socket.IPPROTO_IP, _SO_ORIGINAL_DST, 28)
+    except OSError:
+        return "", 0
+    return str(ipaddress.ip_address(packed[8:24] if ipv6 else packed[4:8])), int.from_bytes(
+        packed[2:4], "big"
+    )
+
+
+def _destroy(address: str, port: int, peer: str, peer_port: int) -> bool:
+    """Abort a connection, as `ss --kill` does; see sock_diag(7). Returns False without CONFIG_INET_DIAG_DESTROY."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    ends = struct.pack(
+        ">HH16s16s", port, peer_port, *(socket.inet_pton(family, one) for one in (address, peer))
+    )
+    any_state, any_interface, no_cookie = 0xFFFFFFFF, bytes(4), b"\xff" * 8
+    body = struct.pack("=BBxxI", family, socket.IPPROTO_TCP, any_state) + ends + any_interface + no_cookie
+    try:
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as link:
+            link.send(struct.pack("=IHHII", 16 + len(body), _SOCK_DESTROY, 5, 0, 0) + body)  # REQUEST and ACK
+            return bool(struct.unpack_from("=i", link.recv(4096), 16)[0] == 0)
+    except OSError:
+        return False

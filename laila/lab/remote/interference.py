@@ -1,0 +1,235 @@
+"""What the proxy does to one selected request, or to its reply.
+
+Data is bytes, empty for the end of the stream, or None for a reset, as in `relay`.
+"""
+
+from __future__ import annotations
+
+import abc
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from .relay import Connection
+
+REQUEST, REPLY = "request", "reply"
+LONGEST_WAIT = 5.0
+"""Seconds after which a delay that waits for the client to give up ends anyway."""
+_RETRY_HEAD_START = 0.3
+"""Seconds by which a delayed request outlasts its client, so that a retry can overtake it."""
+_REST_OF_REPLY = 0.02
+"""Seconds for which the server may keep sending a dropped reply, so that it considers the reply delivered."""
+
+
+@dataclass(frozen=True)
+class Action:
+    """A key of INTERFERENCES, the side that it acts on, and its parameters."""
+
+    name: str
+    side: str
+    seconds: float = 0.0
+    bytes: int = 0
+    deliver: bool = False
+    """Whether a held message is delivered in the end."""
+
+
+class Interference(abc.ABC):
+    """Sees all data of a connection from the selected request on, until it ends.
+
+    `claim` counts a hit, and returns False if the rule needs no more. `ended` is called once.
+    """
+
+    def __init__(
+        self,
+        action: Action,
+        connection: Connection,
+        subject: str,
+        claim: Callable[[], bool],
+        ended: Callable[[], None],
+    ) -> None:
+        self.action, self.connection, self.subject = action, connection, subject
+        self.sender = connection.ends[action.side == REPLY]
+        self.hit_at = self.ended_at = 0.0
+        self.affected = 0
+        """The number of bytes that the sender has sent since the hit."""
+        self._claim, self._ended = claim, ended
+
+    def receive(self, side: str, data: bytes | None) -> None:
+        if side == self.action.side and not self.hit_at and self._applies(data):
+            if self._claim():
+                self.hit_at = time.monotonic()
+                self._begin()
+            else:
+                self.end()
+        if side == self.action.side and self.hit_at:
+            self.affected += len(data or b"")
+            self._forward(data)
+        else:
+            self.connection.ends[side == REPLY].enqueue(data)
+
+    def next_request(self) -> None:
+        """End, unless it is in the middle of its work: the next reply belongs to another request."""
+        if not self.busy:
+            self.end()
+
+    def end(self) -> None:
+        if not self.ended_at:
+            self.ended_at = time.monotonic()
+            self._ended()
+            if self.hit_at:
+                self._release()
+
+    @property
+    def busy(self) -> bool:
+        """Whether ending it now would cut its effect short."""
+        return bool(self.hit_at)
+
+    @property
+    def milliseconds(self) -> str:
+        return f"{((self.ended_at or time.monotonic()) - self.hit_at) * 1000:.0f} ms"
+
+    @abc.abstractmethod
+    def evidence(self) -> str:
+        """Describe what it has done to the user's bytes."""
+
+    def _applies(self, data: bytes | None) -> bool:
+        """Whether this data of the sender is what it has been waiting for."""
+        return bool(data)
+
+    def _begin(self) -> None:
+        self.sender.on_hold = True
+
+    def _forward(self, data: bytes | None) -> None:
+        self.sender.enqueue(data)
+
+    def _release(self) -> None:
+        self.sender.on_hold = False
+        self.sender.pump()
+
+    def _end_after(self, seconds: float) -> None:
+        self.connection.loop.call_later(seconds, self.end)
+
+
+class _Drop(Interference):
+    def _begin(self) -> None:
+        super()._begin()
+        self._end_after(_REST_OF_REPLY if self.action.side == REPLY else 0.0)
+
+    def _release(self) -> None:
+        self.connection.close(reset=True)
+
+    def evidence(self) -> str:
+        delivered = "it was delivered, " if self.action.side == REPLY else ""
+        return f"{delivered}{self.affected} bytes of the {self.action.side} were dropped, and the connection was reset"
+
+
+class _Hold(Interference):
+    """Holds the message until its rule is removed."""
+
+    def _release(self) -> None:
+        if self.action.deliver:
+            super()._release()
+        else:
+            self.connection.close(reset=True)
+
+    def evidence(self) -> str:
+        return f"{self.affected} bytes of the {self.action.side} were held back"
+
+
+class _Delay(Interference):
+    _gave_up = ""
+
+    def _begin(self) -> None:
+        super()._begin()
+        self._end_after(self.action.seconds or LONGEST_WAIT)
+
+    def receive(self, side: str, data: bytes | None) -> None:
+        if side == REQUEST and not data and self.hit_at and not self._gave_up:
+            self._gave_up = f"; the client closed the connection after {self.milliseconds}"
+            if not self.action.seconds:
+                self._end_after(_RETRY_HEAD_START if self.action.side == REQUEST else 0.0)
+        super().receive(side, data)
+
+    def evidence(self) -> str:
+        return f"{self.affected} bytes of the {self.action.side} were delayed by {self.milliseconds}{self._gave_up}"
+
+
+class _SlowClose(Interference):
+    def _applies(self, data: bytes | None) -> bool:
+        return not data
+
+    def next_request(self) -> None:
+        """Keep waiting for the end of the connection."""
+
+    def _begin(self) -> None:
+        self._end_after(self.action.seconds)
+
+    def _forward(self, data: bytes | None) -> None:
+        self._closing = data
+
+    def _release(self) -> None:
+        self.sender.enqueue(self._closing)
+
+    def evidence(self) -> str:
+        return f"the {'server' if self.action.side == REPLY else 'client'}'s close was delayed by {self.milliseconds}"
+
+
+class _Slice(Interference):
+    def _applies(self, data: bytes | None) -> bool:
+        return len(data or b"") > self.action.bytes
+
+    def _begin(self) -> None:
+        self.sender.slicing = self.action.bytes, self.action.seconds
+
+    def _release(self) -> None:
+        self.sender.slicing = None
+
+    @property
+    def busy(self) -> bool:
+        return bool(self.hit_at and self.sender.queued)
+
+    def evidence(self) -> str:
+        return f"{self.affected} bytes of the {self.action.side} were sent in slices of {self.action.bytes}"
+
+
+class _Limit(Interference):
+    _passed = 0
+
+    def _applies(self, data: bytes | None) -> bool:
+        exceeds = self._passed + len(data or b"") > self.action.bytes
+        if not exceeds:
+            self._passed += len(data or b"")
+        return exceeds
+
+    def next_request(self) -> None:
+        """Keep counting: the limit applies to the rest of the connection."""
+
+    def _begin(self) -> None:
+        self._end_after(0.0)
+
+    def _forward(self, data: bytes | None) -> None:
+        if part := (data or b"")[: self.action.bytes - self._passed]:
+            self._passed += len(part)
+            self.affected -= len(part)
+            self.sender.enqueue(part)
+
+    def _release(self) -> None:
+        self.connection.receive = lambda end, data: None if data else end.enqueue(data)
+        for end in self.connection.ends:
+            end.enqueue(b"")
+
+    def evidence(self) -> str:
+        return (
+            f"the connection was closed after {self._passed} bytes of the {self.action.side}, "
+            f"and {self.affected} more were dropped"
+        )
+
+
+INTERFERENCES: dict[str, type[Interference]] = {
+    "drop": _Drop,
+    "hold": _Hold,
+    "delay": _Delay,
+    "slow-close": _SlowClose,
+    "slice": _Slice,
+    "limit": _Limit,
+}
