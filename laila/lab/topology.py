@@ -295,6 +295,8 @@ class Topology:
     """
     clocks: bool = False
     """Whether nodes are started so that their wall clocks can be shifted."""
+    eager_health_checks: bool = False
+    """Whether a starting service's health check runs several times a second, whatever its `interval`."""
 
     # -- faults
 
@@ -310,6 +312,8 @@ class Topology:
     """The pattern, below a node's state directory, of the files that faults damage by default."""
     excluded_faults: Mapping[str, str] = field(default_factory=dict, hash=False)
     """The kinds of faults that make no sense on these nodes, each with the reason. Trials leave them out."""
+    keep_alive: tuple[str, ...] = ()
+    """The nodes that a campaign must not kill, such as mocks that keep their state in memory."""
     roles: Mapping[str, Any] = field(default_factory=dict, hash=False)
     """By name, a command that exits with 0 on a node that has this role: a string for `sh -c`, or an argument list."""
     hooks: Mapping[str, Any] = field(default_factory=dict, hash=False)
@@ -335,6 +339,7 @@ class Topology:
                     f"the command of {name!r} must be a string or a list of strings, not {command!r}"
                 )
         self.check_roles(self.roles)
+        self.check_nodes("keep_alive", self.keep_alive)
         self.check_nodes("clients_on", self.clients_on)
         self._check_volumes()
 

@@ -11,17 +11,19 @@ from typing import Any
 
 from laila import topologies
 from laila.errors import BadConfig, LabError, LailaError
+from laila.lab.campaign.search import SHRINK_SECONDS, Campaign, CampaignBudget, findings, prepare_for_campaign
 from laila.lab.checkers.verdict import Verdict
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver, record
+from laila.lab.faults.schedule import NONE
 from laila.lab.report.result import RunResult, RunVerdict
 from laila.lab.report.run_folder import REPORT
 from laila.lab.run.client import Client, ObjectClient, describe_error
 from laila.lab.run.lab import ALREADY_RUNNING, LabController
 from laila.lab.run.manual import ManualActions
 from laila.lab.run.node import Node
-from laila.lab.run.plan import NONE, Plan, RunOptions, prepare_for_faults
-from laila.lab.run.rules.runner import WorkloadFactory
+from laila.lab.run.plan import Plan, RunOptions, prepare_for_faults
+from laila.lab.run.rules.runner import WorkloadFactory, source_of
 from laila.lab.run.steps import Step
 from laila.lab.run.system import system_of
 from laila.lab.topology import Topology
@@ -60,6 +62,7 @@ class Lab:
         self.roles: dict[str, NodeFunction] = {}
         self.hooks: dict[str, NodeFunction] = {}
         self._defaults = Plan()
+        self._campaign_seconds: float | None = None
 
     @classmethod
     def start(
@@ -73,6 +76,7 @@ class Lab:
         faults: str | None = None,
         roles: Mapping[str, NodeFunction] | None = None,
         hooks: Mapping[str, NodeFunction] | None = None,
+        for_campaign: bool = False,
     ) -> Lab:
         """Start the nodes of a topology, and return once all of them are ready.
 
@@ -87,6 +91,7 @@ class Lab:
                 application connects.
             roles: Functions that tell whether a node has a role. They override the topology's roles.
             hooks: Functions that perform an operator's action on a node. They override the topology's hooks.
+            for_campaign: Give the nodes disks that can lose power, and let them restart faster.
 
         Raises:
             BadConfig: The topology or the faults are invalid.
@@ -95,6 +100,8 @@ class Lab:
         topology = topologies.load(topology, nodes) if isinstance(topology, str) else topology
         plan = Plan(faults=faults, trial=faults is not None)
         topology = prepare_for_faults(prepare_for_faults(topology, Plan(faults=topology.faults)), plan)
+        if for_campaign:
+            topology = prepare_for_campaign(topology)
         with cls._starting(topology, RunOptions(seed, out, driver=driver)) as lab:
             lab.roles, lab.hooks = dict(roles or {}), dict(hooks or {})
             lab.controller.validate(
@@ -211,7 +218,8 @@ class Lab:
     ) -> TrialResult:
         """Run workloads while injecting faults, and judge the history.
 
-        The test's `faults` marker, if it has one, supplies the defaults of `faults` to `settle`.
+        The test's `faults` marker, if it has one, supplies the defaults of `faults` to `settle`. With
+        `pytest --lab-campaign`, this runs a campaign instead, unless the test injects faults itself.
 
         Example:
             lab.run("register", "set", client=Client, faults="kill,partition+latency", time=30).check()
@@ -241,29 +249,88 @@ class Lab:
             LabError: A fault is not supported here.
         """
         errors: list[BaseException] = []
-        given: dict[str, Any] = {
-            "faults": faults,
-            "seconds": time,
-            "clients": clients,
-            "duration": duration,
-            "settle": settle,
-        }
+        plan = self._plan(
+            workloads,
+            client,
+            clients_on,
+            faults=faults,
+            seconds=time,
+            clients=clients,
+            duration=duration,
+            settle=settle,
+        )
+        if self._campaign_seconds is not None and during is None and not self.manual.active_faults:
+            return self._campaign(plan, CampaignBudget(self._campaign_seconds), client)
+        plan = replace(plan, during=during and partial(_catch, errors, during))
+        self.runs.append(self._trial_result(self.controller.run(plan)))
+        if errors:
+            raise errors[0]
+        return self.runs[-1]
+
+    def campaign(
+        self,
+        *workloads: str | Workload | WorkloadFactory,
+        time: float,
+        shrink: float = SHRINK_SECONDS,
+        client: ClientFactory | None = None,
+        clients: int | None = None,
+        clients_on: str | Sequence[str] = (),
+    ) -> TrialResult:
+        """Search for a fault that makes the workloads fail, and shrink its schedule. See docs/lab/campaigns.md.
+
+        Example:
+            lab.campaign(Shop, time=120).check()
+
+        Args:
+            *workloads: As for `run`.
+            time: How long to search, in seconds. `pytest --lab-campaign` overrides it.
+            shrink: How long to shrink and replay a failing schedule, in seconds. Each replay replaces the nodes.
+            client: As for `run`.
+            clients: As for `run`.
+            clients_on: As for `run`.
+
+        Returns:
+            The result. After a failure, its `command` is the line that replays the smallest schedule in a test.
+
+        Raises:
+            BadConfig: A workload or a time is invalid, or a fault is active.
+        """
+        if self.manual.active_faults:
+            raise BadConfig(
+                f"a campaign chooses its own faults; end {self.manual.active_faults[0].spec} first"
+            )
+        plan = self._plan(workloads, client, clients_on, clients=clients)
+        return self._campaign(plan, CampaignBudget(self._campaign_seconds or time, shrink), client)
+
+    def _campaign(self, plan: Plan, budget: CampaignBudget, client: ClientFactory | None) -> TrialResult:
+        campaign = Campaign(self.controller, plan, budget, source_of(client) if client else "")
+        result = campaign.run()
+        verdict = _verdict_of(result)
+        text = "\n".join(findings(result) if result.causes else [result.sentence, *findings(result)])
+        summary, error = (text, "") if verdict is Verdict.OK else ("", text)
+        judgements = () if campaign.failure is None else campaign.failure.judgements
+        violations = tuple(one for one in judgements if one.verdict is Verdict.ILLEGAL)
+        self.runs.append(TrialResult(result, violations, summary, error, verdict))
+        return self.runs[-1]
+
+    def _plan(
+        self,
+        workloads: tuple[str | Workload | WorkloadFactory, ...],
+        client: ClientFactory | None,
+        clients_on: str | Sequence[str],
+        **given: Any,
+    ) -> Plan:
+        """Return the test's default plan with these workloads, and with the given fields that are not None."""
         plan = replace(
             self._defaults,
             workloads=workloads,
             clients_on=(clients_on,) if isinstance(clients_on, str) else tuple(clients_on),
             roles=self._by_name(self.roles),
             hooks=self._by_name(self.hooks),
-            during=during and partial(_catch, errors, during),
             client=client and partial(self._make_client, client),
             **{name: value for name, value in given.items() if value is not None},
         )
-        if plan.faults is None and not self.topology.faults:
-            plan = replace(plan, faults=NONE)
-        self.runs.append(self._trial_result(self.controller.run(plan)))
-        if errors:
-            raise errors[0]
-        return self.runs[-1]
+        return replace(plan, faults=NONE) if plan.faults is None and not self.topology.faults else plan
 
     def run_steps(self, *steps: Step) -> TrialResult:
         """Run steps instead of workloads: the given ones, or by default those of the topology's `System`.
@@ -282,7 +349,7 @@ class Lab:
         result = self.controller.run(Plan(steps=selected, trial=False))
         bad = [step for step in result.steps if step.state != "ok" and not step.excused]
         error = "; ".join((f"{bad[0].title}: {bad[0].detail}", *bad[0].evidence[:3])) if bad else ""
-        verdict = Verdict.ILLEGAL if result.verdict is RunVerdict.FAILED else Verdict(result.verdict.value)
+        verdict = _verdict_of(result)
         self.runs.append(
             TrialResult(result, summary="" if bad else result.sentence, error=error, step_verdict=verdict)
         )
@@ -311,8 +378,11 @@ class Lab:
 
     # -- for the plugin
 
-    def begin_test(self, name: str = "", command: str = "", defaults: Plan | None = None) -> None:
-        """Prepare for another test, with this name, command to reproduce it, and defaults of `run`."""
+    def begin_test(
+        self, name: str = "", command: str = "", defaults: Plan | None = None, campaign: float | None = None
+    ) -> None:
+        """Prepare for another test, with this name, command to reproduce it, defaults of `run`, and campaign time."""
+        self._campaign_seconds = campaign
         self.controller.reset(name, command)
         self.runs, self._defaults = [], defaults or Plan()
         self.manual.prepare(self._defaults.schedule() or ())
@@ -359,6 +429,10 @@ class Lab:
         if not served and (ports := sorted(self.ports.copy())):
             error += f"; the clients asked for {', '.join(f'port {port} of {node}' for node, port in ports)}"
         return TrialResult(result, self.controller.judgements, error=error)
+
+
+def _verdict_of(result: RunResult) -> Verdict:
+    return Verdict.ILLEGAL if result.verdict is RunVerdict.FAILED else Verdict(result.verdict.value)
 
 
 def _catch(errors: list[BaseException], function: Callable[[], object]) -> None:

@@ -7,8 +7,10 @@ each worker has its own labs, and sends its summary lines and its part of the jo
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import json
+import math
 import re
 import shutil
 from collections.abc import Callable, Generator, Iterator
@@ -63,11 +65,25 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "`laila lab status`, `exec` and `logs` (default: never)",
     )
     group.addoption(
+        "--lab-campaign",
+        type=_seconds,
+        metavar="SECONDS",
+        help="turn each lab.run into a campaign: search this long for a fault that makes it fail, and shrink the "
+        "schedule, e.g. --lab-campaign=120",
+    )
+    group.addoption(
         "--lab-seed",
         type=int,
         metavar="N",
         help="reproduce the operations and faults of an earlier run, e.g. --lab-seed=164842157 (default: random)",
     )
+
+
+def _seconds(text: str) -> float:
+    with contextlib.suppress(ValueError):
+        if 0 < float(text) < math.inf:
+            return float(text)
+    raise argparse.ArgumentTypeError(f"must be a positive number of seconds, not {text!r}")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -202,6 +218,9 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     config = request.config
     labs, out = config.stash[_LABS], config.invocation_params.dir / config.getoption("--lab-out")
     topology, options = _lab_marker(request)
+    campaign = config.getoption("--lab-campaign")
+    if campaign:
+        options["for_campaign"] = True
     request.node.stash[_FAILED] = ""
     try:
         plan, functions = _faults_marker(request)
@@ -217,7 +236,8 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
         _record_failure(request.node, str(error), [report.parent for report in reports])
         _fail_setup("\n".join([f"cannot start the lab: {error}", *evidence]))
     name = re.sub(r"[^\w.-]+", "-", f"{request.node.name}-{found.controller.run_id}")
-    found.begin_test(name, f"pytest '{request.node.nodeid}' --lab-seed {found.seed}", plan)
+    command = f"pytest '{request.node.nodeid}' --lab-seed {found.seed}"
+    found.begin_test(name, command + (f" --lab-campaign {campaign:g}" if campaign else ""), plan, campaign)
     found.roles, found.hooks = functions["roles"], functions["hooks"]
     yield found
     if labs.lab is found:  # otherwise the session ended in the middle of the test

@@ -17,7 +17,7 @@ from laila.lab.report.run_folder import REPORT
 
 @dataclass(frozen=True, slots=True)
 class TrialResult:
-    """The result of `Lab.run` or `Lab.run_steps`.
+    """The result of `Lab.run`, `Lab.campaign` or `Lab.run_steps`.
 
     Example:
         result = lab.run("register", client=Client, faults="kill")
@@ -29,7 +29,7 @@ class TrialResult:
         judgements: The checkers' results, one for each check and key.
         summary: A sentence that describes the trial; empty if it ended with an error.
         error: Why the trial proves nothing, or that the system did not recover; otherwise empty.
-        step_verdict: The verdict of `Lab.run_steps`, which has no judgements; None for a trial.
+        step_verdict: The verdict of `Lab.run_steps` or of a campaign; None for a single trial.
     """
 
     result: RunResult = field(repr=False)

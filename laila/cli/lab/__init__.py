@@ -18,6 +18,7 @@ from laila.errors import LailaError
 
 COMMANDS: Mapping[str, tuple[str, str]] = {
     "check": ("check.check", "start a topology, inject faults under load, and check the results"),
+    "campaign": ("check.campaign", "search for a fault that violates a rule, and shrink it"),
     "up": ("check.up", "start a persistent lab"),
     "status": ("persistent.status", "show the nodes of a persistent lab and their peers"),
     "down": ("persistent.down", "stop and remove a persistent lab"),
@@ -43,6 +44,7 @@ EXAMPLES: Mapping[str, str] = {
   laila lab check replicated --faults kill,partition --time 60
                                                   alternate two faults for a minute
   laila lab check mine.toml --keep                check your own topology and keep its nodes running
+  laila lab campaign mine.toml --time 120         search for a fault that breaks your application
   laila lab recheck lab-runs/RUN                  check a saved history again
   laila lab judge history.edn --as cas            check a Jepsen or Porcupine history
   laila lab doctor                                show what this machine supports
@@ -67,6 +69,15 @@ Any of --faults, --duration, --settle, --time, --workloads and --clients runs a 
 topology's standard check.
 
 exit codes: 0 ok, 1 a check failed, 2 unknown or error
+""",
+    "campaign": """\
+  laila lab campaign app.toml --time 120
+  laila lab campaign app.toml --time 600 --workloads test_shop.py:Shop --out build/lab --json
+  laila lab campaign replicated --driver process --time 60 --workloads register
+
+Schedules that fail are saved in OUT/failing-schedules, and the next campaign tries them first.
+
+exit codes: 0 ok, 1 a rule was violated, 2 unknown or error
 """,
     "up": "  laila lab up\n  laila lab up shared-volume --driver process --json",
     "status": "  laila lab status\n  laila lab status RUN --json",
@@ -121,6 +132,16 @@ _TOPOLOGY = (
     option("--nodes N", "number of nodes (default: 3)"),
     option("--image NAME", "container image of the nodes (default: laila-node:dev)"),
 )
+_TRIAL = (
+    option(
+        "--workloads NAMES",
+        "comma-separated workloads, each as NAME[:OPTION=VALUE] or FILE.py:CLASS (default: all that the topology "
+        "supports)",
+    ),
+    option("--clients N", "number of clients per workload and node (default: 1, or what your workload sets)"),
+    option("--out DIR=lab-runs", "parent directory for the run's report and logs (default: lab-runs)"),
+    option("--seed N", "random seed, to reproduce an earlier run (default: random)"),
+)
 OPTIONS: Mapping[str, Sequence[Option]] = {
     "check": [
         *_TOPOLOGY,
@@ -137,15 +158,15 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
             "how long clients keep working after the last fault; all nodes must then be running (default: 5)",
         ),
         option("--time SECONDS", "minimum duration of the trial; the faults repeat until it has passed"),
-        option(
-            "--workloads NAMES",
-            "comma-separated workloads, each as NAME[:OPTION=VALUE] (default: all that the topology supports)",
-        ),
-        option("--clients N", "number of clients per workload and node (default: 1)"),
-        option("--out DIR=lab-runs", "parent directory for the run's report and logs (default: lab-runs)"),
+        *_TRIAL,
         option("--keep", "keep the nodes running afterwards; remove them with `laila lab down`"),
         option("--fail-fast", "skip the remaining steps after the first failure"),
-        option("--seed N", "random seed, to reproduce an earlier run (default: random)"),
+    ],
+    "campaign": [
+        *_TOPOLOGY,
+        option("--time SECONDS", "how long to search, once the nodes are running", required=True),
+        option("--shrink SECONDS", "how long to shrink and replay a failing schedule (default: 120)"),
+        *_TRIAL,
     ],
     "up": _TOPOLOGY,
     "status": [_RUN_ARGUMENT],

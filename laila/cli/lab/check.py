@@ -1,4 +1,4 @@
-"""The commands that start nodes: `laila lab check` runs a check, and `laila lab up` starts a persistent lab."""
+"""The commands that start nodes: `laila lab check`, `campaign` and `up`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import math
 import secrets
 import shlex
 import sys
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 
@@ -14,9 +15,11 @@ from laila import topologies
 from laila.cli.output import print_result
 from laila.errors import BadConfig
 from laila.lab import drivers
+from laila.lab.campaign.search import SHRINK_SECONDS, Campaign, CampaignBudget, findings, prepare_for_campaign
 from laila.lab.drivers import Choice
 from laila.lab.faults.schedule import LONGEST
 from laila.lab.report import causes, job_summary, run_folder
+from laila.lab.report.result import RunResult
 from laila.lab.run import progress
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, RunOptions, plan_check
@@ -26,7 +29,7 @@ from laila.selfcheck.topologies import shared_volume
 
 REPEATED = (
     "volume", "context", "storage_class", "shared_class", "nodes", "image", "faults", "duration", "settle", "time",
-    "workloads", "clients", "fail_fast",
+    "workloads", "clients", "fail_fast", "shrink",
 )  # fmt: skip
 """The options that the command to reproduce a check must repeat, besides topology, driver and seed."""
 
@@ -42,17 +45,39 @@ def check(options: argparse.Namespace) -> int:
         options.keep,
         choice,
         options.fail_fast,
-        command=_command(options, choice.name, seed),
+        command=_command(options, "check", choice.name, seed),
     )
     with closing(_display(options, "check", topology, choice, f", seed {seed}")) as display:
         if missing := drivers.limitations(choice.name):
             display.print(f"not checked by the {choice.name} driver: {'; '.join(missing)}")
         with interruptible(), LabController(topology, run_options, display) as lab:
             result = lab.run(plan, last=True)
-    job_summary.write(result, f"laila lab check {options.topology}")
+    return _report(options, "check", result)
+
+
+def campaign(options: argparse.Namespace) -> int:
+    budget = CampaignBudget(options.time, SHRINK_SECONDS if options.shrink is None else options.shrink)
+    topology, plan = load_topology(options), Plan(_workloads(options), clients=options.clients)
+    choice = choose_driver(options, topology)
+    seed = secrets.randbelow(1 << 31) if options.seed is None else options.seed
+    command = _command(options, "campaign", choice.name, seed)
+    run_options = RunOptions(seed, options.out, driver=choice, command=command)
+    with (
+        closing(_display(options, "campaign", topology, choice, f", seed {seed}")) as display,
+        interruptible(),
+        LabController(prepare_for_campaign(topology), run_options, display) as lab,
+    ):
+        result = Campaign(lab, plan, budget).run()
+    return _report(options, "campaign", result, findings(result))
+
+
+def _report(options: argparse.Namespace, command: str, result: RunResult, more: Sequence[str] = ()) -> int:
+    """Print the verdict and further lines, and return the exit code."""
+    job_summary.write(result, f"laila lab {command} {options.topology}")
     text = f"\n{result.verdict.value.upper()}: {result.sentence}{result.errors}"
     if result.causes:
         text += f"\n{causes.as_text(result.causes)}"
+    text += "".join(f"\n{line}" for line in more)
     text += f"\nreport: {result.directory / run_folder.REPORT}"
     if result.verdict.exit_code:
         text += f"\nrepeat: {result.command}"
@@ -130,9 +155,8 @@ def _trial(options: argparse.Namespace) -> Plan | None:
     trial_options = ("faults", "duration", "settle", "time", "workloads", "clients")
     if all(getattr(options, name) is None for name in trial_options):
         return None
-    names = tuple(name.strip() for name in (options.workloads or "").split(",") if name.strip())
     plan = Plan(
-        names,
+        _workloads(options),
         options.faults,
         seconds=options.time or 0.0,
         clients=clients,
@@ -144,11 +168,15 @@ def _trial(options: argparse.Namespace) -> Plan | None:
     return plan
 
 
-def _command(options: argparse.Namespace, driver: str, seed: int) -> str:
-    """Return the command that reproduces the check."""
-    argv = ["laila", "lab", "check", options.topology, "--driver", driver]
+def _workloads(options: argparse.Namespace) -> tuple[str, ...]:
+    return tuple(name.strip() for name in (options.workloads or "").split(",") if name.strip())
+
+
+def _command(options: argparse.Namespace, command: str, driver: str, seed: int) -> str:
+    """Return the command that reproduces the run."""
+    argv = ["laila", "lab", command, options.topology, "--driver", driver]
     for name in REPEATED:
-        value, flag = getattr(options, name), f"--{name.replace('_', '-')}"
+        value, flag = getattr(options, name, None), f"--{name.replace('_', '-')}"
         if value is True:
             argv.append(flag)
         elif value is not None and value is not False and value != "":

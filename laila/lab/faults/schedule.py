@@ -26,6 +26,8 @@ from laila.errors import BadConfig
 
 ALL = "*"
 MOST = "most"
+NONE = "none"
+"""The schedule without faults."""
 HOOK = "hook"
 HEALED = "healed"
 """The event that all other faults of a turn are healed."""
@@ -142,3 +144,8 @@ def schedule(text: str) -> Schedule:
     """Parse `a+b,c`. Raises BadConfig."""
     turns = [turn for turn in text.split(",") if turn.strip()]
     return tuple(tuple(FaultSpec.parse(one) for one in turn.split("+")) for turn in turns)
+
+
+def format_schedule(turns: Schedule) -> str:
+    """Return a schedule as `a+b,c`, or `none`."""
+    return ",".join("+".join(map(str, turn)) for turn in turns) or NONE

@@ -16,8 +16,8 @@ from laila.lab.faults.kill_client import KillClient
 from laila.lab.faults.link_faults import NetworkFault
 from laila.lab.faults.process_faults import Drain, PodFault
 from laila.lab.faults.requests.base import RequestFault
-from laila.lab.faults.schedule import FaultSpec, Schedule
-from laila.lab.run.plan import ALL, NONE, Plan
+from laila.lab.faults.schedule import NONE, FaultSpec, Schedule
+from laila.lab.run.plan import ALL, Plan
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ import os
 import secrets
 import shutil
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, closing
 from dataclasses import replace
 from functools import partial
@@ -142,7 +142,9 @@ class LabController:
         self._assertions.start()
         self._started = True
 
-    def run(self, plan: Plan, *, last: bool = False) -> RunResult:
+    def run(
+        self, plan: Plan, *, last: bool = False, report_if: Callable[[RunResult], bool] | None = None
+    ) -> RunResult:
         """Run a plan, starting the nodes first if necessary, and write its report to a new directory.
 
         A misbehaving system does not raise an error; it shows in the result's verdict.
@@ -151,6 +153,7 @@ class LabController:
             plan: What to run.
             last: Close the lab as the run's final step, so that the verdict covers the cleanup. An interrupted last
                 run returns its result instead of raising KeyboardInterrupt.
+            report_if: Decides whether the run leaves its directory. Without a report, a short run is much faster.
 
         Raises:
             BadConfig: The plan names an unknown workload, fault or node.
@@ -164,14 +167,15 @@ class LabController:
         self.validate(plan)
         directory = run_folder.make(self.options.directory, f"{self.options.name or self.run_id}{number}")
 
-        opening = self._attach_steps(directory) if self._started else self._start_steps(plan, directory)
-        cleanup = self._remove_step(directory) if last else self._detach_step(directory)
+        evidence = None if report_if else directory
+        opening = self._attach_steps(evidence) if self._started else self._start_steps(plan, evidence)
+        cleanup = self._remove_step(directory) if last else self._detach_step(evidence)
         with History(directory / HISTORY) as history:
             context = open_context(self.driver, history, self.progress, self.seed)
             runner = StepRunner(context, fail_fast=self.options.fail_fast)
             checks = [*plan.steps, *trial, *plan.final_steps]
             runner.run([*opening, *checks], cleanup, self._assertions.steps if checks else None)
-            result = self._write_report(directory, context, runner.results)
+            result = self._write_report(directory, context, runner.results, report_if)
         if runner.interrupt is not None and not last:
             raise runner.interrupt
         return result
@@ -246,6 +250,21 @@ class LabController:
                 continue
             self.wait_ready(name)
 
+    def recreate(self) -> None:
+        """Replace the nodes with new ones that have no data. Raises LabError if they do not start."""
+        self.close()
+        self._register(self.topology, self.driver.run.mode)
+        self._prepared = self._started = self._closed = False
+        self.start()
+        self.reset(self.options.name, self.options.command)
+
+    def make_directory(self, kind: str) -> Path:
+        """Create an output directory for something other than a single run."""
+        self._run_count += 1
+        return run_folder.make(
+            self.options.directory, f"{self.options.name or self.run_id}-{kind}-{self._run_count}"
+        )
+
     def reset(self, name: str, command: str) -> None:
         """Prepare for another test: set these two options, forget the manual actions, and restart from the seed."""
         self.options = replace(self.options, name=name, command=command)
@@ -300,9 +319,10 @@ class LabController:
             *others,
         ]
 
-    def _attach_steps(self, directory: Path) -> list[Step]:
+    def _attach_steps(self, directory: Path | None) -> list[Step]:
         def attach(context: StepContext) -> str:
-            self._save_environment(directory)
+            if directory is not None:
+                self._save_environment(directory)
             self.manual.refresh()
             idle = self.manual.idle()
             for name in context.names:
@@ -317,10 +337,11 @@ class LabController:
 
         return [Step("attach", "connect to the running nodes", attach)]
 
-    def _detach_step(self, directory: Path) -> Step:
+    def _detach_step(self, directory: Path | None) -> Step:
         def detach(context: StepContext) -> str:
             context.close()
-            run_folder.save_logs(directory, self.driver)
+            if directory is not None:
+                run_folder.save_logs(directory, self.driver)
             return "the nodes keep running"
 
         return Step("detach", "stop the clients and save the logs", detach)
@@ -348,11 +369,9 @@ class LabController:
         self._environment = run_folder.environment(self.driver, self.seed, self.command)
         run_folder.write_json(directory / ENVIRONMENT, self._environment)
 
-    def _write_report(self, directory: Path, context: StepContext, steps: Sequence[StepResult]) -> RunResult:
-        """Write result.json, junit.xml and report.html, and return the result."""
-        history, trial = context.history, context.trial
-        self.judgements = tuple(trial.judgements)
-        result = RunResult(
+    def result_of(self, history: History, steps: Sequence[StepResult]) -> RunResult:
+        """Return the result of these steps, without anything that a trial adds."""
+        return RunResult(
             run_id=self.run_id,
             topology=self.topology.name,
             driver=self.driver.name,
@@ -363,6 +382,20 @@ class LabController:
             started=history.started,
             seconds=history.now(),
             steps=tuple(steps),
+        )
+
+    def _write_report(
+        self,
+        directory: Path,
+        context: StepContext,
+        steps: Sequence[StepResult],
+        report_if: Callable[[RunResult], bool] | None = None,
+    ) -> RunResult:
+        """Write result.json, junit.xml and report.html, and return the result. See `run` for `report_if`."""
+        history, trial = context.history, context.trial
+        self.judgements = tuple(trial.judgements)
+        result = replace(
+            self.result_of(history, steps),
             judgements=tuple(one.to_dict() for one in trial.judgements),
             faults=tuple(trial.faults),
             skipped_faults=trial.skipped_faults,
@@ -376,6 +409,12 @@ class LabController:
             left_behind=tuple(self._left_behind),
             directory=directory,
         )
+        if report_if is not None:
+            if not report_if(result):
+                shutil.rmtree(directory, ignore_errors=True)
+                return result
+            self._save_environment(directory)
+            run_folder.save_logs(directory, self.driver)
         saved = SavedRun(directory, result, history, self._environment)
         result = replace(result, causes=tuple(causes_of(saved)))
         run_folder.write_json(directory / RESULT, result.to_dict())

@@ -11,7 +11,7 @@ from pathlib import Path
 from laila.errors import BadConfig
 from laila.lab import faults
 from laila.lab.drivers import Choice
-from laila.lab.faults.schedule import LONGEST, FaultSpec, Schedule, schedule
+from laila.lab.faults.schedule import LONGEST, NONE, FaultSpec, Schedule, schedule
 from laila.lab.run.client import Client
 from laila.lab.run.node import Node
 from laila.lab.run.rules.runner import RuleRunner, WorkloadFactory, resolve
@@ -21,8 +21,8 @@ from laila.lab.run.trial import SETTLE
 from laila.lab.topology import Topology
 from laila.lab.workloads.base import Workload
 
-ALL, NONE = "all", "none"
-"""The values of `Plan.faults` that are not schedules."""
+ALL = "all"
+"""The value of `Plan.faults` that asks for every supported fault."""
 SETTLE_VARIABLE = "LAILA_LAB_SETTLE"
 """The environment variable that overrides the default settling time."""
 STATE_MIB = 512
@@ -80,6 +80,8 @@ class Plan:
         hooks: Functions that perform an operator's action on the named node. They override the topology's hooks.
         during: Called once while the clients work, before the first scheduled fault.
         client: Creates a client for the named node, in place of the system's own clients.
+        brief: Whether the trial is one of many, as in a campaign. It then has no warm-up, needs fewer operations, and
+            accepts network faults that hit no traffic.
         trial: Whether to run the trial. If false, only the steps run.
         steps: Steps to run before the trial.
         final_steps: Steps to run after the trial.
@@ -100,6 +102,7 @@ class Plan:
     hooks: Mapping[str, Callable[[str], object]] = field(default_factory=dict)
     during: Callable[[], object] | None = None
     client: Callable[[str], Client] | None = None
+    brief: bool = False
     trial: bool = True
     steps: tuple[Step, ...] = ()
     final_steps: tuple[Step, ...] = ()

@@ -26,7 +26,7 @@ from laila.lab.checkers.verdict import Judgement, Verdict
 from laila.lab.client_connection import MARGIN
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, FaultRecord, NotServed, Unrecovered
 from laila.lab.faults.schedule import FaultSpec, Schedule
-from laila.lab.faults.turns import run_turn
+from laila.lab.faults.turns import ScheduledFault, run_turn
 from laila.lab.history.client_errors import in_code
 from laila.lab.history.record import History
 from laila.lab.run.client import Client, ClientFailure, ClientProcess
@@ -86,6 +86,8 @@ class Trial:
     """How long the clients keep working after the last fault. Every node must be running afterwards."""
     durations: tuple[float, float] = (1.0, 3.0)
     """The range from which the seed picks the duration of each fault without `for`."""
+    brief: bool = False
+    """See `Plan.brief`."""
     during: Callable[[], object] | None = None
     """Called once while the clients work, before the first turn. It may inject faults: see `fault_injected`."""
     min_operations: int = 10
@@ -140,7 +142,8 @@ class Trial:
         if lost := [record for record in self.records if record.lost]:
             raise FaultHadNoEffect(f"{lost[0].spec}: {lost[0].last_proof}")
         self._check_clients()
-        self._check_traffic()
+        if not self.brief:
+            self._check_traffic()
         if teardown_errors:
             raise LabError(teardown_errors[0])
 
@@ -284,7 +287,7 @@ class Trial:
         began = time.monotonic()
         self.context.progress("running without faults")
         self._wait_for_progress("before any fault", began)
-        time.sleep(self.warmup)
+        time.sleep(0 if self.brief else self.warmup)
         done = 0
         try:
             if self.during is not None:
@@ -295,7 +298,8 @@ class Trial:
                 self._turn(self.turns[done % len(self.turns)], rng.uniform(*self.durations))
                 done += 1
             time.sleep(max(0.0, began + self.seconds - time.monotonic() - self.settle))
-            self._settle()
+            if self.settle or self.exits.exits or not self.brief:
+                self._settle()
             wait_until(
                 lambda: not any(one.needs_more(self.ops[one.name][:]) for one in self.workloads),
                 self.progress_timeout,
@@ -331,7 +335,9 @@ class Trial:
         last = max(record.healed for record in records)
         self._recover(_kinds(records), [record for record in records if record.healed == last])
 
-    def _worked(self, records: Sequence[FaultRecord]) -> None:
+    def _worked(self, records: Sequence[ScheduledFault]) -> None:
+        if all(record.fault.momentary for record in records):
+            return  # each waits for its own request
         self._wait_for_progress(f"during {_kinds(records)}", max(record.injected for record in records))
         self.wait_for_traffic()
 
@@ -379,7 +385,7 @@ class Trial:
         for workload in self.workloads:
             while True:
                 count = self._begun(workload.name, since - self.history.began)
-                needed = _MIN_OPERATIONS_IN_FAULT if self.active_faults else self.min_operations
+                needed = _MIN_OPERATIONS_IN_FAULT if self.active_faults or self.brief else self.min_operations
                 if count >= needed or (
                     self.active_faults and (self.exits.exits or not self._any_client_works(workload))
                 ):

@@ -13,13 +13,13 @@ from laila.errors import BadConfig, LabError, LailaError
 from laila.lab import idle_links, workloads
 from laila.lab.checkers.verdict import Verdict, format_excuses, format_remarks
 from laila.lab.faults.base import FaultContext, Unrecovered
-from laila.lab.faults.schedule import HOOK
+from laila.lab.faults.schedule import HOOK, NONE
 from laila.lab.report import causes
 from laila.lab.report.result import counted
 from laila.lab.run import fault_selection
 from laila.lab.run.client import Client
 from laila.lab.run.exits import ExitWatch
-from laila.lab.run.plan import NONE, Plan
+from laila.lab.run.plan import Plan
 from laila.lab.run.role_watch import RoleWatch
 from laila.lab.run.rules.runner import RuleRunner
 from laila.lab.run.steps import CheckFailed, SkipStep, Step, StepContext
@@ -168,6 +168,7 @@ def _make_trial(context: StepContext, plan: Plan, key_suffix: str) -> Trial:
         op_timeout=thresholds.op_timeout,
         settle=plan.settling_time,
         durations=(plan.duration, plan.duration) if plan.duration else topology.durations,
+        brief=plan.brief,
         during=plan.during,
         min_operations=thresholds.min_operations,
         progress_timeout=max(PROGRESS_TIMEOUT, thresholds.heal_within, thresholds.ready_within),

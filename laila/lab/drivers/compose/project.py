@@ -180,6 +180,12 @@ class ComposeProject:
         self._add_disks(adapted, names)
         self._add_clocks(adapted, names)
         self._add_sdk_volume(adapted)
+        if topology.eager_health_checks:
+            for check in filter(
+                None, (service.get("healthcheck") for service in adapted["services"].values())
+            ):
+                check.setdefault("start_period", "30s")  # the engine uses start_interval only within it
+                check["start_interval"] = "250ms"
         adapt_to_engine(adapted, engine.client)
         self._share_files(adapted)
         return adapted

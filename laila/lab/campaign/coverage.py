@@ -1,0 +1,110 @@
+"""What a campaign has covered, and what it has not."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from laila.lab.campaign.attempt import Attempt, rule_name
+from laila.lab.campaign.candidates import Candidate
+from laila.lab.checkers.verdict import SOMETIMES, Verdict
+from laila.lab.faults.schedule import format_schedule
+from laila.lab.report.result import Record
+
+_TIMES = ("from", "injected", "to", "healed")
+_LISTED = 4
+"""The maximum number of places on a line of text. `result.json` has all of them."""
+
+
+@dataclass(slots=True)
+class Coverage:
+    """Adds up the trials of a campaign. A fault is covered if it hit the system and its trial had a verdict."""
+
+    started: float
+    """When the campaign began, in seconds since the epoch."""
+    planned: Sequence[Candidate] = ()
+    left_out: dict[str, str] = field(default_factory=dict)
+    trials: int = 0
+    operations: int = 0
+    faults: list[Record] = field(default_factory=list)
+    """The covered faults, with times since the beginning of the campaign."""
+    undecided: dict[str, str] = field(default_factory=dict)
+    """The schedules whose latest trial had no verdict, each with the reason."""
+    _covered: dict[tuple[str, str], None] = field(default_factory=dict)
+    _gaps: dict[tuple[str, str], str] = field(default_factory=dict)
+    _conditions: dict[str, str] = field(default_factory=dict)
+    """For each sometimes-condition, why it has not held; empty once it has."""
+
+    def add(self, attempt: Attempt, candidates: Sequence[Candidate] = ()) -> None:
+        result, schedule = attempt.result, format_schedule(attempt.schedule)
+        self.trials += 1
+        self.operations += sum(result.operations.values())
+        for one in attempt.judgements:
+            if one.check == SOMETIMES and self._conditions.get(rule_name(one)) != "":
+                self._conditions[rule_name(one)] = "" if one.verdict is Verdict.OK else one.reason
+        keys = [(one.spec.kind, one.place) for one in candidates]
+        self.undecided.pop(schedule, None)
+        if attempt.violated or not (attempt.missed or attempt.error):
+            self._covered |= dict.fromkeys(keys)
+            offset = result.started - self.started
+            self.faults += [
+                {**one, **{key: round(one[key] + offset, 4) for key in _TIMES}} for one in result.faults
+            ]
+        elif attempt.missed:
+            self._gaps |= dict.fromkeys(keys, "it hit no traffic")
+        else:
+            self._gaps |= dict.fromkeys(keys, "its trial had no verdict")
+            self.undecided[schedule] = f"{attempt.error} (see {result.directory})"
+
+    def problems(self) -> list[str]:
+        """Return the reasons why a campaign without a violation is not ok."""
+        found = [f"{schedule} had no verdict: {reason}" for schedule, reason in self.undecided.items()]
+        found += [f"{name}: {reason}" for name, reason in self._conditions.items() if reason]
+        return found if self.faults else [*found, "no fault hit the system; give the campaign more time"]
+
+    def covered(self) -> dict[str, list[str]]:
+        """For each kind of fault, the places at which it was covered."""
+        return _grouped(self._covered)
+
+    def not_covered(self) -> dict[str, list[str]]:
+        """For each kind of fault and reason, the planned places at which it was not covered."""
+        keys = [(one.spec.kind, one.place) for one in self.planned]
+        return _grouped(
+            (f"{kind} ({self._gaps.get((kind, place), 'not reached')})", place)
+            for kind, place in keys
+            if (kind, place) not in self._covered
+        )
+
+    def sentence(self) -> str:
+        done = len(self.planned) - sum(map(len, self.not_covered().values()))
+        return (
+            f"{len(self.faults)} faults hit the system in {self.trials} trials with {self.operations:,} operations, "
+            f"including {done} of the {len(self.planned)} systematic ones"
+        )
+
+    def lines(self) -> list[str]:
+        """Describe the coverage, with one line for each kind of fault."""
+        reasons = _grouped((reason, what) for what, reason in self.left_out.items())
+        return [
+            *_lines("covered", self.covered()),
+            *_lines("not covered", self.not_covered()),
+            *(f"not covered: {', '.join(what)}: {reason}" for reason, what in reasons.items()),
+        ]
+
+
+def _grouped(pairs: Iterable[tuple[str, str]]) -> dict[str, list[str]]:
+    groups = defaultdict(list)
+    for key, value in pairs:
+        groups[key].append(value)
+    return dict(groups)
+
+
+def _lines(label: str, places: Mapping[str, Sequence[str]]) -> list[str]:
+    """List few places by name, and many by their links."""
+    lines = []
+    for what, names in places.items():
+        links = Counter(name.partition(" ")[0] if "→" in name else name for name in sorted(names))
+        counted = [link if count == 1 else f"{link} ({count} points)" for link, count in links.items()]
+        lines.append(f"{label}: {what} at {', '.join(sorted(names) if len(names) <= _LISTED else counted)}")
+    return lines

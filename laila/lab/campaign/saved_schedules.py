@@ -1,0 +1,36 @@
+"""The schedules that have failed in earlier campaigns: a text file with one on each line, the newest first."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+from laila.common.system.durable_files import replace_durably
+from laila.errors import LabError
+
+DIRECTORY = "failing-schedules"
+MAX_SAVED = 20
+
+
+class SavedSchedules:
+    """The file of one topology and its workloads, below the output directory."""
+
+    def __init__(self, out: str | Path, topology: str, workloads: Sequence[str]) -> None:
+        name = re.sub(r"[^\w-]+", "-", "-".join([topology, *sorted(workloads)]))[:100]
+        self.path = Path(out, DIRECTORY, f"{name}.txt")
+
+    def load(self) -> list[str]:
+        """Return the schedules, which may no longer be valid. Raises LabError."""
+        try:
+            return self.path.read_text(encoding="utf-8", errors="replace").split()
+        except FileNotFoundError:
+            return []
+        except OSError as error:
+            raise LabError(f"cannot read {self.path}: {error.strerror}") from error
+
+    def add(self, schedule: str, replacing: str = "") -> None:
+        """Put a schedule first. It stays after its bug is fixed, as a regression test."""
+        others = [one for one in self.load() if one not in (schedule, replacing)]
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        replace_durably(self.path, "".join(f"{one}\n" for one in [schedule, *others][:MAX_SAVED]).encode())
