@@ -142,3 +142,22 @@ def test_the_document_of_schedules_shows_valid_schedules() -> None:
     )
     assert len(shown) > 5
     assert all(Plan(faults=one).schedule() for one in shown)
+
+
+SHOP = ROOT / "docs" / "examples" / "shop"
+
+
+def test_the_shops_test_is_short_and_uses_only_the_public_module() -> None:
+    text = (SHOP / "test_shop.py").read_text()
+    assert len(text.splitlines()) <= 40
+    assert re.findall(r"(?:from|import) (laila\S*)", text) == ["laila.testing"]
+
+
+@pytest.mark.container
+@pytest.mark.thorough
+def test_the_shop_passes(tmp_path: Path) -> None:
+    need_engine(IMAGE)
+    subprocess.run([ROOT / "tools/image", "shop"], check=True, timeout=600)
+    shutil.copytree(SHOP, tmp_path, dirs_exist_ok=True)
+    done = pytest_in(tmp_path)
+    assert done.returncode == 0, done.stdout

@@ -12,6 +12,7 @@ import pytest
 
 from tools.lib.benchmarks import (
     artifact_group,
+    campaign_group,
     checker_group,
     checker_works,
     command_group,
@@ -48,6 +49,7 @@ GROUPS = (
     replica_group.GROUP,
     checker_group.GROUP,
     controller_group.GROUP,
+    campaign_group.GROUP,
     pool_group.GROUP,
     command_group.GROUP,
     data_group.GROUP,

@@ -26,7 +26,7 @@ _MATCH_WINDOW = 4096
 _SAMPLE_BYTES, _MAX_SAMPLES = 160, 400
 """How much of each request is recorded, and how many requests of each link."""
 _TICKET_WAIT, _TICKET_GAP = 0.1, 0.02
-"""Seconds to wait for the first session ticket of a TLS 1.3 server, and for each further one."""
+"""Seconds to wait for the first session ticket of a TLS 1.3 server, and then for the others."""
 
 
 class TlsHandshake:
@@ -55,9 +55,8 @@ class TlsHandshake:
                 taken = min(self._left, len(data) - at)
                 self._left, at = self._left - taken, at + taken
                 # A client with a certificate sends several encrypted records, all at once.
-                self.done = not self._left and (
-                    self._in_last_record or (self.expects_tickets and at == len(data))
-                )
+                ends_flight = self.expects_tickets and at == len(data)
+                self.done = not self._left and (self._in_last_record or ends_flight)
             else:
                 self._header, at = self._header + data[at : at + 1], at + 1
                 if len(self._header) == 5:
@@ -193,7 +192,7 @@ class Exchanges:
     def _from_server(self, data: bytes | None) -> None:
         if data:
             self._request_open_until, self._sample["answered"] = 0.0, True
-            if self._ticket_timer is not None and not self._postponed[1:]:
+            if self._ticket_timer is not None and self._ticket_timer.when() > time.monotonic() + _TICKET_GAP:
                 self._wait_for_tickets(_TICKET_GAP)
         self._forward(REPLY, data)
 

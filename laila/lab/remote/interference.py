@@ -182,7 +182,7 @@ class _Slice(Interference):
         self.sender.slicing = self.action.bytes, self.action.seconds
 
     def _release(self) -> None:
-        self.sender.slicing = None
+        self.sender.stop_slicing()
 
     @property
     def busy(self) -> bool:

@@ -136,6 +136,13 @@ class End(asyncio.Protocol):
         self._received += len(data or b"")
         self.pump()
 
+    def stop_slicing(self) -> None:
+        """Send the rest without waiting for the next slice's turn."""
+        self.slicing = None
+        if self._queue:
+            self._queue[0] = (0.0, self._queue[0][1])
+        self.pump()
+
     def pump(self) -> None:
         """Send the data that is due. Then read more if there is room."""
         if self.transport is None or self.connection.closed:

@@ -18,6 +18,7 @@ from typing import Any
 
 from . import (
     artifact_group,
+    campaign_group,
     checker_group,
     command_group,
     controller_group,
@@ -48,6 +49,7 @@ GROUPS: dict[str, Group] = {
         pool_group,
         command_group,
         data_group,
+        campaign_group,
     )
 }
 CONTENDER_NAMES = tuple(dict.fromkeys(name for group in GROUPS.values() for name in group.contenders))
@@ -121,7 +123,7 @@ def parse() -> argparse.Namespace:
         "groups",
         nargs="*",
         metavar="GROUP",
-        help=f"what to measure: {', '.join(GROUPS)} (default: all)",
+        help=f"what to measure: {', '.join(GROUPS)} (default: all but campaigns)",
     )
     parser.add_argument(
         "--only",
@@ -224,7 +226,7 @@ def choose(options: argparse.Namespace) -> list[tuple[Group, Results]]:
         only = {contender for contender in group.contenders if contender in options.only}
         if name == "peers" and "laila" in only:
             only.add("laila-node")
-        if works and only and name in (options.groups or GROUPS):
+        if works and only and (name in options.groups if options.groups else group.by_default):
             chosen.append((group, Results(works, tuple(c for c in group.contenders if c in only))))
     return chosen
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
@@ -19,6 +20,7 @@ class Bar:
     at_most: bool = False
     contender: str = "laila"
     aim: bool = False  # desirable, but not required
+    mean: bool = False  # for counts of events, in which the median would hide the rare ones
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +55,8 @@ def judge(results: Results, bars: Iterable[Bar]) -> list[Verdict]:
             continue
         values = results.ratios(bar.contender, bar.metric, bar.reference)
         if values:
-            verdicts.append(Verdict(bar, results.median(values), min(values), max(values)))
+            value = statistics.fmean(values) if bar.mean else results.median(values)
+            verdicts.append(Verdict(bar, value, min(values), max(values)))
         else:
             verdicts.append(Verdict(bar, None))
     return verdicts

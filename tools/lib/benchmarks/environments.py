@@ -27,6 +27,11 @@ REQUIREMENTS = {
     "replicas": ("redis>=5.0", "grpcio>=1.60", "msgpack>=1.1", "cryptography>=44"),
     "laila-core": ("laila-core==1.0.12", "numpy>=1.26", "msgpack>=1.1"),
 }
+SCRIPTS = {
+    "data": ("tools/lib/data-packages",),
+    "lab": ("tools/lib/venv", "tools/engine start", "tools/image shop"),
+}
+"""The environments that are the checkout's own `.venv`, and the commands that prepare them."""
 
 Say = Callable[[str], None]
 
@@ -37,7 +42,7 @@ class SetupFailed(RuntimeError):
 
 def python(environment: str) -> str:
     """Return the path of an environment's interpreter."""
-    return str((CHECKOUT / ".venv" if environment == "data" else BUILD / environment) / "bin" / "python")
+    return str((CHECKOUT / ".venv" if environment in SCRIPTS else BUILD / environment) / "bin" / "python")
 
 
 def ensure(environment: str, say: Say, *, checkout: bool) -> None:
@@ -45,9 +50,10 @@ def ensure(environment: str, say: Say, *, checkout: bool) -> None:
     folder = BUILD / environment
     BUILD.mkdir(parents=True, exist_ok=True)
     (BUILD / ".gitignore").write_text("*\n")
-    if environment == "data":
-        if subprocess.run([CHECKOUT / "tools/lib/data-packages"]).returncode:
-            raise SetupFailed("tools/lib/data-packages failed; see above, or omit the `data` group")
+    if environment in SCRIPTS:
+        for command in SCRIPTS[environment]:
+            if subprocess.run(command.split(), cwd=CHECKOUT, stdout=sys.stderr).returncode:
+                raise SetupFailed(f"{command} failed; see above, or omit the group that needs it")
         return
     wanted = "\n".join((sys.version, *REQUIREMENTS[environment]))
     _once(folder / "stamp-peers", wanted, lambda: _make(environment, say))

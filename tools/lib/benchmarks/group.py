@@ -100,3 +100,4 @@ class Group:
     bars: tuple[Bar, ...]
     steps: Callable[[Plan, Results], Iterator[Step]]
     do: Callable[[Plan, tuple[str, ...], str], dict[str, Any]]
+    by_default: bool = True  # whether it runs if no group is named

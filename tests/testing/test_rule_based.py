@@ -1,0 +1,196 @@
+"""Workloads with their own operations, rules and model, on real nodes."""
+
+import asyncio
+import itertools
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+from laila.errors import BadConfig
+from laila.lab.report.recheck import recheck
+from laila.lab.run.plan import Plan
+from laila.testing import (
+    Lab,
+    Model,
+    RuleBasedWorkload,
+    always,
+    at_end,
+    eventually,
+    ok,
+    operation,
+    sometimes,
+)
+from tests.support.ledger import PORT, Ledger, write_topology
+
+pytestmark = pytest.mark.real
+
+
+@pytest.fixture
+def lab(tmp_path):
+    with Lab.start(write_topology(tmp_path, dedupe=False), driver="process", out=tmp_path) as lab:
+        lab.begin_test(defaults=Plan(settle=0, brief=True))
+        yield lab
+
+
+def verdicts(result):
+    return {one.name: one.verdict.value for one in result.judgements}
+
+
+def test_a_violation_names_its_operation_and_the_node_that_answered(lab):
+    lab.run(Ledger, faults="drop-request:match=book@gateway/store").check()
+    result = lab.run(Ledger, faults="drop-reply:match=book@gateway/store")
+    with pytest.raises(
+        AssertionError, match=r"(?s)booked twice.*node: gateway answered book\(\).*retrying after"
+    ):
+        result.check()
+    (cause,) = result.result.causes
+    assert [row["op"] for row in cause["why"]["rows"]] == ["book()", "booked_once()"]
+    again = recheck(result.folder)
+    assert (again.same, again.verdict.value) == (True, "failed")
+
+
+def test_each_kind_of_rule_can_hold_fail_or_stay_undecided(lab):
+    class Rules(RuleBasedWorkload):
+        timeout = 0.3
+
+        def setup(self):
+            self.polls, self.checks = itertools.count(), itertools.count()
+
+        @operation(value=[{1, 2}])
+        def transfer(self, value):  # a built-in operation has this name too
+            return value
+
+        @operation(precondition=lambda self: False)
+        def disabled(self): ...
+
+        @always
+        def fails_once(self):
+            return next(self.checks) != 0
+
+        @always
+        def unreachable(self):
+            raise ConnectionError
+
+        @eventually
+        def converges(self):
+            assert next(self.polls) >= 2
+
+        @eventually(within=0.2)
+        def diverges(self):
+            pytest.fail("never")
+
+        @at_end
+        def sees_convergence(self):
+            assert next(self.polls) == 3
+
+        @sometimes
+        def happens(self):
+            return True
+
+        @sometimes
+        def returns_nothing(self): ...
+
+    result = lab.run(Rules)
+    assert verdicts(result) == {
+        **dict.fromkeys(("converges", "sees_convergence", "happens", "transfer succeeds"), "ok"),
+        **dict.fromkeys(("fails_once", "diverges"), "illegal"),
+        **dict.fromkeys(("unreachable", "returns_nothing", "disabled succeeds"), "unknown"),
+    }
+    assert recheck(result.folder).same
+    assert {cause["node"] for cause in result.result.causes} == {"test"}
+
+
+def test_async_methods_share_a_loop_and_each_client_has_a_connection(lab):
+    class Streams(RuleBasedWorkload):
+        def __init__(self, events):
+            self.events = events
+
+        async def connect(self):
+            reader, writer = await asyncio.open_connection(*self.node.address(PORT).split(":"))
+            self.events.append(writer)
+            return SimpleNamespace(reader=reader, writer=writer, aclose=partial(close, writer))
+
+        @operation
+        async def ping(self):
+            self.connection.writer.write(b"PING\n")
+            assert await self.connection.reader.readline() == b"wrong\n"
+
+        async def teardown(self):
+            self.events.append("teardown")
+
+    async def close(writer):
+        writer.close()
+        await writer.wait_closed()
+
+    result = lab.run(partial(Streams, events := []), clients_on="gateway", clients=2)
+    assert verdicts(result)["ping"] == "illegal"
+    assert result.result.causes[0]["node"] == "gateway"
+    assert events.pop() == "teardown"
+    assert [writer.is_closing() for writer in events] == [True] * 3
+
+
+class Counter(Model):
+    initial = 0
+
+    def step(self, value, call):
+        return value + 1, value + 1
+
+
+@pytest.mark.parametrize(("skip", "verdict"), [(ConnectionError, "ok"), (None, "illegal")])
+def test_a_model_allows_only_what_unknown_outcomes_explain(lab, monkeypatch, tmp_path, skip, verdict):
+    numbers = itertools.count(1)
+
+    class Tickets(RuleBasedWorkload):
+        model = Counter
+
+        @operation
+        def draw(self):
+            if (number := next(numbers)) in (2, 3) and skip:
+                raise skip
+            return number if skip else number + (number > 2)
+
+    result = lab.run(Tickets)
+    assert (result.verdict, recheck(result.folder).same) == (verdict, True)
+    monkeypatch.chdir(tmp_path)
+    assert "Counter was not found; run this command in the directory" in recheck(result.folder).text
+
+
+def test_clients_work_where_they_are_placed_and_may_name_who_answered(lab):
+    placed, values = set(), {}
+
+    class Client:
+        answering = "store"
+
+        def __init__(self, node):
+            placed.add(node.name)
+
+        def invoke(self, op):
+            values.setdefault(op.key, op.value)  # every later write is lost
+            return ok(values[op.key], node=self.answering)
+
+    result = lab.run("register:keys=1", client=Client, clients_on="gateway", faults="pause@store")
+    assert (placed, {cause["node"] for cause in result.result.causes}) == ({"gateway"}, {"store"})
+    Client.answering = "stoer"
+    assert "names the node 'stoer'" in lab.run("register", client=Client).error
+
+
+def test_mistakes_get_advice(lab):
+    class Typo(Ledger):
+        @operation
+        def book(self):
+            return self.missing
+
+    assert "has no attribute 'missing' (test_rule_based.py, line" in lab.run(Typo).error
+    for message, mistake in {
+        "use functools.partial": lambda: lab.run(Ledger()),
+        "has no operations": lambda: lab.run(RuleBasedWorkload),
+        "already a workload called Ledger": lambda: lab.run(Ledger, Ledger),
+        "there is no node 'api'": lambda: lab.run(Ledger, clients_on="api"),
+        "missing a required argument: 'order'": lambda: operation(lambda self, order: None),
+        "list of choices or a function": lambda: operation(order="one"),
+        "pass options by name": lambda: eventually(10),
+        "is a generator": lambda: always(lambda self: (yield)),
+    }.items():
+        with pytest.raises(BadConfig, match=message):
+            mistake()

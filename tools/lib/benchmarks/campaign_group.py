@@ -1,0 +1,84 @@
+"""Campaigns on applications with a planted bug and without it, and the rate at which the lab injects faults.
+
+Ten repetitions take about three hours, so this group runs only when it is named.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from .bars import Bar
+from .environments import CHECKOUT
+from .facts import Facts
+from .group import Group, Plan, Table, interleaved
+from .older_build import NAME
+
+SECONDS = 120
+"""The time of a campaign. The small applications get half of it, which is enough for their systematic faults."""
+APPLICATIONS = {
+    "shop": CHECKOUT / "docs/examples/shop",
+    **{name: CHECKOUT / "tests/applications" / name for name in ("lock", "cache", "mailer", "notes")},
+}
+BUGS = {
+    "early-ack": "shop",
+    "retry": "shop",
+    "expired-lock": "lock",
+    "stale-cache": "cache",
+    "ack-first": "mailer",
+    "no-fsync": "notes",
+}
+"""Each bug's application. A workload that is named after an application runs it without its bug."""
+RATE = "fault-rate"
+CONTENDERS = {
+    "laila": Facts("campaign_driver", "campaign", "laila", environment="lab", checkout=True),
+    "short-check": Facts(
+        "campaign_driver", "check", "check, faults of 0.1 s", environment="lab", works=(RATE,), checkout=True
+    ),
+}
+_FOUND = (
+    ("found", "found", ".0f"),
+    ("seconds", "after seconds", ".0f"),
+    ("faults", "faults in schedule", ".0f"),
+)
+_CORRECT = (("alarms", "not ok", ".0f"), ("injected", "faults that hit", ".0f"))
+
+
+def _table(heading: str, work: str, columns: tuple[tuple[str, str, str], ...]) -> tuple[Table]:
+    return (Table(heading, tuple((f"{work}.{one[0]}", *one[1:]) for one in columns), ratios=work == RATE),)
+
+
+TABLES = {
+    **{bug: _table(f"{name} with the bug {bug}", bug, _FOUND) for bug, name in BUGS.items()},
+    **{name: _table(f"{name} without a bug", name, _CORRECT) for name in APPLICATIONS},
+    RATE: _table("faults injected, proven and healed on the shop", RATE, (("faults", "per minute", ".1f"),)),
+}
+
+
+def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
+    """Run one campaign or check in its own process, on new nodes and without saved schedules."""
+    (work,) = works
+    application = "shop" if work == RATE else BUGS.get(work, work)
+    seconds = SECONDS if application == "shop" else SECONDS / 2
+    with plan.folder() as out:
+        arguments = (name, work, APPLICATIONS[application] / "app.toml", seconds, out)
+        return plan.measure(CONTENDERS[name], "campaign_driver", *arguments, BUG=work if work in BUGS else "")
+
+
+GROUP = Group(
+    name="campaigns",
+    contenders=CONTENDERS,
+    works=tuple(TABLES),
+    tables=TABLES,
+    references=(("short-check", "of that check"),),
+    note="Times include the start of the nodes, but no shrinking. A build without campaigns runs its standard check.",
+    bars=(
+        *(Bar(f"{bug}.found", 1.0 if bug == "early-ack" else 0.9, mean=True) for bug in BUGS),
+        Bar("early-ack.faults", 1, at_most=True, mean=True),
+        *(Bar(f"{name}.alarms", 0, at_most=True, mean=True) for name in APPLICATIONS),
+        Bar(f"{RATE}.faults", 5, NAME),
+    ),
+    steps=partial(interleaved, CONTENDERS),
+    do=do,
+    by_default=False,
+)
