@@ -115,7 +115,9 @@ class Candidates:
         if kind != "power-loss":
             return [(name,) for name in names]
         storage = self._driver.require(Disks).storage
-        groups = [(name,) for name in names if any(one.disk for one in storage([name]))]
+        groups: list[tuple[str, ...]] = [
+            (name,) for name in names if any(one.disk for one in storage([name]))
+        ]
         directories = storage(names)
         together = tuple(sorted({one.node for one in directories if one.disk}))
         for one in directories:

@@ -13,6 +13,7 @@ from laila.lab.faults.schedule import format_schedule
 from laila.lab.report.result import Record
 
 _TIMES = ("from", "injected", "to", "healed")
+_NO_TRAFFIC = "it hit no traffic"
 _LISTED = 4
 """The maximum number of places on a line of text. `result.json` has all of them."""
 
@@ -52,10 +53,15 @@ class Coverage:
                 {**one, **{key: round(one[key] + offset, 4) for key in _TIMES}} for one in result.faults
             ]
         elif attempt.missed:
-            self._gaps |= dict.fromkeys(keys, "it hit no traffic")
+            self._gaps |= dict.fromkeys(keys, _NO_TRAFFIC)
         else:
             self._gaps |= dict.fromkeys(keys, "its trial had no verdict")
             self.undecided[schedule] = f"{attempt.error} (see {result.directory})"
+
+    def is_silent(self, place: str) -> bool:
+        """Whether requests of a point have stopped coming, as when their size has changed."""
+        key = "drop-request", place  # it hits any request
+        return self._gaps.get(key) == _NO_TRAFFIC and key not in self._covered
 
     def problems(self) -> list[str]:
         """Return the reasons why a campaign without a violation is not ok."""
@@ -71,7 +77,10 @@ class Coverage:
         """For each kind of fault and reason, the planned places at which it was not covered."""
         keys = [(one.spec.kind, one.place) for one in self.planned]
         return _grouped(
-            (f"{kind} ({self._gaps.get((kind, place), 'not reached')})", place)
+            (
+                f"{kind} ({self._gaps.get((kind, place), _NO_TRAFFIC if self.is_silent(place) else 'not reached')})",
+                place,
+            )
             for kind, place in keys
             if (kind, place) not in self._covered
         )

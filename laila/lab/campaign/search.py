@@ -134,7 +134,7 @@ class Campaign:
 
     def _observe(self, context: StepContext) -> str:
         """Observe two trials, because what differs between them, such as keys, does not identify a request."""
-        observed = []
+        observed: list[list[points.ObservedRequest]] = []
         for _ in range(2):
             attempt, requests = self._trials.observe()
             self._coverage.add(attempt)
@@ -190,7 +190,8 @@ class Campaign:
                 yield schedule, ()
         if requested := self._resolved.schedule():
             yield requested, ()
-        for turn in itertools.chain(((one,) for one in candidates.systematic), candidates.random_turns()):
+        systematic = ((one,) for one in candidates.systematic if not self._coverage.is_silent(one.place))
+        for turn in itertools.chain(systematic, candidates.random_turns()):
             yield (tuple(one.spec for one in turn),), turn
 
     def _shrink(self, context: StepContext) -> str:

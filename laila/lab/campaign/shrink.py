@@ -37,9 +37,11 @@ class Shrinker:
             return last
         while (smaller := next(filter(self._fails, _reductions(best)), None)) is not None:
             best = smaller
-        while len(self.outcomes(best)) < CONFIRMATIONS and self.has_time(best):
-            self.outcomes(best).append(self.replay(best))
-        return best
+        outcomes = self.outcomes(best)
+        while len(outcomes) < CONFIRMATIONS and self.has_time(best):
+            outcomes.append(self.replay(best))
+        # Trials without faults have passed before, so only a failure that comes and goes can be a plain race.
+        return () if not all(outcomes) and self._fails(()) else best
 
     def outcomes(self, schedule: Schedule) -> list[bool]:
         """Return for each replay of a schedule whether it has failed."""
@@ -62,7 +64,7 @@ def _suffixes(earlier: Schedule, last: Schedule) -> Iterator[Schedule]:
 
 
 def _reductions(schedule: Schedule) -> Iterator[Schedule]:
-    """Yield reductions: without some turns, without one fault of a turn, without an option, and the empty one."""
+    """Yield reductions: without some turns, without one fault of a turn, and without an option."""
     size = len(schedule) // 2
     while size:
         yield from (schedule[:at] + schedule[at + size :] for at in range(0, len(schedule), size))
@@ -76,5 +78,3 @@ def _reductions(schedule: Schedule) -> Iterator[Schedule]:
                 )
                 turns.append((*turn[:index], plain, *turn[index + 1 :]))
         yield from ((*schedule[:at], smaller, *schedule[at + 1 :]) for smaller in turns)
-    if schedule:
-        yield ()

@@ -33,7 +33,8 @@ def test_a_reduction_has_several_chances() -> None:
 
 
 def test_no_fault_is_blamed_for_a_failure_that_needs_none() -> None:
-    assert shrunk("", "kill", lambda text: True)[0] == "none"
+    race = itertools.cycle([False, True])
+    assert shrunk("", "kill", lambda text: next(race))[0] == "none"
 
 
 def test_the_budget_ends_the_replays() -> None:

@@ -97,7 +97,7 @@ def test_a_node_dies_at_the_selected_message(lab: Lab, moment: str) -> None:
         with pytest.raises((ConnectionError, TimeoutError)):
             ask(store.address(PORT), f"BOOK {entry}")
     assert (f"booked {entry}" in store.logs()) == (moment == "reply")
-    assert "held back until store exited" in lab.manual.injected[-1].last_proof
+    assert "held back during the kill; store has exited" in lab.manual.injected[-1].last_proof
     assert store.state == "running"
 
 

@@ -134,7 +134,7 @@ class _KillOnMessage(RequestFault):
         if self._error is not None:
             raise self._error
         self._processes.prove_state(NodeState.EXITED, self._victim)
-        return f"it hit {status.evidence} until {exit_message(self.driver, self._victim)}"
+        return f"it hit {status.evidence} during the kill; {exit_message(self.driver, self._victim)}"
 
     def heal(self) -> None:
         self._healing.set()
