@@ -98,7 +98,7 @@ def test_each_kind_of_rule_can_hold_fail_or_stay_undecided(lab):
         **dict.fromkeys(("unreachable", "returns_nothing", "disabled succeeds"), "unknown"),
     }
     assert recheck(result.folder).same
-    assert {cause["node"] for cause in result.result.causes} == {"test"}
+    assert {cause["node"] for cause in result.result.causes} == {""}
 
 
 def test_async_methods_share_a_loop_and_each_client_has_a_connection(lab):

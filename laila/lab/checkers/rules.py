@@ -47,16 +47,16 @@ def judge_rule(name: str, kind: str, within: float, ops: Sequence[Op]) -> Judgem
     attempts = sorted((op for op in ops if op.op == f"{name}()"), key=attrgetter("start"))
     held = [op for op in attempts if op.ok and op.result is True]
     broken = [op for op in attempts if op.ok and op.result is not True]
-    count, title = len(attempts), "the rule is violated"
+    count, title = len(attempts), f"{name} is violated"
     if held and kind in (SOMETIMES, EVENTUALLY):
         return conclude(kind, name, count)
     if broken and kind == SOMETIMES:
         return conclude(kind, name, count, reason="it never held, so the run has not tested that case")
     if kind == EVENTUALLY:
-        title = f"the rule does not hold within {within:g} s"
+        title = f"{name} does not hold within {within:g} s"
         broken = [op for op in broken if op.start - attempts[0].start >= within]
     if broken:
-        return conclude(kind, name, count, [_explain(title, broken[0], ops)])
+        return _violation(kind, name, title, broken[:1], ops)
     if not attempts:
         return conclude(kind, name, 0, reason="it was not evaluated: the trial ended early or during a fault")
     if not attempts[-1].ok:
@@ -71,17 +71,19 @@ def judge_operation(name: str, ops: Sequence[Op]) -> list[Judgement]:
     succeeded = any(op.ok for op in calls)
     found = [conclude(SOMETIMES, f"{name} succeeds", len(calls), reason="" if succeeded else reason)]
     if failed := [op for op in calls if op.ok and op.error]:
-        why = _explain("an assertion failed", min(failed, key=attrgetter("end")), ops)
-        found.append(conclude(ALWAYS, name, len(calls), [why], count=len(failed)))
+        found.append(_violation(ALWAYS, name, f"an assertion of {name} failed", failed, ops))
     return found
 
 
-def _explain(title: str, offender: Op, ops: Sequence[Op]) -> Explanation:
+def _violation(kind: str, name: str, title: str, offenders: Sequence[Op], ops: Sequence[Op]) -> Judgement:
     """Explain a violation by its message, and by the operations whose arguments that message mentions."""
+    offender = min(offenders, key=attrgetter("end"))
     message = " ".join(offender.error.split())
     mentioned = _mentioned(message, [op for op in ops if op is not offender and op.start <= offender.end])
     text = message if len(message) <= _MAX_MESSAGE else f"{message[:_MAX_MESSAGE]}…"
-    return Explanation.of(title, f"{offender.op}: {text}", [*mentioned[:_SHOWN], offender], offender)
+    why = Explanation.of(title, text, [*mentioned[:_SHOWN], offender], offender)
+    calls = sum(op.op == offender.op for op in ops)
+    return conclude(kind, name, calls, [why], count=len(offenders), affected=mentioned)
 
 
 def _mentioned(message: str, ops: Sequence[Op]) -> list[Op]:

@@ -9,12 +9,14 @@ from __future__ import annotations
 import json
 import threading
 from collections.abc import Iterable
+from contextlib import suppress
+from ipaddress import ip_address
 from typing import Any
 
 from laila.common.concurrency import in_parallel
 from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import ALIVE, Driver, record, unsupported_reason
-from laila.lab.drivers.capabilities import Agents, Links, Packets
+from laila.lab.drivers.capabilities import Agents, Links, Packets, Unsupported
 from laila.lab.remote.fault_agent import PROBE_PORTS
 
 FACT = "intercepted"
@@ -56,13 +58,17 @@ class Interception:
         if node not in self._agents:
             self._agents[node] = AgentClient(self._driver.require(Agents).open(node), node)
         test, interfaces = self._driver.topology.test_name, packets.interfaces(node)
+        of_test = {str(one.gateway) for one in interfaces}
+        with suppress(Unsupported):  # the test is beyond the gateway
+            own = map(ip_address, packets.test_ips(node))
+            of_test |= {str(ip) for ip in own if any(ip in one.address.network for one in interfaces)}
         answer = self.call(
             node,
             "intercept",
-            names={str(one.gateway): test for one in interfaces} | names,
+            names=dict.fromkeys(of_test, test) | names,
             subnets=[str(one.address.network) for one in interfaces],
             outside=test,
-            spare=list(PROBE_PORTS),
+            probe_ports=[PROBE_PORTS[0], PROBE_PORTS[-1]],
         )
         return int(answer["reset"])
 

@@ -75,26 +75,27 @@ class Interceptor:
         names: Mapping[str, str],
         subnets: Sequence[str],
         outside: str,
-        spare: Sequence[int],
+        probe_ports: Sequence[int],
     ) -> dict[str, Any]:
-        """Redirect every port that is listening now, except `spare`. Returns how many connections that has reset.
+        """Redirect every port that is listening now. Returns how many connections that has reset.
 
-        `names` maps addresses to nodes. Any other address beyond `subnets` has the name `outside`.
+        `names` maps addresses to nodes. Any other address beyond `subnets` has the name `outside`. Connections
+        from and to the range `probe_ports` are the lab's own, and are left alone.
         """
         self._target, self._names, self._outside = target, names, outside
         self._subnets = [ipaddress.ip_network(one) for one in subnets]
-        own_port = self._listener.getsockname()[1]
+        own_port, (low, high) = self._listener.getsockname()[1], probe_ports
         listening = {
             (address, port)
             for bound, port, _, _ in self._sockets(True)
             for address, name in names.items()
-            if name == target and _accepts(bound, address) and port != own_port and port not in spare
+            if name == target and _accepts(bound, address) and port != own_port and not low <= port <= high
         }
         if not (added := listening - self._redirected):
             return {"reset": 0}
         self._add_sources(list(names))
         rules = [
-            f"-d {address} -p tcp --dport {port} --syn -j REDIRECT --to-ports {own_port}"
+            f"-d {address} -p tcp ! --sport {low}:{high} --dport {port} --syn -j REDIRECT --to-ports {own_port}"
             for address, port in sorted(self._redirected | added)
         ]
         self._install(REDIRECT, "nat", ["PREROUTING"], rules)

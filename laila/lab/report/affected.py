@@ -7,11 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from laila.lab.report.result import Record
-
-
-def is_user_operation(name: str) -> bool:
-    """Whether this is an operation of a user's workload, such as `place()`."""
-    return name.endswith("()")
+from laila.lab.workloads.protocol import is_method
 
 
 def groups(judgements: Iterable[Record]) -> list[dict[str, Any]]:
@@ -22,7 +18,7 @@ def groups(judgements: Iterable[Record]) -> list[dict[str, Any]]:
     by_noun: dict[str, dict[tuple[float, str], Record]] = defaultdict(dict)
     for judgement in judgements:
         for op in judgement.get("affected", ()):
-            noun = "affected operation" if is_user_operation(op["op"]) else "lost write"
+            noun = "affected operation" if is_method(op["op"]) else "lost write"
             by_noun[noun][op["start"], op["client"]] = op
     ordered = {noun: [ops[key] for key in sorted(ops)] for noun, ops in by_noun.items()}
     return [{"noun": noun, "text": _window(noun, ops), "ops": ops} for noun, ops in ordered.items()]

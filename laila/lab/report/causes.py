@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from laila.lab.checkers.verdict import LOST_WRITE
+from laila.lab.topology import TEST
+from laila.lab.workloads.protocol import is_method
 
 Record = Mapping[str, Any]
 LOG_LINES = 5
@@ -44,7 +46,9 @@ def grouped(judgements: Iterable[Record]) -> list[list[Record]]:
 def headline(group: Sequence[Record]) -> str:
     """Summarize a cause in one line: its kind, the time and node of its first invalid operation, and its count."""
     why, count = group[0]["why"], sum(one["violations"] for one in group)
-    text = f"{why.get('title', why['kind'])} at {_times(why)[2]:.2f} s through {_offender(why)['node']}"
+    text = f"{why.get('title', why['kind'])} at {_times(why)[2]:.2f} s"
+    if _has_node(offender := _offender(why)):
+        text += f" through {offender['node']}"
     names = f" on {len(group)} keys" if len(group) > 1 else ""
     return text + (f", the first of {count:,} violations{names}" if count > 1 else "")
 
@@ -71,8 +75,8 @@ def find(
     found = []
     for group in grouped(judgements):
         first, why = group[0], group[0]["why"]
-        node, at = _offender(why)["node"], _times(why)[2]
-        title, lines = _log(files.get(node), started, at)
+        (node, answered), at = _answering_node(why), _times(why)[2]
+        title, lines = _log(files.get(node), started, at) if node else ("", [])
         found.append(
             {
                 "headline": headline(group),
@@ -82,6 +86,7 @@ def find(
                 "why": why,
                 "at": at,
                 "node": node,
+                "answered": answered,
                 "client": _offender(why)["client"],
                 "fault": _faults(faults, *_times(why)),
                 "log_title": title,
@@ -96,17 +101,35 @@ def as_text(causes: Iterable[Record]) -> str:
     lines = []
     for one in causes:
         why = one["why"]
-        # An assertion inside a service has no client but the service itself.
-        answered = "" if one["client"] == one["node"] else f" answered client {one['client']}"
+        facts = {"node": one["answered"] + _writer(why), "fault": one["fault"], "log": one["log_title"]}
         lines += [
             f"{one['check']} {one['names'][0]}: {one['headline']}",
             f"  why: {'; '.join(filter(None, (why['text'], why.get('evidence'))))}",
-            f"  node: {one['node']}{answered}{_writer(why)}",
-            f"  fault: {one['fault']}",
-            f"  log: {one['log_title']}",
+            *(f"  {name}: {text}" for name, text in facts.items() if text),
             *(f"    {line}" for line in one["log"]),
         ]
     return "\n".join(lines)
+
+
+def _has_node(row: Record) -> bool:
+    """Whether a node has answered an operation. A method of a user's workload may involve none, or several."""
+    return not (is_method(row["op"]) and row["node"].lstrip("_") == TEST)
+
+
+def _answering_node(why: Record) -> tuple[str, str]:
+    """Return the node that is known to be involved, and what it did; two empty strings if there is none.
+
+    For a rule, that is the node that answered the first operation that its message mentions.
+    """
+    offender = _offender(why)
+    if _has_node(offender):
+        node, client = offender["node"], offender["client"]
+        # An assertion inside a service has no client but the service itself.
+        return node, node if client == node else f"{node} answered client {client}"
+    for row in why["rows"] if offender["key"] else ():
+        if _has_node(row) and row["outcome"] == "ok":
+            return row["node"], f"{row['node']} answered {row['op']} of client {row['client']}"
+    return "", ""
 
 
 def _writer(why: Record) -> str:

@@ -20,12 +20,14 @@ from typing import Any, TypeVar
 from laila.lab import idle_links
 from laila.lab.checkers.locks import ACQUIRE, holds_by_lock
 from laila.lab.checkers.operations import FAIL, OK, OUTCOMES, UNKNOWN, Op, describe_compound, short, shortened
+from laila.lab.checkers.rules import RULE_KINDS
 from laila.lab.history import client_errors
 from laila.lab.history.record import ROLE, ROLE_END, HistorySummary, Invoked
 from laila.lab.report import affected, causes
 from laila.lab.report.result import RunResult
 from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, JUNIT, RESULT, SavedRun
 from laila.lab.topology import TEST
+from laila.lab.workloads.protocol import is_method
 
 T = TypeVar("T")
 MAX_KEYS = 24
@@ -38,8 +40,6 @@ MAX_ERROR_LENGTH = 128
 """The maximum length of an error message on the page, in characters."""
 MAX_ARGUMENTS = 6
 """The maximum number of arguments that are shown for an operation of a user's workload."""
-RULE_KEYS = frozenset({"always", "eventually", "at the end", "sometimes"})
-"""The keys of the operations that are evaluations of a user's rules."""
 HOLD = "hold"
 TABLES = ("client", "node", "workload", "op", "key")
 MAX_EVENTS = 2000
@@ -219,7 +219,7 @@ def _cause_data(cause: Mapping[str, Any]) -> dict[str, Any]:
         same = {name: row[name] for name in ("client", "node", "outcome", "offender")}
         rows.append({**same, "from": row["start"], "to": row["end"], "text": describe_operation(row)})
     return {
-        **{name: cause[name] for name in ("at", "node", "client", "fault", "log_title", "log", "headline")},
+        **{name: cause[name] for name in ("at", "node", "answered", "fault", "log_title", "log", "headline")},
         "title": ", ".join(filter(None, (cause["check"], cause["names"][0]))),
         "kind": why.get("title", why["kind"]),
         "text": why["text"],
@@ -231,9 +231,9 @@ def _cause_data(cause: Mapping[str, Any]) -> dict[str, Any]:
 def describe_operation(row: Mapping[str, Any]) -> str:
     """An operation in a few words: `node1/0 writes 17`, `node2/0 reads nothing`."""
     op, value, result = row["op"], row.get("value"), row.get("result")
-    if row.get("key") in RULE_KEYS:
+    if row.get("key") in RULE_KINDS:
         parts = [row["client"], "checks", f"{op} ({row['key']})"]
-    elif affected.is_user_operation(op):
+    elif is_method(op):
         parts = [row["client"], "calls", f"{op.removesuffix('()')}({format_arguments(value)})"]
     else:
         verb = VERBS.get(op, f"{op}es" if op.endswith(("s", "sh", "ch", "x")) else f"{op}s")
@@ -389,14 +389,14 @@ def columns(found: Iterable[Invoked]) -> dict[str, Any]:
 
 def _category(op: str, key: str) -> str:
     """Return `rule`, `hold` or `request`. Only requests count in latency and throughput."""
-    if key in RULE_KEYS:
+    if key in RULE_KINDS:
         return "rule"
     return HOLD if op == HOLD else "request"
 
 
 def _argument(op: Op) -> str:
     """The value of an operation. The steps of a transaction have its answer too."""
-    if affected.is_user_operation(op.op):
+    if is_method(op.op):
         return format_arguments(op.value)
     return (
         describe_compound(op.op, op.value, op.result)

@@ -92,6 +92,7 @@ class LabController:
         self._register(topology, mode)
 
     def _register(self, topology: Topology, mode: str) -> None:
+        """Register a new run, and create everything that belongs to its nodes."""
         self.driver = register(topology, self._choice.name, mode)
         self._assertions = AssertionCollector(self.driver)
         self.interception = Interception(self.driver)

@@ -181,9 +181,7 @@ class ComposeProject:
         self._add_clocks(adapted, names)
         self._add_sdk_volume(adapted)
         if topology.eager_health_checks:
-            for check in filter(
-                None, (service.get("healthcheck") for service in adapted["services"].values())
-            ):
+            for check in _health_checks(adapted):
                 check.setdefault("start_period", "30s")  # the engine uses start_interval only within it
                 check["start_interval"] = "250ms"
         adapt_to_engine(adapted, engine.client)
@@ -264,6 +262,10 @@ class ComposeProject:
         return nodes | {one: f"{one}.service" if one in nodes.values() else one for one in others}
 
 
+def _health_checks(table: Table) -> list[Table]:
+    return [service["healthcheck"] for service in table["services"].values() if service.get("healthcheck")]
+
+
 def _subnets(pools: Sequence[Mapping[str, str]] | None, key: str) -> list[Any]:
     """The subnets of a network's address pools. Compose reports those that are invalid."""
     with suppress(ValueError):
@@ -290,7 +292,7 @@ def adapt_to_engine(table: Table, client: Any) -> None:
     internal = any((network or {}).get("internal") for network in (table.get("networks") or {}).values())
     if internal and (why := podman.blocked_networks(client)):
         raise LabError(why)
-    for check in filter(None, (service.get("healthcheck") for service in table["services"].values())):
+    for check in _health_checks(table):
         if not has_start_interval(client):
             check.pop("start_interval", None)
         if "test" in check:

@@ -71,8 +71,7 @@ class RequestFault(Fault):
         self.clients = spec.groups[0] if len(spec.groups) == 2 else ()
         if spec.groups[-1:] == ((test,),):
             raise BadConfig(f"{spec}: the server comes last and must be a node, as in @{test}/NODE")
-        groups = tuple(tuple(name for name in group if name != test) for group in spec.groups)
-        self.server = named(context, dataclasses.replace(spec, groups=groups))[-1][0]
+        self.server = named(context, spec, with_test=True)[-1][0]
         if self.server in self.clients:
             raise BadConfig(f"{spec}: {self.server} cannot be on two sides")
         self.nodes = (*(name for name in self.clients if name != test), self.server)

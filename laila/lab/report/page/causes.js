@@ -44,12 +44,11 @@
     const log = cause.log.length
       ? el("details", {}, el("summary", {}, cause.log_title), el("pre", {}, cause.log.join("\n")))
       : cause.log_title;
-    const hasNode = cause.node && cause.node !== data.test;
     return [
       ["Later", cause.evidence],
-      ["Node", hasNode && `${cause.node} answered client ${cause.client} at ${formatExact(cause.at)}`],
+      ["Node", cause.answered],
       ["Fault", cause.fault],
-      ["Log", (hasNode || cause.log.length) && log],
+      ["Log", log],
       ...totals,
     ].filter(([, content]) => content);
   }
