@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 
 from laila.lab.checkers.rules import LINEARIZABLE
 from laila.lab.checkers.verdict import SOMETIMES, Judgement, Verdict
 from laila.lab.faults.requests.base import MISSED
 from laila.lab.faults.schedule import Schedule
+from laila.lab.remote.interference import GAVE_UP
 from laila.lab.report.result import RunResult
 from laila.lab.workloads import WORKLOADS
 
@@ -35,6 +37,14 @@ class Attempt:
         """Whether a fault has hit none of the system's traffic."""
         counts = [[link["count"] for link in fault["traffic"]] for fault in self.result.faults]
         return MISSED in self.error or any(links and not any(links) for links in counts)
+
+    @property
+    def client_timeout(self) -> float:
+        """The milliseconds after which a client gave up on a delayed reply, if that was the only fault; otherwise 0."""
+        if [fault["what"] for fault in self.result.faults] != ["delay-reply"]:
+            return 0.0
+        found = re.search(rf"{GAVE_UP} (\d+) ms", self.result.faults[0]["proof"])
+        return float(found[1]) if found else 0.0
 
     @property
     def error(self) -> str:

@@ -28,7 +28,10 @@ _ON_LINKS = ("reset", "latency", "one-way")
 _NEED_NO_REPLY = ("drop-request", "delay-request", "kill-on-request")
 _MOMENT = 0.1
 """The duration in seconds of a fault whose damage is done at its beginning."""
-_SLICE_BYTES = "3"
+_OPTIONS = {"drop-request": {"count": "3"}, "slice": {"bytes": "3"}}
+"""An operation may send one kind of request several times, and only a later one may matter, or the last retry."""
+_JUST_IN_TIME = 0.8
+"""The fraction of a client's timeout for which a reply is delayed so that the client still acts on it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +40,11 @@ class Candidate:
 
     spec: FaultSpec
     place: str
+
+    def just_in_time(self, timeout: float) -> Candidate:
+        """Return this delay, but ending shortly before the client's timeout, which is in milliseconds."""
+        options = {**self.spec.options, "ms": str(max(1, round(timeout * _JUST_IN_TIME)))}
+        return replace(self, spec=replace(self.spec, options=options))
 
 
 class Candidates:
@@ -82,8 +90,9 @@ class Candidates:
             lasts = rng.choice((0.5, 2.0, self._topology.durations[1]))
             return replace(candidate, spec=replace(spec, timing=Timing(lasts=lasts)))
         numbers = {"nth": rng.choice((1, 2, 3, 5)), "count": rng.randint(1, 3) if "drop" in spec.kind else 1}
-        options = {name: str(number) for name, number in numbers.items() if number > 1}
-        return replace(candidate, spec=replace(spec, options={**spec.options, **options}))
+        options = {name: value for name, value in spec.options.items() if name not in numbers}
+        options |= {name: str(number) for name, number in numbers.items() if number > 1}
+        return replace(candidate, spec=replace(spec, options=options))
 
     def _allows(self, kind: str) -> bool:
         if kind in self._topology.excluded_faults:
@@ -131,7 +140,7 @@ class Candidates:
             return point.fault(kind, node=point.source) if self._can_kill(point.source) else None
         if kind == "kill-on-reply" and not self._can_kill(point.target):
             return None
-        return point.fault(kind, bytes=_SLICE_BYTES) if kind == "slice" else point.fault(kind)
+        return point.fault(kind, **_OPTIONS.get(kind, {}))
 
     def _can_kill(self, name: str) -> bool:
         topology = self._topology

@@ -7,10 +7,13 @@ such as encrypted ones, are told apart by their position in a short connection, 
 
 from __future__ import annotations
 
+import os
 import re
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from urllib.parse import quote
 
 from laila.lab.faults.schedule import FaultSpec
 
@@ -39,8 +42,13 @@ class ObservedRequest:
     answered: bool = False
 
     @property
+    def text(self) -> str:
+        """The part of the head that may appear in a selector."""
+        return _IGNORED.sub("", self.head)
+
+    @property
     def words(self) -> list[str]:
-        return _WORD.findall(_IGNORED.sub("", self.head))
+        return _WORD.findall(self.text)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,33 +74,63 @@ class InjectionPoint:
 
 def learn(trials: Sequence[Sequence[ObservedRequest]]) -> list[InjectionPoint]:
     """Return the points of all links, given the requests of each observed trial."""
-    stable = set.intersection(*({word for one in requests for word in one.words} for requests in trials))
+    # Both the words and the sizes that every trial has seen. A size may grow with an id, for example.
+    stable = set.intersection(
+        *({part for one in trial for part in (*one.words, one.size)} for trial in trials)
+    )
     links: dict[tuple[str, str, int], list[ObservedRequest]] = defaultdict(list)
-    for request in (one for requests in trials for one in requests):
+    for request in (one for trial in trials for one in trial):
         links[request.source, request.target, request.port].append(request)
     ports = Counter((source, target) for source, target, _ in links)
-    return [
-        InjectionPoint(
-            source, target, (("port", str(port)),) * (ports[source, target] > 1) + selector, answered
-        )
-        for (source, target, port), requests in sorted(links.items())
-        for selector, answered in _kinds(requests, stable).items()
-    ]
+    found = []
+    for (source, target, port), requests in sorted(links.items()):
+        by_port = (("port", str(port)),) if ports[source, target] > 1 else ()
+        for selector, group in _kinds(requests, stable).items():
+            found.append(
+                InjectionPoint(source, target, by_port + selector, any(one.answered for one in group))
+            )
+    return found
 
 
-def _kinds(requests: Sequence[ObservedRequest], stable: set[str]) -> Mapping[Selector, bool]:
-    """Return the selector of each kind of request on one link, and whether such requests get replies."""
+def _kinds(
+    requests: Sequence[ObservedRequest], stable: Collection[object]
+) -> dict[Selector, Sequence[ObservedRequest]]:
+    """Group the requests of one link by the selector of their kind."""
     short_lived = sum(one.position == 1 for one in requests) * MAX_POINTS >= len(requests)
-    groups: dict[Selector, list[ObservedRequest]] = defaultdict(list)
+    groups: dict[tuple[str, str], list[ObservedRequest]] = defaultdict(list)
     for one in requests:
         if words := [word for word in one.words if word in stable][:_MAX_WORDS]:
-            option = "match", "*".join(words)
-        else:
-            option = ("position", str(one.position)) if short_lived else ("size", str(one.size))
-        groups[option,].append(one)
-    kinds = [key for key, group in groups.items() if key[0][0] == "match" or len(group) >= _MIN_REPEATS]
-    kinds = sorted(kinds, key=lambda key: (key[0][0] != "match", -len(groups[key])))[:MAX_POINTS]
-    found = {key: any(one.answered for one in groups[key]) for key in sorted(kinds)}
-    if len(found) < len(groups):
-        found[()] = any(one.answered for one in requests)
+            groups["match", "*".join(words)].append(one)
+        elif short_lived:
+            groups["position", str(one.position)].append(one)
+        elif one.size in stable:
+            groups["size", str(one.size)].append(one)
+    kinds = [key for key, group in groups.items() if key[0] == "match" or len(group) >= _MIN_REPEATS]
+    kinds = sorted(kinds, key=lambda key: (key[0] != "match", -len(groups[key])))[:MAX_POINTS]
+    found: dict[Selector, Sequence[ObservedRequest]] = {}
+    for option, value in sorted(kinds):
+        group = groups[option, value]
+        found[_unambiguous(value, group, requests) if option == "match" else ((option, value),)] = group
+    if sum(map(len, found.values())) < len(requests):
+        found[()] = requests
     return found
+
+
+def _unambiguous(
+    pattern: str, group: Sequence[ObservedRequest], requests: Sequence[ObservedRequest]
+) -> Selector:
+    """Narrow a pattern that other kinds match too, as a script matches `GET`: by its first bytes, or by its size."""
+    own = set(group)
+    rivals = [
+        one for one in requests if one not in own and fnmatchcase(one.head.lower(), f"*{pattern.lower()}*")
+    ]
+    if not rivals:
+        return (("match", pattern),)
+    common = os.path.commonprefix([one.text for one in group])  # noqa: RUF071  these are not paths
+    first_word = pattern.partition("*")[0]
+    if first_word in common:
+        for length in range(common.index(first_word) + len(first_word), len(common) + 1):
+            if not any(common[:length].lower() in one.head.lower() for one in rivals):
+                return (("match", quote(common[:length], encoding="latin-1")),)
+    size, _ = Counter(one.size for one in group).most_common(1)[0]
+    return ("match", pattern), ("size", str(size))

@@ -99,6 +99,7 @@ class Campaign:
         self._trials = Trials(lab, plan)
         self._coverage = Coverage(0.0)
         self._points: list[points.InjectionPoint] = []
+        self._latest: Attempt | None = None
         self._replays: list[bool] = []
         self._searched = 0.0
         """Seconds from the beginning to the end of the search."""
@@ -147,7 +148,11 @@ class Campaign:
             observed.append(requests)
         self._points = points.learn(observed)
         links = dict.fromkeys(point.link for point in self._points)
-        return f"{len(self._points)} kinds of request on {len(links)} links ({', '.join(links) or 'none'})"
+        return (
+            f"points: {len(self._points)}, on the links {', '.join(links)}"
+            if links
+            else "no requests were seen"
+        )
 
     def _search(self, context: StepContext) -> str:
         if self.failure is not None:
@@ -157,7 +162,7 @@ class Campaign:
             if context.history.now() >= self._budget.search:
                 break
             context.set_status(f"trial {self._coverage.trials + 1}: {format_schedule(schedule)}")
-            attempt = self._try(schedule, candidates)
+            attempt = self._latest = self._try(schedule, candidates)
             self._searched = context.history.now()
             if attempt.violated:
                 self.failure = attempt
@@ -193,6 +198,9 @@ class Campaign:
         systematic = ((one,) for one in candidates.systematic if not self._coverage.is_silent(one.place))
         for turn in itertools.chain(systematic, candidates.random_turns()):
             yield (tuple(one.spec for one in turn),), turn
+            if self._latest is not None and (timeout := self._latest.client_timeout):
+                late = turn[0].just_in_time(timeout)
+                yield ((late.spec,),), (late,)
 
     def _shrink(self, context: StepContext) -> str:
         if (original := self.failure) is None:

@@ -14,6 +14,7 @@ from ipaddress import ip_address
 from typing import Any
 
 from laila.common.concurrency import in_parallel
+from laila.errors import LabError
 from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import ALIVE, Driver, record, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, Links, Packets, Unsupported
@@ -44,10 +45,12 @@ class Interception:
             return 0
         driver = self._driver
         with self._lock:
-            alive = [name for name in driver.topology.names if driver.state(name) in ALIVE]
             packets = driver.require(Packets)
-            names = {ip: name for name in alive for ip in packets.ips(name)}
-            targets = [name for name in nodes if name in alive]
+            names: dict[str, str] = {}
+            for name in driver.topology.names:
+                with suppress(LabError):  # it is down
+                    names |= dict.fromkeys(packets.ips(name), name)
+            targets = [name for name in nodes if driver.state(name) in ALIVE]
             if not set(targets) <= set(known := driver.run.facts.get(FACT, ())):
                 record(driver, **{FACT: sorted({*known, *targets})})
             return sum(in_parallel(lambda node: self._intercept(node, packets, names), targets).values())

@@ -96,7 +96,9 @@ class NodeProcesses:
     def prove_running(self, name: str) -> str:
         """Check that the node runs and answers. Raises NotHealed."""
         self._fault.wait_until_running(name)
-        process = incarnation(self._driver, name)
+        return self._prove_answering(name, incarnation(self._driver, name))
+
+    def _prove_answering(self, name: str, process: str) -> str:
         text = f"{name} runs" + (f" as {process}" if process else "")
         if name not in self.ports and not self._driver.topology.node(name).probe:
             return text
@@ -106,8 +108,10 @@ class NodeProcesses:
 
     def prove_replaced(self, name: str) -> str:
         """Check that a new process is running and answers."""
-        text, was = self.prove_running(name), self.previous.get(name, "")
-        if was and incarnation(self._driver, name) == was:
+        self._fault.wait_until_running(name)
+        process, was = incarnation(self._driver, name), self.previous.get(name, "")
+        text = self._prove_answering(name, process)
+        if was and process == was:
             raise NotHealed(f"{self._fault.spec}: {name} still runs as {was}, as before")
         return f"{text} (before: {was})" if was else text
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from .relay import Connection
 
 REQUEST, REPLY = "request", "reply"
+GAVE_UP = "the client closed the connection after"
 LONGEST_WAIT = 5.0
 """Seconds after which a delay that waits for the client to give up ends anyway."""
 _RETRY_HEAD_START = 0.3
@@ -145,7 +146,7 @@ class _Delay(Interference):
 
     def receive(self, side: str, data: bytes | None) -> None:
         if side == REQUEST and not data and self.hit_at and not self._gave_up:
-            self._gave_up = f"; the client closed the connection after {self.milliseconds}"
+            self._gave_up = f"; {GAVE_UP} {self.milliseconds}"
             if not self.action.seconds:
                 self._end_after(_RETRY_HEAD_START if self.action.side == REQUEST else 0.0)
         super().receive(side, data)

@@ -7,6 +7,7 @@ responded, the faults at the time, and the last lines of the node's log. All of 
 
 from __future__ import annotations
 
+import math
 import re
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
@@ -76,7 +77,9 @@ def find(
     for group in grouped(judgements):
         first, why = group[0], group[0]["why"]
         (node, answered), at = _answering_node(why), _times(why)[2]
-        title, lines = _log(files.get(node), started, at) if node else ("", [])
+        # A campaign's nodes have logged the errors of many earlier trials.
+        since = 0.0 if is_method(_offender(why)["op"]) else -math.inf
+        title, lines = _log(files.get(node), started, since, at) if node else ("", [])
         found.append(
             {
                 "headline": headline(group),
@@ -181,8 +184,8 @@ def _describe_fault(fault: Record) -> str:
     return f"{fault['spec']}{where} ({fault['from']:.2f} to {fault['to']:.2f} s)"
 
 
-def _log(file: Path | None, started: float, until: float) -> tuple[str, list[str]]:
-    """Return a title, and the last lines that a node wrote until a time of the run, each with its time.
+def _log(file: Path | None, started: float, since: float, until: float) -> tuple[str, list[str]]:
+    """Return a title, and the last lines that a node wrote between two times of the run, each with its time.
 
     A line without a time belongs to the line before it. If the log has no times at all, its last lines are returned.
     """
@@ -198,7 +201,7 @@ def _log(file: Path | None, started: float, until: float) -> tuple[str, list[str
                 except ValueError:  # such as month 13
                     timestamp = None
             text = line[timestamp.end() :] if timestamp and not timestamp.start() else line
-            if text.strip() and (at is None or at <= until):
+            if text.strip() and (at is None or since <= at <= until):
                 last.append((at, text))
     shown = [("" if when is None else f"{when:.2f} s  ") + _printable(text) for when, text in last]
     if not shown:

@@ -46,6 +46,7 @@ refusal, because on a busy machine a client has taken 20 s to restart.
 """
 _SHORT_FINAL_READS = 10.0
 """Timeout in seconds for the final reads when some of them are known to be impossible."""
+_POLL_INTERVAL = 0.02
 _TEARDOWN_TIMEOUT = 2.0
 """Seconds for which a failing teardown is retried."""
 _TRAFFIC_WAIT = 5.0
@@ -125,8 +126,9 @@ class Trial:
         try:
             with self.exits.watching():
                 self._set_up()
+                began = time.monotonic()
                 with in_threads({one.client_id.name: one.run for one in self._clients}, self._over):
-                    self._inject_faults()
+                    self._inject_faults(began)
                     for record in self.active_faults:  # manual faults that outlast the trial
                         record.prove_again()
                 self._final_reads()
@@ -282,9 +284,8 @@ class Trial:
 
     # -- faults
 
-    def _inject_faults(self) -> None:
+    def _inject_faults(self, began: float) -> None:
         rng = random.Random(f"{self.seed} turns")  # noqa: S311  repeatable on purpose
-        began = time.monotonic()
         self.context.progress("running without faults")
         self._wait_for_progress("before any fault", began)
         time.sleep(0 if self.brief else self.warmup)
@@ -396,7 +397,7 @@ class Trial:
                         f"{self.progress_timeout:g} s, and {needed} are needed for a verdict"
                         f"{self._last_failure()}"
                     )
-                time.sleep(0.05)
+                time.sleep(_POLL_INTERVAL)
 
     def _any_client_works(self, workload: Workload) -> bool:
         nodes = {client.client_id.node for client in self._clients if client.workload is workload}
@@ -420,7 +421,7 @@ class Trial:
                         f"{phase}: {client.client_id.name} completed no operation in {timeout:g} s "
                         f"with no fault active{self._last_failure()}"
                     )
-                time.sleep(0.05)
+                time.sleep(_POLL_INTERVAL)
         self._defects.check()
 
     def _every_kind_served(self, since: float) -> None:
@@ -444,7 +445,7 @@ class Trial:
                     f"the system does not {'recover' if self.records else 'work'}: for {seconds:g} s no client could "
                     f"{protocol.kind(op)}, which worked before; {op.client} was refused with {op.error}"
                 )
-            time.sleep(0.05)
+            time.sleep(_POLL_INTERVAL)
 
     def _only_refused(self, since: float) -> list[Op]:
         """Return the last refusal of each kind of operation that succeeded before `since` but not after."""

@@ -31,7 +31,7 @@ def test_a_kind_is_its_stable_words(first: str, second: str, selector: str) -> N
 def test_encrypted_requests_differ_by_position_or_in_a_pooled_connection_by_size() -> None:
     short = [ObservedRequest("api", "psp", 443, 1 + n % 2, 100 + n, "") for n in range(6)]
     pooled = [ObservedRequest("api", "db", 5432, 50 + n, 30 + n % 2, "") for n in range(6)]
-    points = [str(point) for point in learn([short, pooled])]
+    points = [str(point) for point in learn([short + pooled] * 2)]
     assert points == ["api→db size=30", "api→db size=31", "api→psp position=1", "api→psp position=2"]
 
 
@@ -39,3 +39,11 @@ def test_a_link_has_a_bounded_number_of_points_and_one_for_the_rest() -> None:
     trial = requests(*(f"get{letter}" for letter in "abcdefghijklmnopqrstuvwxyz")) + requests("ping", port=81)
     points = [str(point) for point in learn([trial, trial])]
     assert points[MAX_POINTS:] == ["api→db port=80", "api→db port=81:match=ping"]
+
+
+def test_a_selector_does_not_match_another_kind() -> None:
+    trials = [requests(f"*2 GET k{number}", "*4 EVAL call('GET')") for number in (1, 2)]
+    assert [str(point) for point in learn(trials)] == [
+        "api→db match=EVAL*call*GET",
+        "api→db match=%2A2%20GET",
+    ]

@@ -15,7 +15,7 @@ from .group import Group, Plan, Table, interleaved
 from .older_build import NAME
 
 SECONDS = 120
-"""The time of a campaign. The small applications get half of it, which is enough for their systematic faults."""
+"""The time of a campaign."""
 APPLICATIONS = {
     "shop": CHECKOUT / "docs/examples/shop",
     **{name: CHECKOUT / "tests/applications" / name for name in ("lock", "cache", "mailer", "notes")},
@@ -59,9 +59,8 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     """Run one campaign or check in its own process, on new nodes and without saved schedules."""
     (work,) = works
     application = "shop" if work == RATE else BUGS.get(work, work)
-    seconds = SECONDS if application == "shop" else SECONDS / 2
     with plan.folder() as out:
-        arguments = (name, work, APPLICATIONS[application] / "app.toml", seconds, out)
+        arguments = (name, work, APPLICATIONS[application] / "app.toml", SECONDS, out)
         return plan.measure(CONTENDERS[name], "campaign_driver", *arguments, BUG=work if work in BUGS else "")
 
 
@@ -70,7 +69,7 @@ GROUP = Group(
     contenders=CONTENDERS,
     works=tuple(TABLES),
     tables=TABLES,
-    references=(("short-check", "of that check"),),
+    references=(("short-check", "of check"),),
     note="Times include the start of the nodes, but no shrinking. A build without campaigns runs its standard check.",
     bars=(
         *(Bar(f"{bug}.found", 1.0 if bug == "early-ack" else 0.9, mean=True) for bug in BUGS),

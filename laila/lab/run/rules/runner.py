@@ -140,6 +140,7 @@ class RuleRunner(Workload):
 
     def _operate(self, rng: random.Random) -> Script:
         """Choose operations for as long as any precondition holds. The client starts over when its script ends."""
+        pause = 0.0
         while names := self._enabled():
             (name,) = rng.choices(names, [self._operations[name].weight for name in names])
             arguments = {
@@ -147,8 +148,8 @@ class RuleRunner(Workload):
                 for parameter, source in self._operations[name].arguments.items()
             }
             recorded = {parameter: to_json(value) for parameter, value in arguments.items()}
-            pause = rng.uniform(0, 2 * self._class.pause)
             yield Invocation(f"{name}()", "", recorded or None, self._class.timeout, arguments, pause)
+            pause = rng.uniform(0, 2 * self._class.pause)
 
     def _enabled(self) -> list[str]:
         return [
@@ -176,6 +177,7 @@ class RuleRunner(Workload):
     def _decide(self, rules: list[RuleSpec]) -> Script:
         """Evaluate the rules in turn until each has a result. Errors are retried, as pools may be stale."""
         first_attempt: dict[RuleSpec, float] = {}
+        interval = RULE_INTERVAL / 4  # most systems have nearly caught up
         while rules:
             for rule in rules.copy():
                 op = yield self._evaluation(rule)
@@ -187,4 +189,5 @@ class RuleRunner(Workload):
                 if decided:
                     rules.remove(rule)
             if rules:
-                time.sleep(RULE_INTERVAL)
+                time.sleep(interval)
+                interval = min(2 * interval, RULE_INTERVAL)
