@@ -187,7 +187,7 @@ def shop(path: Path) -> str:
         arguments = {"order": n, "item": "book"}
         orders.append(Op("test/shop/0", "test", "place()", "", arguments, {"paid": 5}, start, start + took))
     rules = [
-        Op("test/rules", "test", "charged", "always", None, n < 18, n / 2, n / 2 + 0.4) for n in range(19)
+        Op("test/rules", "test", "charged()", "always", None, n < 18, n / 2, n / 2 + 0.4) for n in range(19)
     ]
     why = Explanation.of("a broken rule", "order 200 has no charge", (orders[200], rules[-1]), rules[-1])
     judgement = replace(conclude("always", "charged", 19, [why], affected=orders[200:250]), workload="shop")

@@ -28,8 +28,6 @@ _ON_LINKS = ("reset", "latency", "one-way")
 _NEED_NO_REPLY = ("drop-request", "delay-request", "kill-on-request")
 _MOMENT = 0.1
 """The duration in seconds of a fault whose damage is done at its beginning."""
-_OPTIONS = {"drop-request": {"count": "3"}, "slice": {"bytes": "3"}}
-"""An operation may send one kind of request several times, and only a later one may matter, or the last retry."""
 _JUST_IN_TIME = 0.8
 """The fraction of a client's timeout for which a reply is delayed so that the client still acts on it."""
 
@@ -140,7 +138,9 @@ class Candidates:
             return point.fault(kind, node=point.source) if self._can_kill(point.source) else None
         if kind == "kill-on-reply" and not self._can_kill(point.target):
             return None
-        return point.fault(kind, **_OPTIONS.get(kind, {}))
+        if kind == "drop-request" and point.repeated:  # perhaps only the last one of an operation matters
+            return point.fault(kind, count="3")
+        return point.fault(kind, bytes="3") if kind == "slice" else point.fault(kind)
 
     def _can_kill(self, name: str) -> bool:
         topology = self._topology

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import os
 import re
+import statistics
 from collections import Counter, defaultdict
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from urllib.parse import quote
 
@@ -59,6 +60,8 @@ class InjectionPoint:
     target: str
     selector: Selector = ()
     answered: bool = True
+    repeated: bool = False
+    """Whether its source sends it more often than most others, and so probably several times for one operation."""
 
     def fault(self, kind: str, **options: str) -> FaultSpec:
         groups = tuple((name,) for name in (self.source, self.target) if name)
@@ -82,14 +85,18 @@ def learn(trials: Sequence[Sequence[ObservedRequest]]) -> list[InjectionPoint]:
     for request in (one for trial in trials for one in trial):
         links[request.source, request.target, request.port].append(request)
     ports = Counter((source, target) for source, target, _ in links)
-    found = []
+    counts: dict[InjectionPoint, int] = {}
     for (source, target, port), requests in sorted(links.items()):
         by_port = (("port", str(port)),) if ports[source, target] > 1 else ()
         for selector, group in _kinds(requests, stable).items():
-            found.append(
-                InjectionPoint(source, target, by_port + selector, any(one.answered for one in group))
-            )
-    return found
+            answered = any(one.answered for one in group)
+            counts[InjectionPoint(source, target, by_port + selector, answered)] = len(group)
+    return [replace(point, repeated=_is_repeated(point, counts)) for point in counts]
+
+
+def _is_repeated(point: InjectionPoint, counts: Mapping[InjectionPoint, int]) -> bool:
+    usual = statistics.median_low(count for other, count in counts.items() if other.source == point.source)
+    return "match" in dict(point.selector) and counts[point] >= 1.5 * usual
 
 
 def _kinds(
@@ -111,7 +118,7 @@ def _kinds(
     for option, value in sorted(kinds):
         group = groups[option, value]
         found[_unambiguous(value, group, requests) if option == "match" else ((option, value),)] = group
-    if sum(map(len, found.values())) < len(requests):
+    if not found or len(requests) - sum(map(len, found.values())) >= _MIN_REPEATS:
         found[()] = requests
     return found
 

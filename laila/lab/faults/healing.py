@@ -10,7 +10,6 @@ from laila.lab.drivers.base import Driver
 from laila.lab.faults import fault_class, fault_journal
 from laila.lab.faults.base import undo_by_agents
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.remote import interceptor
 
 
 def end(driver: Driver) -> list[str]:
@@ -27,6 +26,8 @@ def end(driver: Driver) -> list[str]:
 
 def _clear_relays(driver: Driver) -> list[str]:
     """Remove the rules of relays whose agents were killed, since they redirect to nothing. Returns the failures."""
+    from laila.lab.remote import interceptor  # it loads asyncio
+
     nodes = driver.run.facts.get(interception.FACT, ())
     try:
         for chain in interceptor.CHAINS:

@@ -9,8 +9,10 @@ import abc
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-from .relay import Connection
+if TYPE_CHECKING:  # faults import this module, and short commands must not load asyncio
+    from .relay import Connection
 
 REQUEST, REPLY = "request", "reply"
 GAVE_UP = "the client closed the connection after"

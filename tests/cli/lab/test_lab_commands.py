@@ -27,6 +27,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab import drivers, faults, run_registry
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver
+from laila.lab.faults.requests.base import RequestFault
 from laila.lab.process_id import ProcessId
 from laila.lab.report.result import RunResult, RunVerdict
 from laila.lab.run import fault_selection
@@ -260,6 +261,7 @@ def test_all_are_those_that_can_be_done_and_each_other_one_is_named() -> None:
         "drain",
         "kill-client",
         "kill-holder",
+        *(kind for kind, fault in faults.KINDS.items() if issubclass(fault, RequestFault)),
     ]
     assert found.inapplicable["evict"] == "nodes of the process driver are not pods"
     assert "kill-holder" not in fault_selection.select(driver, Plan(faults="all"), ("lock",)).inapplicable
@@ -651,6 +653,7 @@ def test_these_are_all_commands() -> None:
     groups = {
         "lab",
         "lab check",
+        "lab campaign",
         "lab up",
         "lab status",
         "lab down",

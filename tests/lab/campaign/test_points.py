@@ -47,3 +47,8 @@ def test_a_selector_does_not_match_another_kind() -> None:
         "api→db match=EVAL*call*GET",
         "api→db match=%2A2%20GET",
     ]
+
+
+def test_a_request_that_an_operation_sends_twice_is_marked() -> None:
+    trial = requests("DEL", "GET", "SET", "DEL")
+    assert [str(point) for point in learn([trial, trial]) if point.repeated] == ["api→db match=DEL"]

@@ -392,7 +392,7 @@ def test_the_tests_process_has_a_lane_with_the_users_operations(window: Window, 
     faults = window.run("return lanes.map(one => [one.name, one.faults.length])")
     assert faults == [["test", 1], ["db", 1], ["standby", 0]]
     assert 'test/shop/0 calls place(order=200, item=book) → {"paid":5}' in window.text("#causes")
-    assert "test/rules checks charged (always) → false" in window.text("#causes")
+    assert "test/rules checks charged() (always) → false" in window.text("#causes")
     assert "answered" not in window.text("#causes")
     window.run("timeline.show(3.95, 4.1)")
     lines = tooltip(window, 4.01, "geometry.places[0].work + 35").splitlines()

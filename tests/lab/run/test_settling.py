@@ -130,7 +130,7 @@ def test_the_option_overrides_the_environment_and_the_default(monkeypatch: pytes
     options = parser.parse_args(["lab", "check", "--settle", "0"])
     assert check._trial(options) == Plan(settle=0)
     assert Plan(settle=0).settling_time == 0
-    assert "--settle 0" in check._command(options, "process", 1)
+    assert "--settle 0" in check._command(options, "check", "process", 1)
 
 
 def test_an_invalid_settling_time_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -175,7 +175,12 @@ def test_a_store_whose_transactions_can_only_read_has_not_recovered(
     with History(tmp_path / "history.jsonl") as history:
         made = Trial((workload,), (), context, history, None, no_exits(), seed=3)  # type: ignore[arg-type]  # no clients
         for at, (what, outcome) in enumerate([("append", "ok"), ("append", "fail"), ("r", "ok")]):
-            made._sink(workload, Op("east/0", "east", "txn", "", [[what, "x", None]], None, at, at, outcome))
+            (client_id,) = workload.client_ids(["east"], (), 1)
+            made._sink(
+                workload,
+                client_id,
+                Op("east/0", "east", "txn", "", [[what, "x", None]], None, at, at, outcome),
+            )
         with pytest.raises(Unrecovered, match="no client could append, which worked before"):
             made._every_kind_served(history.began + 0.5)
 

@@ -176,7 +176,7 @@ def test_turns_are_repeated_until_the_time_is_over(
     monkeypatch.setattr(Trial, "_turn", lambda _, turn, hold: (turns.append(turn), clock.advance(10)))
     for made in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), seconds=seconds):
         made.turns = ("a", "b")
-        made._inject_faults()
+        made._inject_faults(clock.now())
     assert "".join(turns) == expected
 
 
@@ -337,6 +337,8 @@ def test_a_short_network_fault_waits_for_a_heartbeat(tmp_path: Path, monkeypatch
     counts = iter((0, 0, 1))
 
     class Quiet(FaultRecord):
+        fault = SimpleNamespace(momentary=False)
+
         def count_traffic(self) -> None:
             self.traffic = {("east", "west"): next(counts)}
 
