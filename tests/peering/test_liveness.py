@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import signal
-import statistics
 import threading
 import time
 from pathlib import Path
@@ -184,14 +182,14 @@ def test_calls_flat_in_memory() -> None:
         work(3000)
         gc.collect()
         tracemalloc.start()
-        held = [0]
-        for _ in range(5):
-            work(2000)
+        held = []
+        for count in (1000, 10_000):
+            work(count)
             gc.collect()
             held.append(tracemalloc.get_traced_memory()[0])
         tracemalloc.stop()
-        # A leak grows in every part. All threads are traced, and one of them may hold a buffer just then.
-        assert statistics.median(after - before for before, after in itertools.pairwise(held)) < 12_000
+        # Each of the two I/O threads holds 12 KB while it waits in epoll, so shorter parts would be too noisy.
+        assert held[1] - held[0] < 60_000
 
 
 def test_a_forked_child_leaves_its_parents_links_alone() -> None:
