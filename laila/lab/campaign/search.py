@@ -292,7 +292,7 @@ class Campaign:
             trial = self.failure.result
             shutil.copytree(trial.directory, directory, dirs_exist_ok=True)
             shutil.rmtree(trial.directory)
-            steps = [*trial.steps, *(replace(step, began=0.0) for step in steps)]
+            steps = [*trial.steps, *(replace(step, began=trial.seconds) for step in steps)]
             result = replace(trial, steps=tuple(steps), command=self._test_line(self.failure.schedule))
         result = replace(result, summary=self._summary(), directory=directory)
         run_folder.write_json(directory / run_folder.RESULT, result.to_dict())

@@ -21,8 +21,8 @@ from laila.lab.run.rules.definition import ClientState, RuleBasedWorkload, curre
 from laila.lab.workloads.base import Invocation
 
 SETUP, TEARDOWN = "setup()", "teardown()"
-_MAX_MESSAGE = 4000
-"""The number of characters of an assertion's message that the history keeps."""
+_MAX_MESSAGE = 100_000
+"""The number of characters of an assertion's message that the history keeps: enough to name 4,000 lost writes."""
 _LOOP_LOCK = threading.Lock()
 
 

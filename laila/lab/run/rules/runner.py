@@ -90,7 +90,7 @@ class RuleRunner(Workload):
         model = self._class.model
         self._rule_set = RuleSet(tuple(self._operations), tuple(rules), reference_to(model) if model else "")
         self._states: dict[tuple[str, int], ClientState] = {}
-        self._held: set[RuleSpec] = set()
+        self._decided: set[RuleSpec] = set()
         self._is_set_up = False
         _ = instance.key  # cached now, before several threads ask for it
 
@@ -161,8 +161,8 @@ class RuleRunner(Workload):
     # -- rules
 
     def _rules(self, *kinds: str) -> list[RuleSpec]:
-        """Return the rules of these kinds, except conditions that have already held."""
-        return [rule for rule in self._rule_set.rules if rule.kind in kinds and rule not in self._held]
+        """Return the rules of these kinds, except conditions that have held and rules that have been violated."""
+        return [rule for rule in self._rule_set.rules if rule.kind in kinds and rule not in self._decided]
 
     def _evaluation(self, rule: RuleSpec, pause: float = 0.0) -> Invocation:
         return Invocation(f"{rule.name}()", rule.kind, timeout=self._class.timeout, pause=pause, retry=False)
@@ -171,8 +171,8 @@ class RuleRunner(Workload):
         while rules := self._rules(ALWAYS, SOMETIMES):
             for rule in rules:
                 op = yield self._evaluation(rule, RULE_INTERVAL / len(rules))
-                if rule.kind == SOMETIMES and op.result:
-                    self._held.add(rule)
+                if op.ok and op.result == (rule.kind == SOMETIMES):
+                    self._decided.add(rule)
 
     def _decide(self, rules: list[RuleSpec]) -> Script:
         """Evaluate the rules in turn until each has a result. Errors are retried, as pools may be stale."""
