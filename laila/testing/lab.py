@@ -119,6 +119,8 @@ class Lab:
         seed: int | None = None,
         out: str | Path = "lab-runs",
         faults: str | None = None,
+        keep_alive: Sequence[str] = (),
+        excluded_faults: Mapping[str, str] | None = None,
     ) -> Lab:
         """Use running containers as nodes. Closing the lab heals the containers and leaves them running.
 
@@ -127,6 +129,8 @@ class Lab:
             seed: Reproduces the operations and faults of an earlier run. Random by default.
             out: The directory for reports.
             faults: The request faults that will be injected later, as for `start`.
+            keep_alive: The nodes that a campaign must not kill.
+            excluded_faults: The kinds of faults that the lab must not choose, each with the reason.
 
         Raises:
             BadConfig: A value is not a container, or a node name is invalid.
@@ -135,6 +139,7 @@ class Lab:
         import laila.lab.drivers.compose.attached as adopted
 
         topology, found = adopted.topology_of(containers)
+        topology = replace(topology, keep_alive=tuple(keep_alive), excluded_faults=excluded_faults or {})
         options = RunOptions(seed, out, driver=Choice(adopted.ADOPTED, "containers of a test"))
         with cls._starting(topology, options, report=False) as lab:
             record(lab.driver, containers=found)
@@ -272,6 +277,7 @@ class Lab:
         *workloads: str | Workload | WorkloadFactory,
         time: float,
         shrink: float = SHRINK_SECONDS,
+        settle: float | None = None,
         client: ClientFactory | None = None,
         clients: int | None = None,
         clients_on: str | Sequence[str] = (),
@@ -285,6 +291,8 @@ class Lab:
             *workloads: As for `run`.
             time: How long to search, in seconds. `pytest --lab-campaign` overrides it.
             shrink: How long to shrink and replay a failing schedule, in seconds. Each replay replaces the nodes.
+            settle: Seconds for which the clients keep working after each fault. Defaults to 0; allow for anything
+                that happens late, such as a redelivery.
             client: As for `run`.
             clients: As for `run`.
             clients_on: As for `run`.
@@ -299,7 +307,7 @@ class Lab:
             raise BadConfig(
                 f"a campaign chooses its own faults; end {self.manual.active_faults[0].spec} first"
             )
-        plan = self._plan(workloads, client, clients_on, clients=clients)
+        plan = self._plan(workloads, client, clients_on, clients=clients, settle=settle)
         return self._campaign(plan, CampaignBudget(self._campaign_seconds or time, shrink), client)
 
     def _campaign(self, plan: Plan, budget: CampaignBudget, client: ClientFactory | None) -> TrialResult:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from laila.lab.checkers.verdict import Judgement, Verdict, worst
+from laila.lab.checkers.verdict import SOMETIMES, Judgement, Verdict, worst
 from laila.lab.history import client_errors
 from laila.lab.report import causes
 from laila.lab.report.result import RunResult
@@ -71,16 +71,20 @@ class TrialResult:
         """Whether the verdict is `ok`."""
         return self.verdict == Verdict.OK.value
 
-    def check(self) -> TrialResult:
+    def check(self, *, sometimes: bool = True) -> TrialResult:
         """Assert that the verdict is `ok`, and return this result.
 
         Warns about each volume that a power loss could not affect.
+
+        Args:
+            sometimes: Whether every sometimes-condition must have held. Turn this off for the replay of one fault.
 
         Raises:
             AssertionError: The verdict is `illegal` or `unknown`. The message has the causes and the report's path.
         """
         __tracebackhide__ = True  # pytest shows the test's line, not this source
-        if self.ok:
+        others = [one for one in self.judgements if one.check != SOMETIMES or one.verdict is Verdict.OK]
+        if self.ok or (not sometimes and replace(self, judgements=tuple(others)).ok):
             for text in self.result.unaffected_volumes:
                 warnings.warn(text, stacklevel=2)
             return self

@@ -194,3 +194,47 @@ def test_mistakes_get_advice(lab):
     }.items():
         with pytest.raises(BadConfig, match=message):
             mistake()
+
+
+def test_no_other_exception_hides_a_violation(lab):
+    calls = itertools.count()
+
+    async def violate():
+        pytest.fail("wrong")
+
+    class Hidden(Ledger):
+        def setup(self):
+            self.pool = None
+
+        def connect(self):
+            return self.pool
+
+        @at_end
+        async def in_a_group(self):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(violate())
+
+        @at_end
+        def under_a_failed_cleanup(self):
+            try:
+                assert self.pool
+            finally:
+                raise ConnectionError
+
+        @always
+        def with_a_broken_message(self):
+            assert next(calls), self.typo
+
+    found = verdicts(lab.run(Hidden))
+    assert found["in_a_group"] == found["under_a_failed_cleanup"] == "illegal"
+    assert found["with_a_broken_message"] == "unknown"
+
+
+def test_a_replay_can_waive_conditions_but_nothing_else(lab):
+    class Unmet(Ledger):
+        @sometimes
+        def never(self): ...
+
+    assert not lab.run(Unmet).check(sometimes=False).ok
+    with pytest.raises(AssertionError, match="booked twice"):
+        lab.run(Unmet, faults="drop-reply:match=book@gateway/store").check(sometimes=False)

@@ -165,6 +165,7 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
     "campaign": [
         *_TOPOLOGY,
         option("--time SECONDS", "how long to search, once the nodes are running", required=True),
+        option("--settle SECONDS", "how long clients keep working after each fault (default: 0)"),
         option("--shrink SECONDS", "how long to shrink and replay a failing schedule (default: 120)"),
         *_TRIAL,
     ],

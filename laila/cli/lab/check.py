@@ -57,7 +57,10 @@ def check(options: argparse.Namespace) -> int:
 
 def campaign(options: argparse.Namespace) -> int:
     budget = CampaignBudget(options.time, SHRINK_SECONDS if options.shrink is None else options.shrink)
-    topology, plan = load_topology(options), Plan(_workloads(options), clients=options.clients)
+    topology, plan = (
+        load_topology(options),
+        Plan(_workloads(options), clients=options.clients, settle=options.settle),
+    )
     choice = choose_driver(options, topology)
     seed = secrets.randbelow(1 << 31) if options.seed is None else options.seed
     command = _command(options, "campaign", choice.name, seed)

@@ -39,6 +39,16 @@ class Attempt:
         return MISSED in self.error or any(links and not any(links) for links in counts)
 
     @property
+    def repeatable(self) -> bool:
+        """Whether it lacks a verdict because of the lab, or because it was too short for a built-in checker.
+
+        A user's rule that stays undecided after a complete trial may point to a bug, which a second trial could hide.
+        """
+        if self.violated or self.missed or not self.error:
+            return False
+        return bool(self._step_errors) or all(one.workload in WORKLOADS for one in self._undecided)
+
+    @property
     def client_timeout(self) -> float:
         """The milliseconds after which a client gave up on a delayed reply, if that was the only fault; otherwise 0."""
         if [fault["what"] for fault in self.result.faults] != ["delay-reply"]:
@@ -49,13 +59,16 @@ class Attempt:
     @property
     def error(self) -> str:
         """Why the trial has no verdict. A sometimes-condition is no reason, because another trial may meet it."""
-        steps = [
-            one for one in self.result.steps if one.state == "error" and not one.key.startswith("judge-")
-        ]
-        undecided = [
-            one for one in self.judgements if one.verdict is Verdict.UNKNOWN and one.check != SOMETIMES
-        ]
-        return next(iter([*(step.detail for step in steps), *map(str, undecided)]), "")
+        return next(iter([*self._step_errors, *map(str, self._undecided)]), "")
+
+    @property
+    def _step_errors(self) -> list[str]:
+        steps = self.result.steps
+        return [one.detail for one in steps if one.state == "error" and not one.key.startswith("judge-")]
+
+    @property
+    def _undecided(self) -> list[Judgement]:
+        return [one for one in self.judgements if one.verdict is Verdict.UNKNOWN and one.check != SOMETIMES]
 
 
 def rule_name(judgement: Judgement) -> str:

@@ -31,32 +31,48 @@ class Coverage:
     faults: list[Record] = field(default_factory=list)
     """The covered faults, with times since the beginning of the campaign."""
     undecided: dict[str, str] = field(default_factory=dict)
-    """The schedules whose latest trial had no verdict, each with the reason."""
+    """The schedules that had no verdict, each with the reason."""
+    has_rare_conditions: bool = False
+    """Whether a complete trial has missed a sometimes-condition, as a replay then may."""
     _covered: dict[tuple[str, str], None] = field(default_factory=dict)
     _gaps: dict[tuple[str, str], str] = field(default_factory=dict)
     _conditions: dict[str, str] = field(default_factory=dict)
     """For each sometimes-condition, why it has not held; empty once it has."""
 
-    def add(self, attempt: Attempt, candidates: Sequence[Candidate] = ()) -> None:
+    def add(
+        self,
+        attempt: Attempt,
+        candidates: Sequence[Candidate] = (),
+        *,
+        repeats: bool = False,
+        required: bool = False,
+    ) -> None:
+        """Count a trial. `repeats` says that it will run again, and `required` that its faults must hit."""
         result, schedule = attempt.result, format_schedule(attempt.schedule)
         self.trials += 1
         self.operations += sum(result.operations.values())
         for one in attempt.judgements:
+            if one.check == SOMETIMES and one.verdict is not Verdict.OK and not attempt.error:
+                self.has_rare_conditions = True
             if one.check == SOMETIMES and self._conditions.get(rule_name(one)) != "":
                 self._conditions[rule_name(one)] = "" if one.verdict is Verdict.OK else one.reason
         keys = [(one.spec.kind, one.place) for one in candidates]
-        self.undecided.pop(schedule, None)
+        why = attempt.error + ("" if attempt.missed else f" (see {result.directory})")
         if attempt.violated or not (attempt.missed or attempt.error):
             self._covered |= dict.fromkeys(keys)
             offset = result.started - self.started
             self.faults += [
                 {**one, **{key: round(one[key] + offset, 4) for key in _TIMES}} for one in result.faults
             ]
-        elif attempt.missed:
+        elif attempt.missed and not (required and attempt.error):
             self._gaps |= dict.fromkeys(keys, _NO_TRAFFIC)
+            if not keys:
+                self.left_out[schedule] = _NO_TRAFFIC
+        elif repeats:
+            self.left_out[f"a first attempt at {schedule}"] = why
         else:
             self._gaps |= dict.fromkeys(keys, "its trial had no verdict")
-            self.undecided[schedule] = f"{attempt.error} (see {result.directory})"
+            self.undecided[schedule] = why
 
     def is_silent(self, place: str) -> bool:
         """Whether requests of a point have stopped coming, as when their size has changed."""

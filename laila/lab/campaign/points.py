@@ -24,8 +24,14 @@ _MAX_WORDS = 3
 _MIN_REPEATS = 3
 """How often a position or a size must occur to count as a kind."""
 _WORD = re.compile(r"(?<![\w-])[A-Za-z][A-Za-z_-]{2,23}(?![\w-])", re.ASCII)
-_IGNORED = re.compile(r"(?is) HTTP/1\.[01]\r\n.*|\?\w+=.*|(?:(?<=\bauth)|(?<=pass)|(?<=token)|(?<=secret)).*")
-"""Headers and query strings say little about a request, and what follows these words may be a credential."""
+_IGNORED = re.compile(
+    r"""(?isx) (?:
+        \ HTTP/1\.[01]\r\n | \?\w+=                        # headers and query strings say little about a request
+        | (?<=\bauth) | (?<=pass) | (?<=token) | (?<=secret)  # a credential may follow
+        | (?<=plain) | (?<=login) | (?<=mqtt)
+        | \A(?-i:p)\x00                                     # PostgreSQL's password message
+    ) .*"""
+)
 Selector = tuple[tuple[str, str], ...]
 """The options with which a request fault selects a kind of request."""
 

@@ -23,7 +23,8 @@ class SavedSchedules:
     def load(self) -> list[str]:
         """Return the schedules, which may no longer be valid. Raises LabError."""
         try:
-            return self.path.read_text(encoding="utf-8", errors="replace").split()
+            lines = self.path.read_text(encoding="utf-8", errors="replace").splitlines()
+            return [line.strip() for line in lines if line.strip()]
         except FileNotFoundError:
             return []
         except OSError as error:

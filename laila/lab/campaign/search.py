@@ -99,7 +99,6 @@ class Campaign:
         self._trials = Trials(lab, plan)
         self._coverage = Coverage(0.0)
         self._points: list[points.InjectionPoint] = []
-        self._latest: Attempt | None = None
         self._replays: list[bool] = []
         self._searched = 0.0
         """Seconds from the beginning to the end of the search."""
@@ -158,33 +157,38 @@ class Campaign:
         if self.failure is not None:
             return _NOT_NEEDED
         next_status = _STATUS_INTERVAL
-        for schedule, candidates in self._schedules(context):
-            if context.history.now() >= self._budget.search:
-                break
-            context.set_status(f"trial {self._coverage.trials + 1}: {format_schedule(schedule)}")
-            attempt = self._latest = self._try(schedule, candidates)
-            self._searched = context.history.now()
+        for attempt in self._attempts(context):
+            self._searched, schedule = context.history.now(), format_schedule(attempt.schedule)
             if attempt.violated:
                 self.failure = attempt
-                self._saved.add(format_schedule(schedule))  # now, in case shrinking is interrupted
-                return f"{format_schedule(schedule)} violates {attempt.violated[0]}, in trial {self._coverage.trials}"
+                if attempt.schedule:
+                    self._saved.add(schedule)  # now, in case shrinking is interrupted
+                return f"{schedule} violates {attempt.violated[0]}, in trial {self._coverage.trials}"
             if self._searched >= next_status:
                 next_status = self._searched + _STATUS_INTERVAL
                 context.progress.print(f"after {self._searched:.0f} s: {self._coverage.sentence()}")
         return "no rule was violated"
 
-    def _try(self, schedule: Schedule, candidates: Sequence[Candidate]) -> Attempt:
-        """Run a trial, and once more if it has no verdict."""
-        for _ in range(2):
-            self._coverage.add(attempt := self._trials.search(schedule), candidates)
-            if attempt.violated or attempt.missed or not attempt.error:
-                break
-        return attempt
-
-    def _schedules(self, context: StepContext) -> Iterator[tuple[Schedule, Sequence[Candidate]]]:
-        """Yield the schedules that have failed before, the plan's own, the systematic ones, and random ones."""
+    def _attempts(self, context: StepContext) -> Iterator[Attempt]:
+        """Run the saved schedules and the plan's own. Then, while there is time, systematic faults and random ones."""
         candidates = Candidates(self._lab.driver, self._points, context.rng)
         self._coverage.planned, self._coverage.left_out = candidates.systematic, candidates.left_out
+        for schedule in self._saved_schedules(candidates):
+            yield self._try(context, schedule)
+        if (requested := self._resolved.schedule() or ()) or self._plan.seconds:
+            context.set_status("the trial as it is written")
+            self._coverage.add(attempt := self._trials.as_written(requested), required=True)
+            yield attempt
+        systematic = ((one,) for one in candidates.systematic if not self._coverage.is_silent(one.place))
+        for turn in itertools.chain(systematic, candidates.random_turns()):
+            if context.history.now() >= self._budget.search:
+                return
+            yield (attempt := self._try(context, (tuple(one.spec for one in turn),), turn))
+            if attempt.client_timeout:
+                late = turn[0].just_in_time(attempt.client_timeout)
+                yield self._try(context, ((late.spec,),), [late])
+
+    def _saved_schedules(self, candidates: Candidates) -> Iterator[Schedule]:
         for text in self._saved.load():
             try:
                 self._lab.validate(saved := replace(self._resolved, faults=text))
@@ -192,15 +196,18 @@ class Campaign:
             except LailaError as error:
                 self._coverage.left_out[f"the saved schedule {text}"] = str(error)
             else:
-                yield schedule, ()
-        if requested := self._resolved.schedule():
-            yield requested, ()
-        systematic = ((one,) for one in candidates.systematic if not self._coverage.is_silent(one.place))
-        for turn in itertools.chain(systematic, candidates.random_turns()):
-            yield (tuple(one.spec for one in turn),), turn
-            if self._latest is not None and (timeout := self._latest.client_timeout):
-                late = turn[0].just_in_time(timeout)
-                yield ((late.spec,),), (late,)
+                yield schedule
+
+    def _try(self, context: StepContext, schedule: Schedule, candidates: Sequence[Candidate] = ()) -> Attempt:
+        """Run a trial, and once more if that may give it a verdict."""
+        for is_last in (False, True):
+            context.set_status(f"trial {self._coverage.trials + 1}: {format_schedule(schedule)}")
+            attempt = self._trials.search(schedule)
+            repeats = attempt.repeatable and not is_last
+            self._coverage.add(attempt, candidates, repeats=repeats)
+            if not repeats:
+                break
+        return attempt
 
     def _shrink(self, context: StepContext) -> str:
         if (original := self.failure) is None:
@@ -246,19 +253,21 @@ class Campaign:
 
     def _test_line(self, schedule: Schedule) -> str:
         """Return the call that replays a schedule in a test."""
-        plan = self._plan
+        plan = self._trials.plan
         options = {
             "client": self._client,
             "faults": f'"{format_schedule(schedule)}"',
+            "time": plan.seconds,
             "clients": plan.clients,
             "clients_on": list(plan.clients_on),
             "duration": plan.duration,
-            "settle": f"{plan.settle or 0:g}",
+            "settle": f"{plan.settling_time:g}",
         }
         arguments = [source_of(one) for one in plan.workloads or self._lab.topology.workloads]
         arguments += [f"{name}={value}" for name, value in options.items() if value]
+        waiver = "sometimes=False" if self._coverage.has_rare_conditions else ""
         needs = ",".join(sorted({spec.kind for turn in schedule for spec in turn} & NEED_DISK))
-        return f"lab.run({', '.join(arguments)}).check()" + (
+        return f"lab.run({', '.join(arguments)}).check({waiver})" + (
             needs and f'  # with @pytest.mark.faults("{needs}")'
         )
 

@@ -1,4 +1,4 @@
-"""Runs the three kinds of trial of a campaign: those that observe, those that search, and replays."""
+"""Runs the trials of a campaign: those that observe, those that search, and replays."""
 
 from __future__ import annotations
 
@@ -30,12 +30,14 @@ class Trials:
     """Runs a plan's workloads under any schedule. Only trials that fail or have no verdict leave a report.
 
     Attributes:
+        plan: The plan of each trial, apart from its faults.
         survived: The turns that the current nodes have been through without a violation.
     """
 
     def __init__(self, lab: LabController, plan: Plan) -> None:
         self._lab = lab
-        self._plan = replace(plan, seconds=0.0, settle=plan.settle or 0.0)
+        self._original = plan
+        self.plan = replace(plan, seconds=0.0, settle=plan.settle or 0.0)
         self.survived: Schedule = ()
 
     @contextmanager
@@ -69,17 +71,24 @@ class Trials:
         if targets:
             interception.begin(targets)
         return self._run(
-            (), replace(self._plan, faults=format_schedule(()), brief=True, during=record)
+            (), replace(self.plan, faults=format_schedule(()), brief=True, during=record)
         ), requests
 
     def search(self, schedule: Schedule) -> Attempt:
         """Try a schedule on the running nodes, as briefly as possible."""
         impatient = format_schedule(tuple(tuple(map(_with_short_timeout, turn)) for turn in schedule))
-        attempt = self._run(schedule, replace(self._plan, faults=impatient, brief=True))
+        attempt = self._run(schedule, replace(self.plan, faults=impatient, brief=True))
         if attempt.error and not attempt.violated:
             self._lab.restore()
         elif not attempt.violated:
             self.survived += schedule
+        return attempt
+
+    def as_written(self, schedule: Schedule) -> Attempt:
+        """Run the plan with its own times, so that a campaign finds whatever the plain test would."""
+        attempt = self._run(schedule, self._original)
+        if attempt.violated:
+            self.plan = self._original  # the failure may need those times
         return attempt
 
     def replay(self, schedule: Schedule) -> Attempt:
@@ -88,7 +97,7 @@ class Trials:
             self._lab.restore()
         else:
             self._lab.recreate()
-        return self._run(schedule, replace(self._plan, faults=format_schedule(schedule)))
+        return self._run(schedule, replace(self.plan, faults=format_schedule(schedule)))
 
     def _run(self, schedule: Schedule, plan: Plan) -> Attempt:
         def is_interesting(result: RunResult) -> bool:

@@ -23,6 +23,8 @@ from laila.lab.checkers.wing_gong import IMPOSSIBLE, ModelCall, search
 ALWAYS, EVENTUALLY, AT_END = "always", "eventually", "at the end"
 RULE_KINDS = (ALWAYS, EVENTUALLY, AT_END, SOMETIMES)
 LINEARIZABLE = "linearizable"
+MISTAKE = ", in the workload's own code"
+"""The end of an error such as a NameError. It may hide a violation, as in the message of an assertion."""
 _SHOWN = 4
 """The maximum number of operations that an explanation shows besides the offender."""
 _MAX_MESSAGE = 400
@@ -59,8 +61,10 @@ def judge_rule(name: str, kind: str, within: float, ops: Sequence[Op]) -> Judgem
         return _violation(kind, name, title, broken[:1], ops)
     if not attempts:
         return conclude(kind, name, 0, reason="it was not evaluated: the trial ended early or during a fault")
-    if not attempts[-1].ok:
-        return conclude(kind, name, count, reason=f"it could not be evaluated: {attempts[-1].error}")
+    if error := _first_mistake(attempts) or (
+        "" if attempts[-1].ok else attempts[-1].error or "no reason given"
+    ):
+        return conclude(kind, name, count, reason=f"it could not be evaluated: {error}")
     return conclude(kind, name, count, reason="" if held else "the trial ended before its time limit")
 
 
@@ -72,7 +76,13 @@ def judge_operation(name: str, ops: Sequence[Op]) -> list[Judgement]:
     found = [conclude(SOMETIMES, f"{name} succeeds", len(calls), reason="" if succeeded else reason)]
     if failed := [op for op in calls if op.ok and op.error]:
         found.append(_violation(ALWAYS, name, f"an assertion of {name} failed", failed, ops))
+    elif mistake := _first_mistake(calls):
+        found.append(conclude(ALWAYS, name, len(calls), reason=f"it raised {mistake}"))
     return found
+
+
+def _first_mistake(ops: Sequence[Op]) -> str:
+    return next((op.error for op in ops if op.error.endswith(MISTAKE)), "")
 
 
 def _violation(kind: str, name: str, title: str, offenders: Sequence[Op], ops: Sequence[Op]) -> Judgement:

@@ -12,7 +12,9 @@ import pytest
 from laila.cli.main import main
 from laila.lab import run_registry
 from laila.lab.campaign.candidates import RANDOM_ONLY, SYSTEMATIC, Candidates
+from laila.lab.campaign.saved_schedules import SavedSchedules
 from laila.lab.report.recheck import recheck
+from laila.lab.run.plan import Plan
 from laila.testing import Lab, at_end, sometimes
 from tests.support.compose_projects import ROOT, need_engine
 from tests.support.ledger import Ledger, write_topology
@@ -139,3 +141,12 @@ def test_each_planted_bug_is_found(tmp_path: Path, application: str, bug: str, r
     done = subprocess.run(argv, env=os.environ | {"BUG": bug}, capture_output=True, timeout=900, check=False)
     assert done.returncode == 1, done.stderr
     assert json.loads(done.stdout)["summary"]["details"]["campaign"]["failure"]["rule"] == rule
+
+
+def test_a_campaign_is_never_greener_than_its_plain_test(tmp_path: Path) -> None:
+    with Lab.start(write_topology(tmp_path, dedupe=False), out=tmp_path) as lab:
+        lab.begin_test(defaults=Plan(faults="drop-reply:match=typo@store:timeout=0.1"))
+        assert "had no verdict: drop-reply:match=typo" in lab.campaign(time=0.001).error
+        lab.begin_test(defaults=Plan(faults="drop-reply:match=BOOK k@store", seconds=0.1, settle=0.2))
+        assert "time=0.1, settle=0.2" in lab.campaign(time=0.001, shrink=0).command
+    assert SavedSchedules(tmp_path, "ledger", ["Ledger"]).load() == ["drop-reply:match=BOOK k@store"]

@@ -52,3 +52,8 @@ def test_a_selector_does_not_match_another_kind() -> None:
 def test_a_request_that_an_operation_sends_twice_is_marked() -> None:
     trial = requests("DEL", "GET", "SET", "DEL")
     assert [str(point) for point in learn([trial, trial]) if point.repeated] == ["api→db match=DEL"]
+
+
+@pytest.mark.parametrize("login", ["p\0\0\0\x0bsesame\0", "\x05PLAIN\0app\0sesame", "\x04MQTT\0app\0sesame"])
+def test_a_password_is_not_a_selector(login: str) -> None:
+    assert "sesame" not in str(learn([requests(login)] * 2))

@@ -97,7 +97,7 @@ class RuleBasedWorkload:
 
     @property
     def connection(self) -> Any:
-        """What `connect` has returned for the calling client."""
+        """What `connect` has returned for the calling client. Only operations and rules can rely on it."""
         return current_client.get().connection
 
     @property

@@ -7,15 +7,16 @@ import functools
 import inspect
 import threading
 import traceback
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from laila.lab.checkers.operations import OK
-from laila.lab.checkers.rules import to_json
+from laila.lab.checkers.rules import MISTAKE, to_json
 from laila.lab.checkers.verdict import SOMETIMES
+from laila.lab.history.client_errors import in_code
 from laila.lab.run.client import ClientResult, describe_error, fail, ok, unknown
 from laila.lab.run.rules.definition import ClientState, RuleBasedWorkload, current_client
 from laila.lab.workloads.base import Invocation
@@ -57,14 +58,18 @@ class MethodClient:
             if not state.connected:
                 state.connection, state.connected = self._call(workload.connect), True
         except Exception as error:  # the operation itself has not begun
-            return fail(describe_error(error))
+            if invocation.op != SETUP:  # which may create what `connect` needs
+                return fail(describe_error(error))
+        method = getattr(workload, invocation.op.removesuffix("()"))
         try:
-            returned = self._call(getattr(workload, invocation.op.removesuffix("()")), **invocation.fields)
+            returned = self._call(method, **invocation.fields)
         except BaseException as error:  # a user's method may raise anything
-            if _is_assertion(error) and invocation.op not in (SETUP, TEARDOWN):
-                return ClientResult(OK, error=_message(error))
+            assertion = next(filter(_is_assertion, _involved(error)), None)
+            if assertion is not None and invocation.op not in (SETUP, TEARDOWN):
+                return ClientResult(OK, error=_message(assertion))
             self.close()
-            return unknown(describe_error(error))
+            mistake = next((one for one in _involved(error) if _is_mistake(one, method)), None)
+            return unknown(describe_error(error) if mistake is None else describe_error(mistake) + MISTAKE)
         result = returned if isinstance(returned, ClientResult) else ok(returned)
         return result if invocation.key else replace(result, value=to_json(result.value))
 
@@ -89,6 +94,25 @@ def _evaluation(kind: str, result: ClientResult) -> ClientResult:
     return ClientResult(OK, False, f"it returned {result.value!r}")
 
 
+def _involved(error: BaseException) -> Iterator[BaseException]:
+    """Yield an exception and those that it hides: the members of a group, and one whose cleanup has raised it."""
+    pending, seen = [error], set()
+    while pending:
+        if id(one := pending.pop()) not in seen:
+            seen.add(id(one))
+            yield one
+            if isinstance(one, BaseExceptionGroup):
+                pending += one.exceptions
+            if one.__context__ is not None and not one.__suppress_context__:
+                pending.append(one.__context__)
+
+
+def _is_mistake(error: BaseException, method: Any) -> bool:
+    """Whether this is an error like NameError in the method's own file. Libraries may raise those during a fault."""
+    files = [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return in_code(type(error).__name__) and files[-1:] == [inspect.unwrap(method).__code__.co_filename]
+
+
 def _is_assertion(error: BaseException) -> bool:
     """Whether this comes from an `assert`, or from `pytest.fail` or `pytest.raises`."""
     from_pytest = type(error).__name__ == "Failed" and not isinstance(error, Exception)
@@ -97,8 +121,10 @@ def _is_assertion(error: BaseException) -> bool:
 
 def _message(error: BaseException) -> str:
     """Return the message of an assertion, or else its source."""
+    if str(error) or error.__traceback__ is None:
+        return str(error)[:_MAX_MESSAGE] or "an assertion failed"
     frame = traceback.extract_tb(error.__traceback__)[-1]
-    return str(error)[:_MAX_MESSAGE] or f"{frame.line} ({Path(frame.filename).name}, line {frame.lineno})"
+    return f"{frame.line} ({Path(frame.filename).name}, line {frame.lineno})"
 
 
 @functools.cache
