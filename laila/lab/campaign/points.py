@@ -101,8 +101,9 @@ def learn(trials: Sequence[Sequence[ObservedRequest]]) -> list[InjectionPoint]:
 
 
 def _is_repeated(point: InjectionPoint, counts: Mapping[InjectionPoint, int]) -> bool:
-    usual = statistics.median_low(count for other, count in counts.items() if other.source == point.source)
-    return "match" in dict(point.selector) and counts[point] >= 1.5 * usual
+    """Compare only points with a pattern, because each of the others may stand for several kinds of request."""
+    siblings = [one for one in counts if one.source == point.source and "match" in dict(one.selector)]
+    return point in siblings and counts[point] >= 1.5 * statistics.median_low(counts[one] for one in siblings)
 
 
 def _kinds(

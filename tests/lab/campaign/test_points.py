@@ -50,7 +50,7 @@ def test_a_selector_does_not_match_another_kind() -> None:
 
 
 def test_a_request_that_an_operation_sends_twice_is_marked() -> None:
-    trial = requests("DEL", "GET", "SET", "DEL")
+    trial = requests("DEL", "GET", "SET", "DEL", *["\0", "\0\0"] * 3)
     assert [str(point) for point in learn([trial, trial]) if point.repeated] == ["api→db match=DEL"]
 
 

@@ -24,7 +24,7 @@ STANDARD_FAULTS = "pause@db,kill@worker,isolate@cache,one-way@worker,latency@api
 SHRINK_SECONDS = 60
 
 
-def campaign(work: str, topology: str, seconds: float, out: str) -> Numbers:
+def campaign(work: str, topology: str, seconds: float, out: str) -> dict[str, Any]:
     """Only the bar of `early-ack` is about shrinking, so the other workloads skip it."""
     began = time.monotonic()
     with Lab.start(topology, out=out, for_campaign=True) as lab:
@@ -35,11 +35,14 @@ def campaign(work: str, topology: str, seconds: float, out: str) -> Numbers:
         works.check(result.ok, result.error)
         return {f"{work}.faults": 60 * figures["faults"] / figures["seconds"]}
     if work not in BUGS:
-        why: dict[str, Any] = {} if result.ok else {f"failed.{work}": result.result.sentence}
+        why = {} if result.ok else {f"failed.{work}": result.result.sentence}
         return {f"{work}.alarms": float(not result.ok), f"{work}.injected": figures["faults"], **why}
     failure, took = figures.get("failure"), startup + figures["seconds"]
     if not result.judgements or failure["schedule"] == "none" or took > seconds:
-        return {f"{work}.found": 0.0}
+        return {
+            f"{work}.found": 0.0,
+            f"failed.{work}": f"{result.result.sentence} Points: {figures['points']}",
+        }
     faults = len(re.split("[,+]", failure["schedule"]))
     return {f"{work}.found": 1.0, f"{work}.seconds": took, f"{work}.faults": faults}
 
@@ -70,7 +73,7 @@ def check(topology: str, seconds: float, out: str, duration: float | None) -> Nu
     return {f"{RATE}.faults": 60 * len(faults) / (faults[-1]["healed"] - faults[0]["from"])}
 
 
-def measure(contender: str, work: str, topology: str, seconds: str, out: str) -> Numbers:
+def measure(contender: str, work: str, topology: str, seconds: str, out: str) -> dict[str, Any]:
     if contender != "laila":
         return check(topology, float(seconds), out, 0.1)
     if hasattr(Lab, "campaign"):

@@ -5,11 +5,13 @@ Ten repetitions take about three hours, so this group runs only when it is named
 
 from __future__ import annotations
 
+import os
+import subprocess
 from functools import partial
 from typing import Any
 
 from .bars import Bar
-from .environments import CHECKOUT
+from .environments import CHECKOUT, python
 from .facts import Facts
 from .group import Group, Plan, Table, interleaved
 from .older_build import NAME
@@ -61,7 +63,16 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     application = "shop" if work == RATE else BUGS.get(work, work)
     with plan.folder() as out:
         arguments = (name, work, APPLICATIONS[application] / "app.toml", SECONDS, out)
-        return plan.measure(CONTENDERS[name], "campaign_driver", *arguments, BUG=work if work in BUGS else "")
+        try:
+            return plan.measure(
+                CONTENDERS[name], "campaign_driver", *arguments, BUG=work if work in BUGS else ""
+            )
+        except (
+            BaseException
+        ):  # the child was killed, and the record of its containers and disks is about to go
+            gc = [python("lab"), "-m", "laila.cli.main", "lab", "gc"]
+            subprocess.run(gc, env=os.environ | plan.settings(), capture_output=True, check=False)
+            raise
 
 
 GROUP = Group(
