@@ -193,6 +193,10 @@ class Driver(abc.ABC):
     def reach(self, name: str, port: int) -> str:
         """Return the `host:port` at which this machine reaches a port of a running or paused node. Cached."""
 
+    def client_address(self, name: str, port: int) -> str:
+        """Like `reach`, but for the user's clients. Request faults apply to them, and not to the lab's own probes."""
+        return self.reach(name, port)
+
     # -- programs and files on a node
 
     @abc.abstractmethod

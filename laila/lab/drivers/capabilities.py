@@ -269,6 +269,10 @@ class Links(Capability):
         """Open a test connection and return both of its ends. Raises OSError, as connecting to a node would."""
 
     @abc.abstractmethod
+    def route_test(self, test_name: str, target: str) -> None:
+        """Let `Driver.client_address` lead through the proxy from now on. Only request faults apply to this link."""
+
+    @abc.abstractmethod
     def requests(self, **arguments: Any) -> dict[str, Any]:
         """Run a command of `remote.exchanges.RequestRules`. Its rules end when the driver is closed."""
 

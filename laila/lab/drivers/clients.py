@@ -51,7 +51,8 @@ class ProgramClients(Clients):
         require_state(driver, name, NodeState.RUNNING, "start a client of")
         port, files = spec.port or driver.topology.node(name).port, read_files(spec)
         if spec.where == HERE:
-            argv, environment = client_command(spec, name, number, driver.reach(name, port), spec.directory)
+            address = driver.client_address(name, port)
+            argv, environment = client_command(spec, name, number, address, spec.directory)
             return self._local.open(name, argv, environment, spec.directory)
         address = f"{LOOPBACK}:{self._launcher.actual_port(name, port)}"
         directory = self._launcher.place_files(name, files)

@@ -41,9 +41,11 @@ class Interception:
 
         Returns the number of connections that had to be reset because they were already open.
         """
-        if self._has_link_proxy:
-            return 0
         driver = self._driver
+        if self._has_link_proxy:
+            for node in nodes:
+                driver.require(Links).route_test(driver.topology.test_name, node)
+            return 0
         with self._lock:
             packets = driver.require(Packets)
             names: dict[str, str] = {}

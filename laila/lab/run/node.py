@@ -77,7 +77,7 @@ class Node:
         """
         self.lab.ports.add((self.name, port))
         with address_lookup(self.name):
-            return self.lab.driver.reach(self.name, port)
+            return self.lab.driver.client_address(self.name, port)
 
     @property
     def state(self) -> str:

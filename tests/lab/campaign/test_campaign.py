@@ -49,7 +49,8 @@ def test_a_bug_is_found_shrunk_saved_and_tried_first(
 ) -> None:
     code, result = campaign(tmp_path, capsys, dedupe=False)
     figures = result["summary"]["details"]["campaign"]
-    assert (code, figures["trials"]) == (1, 4)
+    assert code == 1
+    assert figures["trials"] in (5, 6), "the seed decides which of the two links comes first"
     assert figures["failure"] == {
         "rule": "Ledger: booked_once",
         "schedule": CULPRIT,
@@ -82,8 +83,8 @@ def test_conditions_and_hits_count_for_the_whole_campaign(tmp_path: Path) -> Non
     with Lab.start(write_topology(tmp_path, dedupe=True, more=ONLY_DROPS), out=tmp_path) as lab:
         run_id = lab.controller.run_id
         summary = lab.campaign(Rare, time=600).check().summary
-        assert "including 2 of the 2 systematic ones" in summary
-        assert "covered: drop-reply at gateway→store match=BOOK\n" in summary
+        assert "including 4 of the 4 systematic ones" in summary
+        assert "covered: drop-reply at gateway→store match=BOOK, test→gateway match=BOOK\n" in summary
         assert "not covered: killing store: it is in keep_alive" in summary
         assert lab.controller.run_id == run_id
 

@@ -217,7 +217,8 @@ def test_adopted_containers_are_reached_and_their_network_is_left(
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("mode", ["host", "bridge"])
-def test_the_job_is_cut_off_from_a_node(client: Any, start_job: StartJob, mode: str) -> None:
+@pytest.mark.parametrize("fault", ["partition", "drop-reply:match=GET:count=2"])
+def test_the_job_is_cut_off_from_a_node(client: Any, start_job: StartJob, mode: str, fault: str) -> None:
     """Both at the node's address and at its published port, which testcontainers dials at the job's gateway."""
     gateway = client.networks.get("bridge").attrs["IPAM"]["Config"][0]["Gateway"]
     network = client.networks.create(f"laila-test-job-{os.getpid()}")
@@ -236,7 +237,8 @@ def test_the_job_is_cut_off_from_a_node(client: Any, start_job: StartJob, mode: 
                 except OSError:
                     return False
             with Lab.adopt({{"web": "{node.id}"}}) as lab:
-                with lab.fault("partition@test/web"):
+                assert get(lab.nodes["web"], "")
+                with lab.fault("{fault}@test/web"):
                     paths = [lab.nodes["web"].address(8000), "{gateway}:{port}"]
                     during = [answers(path, 1) for path in paths]
                 assert get(lab.nodes["web"], "")

@@ -179,6 +179,10 @@ class ProcessDriver(HostedDriver):
             self.topology.node(seen_from)
         return str(own) if seen_from == name else f"{LOOPBACK}:{self._link_ports[name][seen_from]}"
 
+    def client_address(self, name: str, port: int) -> str:
+        direct, proxy_port = self.reach(name, port), self._links.test_ports.get(name)
+        return f"{LOOPBACK}:{proxy_port}" if proxy_port and direct == str(self.address(name)) else direct
+
     # -- the hooks of HostedDriver
 
     def _request(self, name: str, op: str, **fields: Any) -> dict[str, Any]:

@@ -153,6 +153,10 @@ class Forwarder:
     """The source ports of the lab's own test connections. Each has its control client, and the port to which its
     connection is forwarded.
     """
+    always_open: bool = False
+    """Whether it listens even while the node does not, as a published port does. The test dials as soon as a node is
+    ready, which can be before the next poll.
+    """
     refuse: bool = False
     reset: bool = False
     connections: set[Connection] = field(default_factory=set)
@@ -167,7 +171,9 @@ class Forwarder:
 
     def apply_rules(self) -> None:
         """Switch to the state that the rules and the node's own state call for."""
-        if self.forward.drop or self.reverse.drop:
+        if self.always_open:
+            state = Forwarding.OPEN
+        elif self.forward.drop or self.reverse.drop:
             state = Forwarding.BLACKHOLE
         else:
             state = Forwarding.OPEN if self.node.listens and not self.refuse else Forwarding.CLOSED
@@ -375,6 +381,17 @@ class ProxyProgram:
 
     def op_traffic(self, client: object, rule: str) -> list[Pair] | None:
         return self.rules[rule].traffic() if rule in self.rules else None
+
+    def op_route_test(self, client: object, test_name: str, target: str) -> int:
+        """Return the port for the test's own connections to a node."""
+        if (test_name, target) not in self.forwarders:
+            node = self.nodes[target]
+            forwarder = Forwarder(
+                test_name, node, Direction(), Direction(), self._on_accept, {}, always_open=True
+            )
+            forwarder.apply_rules()
+            self.forwarders[test_name, target] = forwarder
+        return self.forwarders[test_name, target].port
 
     def op_requests(self, client: object, command: str, **arguments: Any) -> dict[str, Any]:
         if command == "arm":

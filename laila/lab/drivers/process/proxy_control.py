@@ -77,6 +77,8 @@ class ProxyControlClient(Links):
         self._dialing = threading.Lock()
         self._control: tuple[socket.socket, BinaryIO] | None = None
         self._pipes: dict[frozenset[str], SocketPipe] = {}
+        self.test_ports: dict[str, int] = {}
+        """The port on which the test dials a node, once `route_test` has been called for it."""
 
     def rule(self, id: str, pairs: Sequence[Pair], *, until: float = 0.0, **effect: Any) -> None:
         self._check(pairs)
@@ -95,6 +97,9 @@ class ProxyControlClient(Links):
 
     def traffic(self, id: str) -> Counter[Pair]:
         return Counter((source, target) for source, target in self._request_for_rule("traffic", id))
+
+    def route_test(self, test_name: str, target: str) -> None:
+        self.test_ports[target] = self._request("route_test", test_name=test_name, target=target)
 
     def requests(self, **arguments: Any) -> dict[str, Any]:
         return dict(self._request("requests", **arguments))

@@ -82,13 +82,6 @@ class RequestFault(Fault):
         self._action()  # an invalid option raises now
 
     @classmethod
-    def unsupported_reason(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
-        from_test = spec is not None and any(driver.topology.test_name in group for group in spec.groups)
-        if from_test and not unsupported_reason(driver, Links):
-            return "the test reaches nodes that are processes without a proxy; run them in containers"
-        return super().unsupported_reason(driver, spec)
-
-    @classmethod
     def prepare(cls, context: FaultContext, spec: FaultSpec) -> None:
         """Start the proxy before the clients connect. A role or a random choice can fall on any node."""
         servers = [name for group in spec.groups[-1:] for name in group if name in context.names]
