@@ -43,14 +43,14 @@ class Proxy:
     def status(self) -> dict[str, Any]:
         return self.call("status", rule="r")
 
-    def connect(self, source: str = "api") -> tuple[socket.socket, socket.socket]:
+    def connect(self, source: str = "api", latency: float = 0) -> tuple[socket.socket, socket.socket]:
         """Return the client's and the server's end of a relayed connection."""
         with socket.create_server(("127.0.0.1", 0)) as listener:
             client = socket.create_connection(listener.getsockname(), 30)
             near, _ = listener.accept()
 
             def relay() -> None:
-                directions = Direction(), Direction()
+                directions = Direction(delay=latency), Direction()
                 connection = Connection(near, listener.getsockname(), directions, self.connections.discard)
                 self.connections.add(connection)
                 Exchanges(self.rules, connection, lambda: source, "db", 5432)
@@ -213,7 +213,9 @@ def test_positions_under_tls_begin_after_the_handshake(
         context.load_cert_chain(tmp_path / "certificate", tmp_path / "key")
         context.load_verify_locations(tmp_path / "certificate")
     serving.verify_mode, serving.num_tickets = ssl.CERT_REQUIRED if mutual else ssl.CERT_NONE, 1
-    plain = proxy.connect()
+    # The first request must cross the session ticket, as it does on a real network.
+    plain = proxy.connect(latency=0.1)
+    plain[0].setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     exchange(*plain, b"STARTTLS")
     proxy.arm("drop", "reply", position=1)
     with ThreadPoolExecutor() as pool:
