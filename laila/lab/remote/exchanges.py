@@ -109,9 +109,12 @@ class RequestRule:
             at += len(fragment)
         return True
 
-    @property
-    def wants_more(self) -> bool:
-        """Whether fewer than `count` requests have been affected."""
+    def wants_more(self, source: str) -> bool:
+        """Whether another request from this source should be affected."""
+        if self.action.name == "hold" and source in self.hits:
+            return (
+                True  # a kill can take longer than the client's timeout, and its retry must not get through
+            )
         return not self.count or sum(self.hits.values()) < self.count
 
     def status(self) -> dict[str, Any]:
@@ -286,12 +289,12 @@ class Exchanges:
         """Interfere with the current request. It may never get a reply, so others remain eligible."""
         self._matched.add(rule)
         rule.matched += 1
-        if rule.matched < rule.nth or not rule.wants_more or self._interference is not None:
-            return
         source = self.source()
+        if rule.matched < rule.nth or not rule.wants_more(source) or self._interference is not None:
+            return
 
         def claim() -> bool:
-            if not rule.wants_more:
+            if not rule.wants_more(source):
                 return False
             rule.hits[source] = rule.hits.get(source, 0) + 1
             rule.first = rule.first or interference

@@ -229,3 +229,14 @@ def test_positions_under_tls_begin_after_the_handshake(
                 with suppress(OSError):
                     assert client.recv(100) == b""
     assert "of a TLS connection" in proxy.status()["evidence"]
+
+
+def test_a_retry_does_not_overtake_a_held_request(proxy: Proxy) -> None:
+    proxy.arm("hold", "request")
+    attempts = [proxy.connect(), proxy.connect()]
+    for client, _ in attempts:
+        client.sendall(b"charge")
+    assert wait_until(lambda: proxy.status()["matched"] == 2, 30)
+    exchange(*proxy.connect("worker"))
+    proxy.call("disarm", rule="r")
+    assert_reset(*(server for _, server in attempts))

@@ -41,7 +41,7 @@ def campaign(work: str, topology: str, seconds: float, out: str) -> dict[str, An
     if not result.judgements or failure["schedule"] == "none" or took > seconds:
         return {
             f"{work}.found": 0.0,
-            f"failed.{work}": f"{result.result.sentence} Points: {figures['points']}",
+            f"failed.{work}": f"after {took:.0f} s: {result.result.sentence} Points: {figures['points']}",
         }
     faults = len(re.split("[,+]", failure["schedule"]))
     return {f"{work}.found": 1.0, f"{work}.seconds": took, f"{work}.faults": faults}

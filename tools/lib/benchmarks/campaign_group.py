@@ -67,9 +67,8 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
             return plan.measure(
                 CONTENDERS[name], "campaign_driver", *arguments, BUG=work if work in BUGS else ""
             )
-        except (
-            BaseException
-        ):  # the child was killed, and the record of its containers and disks is about to go
+        except BaseException:
+            # The child was killed, and the record of its containers and disks is about to go.
             gc = [python("lab"), "-m", "laila.cli.main", "lab", "gc"]
             subprocess.run(gc, env=os.environ | plan.settings(), capture_output=True, check=False)
             raise
