@@ -27,6 +27,7 @@ from laila.peering.transport.reactor import Patrol, Reactor
 from laila.peering.wire.messages import Hello
 from tests.peering.slow_line import slow_line
 from tests.peering.support import FAST, SECRET, node
+from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
 
@@ -198,7 +199,11 @@ def test_an_error_in_a_patrol_does_not_end_the_io_thread() -> None:
 
 def test_the_old_address_of_a_peer_that_has_moved_is_still_dialed() -> None:
     """Another node may take the address over, as happens when containers restart in a different order."""
-    with node("a") as (a, _), node("moves") as (moves, old), DefaultPolicy(limits=FAST) as successor:
+    with (
+        node("a") as (a, _),
+        node("moves", port=free_port()) as (moves, old),
+        DefaultPolicy(limits=FAST) as successor,
+    ):
         dialer = a.communication.maintain("127.0.0.1", old.port, SECRET)
         wait_until(lambda: dialer.state is DialerState.UP)
         old.close()

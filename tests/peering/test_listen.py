@@ -10,6 +10,7 @@ import laila
 from laila.errors import AuthenticationFailed, BadConfig, Unreachable, WeakSecret
 from laila.macros import defaults
 from tests.peering.support import SECRET
+from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
 
@@ -34,7 +35,7 @@ def test_a_peer_connects_to_the_address_of_a_listener(address: str) -> None:
 
 def test_closing_a_listener_frees_its_port_and_ends_its_links() -> None:
     with laila.Policy() as server, laila.Policy() as client:
-        with server.listen("127.0.0.1:0") as listener:
+        with server.listen(f"127.0.0.1:{free_port()}") as listener:
             peer = client.peers[client.add_peer(listener.address, listener.secret)]
             assert listener.secret not in repr(listener)
         wait_until(lambda: not peer.connected)

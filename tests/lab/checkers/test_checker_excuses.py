@@ -37,7 +37,7 @@ def reach(name: str, port: int) -> str:
     return f"{name}:{port}"
 
 
-LAB: Any = SimpleNamespace(ports=set(), driver=SimpleNamespace(reach=reach))
+LAB: Any = SimpleNamespace(ports=set(), driver=SimpleNamespace(client_address=reach))
 UP, DOWN = (Node(name, LAB) for name in ("up", "down"))
 
 
