@@ -173,6 +173,7 @@ def test_a_volume_that_may_not_be_written_is_one_sentence(engine: Any, tmp_path:
         assert len(log.splitlines()) == 1, log
 
 
+@pytest.mark.thorough
 def test_its_contents_can_be_listed(engine: Any) -> None:
     """The SBOM lists the Python packages of the image with their versions, and its Debian packages."""
     done = subprocess.run(

@@ -54,6 +54,7 @@ def said(result: dict[str, Any], key: str) -> str:
 @pytest.mark.long
 @pytest.mark.usefixtures("paced")
 @pytest.mark.usefixtures("volumes_image")
+@pytest.mark.thorough
 def test_three_containers_on_strict_glusterfs(engine: Any, tmp_path: Path) -> None:
     """Each container has a client of its own, so this is evidence for a network volume. With low thresholds: the whole
     trial of a network volume is played on a plain one (test_lab_shared_volume.py).

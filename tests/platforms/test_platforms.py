@@ -137,6 +137,7 @@ def test_the_tests_of_the_workflow_for_macos_pass(mac: Mac) -> None:
 
 @pytest.mark.container
 @pytest.mark.long
+@pytest.mark.thorough
 def test_the_lab_checks_containers_and_names_the_faults_that_it_cannot_make(desktop: Mac) -> None:
     found = {(one["about"], one["what"]): one for one in desktop.lab("doctor")["findings"]}
     lacking = {what for (about, what), one in found.items() if about == "docker" and not one["fine"]}

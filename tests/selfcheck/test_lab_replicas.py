@@ -39,6 +39,7 @@ def swift() -> Topology:
 
 
 @pytest.mark.long
+@pytest.mark.thorough
 def test_correct_replicas_pass_every_step(tmp_path: Path) -> None:
     steps = (*READY[:2], *REPLICA_STEPS, *MEMBERSHIP_STEPS, *FINAL_STEPS)
     result, folder = run_check(replicated(), "process", tmp_path, thresholds=QUICK, steps=steps)

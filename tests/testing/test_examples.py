@@ -56,6 +56,7 @@ def test_the_example_passes(tmp_path: Path) -> None:
 
 
 @pytest.mark.container
+@pytest.mark.thorough
 def test_an_application_that_reads_stale_copies_is_caught(tmp_path: Path) -> None:
     """The same test, the same faults; only the application differs."""
     need_engine(IMAGE)

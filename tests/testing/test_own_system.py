@@ -91,6 +91,7 @@ def test_the_fixture_runs_the_step_and_the_workload_and_both_can_fail(example: P
 
 
 @pytest.mark.container
+@pytest.mark.thorough
 def test_it_passes_over_ssh_and_a_broken_server_does_not(example: Path, tmp_path: Path) -> None:
     with machines(tmp_path, count=2) as hosts:
         for number, name in enumerate(("store", "gateway")):

@@ -476,6 +476,7 @@ def test_the_plugin_imports_nothing_heavy() -> None:
 
 
 @pytest.mark.usefixtures("paced")
+@pytest.mark.thorough
 def test_a_seed_repeats_its_choices(tmp_path: Path) -> None:
     with Lab.start("shared-volume", nodes=2, driver="process", seed=5, out=tmp_path) as lab:
 

@@ -115,6 +115,7 @@ def refused(node: Node, key: str) -> bool:
 
 
 @pytest.mark.usefixtures("paced")
+@pytest.mark.thorough
 def test_a_trial_on_them(lab: Lab) -> None:
     ran = lab.run("register", client=Client, faults="partition@leader/east,kill@east").check()
     assert [record["what"] for record in ran.faults] == ["partition", "kill"]

@@ -284,6 +284,7 @@ def test_two_runs_of_one_file_never_meet(tmp_path: Path) -> None:
         )
 
 
+@pytest.mark.thorough
 def test_a_node_that_does_not_get_ready_is_told_with_its_last_words(tmp_path: Path) -> None:
     ill = ASLEEP.replace(WELL, 'healthcheck: {test: "echo no heart; exit 1", interval: 200ms}')
     text = f"""services:
@@ -330,6 +331,7 @@ def test_files_go_also_where_the_root_is_read_only(tmp_path: Path) -> None:
 
 
 @collects
+@pytest.mark.thorough
 def test_what_a_killed_controller_left_is_collected(tmp_path: Path) -> None:
     """By its record, and by its labels where that is lost too."""
     file = write(tmp_path, SHOP, FOREIGN)

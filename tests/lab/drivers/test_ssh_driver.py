@@ -264,6 +264,7 @@ class TestSshFaults(FaultConformance):
             wait_until(lambda: not any(map(chains, self.hosts.each)), "no rule to be left", LEASE + 60)
         assert healing.heal_all(driver) == []
 
+    @pytest.mark.thorough
     def test_a_partition_ends_when_the_connection_is_lost_without_a_word(self, driver: Driver) -> None:
         """Only the lease can tell the agent; the controller is told too, and works with the machine again later."""
         machine, context = self.hosts.each[0], fault_holder.context_of(driver, 1)

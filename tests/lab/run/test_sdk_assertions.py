@@ -289,6 +289,7 @@ class TestCompose:
                 assert "not affected" not in proofs[0]
             assert verdicts(judge(lab))[CHARGED] == "illegal"
 
+    @pytest.mark.thorough
     def test_attached_containers_are_read_where_they_write(self, app: Path) -> None:
         (app / "compose.yaml").write_text(services("/var/lib/laila/sdk.jsonl", "/scratch/sdk.jsonl"))
         with project(app / "compose.yaml") as name:
