@@ -199,6 +199,7 @@ def test_its_contents_can_be_listed(engine: Any) -> None:
     assert packages >= {"base-files", "tzdata"}
 
 
+@pytest.mark.thorough
 def test_a_scan_says_what_it_could_not_ask(engine: Any) -> None:
     """Nothing found, something found, or what was not scanned: never silence."""
     done = subprocess.run(
