@@ -8,7 +8,9 @@ side needs any configuration, and connections through published ports are includ
 from __future__ import annotations
 
 import asyncio
+import errno
 import ipaddress
+import os
 import resource
 import socket
 import struct
@@ -23,7 +25,10 @@ CHAINS = REDIRECT, SOURCE_NAT, REJECT = "relayin", "relayout", "relayold"
 """The names of the interceptor's chains, by which any agent can remove them."""
 _FIRST_MARK = 0x4C410000
 _SO_ORIGINAL_DST = 80
-_NETLINK_SOCK_DIAG, _SOCK_DESTROY = 4, 21
+_NETLINK_HEADER = struct.Struct("=IHHII")
+_NETLINK_SOCK_DIAG, _REQUEST_AND_ACK = 4, 5
+_NLMSG_ERROR, _SOCK_DIAG_BY_FAMILY, _SOCK_DESTROY = 2, 20, 21
+_TCP_LISTEN = 10
 _ACCEPT_RETRY_DELAY = 0.1
 
 
@@ -179,10 +184,28 @@ def _destroy(address: str, port: int, peer: str, peer_port: int) -> bool:
         ">HH16s16s", port, peer_port, *(socket.inet_pton(family, one) for one in (address, peer))
     )
     any_state, any_interface, no_cookie = 0xFFFFFFFF, bytes(4), b"\xff" * 8
-    body = struct.pack("=BBxxI", family, socket.IPPROTO_TCP, any_state) + ends + any_interface + no_cookie
+    query = struct.pack("=BBxxI", family, socket.IPPROTO_TCP, any_state) + ends + any_interface
     try:
-        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as link:
-            link.send(struct.pack("=IHHII", 16 + len(body), _SOCK_DESTROY, 5, 0, 0) + body)  # REQUEST and ACK
-            return bool(struct.unpack_from("=i", link.recv(4096), 16)[0] == 0)
+        # If the connection has just ended, the kernel finds the server's listener instead. A cookie names one socket.
+        state, cookie = struct.unpack_from("=xB42x8s", _sock_diag(_SOCK_DIAG_BY_FAMILY, query + no_cookie))
     except OSError:
         return False
+    if state == _TCP_LISTEN:
+        return True
+    try:
+        _sock_diag(_SOCK_DESTROY, query + cookie)
+    except OSError as error:
+        return error.errno in (errno.ENOENT, errno.ESTALE)
+    return True
+
+
+def _sock_diag(kind: int, body: bytes) -> bytes:
+    """Send a request to the kernel, and return the body of its first answer. Raises OSError."""
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as link:
+        link.send(_NETLINK_HEADER.pack(_NETLINK_HEADER.size + len(body), kind, _REQUEST_AND_ACK, 0, 0) + body)
+        message = link.recv(4096)
+    answer = message[_NETLINK_HEADER.size :]
+    is_status = _NETLINK_HEADER.unpack_from(message)[1] == _NLMSG_ERROR
+    if is_status and (code := -struct.unpack_from("=i", answer)[0]):
+        raise OSError(code, os.strerror(code))
+    return answer
