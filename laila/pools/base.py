@@ -35,7 +35,7 @@ from laila.common.display.prompt import Facts, HtmlRepr
 from laila.common.ids import split_reference
 from laila.common.system.forks import unlocked_in_child
 from laila.common.system.home import expanded
-from laila.entries import Entry, constant, payload
+from laila.entries import Entry, constant, payload, record_digest
 from laila.errors import BadConfig, BadValue, Corrupt, EntryNotFound, LailaError, LimitExceeded, PoolClosed
 from laila.pools.variable_index import VariableIndex
 
@@ -337,6 +337,26 @@ class Pool(HtmlRepr, Closable):
         Raises Corrupt and the errors of `put`. If a server does not answer, the StorageError says that the change may
         have been made.
         """
+
+    def get_versioned(self, key: str) -> tuple[Encoded, str] | None:
+        """Return this pool's own record and its version, or None. The version is an opaque string for `put_if`.
+
+        By default it is a digest of the record, so a record that is stored again has its former version again.
+        """
+        record = self._get_many((key,))[0]
+        return None if record is None else (record, record_digest(record))
+
+    def put_if(self, key: str, record: Encoded, version: str | None) -> str | None:
+        """Store a record if the key still has this version, or with None if it has no record in this pool.
+
+        Returns the new version, or None if the condition failed. It is as atomic as `swap`, and raises its errors.
+        """
+        before = None
+        if version is not None:
+            before, current = self.get_versioned(key) or (None, None)
+            if current != version:
+                return None
+        return record_digest(record) if self.swap(key, before, record) else None
 
     def delete(self, key: str) -> bool:
         """Remove the record from this pool only, and return whether it existed."""

@@ -177,6 +177,26 @@ class PoolConformance:
         assert pool.count() == 1
         assert pool.nbytes() >= 7
 
+    def test_put_if_stores_only_over_the_version_that_was_read(self, pool: Pool) -> None:
+        (pool << MemoryPool()).put("k", record(b"upstream"))
+        assert pool.get_versioned("k") is None
+        first = pool.put_if("k", record(b"one"), None)
+        assert isinstance(first, str)
+        for wrong in (None, "", "no version"):
+            assert pool.put_if("k", record(b"two"), wrong) is None
+        found, version = pool.get_versioned("k")
+        assert (content(found), version) == (content(record(b"one")), first)
+        second = pool.put_if("k", record(b"two"), first)
+        assert second == pool.get_versioned("k")[1] != first
+        assert pool.put_if("k", record(b"three"), first) is None
+        pool.put("k", record(b"plain"))
+        assert pool.put_if("k", record(b"three"), second) is None
+        found, last = pool.get_versioned("k")
+        assert content(found) == content(record(b"plain"))
+        pool.delete("k")
+        assert pool.put_if("k", record(b"three"), last) is None
+        assert pool.put_if("k", record(b"again"), None)
+
     def test_a_swap_is_local_and_takes_any_key_and_any_buffer(self, pool: Pool) -> None:
         last = MemoryPool()
         pool << last
