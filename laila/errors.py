@@ -396,6 +396,10 @@ class QuorumLost(ReplicaError):
         self.unreachable = list(unreachable)
 
 
+class OutcomeUnknown(ReplicaError):
+    """A write competed with others, and may or may not have taken effect. Read the value before you repeat it."""
+
+
 class MixedReplicas(ReplicaError):
     """A replica belongs to another store, or is not a member of this one."""
 

@@ -13,7 +13,7 @@ import pytest
 from laila.errors import StorageError
 from laila.stores.replicated.model.quorum_call import ReplicaGroup
 from laila.stores.replicated.model.replica import MerkleNode
-from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo
+from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo, first_ballot
 from laila.stores.replicated.storage import merkle_tree
 from laila.stores.replicated.storage.merkle_tree import BATCH, NameTree, TreeDifference, TreeWalk
 from tests.stores.replicated.memory_replica import MemoryReplica
@@ -24,7 +24,7 @@ WRITER = "a" * 64
 
 def info(name: str, sequence: int, *, gone: bool = False) -> VersionInfo:
     digest = hashlib.sha256(f"{name} {sequence}".encode()).hexdigest()
-    return VersionInfo(Tag(sequence, WRITER, digest), digest, gone, 1000, 1.0)
+    return VersionInfo(Tag(sequence, first_ballot(sequence), WRITER, digest), digest, gone, 1000, 1.0)
 
 
 class TreeReplica(MemoryReplica):

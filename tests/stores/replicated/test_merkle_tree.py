@@ -9,13 +9,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from laila.errors import BadValue
-from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo
+from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo, first_ballot
 from laila.stores.replicated.storage.merkle_tree import DIGEST, NOTHING, SMALL_PART, NameTree, hash_of
 
 
 def info(number: int, gone: bool = False) -> VersionInfo:
     digest = hashlib.sha256(b"%d %d" % (number, gone)).hexdigest()
-    return VersionInfo(Tag(number, "ab" * 32, digest), "cd" * 32, gone, 100, 1.0)
+    return VersionInfo(Tag(number, first_ballot(number), "ab" * 32, digest), "cd" * 32, gone, 100, 1.0)
 
 
 NAMES = st.integers(0, 400).map(lambda number: f"n{number}")

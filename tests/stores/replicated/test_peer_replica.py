@@ -37,7 +37,7 @@ from laila.peering.wire.messages import ServiceAnswer
 from laila.stores.replicated.model.replica import Health, Replica
 from laila.stores.replicated.model.timeouts import Timeouts
 from laila.stores.replicated.model.version_file import CHUNK, VersionFile
-from laila.stores.replicated.model.versions import Suspect, Tag, VersionInfo
+from laila.stores.replicated.model.versions import Suspect, Tag, VersionInfo, first_ballot
 from laila.stores.replicated.remote import replica_messages as messages_module
 from laila.stores.replicated.remote import replica_service as service_module
 from laila.stores.replicated.remote.peer_replica import TRIES, PeerReplica
@@ -628,9 +628,9 @@ def test_an_acknowledgement_is_for_what_was_put_or_for_something_newer(
 ) -> None:
     with version("a", 3, size) as copy:
         info = copy.info
-        older = VersionInfo(Tag(2, HASH, HASH), HASH, False, 100, 1.0)
+        older = VersionInfo(Tag(2, first_ballot(2), HASH, HASH), HASH, False, 100, 1.0)
         other = VersionInfo(info.tag, HASH, False, info.size, info.at)
-        newer = VersionInfo(Tag(4, HASH, HASH), HASH, True, 100, 1.0)
+        newer = VersionInfo(Tag(4, first_ballot(4), HASH, HASH), HASH, True, 100, 1.0)
         for invalid in (older, other):
             invalid_peer.answer = lambda caller, fields, buffers, invalid=invalid: {"info": invalid.encode()}
             with pytest.raises(ProtocolError, match="acknowledged"):
@@ -656,7 +656,7 @@ def test_forged_and_exchanged_bytes_are_never_handed_on(invalid_peer: Served) ->
         show(copy.info, bytes(data))
         with pytest.raises(ArtifactCorrupt):
             invalid_peer.peer.fetch("a", 0)
-        raised = VersionInfo(Tag(9, *copy.info.encode()[1:3]), *copy.info.encode()[3:])
+        raised = VersionInfo(Tag(9, first_ballot(9), *copy.info.encode()[1:3]), *copy.info.encode()[3:])
         show(raised, bytes_of(copy))
         with pytest.raises(ProtocolError, match="announced"):
             invalid_peer.peer.fetch("a", 0)

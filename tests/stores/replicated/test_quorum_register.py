@@ -37,7 +37,7 @@ from laila.stores.replicated.model.quorum_call import MAX_QUEUED_BYTES
 from laila.stores.replicated.model.replica import Listing
 from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS
 from laila.stores.replicated.model.version_file import VersionFile
-from laila.stores.replicated.model.versions import Suspect, Tag, VersionInfo
+from laila.stores.replicated.model.versions import Suspect, Tag, VersionInfo, first_ballot
 from laila.stores.replicated.remote.peer_replica import Unavailable
 from tests.stores.replicated.cluster import Client, Cluster, cluster
 from tests.stores.replicated.timing import override_timeouts
@@ -257,7 +257,7 @@ def test_a_forger_is_not_believed(three: Cluster, tmp_path: Path) -> None:
     made.add_text("forged")
     made.name_as("plan", sequence=9)
     forged = VersionFile.encode("plan", made, stranger, TrustSet([stranger]))
-    invalid_peer = VersionInfo(Tag(2**40, "f" * 64, "f" * 64), "f" * 64, False, 100, 0.0)
+    invalid_peer = VersionInfo(Tag(2**40, first_ballot(2**40), "f" * 64, "f" * 64), "f" * 64, False, 100, 0.0)
     for id in (A, B, C):
         three.replicas[id].faults = {
             "stat": lambda method, *arguments: [invalid_peer],
@@ -489,7 +489,7 @@ def test_concurrent_writers_and_readers_see_one_register(three: Cluster) -> None
             except QuorumLost:
                 continue
             if copy is None:
-                found = Tag(0, "", "")
+                found = Tag(0, first_ballot(0), "", "")
             else:
                 with copy:
                     found = copy.info.tag
@@ -610,7 +610,7 @@ def test_a_lone_claim_is_no_fact(three: Cluster) -> None:
     client = three.client()
     client.save("plan", "one")
     three.close_clients()
-    tombstone = VersionInfo(Tag(2, "f" * 64, "f" * 64), "f" * 64, True, 100, 0.0)
+    tombstone = VersionInfo(Tag(2, first_ballot(2), "f" * 64, "f" * 64), "f" * 64, True, 100, 0.0)
     three.replicas[A].faults = {
         "stat": lambda method, names, number: [tombstone for _ in names],
         "fetch": lambda method, name, number: None,

@@ -74,5 +74,4 @@ def record(make: Callable[..., Any], **kinds: FieldType) -> FieldType:
 FLAG = exact(bool, "a boolean")
 STRING = exact(str, "a string")
 NUMBER = exact(int, "a non-negative integer", lambda value: 0 <= value < 1 << 63)
-TIME = exact(float, "a time", lambda value: value == value)
 HASH = exact(str, "a hash", re.compile(r"[0-9a-f]{64}", re.ASCII).fullmatch)

@@ -6,7 +6,8 @@ There are three kinds: a directory, a pool, and a replica of either kind that a 
 Rules
 - A version is accepted only if its tag is greater than that of the current version, live or tombstone. This is atomic,
   even with other writers to the same replica. An acknowledged version is on disk.
-- A version is accepted only if it is complete, has a trusted signature, and belongs to that name.
+- A version is accepted only if it is complete, belongs to that name and, for an artifact, has a trusted signature.
+- In the answers of `stat`, `fetch`, `put` and `promise`, `preempted` says whether the version lacks the replica's vote.
 - A replica that lost its version of a name (damaged, replaced with an older one, accidentally deleted) answers Suspect
   until it gets the newest version again. It never claims that it had none. Each loss has its own mark.
 - A blank replica (one without an identity) and one that is being rebuilt answer Suspect for every name in `stat`,
@@ -28,6 +29,7 @@ from laila.artifacts.trust import CertifiedKey
 from laila.common.clock import Clock
 from laila.common.concurrency import in_parallel
 from laila.peering.call_future import CallFuture
+from laila.stores.replicated.model.ballots import Grant
 from laila.stores.replicated.model.version_file import CHUNK, IncomingVersion, VersionFile
 from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo
 
@@ -256,6 +258,24 @@ class Replica(ABC):
     ) -> PendingRequest[list[VersionInfo]] | None:
         """Send a `put_many` if that is possible without blocking, and return None otherwise."""
         return None
+
+    # -- promises (ballots.py) --
+
+    def promise(self, ballots: Mapping[str, int], number: int) -> list[Grant]:
+        """Answer a Paxos prepare request for each of up to `MAX_BATCH` names. A granted ballot is on disk."""
+        raise NotImplementedError
+
+    def begin_promise(self, ballots: Mapping[str, int], number: int) -> PendingRequest[list[Grant]] | None:
+        """Send a `promise` if that is possible without blocking, and return None otherwise."""
+        return None
+
+    def promises(self, after: str, limit: int) -> list[tuple[str, int]]:
+        """Return up to `limit` names that sort after `after`, in order, each with its promised ballot."""
+        raise NotImplementedError
+
+    def adopt_promises(self, ballots: Mapping[str, int]) -> None:
+        """Durably take over the promises of other replicas, before this one votes in their place."""
+        raise NotImplementedError
 
     # -- repair and verification --
 

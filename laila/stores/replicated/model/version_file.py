@@ -1,4 +1,7 @@
-"""The file of one version of one name, called a copy. Its bytes are the same on every replica.
+"""The bytes of one version of one name, called a copy. They are the same on every replica.
+
+They are a signed artifact or an entry (entry_format.py), depending on the name. Only this module tells them apart when
+it verifies them; the register, the log and repairs treat both as opaque.
 
 Small copies are kept in memory. Large ones are kept in an anonymous file, from which each replica is served at its own
 speed, so sending to many replicas takes no more memory than sending to one.
@@ -6,12 +9,11 @@ speed, so sending to many replicas takes no more memory than sending to one.
 
 from __future__ import annotations
 
-import hashlib
 import os
 import tempfile
 import threading
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Self
 
@@ -21,12 +23,12 @@ from laila.artifacts.layout import FOOTER, pack_footer
 from laila.codec import Buffer
 from laila.common.activity import checkpoint
 from laila.common.closable import Closable
-from laila.common.name_rules import check_name
 from laila.common.system.durable_files import start_writing
 from laila.common.system.macos import IS_MACOS
 from laila.errors import ArtifactCorrupt, RolledBack, Unsigned, UntrustedSigner
+from laila.stores.replicated.model import entry_format
 from laila.stores.replicated.model.upload_order import UploadOrder
-from laila.stores.replicated.model.versions import VersionInfo
+from laila.stores.replicated.model.versions import VersionInfo, check_version_name, is_entry
 
 CHUNK = 2 << 20
 """The size of the pieces in which a large copy is sent."""
@@ -72,6 +74,9 @@ class VersionFile(Closable):
     def of_bytes(cls, name: str, data: Buffer, trust: TrustSet | None) -> Self:
         """Create a copy, verified if `trust` is given. Raises ArtifactError unless it is a version of `name`."""
         view = memoryview(data).cast("B").toreadonly()
+        if is_entry(name):
+            info = entry_format.describe(name, lambda at, count: view[at : at + count], len(view))
+            return cls(name, info, view, _verified_by=trust, intact_for=trust)
         artifact = Artifact.from_bytes(view, trust=trust, path=name)
         return cls._of(name, artifact, len(view), _data=view, _verified_by=trust, _parsed=artifact)
 
@@ -79,8 +84,11 @@ class VersionFile(Closable):
     def of_descriptor(cls, name: str, descriptor: int, trust: TrustSet | None) -> Self:
         """Like `of_bytes`, for an open file. The copy owns the descriptor, which is closed even if this raises."""
         try:
-            artifact = _load(descriptor, trust)
             size = os.fstat(descriptor).st_size
+            if is_entry(name):
+                info = entry_format.describe(name, lambda at, count: os.pread(descriptor, count, at), size)
+                return cls(name, info, descriptor=descriptor, _verified_by=trust, intact_for=trust)
+            artifact = _load(descriptor, trust)
             return cls._of(name, artifact, size, descriptor=descriptor, _verified_by=trust, _parsed=artifact)
         except BaseException:
             os.close(descriptor)
@@ -113,6 +121,21 @@ class VersionFile(Closable):
         size = os.fstat(descriptor).st_size
         return cls._of(name, artifact, size, descriptor=descriptor, _verified_by=trust, signer=delegating)
 
+    def under(self, ballot: int) -> VersionFile:
+        """Return the same bytes as a proposal in this ballot."""
+        return self.described_by(self.info.under(ballot))
+
+    def described_by(self, info: VersionInfo) -> VersionFile:
+        """Return this copy, or another one of the same bytes, with an `info` that differs only in ballot or vote."""
+        if info is self.info:
+            return self
+        return replace(self, info=info, descriptor=-1 if self.descriptor < 0 else os.dup(self.descriptor))
+
+    @property
+    def hashed_size(self) -> int:
+        """The number of bytes that the digest in the tag covers."""
+        return self.size if is_entry(self.name) else self.size - FOOTER
+
     @property
     def size(self) -> int:
         return self.info.size
@@ -144,27 +167,32 @@ class VersionFile(Closable):
 
     def require(self, trust: TrustSet) -> None:
         """Verify every byte, unless it was verified with this trust set before. Raises ArtifactError."""
-        if self._verified_by is not trust:
+        if self._verified_by is trust:
+            return
+        if is_entry(self.name):
+            self.require_digest(trust)
+        else:
             self._parsed = self.artifact(trust)
-            self._verified_by = trust
+        self._verified_by = trust
 
     def require_digest(self, trust: TrustSet) -> None:
         """Verify that the bytes match the tag's digest, and that the writer is trusted. Raises ArtifactError.
 
         This is enough to store or send a copy whose digest is known to come from its writer (delegation.py), but not to
-        read it.
+        read an artifact.
         """
-        tag, covered = self.info.tag, self.size - FOOTER
-        hash = hashlib.sha256()
-        for at in range(0, covered, CHUNK):
-            if at:
-                checkpoint()
-            hash.update(self.read(at, min(CHUNK, covered - at)))
-        if hash.hexdigest() != tag.digest or self.read(covered, FOOTER) != pack_footer(
-            self.size, hash.digest()
+        tag, covered, signed = self.info.tag, max(0, self.hashed_size), not is_entry(self.name)
+        if signed:
+            at, frame = covered, pack_footer(self.size, bytes.fromhex(tag.digest))
+        else:
+            at, frame = 0, entry_format.header_of(self.name, self.info)
+        if (
+            signed != bool(tag.writer)
+            or bytes(self.read(at, len(frame))) != frame
+            or entry_format.digest_of(self.read, covered) != tag.digest
         ):
             raise ArtifactCorrupt(f"the bytes of {self.name!r} do not match version {tag}", path=self.name)
-        if trust.trusts(bytes.fromhex(tag.writer), self.certificate) is None:
+        if signed and trust.trusts(bytes.fromhex(tag.writer), self.certificate) is None:
             self.require(trust)  # raises the reason why the writer is not trusted
         self.intact_for = trust
 
@@ -181,7 +209,7 @@ class VersionFile(Closable):
         artifact = _load(self.descriptor) if data is None else Artifact.from_bytes(data, path=self.name)
         if trust is not None and trust is not self._verified_by:
             artifact.require(trust)
-        if info_of(artifact, self.size, self.name) != self.info:
+        if info_of(artifact, self.size, self.name).under(self.info.tag.ballot) != self.info:
             raise ArtifactCorrupt(
                 f"the received copy of {self.name!r} is not version {self.info.tag}", path=self.name
             )
@@ -211,7 +239,7 @@ class IncomingVersion:
     _descriptor = -1
 
     def __init__(self, name: str, size: int, home: Path | None = None) -> None:
-        self.name = check_name("artifact", name)
+        self.name = check_version_name(name)
         self.size = size
         self._home = home
         self._memory = bytearray(size) if size <= SMALL else None

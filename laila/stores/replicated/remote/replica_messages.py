@@ -13,7 +13,6 @@ from typing import Any
 
 from laila.artifacts.trust import pack_certificates, unpack_certificates
 from laila.codec import Buffer
-from laila.common.name_rules import check_name
 from laila.errors import LailaError, LimitExceeded
 from laila.stores.replicated.model.configuration import MAX_MEMBERS
 from laila.stores.replicated.model.field_types import (
@@ -28,7 +27,15 @@ from laila.stores.replicated.model.field_types import (
     text,
 )
 from laila.stores.replicated.model.replica import MAX_BATCH, Health, MerkleNode, ReplicaIdentity
-from laila.stores.replicated.model.versions import VERSION, Found, Suspect, Tag, VersionInfo
+from laila.stores.replicated.model.versions import (
+    VERSION,
+    Found,
+    Suspect,
+    Tag,
+    VersionInfo,
+    check_version_name,
+    first_ballot,
+)
 
 MAX_NAMES = 4096
 """The maximum number of names in one request, and of results in one answer. Longer lists are sent in pages."""
@@ -61,9 +68,19 @@ DIGEST = exact(bytes, "a digest", lambda value: len(value) == 16)
 DIGESTS = exact(bytes, "256 digests", lambda value: len(value) in (0, 256 * 16))
 DELEGATION = optional(exact(bytes, "a delegation", lambda value: len(value) in (64, 128)))
 CERTIFICATES = FieldType(lambda value: unpack_certificates(DATA.decode(value)), pack_certificates)
-NAME = FieldType(lambda value: check_name("artifact", value), lambda value: check_name("artifact", value))
+NAME = FieldType(check_version_name, check_version_name)
 IDENTITY = row(ReplicaIdentity, TEXT, TEXT, FLAG, TEXT)
-TAG = row(Tag, NUMBER, HASH, HASH, parts=tuple)
+_WRITER = FieldType(lambda value: value if value == "" else HASH.decode(value))
+_FULL_TAG = row(Tag, NUMBER, NUMBER, _WRITER, HASH, parts=tuple)
+_SHORT_TAG = row(
+    lambda sequence, writer, digest: Tag(sequence, first_ballot(sequence), writer, digest),
+    *(NUMBER, _WRITER, HASH),
+    parts=lambda tag: (tag.sequence, tag.writer, tag.digest),
+)
+TAG = FieldType(
+    lambda value: (_SHORT_TAG if type(value) is list and len(value) == 3 else _FULL_TAG).decode(value),
+    lambda tag: (_SHORT_TAG if tag.ballot == first_ballot(tag.sequence) else _FULL_TAG).encode(tag),
+)
 SUSPECT = row(Suspect, REASON, MARK)
 
 

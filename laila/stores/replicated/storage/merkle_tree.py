@@ -35,7 +35,7 @@ from laila.errors import BadValue
 from laila.stores.replicated.model.quorum_call import ReplicaGroup
 from laila.stores.replicated.model.replica import MerkleNode, Replica
 from laila.stores.replicated.model.time_limit import TimeLimit
-from laila.stores.replicated.model.versions import Found, Suspect, VersionInfo
+from laila.stores.replicated.model.versions import Found, Suspect, VersionInfo, first_ballot
 
 SMALL_PART = 32
 """The maximum number of names in a leaf, which is sent with its entries."""
@@ -158,7 +158,8 @@ def _hash(*pieces: bytes) -> bytes:
 def _bytes_of(found: Found, salt: bytes) -> bytes:
     if isinstance(found, VersionInfo):
         tag = found.tag
-        return tag.sequence.to_bytes(8, "big") + bytes.fromhex(tag.writer + tag.digest)
+        ballot = b"" if tag.ballot == first_ballot(tag.sequence) else tag.ballot.to_bytes(8, "big")
+        return tag.sequence.to_bytes(8, "big") + bytes.fromhex(tag.writer + tag.digest) + ballot
     return b"unsure" + salt
 
 

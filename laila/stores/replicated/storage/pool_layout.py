@@ -7,11 +7,12 @@
     replica/<store>/ballot                           the acceptor's state
     replica/<store>/vouchers                         key certificates for a new cluster secret
     replica/<store>/head/<name>                      a slot: the state of a name, in a few bytes
+    replica/<store>/promise/<name>                   the ballot that was promised for a name
     replica/<store>/body/<name>/<digest>.<random>/0  the first PART bytes of a version; then /1, …
     replica/<store>/quarantine/<name>/<random>       a note about a damaged body, which stays in its place
 
 - Entries that several processes may change at the same time are changed only by `Pool.swap`: identity, membership,
-  ballot, slots.
+  ballot, slots, promises.
 - A body is complete before a slot names it. Its key is unique and is never written again. So the process that
   replaced a slot may delete the old body, and deletes no other one.
 """
@@ -28,13 +29,13 @@ from typing import Any, Self
 from laila.artifacts import TrustSet
 from laila.codec import Encoded
 from laila.common.activity import checkpoint
-from laila.common.name_rules import check_name, is_name
+from laila.common.name_rules import check_name
 from laila.common.system.format_file import REPLICA, unknown_format
 from laila.errors import ArtifactCorrupt, Corrupt, StorageError
 from laila.pools import Pool
 from laila.stores.replicated.model.field_types import STRING, optional, row
 from laila.stores.replicated.model.version_file import IncomingVersion, VersionFile
-from laila.stores.replicated.model.versions import VERSION, Suspect
+from laila.stores.replicated.model.versions import VERSION, Suspect, is_version_name
 from laila.stores.replicated.storage.known_names import Slot
 
 PART = 8 << 20
@@ -111,6 +112,7 @@ class PoolLayout:
         """The key of each record, by its name."""
         self.identity, self.membership, self.ballot, self.certificates = self.records.values()
         self._format = f"{self._root}format"
+        self._promises = f"{self._root}promise/"
         self._heads, self._bodies, self._notes = (
             f"{self._root}{what}/" for what in ("head", "body", "quarantine")
         )
@@ -147,7 +149,7 @@ class PoolLayout:
 
     def names(self) -> list[str]:
         """Return the names of all slots, unsorted."""
-        return [name for name in self._below(self._heads) if is_name(name)]
+        return [name for name in self._below(self._heads) if is_version_name(name)]
 
     def heads(self, names: Iterable[str]) -> Iterator[tuple[str, Encoded | None]]:
         """Yield each name with its slot's entry, or UNREADABLE."""
@@ -162,6 +164,15 @@ class PoolLayout:
                     except Corrupt:
                         entry = UNREADABLE
                     yield name, entry
+
+    # -- promises --
+
+    def promise(self, name: str) -> str:
+        return self._promises + name
+
+    def promised_names(self) -> list[str]:
+        """Return the names that have a promise, unsorted."""
+        return [name for name in self._below(self._promises) if is_version_name(name)]
 
     # -- bodies --
 
@@ -195,7 +206,7 @@ class PoolLayout:
             for piece in record.buffers:
                 incoming.write(at, piece)
                 at += memoryview(piece).nbytes
-        copy = incoming.seal(trust)
+        copy = incoming.seal(trust).under(slot.info.tag.ballot)
         if copy.info != slot.info:
             raise ArtifactCorrupt(
                 f"the copy of {name!r} that is stored as version {slot.info.tag} is a different version",

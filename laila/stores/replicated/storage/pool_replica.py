@@ -7,18 +7,18 @@ answers of an emptied replica do not count.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from laila.artifacts import TrustSet
 from laila.artifacts.trust import CertifiedKey
-from laila.common.name_rules import check_name
 from laila.errors import LimitExceeded, StorageError, UntrustedSigner
 from laila.pools import Pool
+from laila.stores.replicated.model.ballots import Grant, NameAcceptor
 from laila.stores.replicated.model.replica import Health, Listing, MerkleNode, Replica, ReplicaIdentity
 from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 from laila.stores.replicated.model.version_file import VersionFile
-from laila.stores.replicated.model.versions import Found, Tag, VersionInfo
-from laila.stores.replicated.storage.pool_storage import PoolStorage
+from laila.stores.replicated.model.versions import Found, Tag, VersionInfo, check_version_name
+from laila.stores.replicated.storage.pool_storage import PoolPromises, PoolStorage
 from laila.stores.replicated.storage.records import Records
 from laila.stores.replicated.storage.stored_versions import StoredVersions
 
@@ -47,6 +47,8 @@ class PoolReplica(Replica):
         self._storage = PoolStorage(pool, store, where, trust, timeouts, self._require)
         self._records = Records(self._storage)
         self._versions = StoredVersions(self._storage, self._records)
+        promises = PoolPromises(self._storage, self._records.start_rebuild)
+        self._acceptor = NameAcceptor(promises, self._versions.stat, self._records.is_complete)
         self.remote = self._storage.remote
 
     # -- records --
@@ -84,18 +86,31 @@ class PoolReplica(Replica):
     # -- versions --
 
     def stat(self, names: Sequence[str], number: int) -> list[Found]:
-        return self._versions.stat(names, number)
+        return self._acceptor.judged(names, self._versions.stat(names, number))
 
     def fetch(self, name: str, number: int) -> VersionFile | None:
-        return self._versions.fetch(name, number)
+        return self._acceptor.judged_copy(self._versions.fetch(name, number))
 
     def put(self, copy: VersionFile, number: int) -> VersionInfo:
         try:
-            return self._versions.put_many([copy], number)[0]
+            return self._acceptor.judged_puts([copy], self._versions.put_many([copy], number))[0]
         except LimitExceeded as error:
             raise StorageError(
                 f"cannot store {copy.name!r} in {self.where}: {error}", reason="ENOSPC"
             ) from error
+
+    # -- promises --
+
+    def promise(self, ballots: Mapping[str, int], number: int) -> list[Grant]:
+        return self._acceptor.promise(ballots, number)
+
+    def promises(self, after: str, limit: int) -> list[tuple[str, int]]:
+        self._require()
+        return self._acceptor.storage.page(after, limit)
+
+    def adopt_promises(self, ballots: Mapping[str, int]) -> None:
+        self._require()
+        self._acceptor.adopt(ballots)
 
     # -- repair and verification --
 
@@ -111,7 +126,7 @@ class PoolReplica(Replica):
 
     def mark_suspect(self, name: str, reason: str) -> None:
         self._require()
-        slot = self._versions.slot(check_name("artifact", name))
+        slot = self._versions.slot(check_version_name(name))
         copy = None if slot.info is None else self._storage.read_verified(name, slot)
         if isinstance(copy, UntrustedSigner):  # other processes may trust it
             raise copy

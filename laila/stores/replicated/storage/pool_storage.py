@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -22,12 +22,20 @@ from laila.codec import Encoded
 from laila.common.buffers import same
 from laila.errors import Corrupt, LimitExceeded, StorageError
 from laila.pools import Pool
+from laila.stores.replicated.model.ballots import NO_PROMISE, Promise
 from laila.stores.replicated.model.timeouts import Timeouts
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.model.versions import VersionInfo
-from laila.stores.replicated.storage.base import IDENTITY, MEMBERSHIP, ReadRecord, Storage
+from laila.stores.replicated.storage.base import DAMAGED, IDENTITY, MEMBERSHIP, ReadRecord, Storage
 from laila.stores.replicated.storage.clones import original_of
-from laila.stores.replicated.storage.pool_layout import UNREADABLE, NameRecord, PoolLayout, content, parsed
+from laila.stores.replicated.storage.pool_layout import (
+    UNREADABLE,
+    NameRecord,
+    PoolLayout,
+    content,
+    parsed,
+    written,
+)
 
 _LOCAL = ("memory", "filesystem", "sqlite")
 
@@ -238,3 +246,56 @@ class PoolStorage(Storage[NameRecord]):
                 self._pool.delete_many(orphans[body])
                 del since[body]
         self._orphans = since
+
+
+@dataclass(frozen=True, slots=True)
+class PoolPromises:
+    """The `PromiseStorage` of a pool replica. `lost()` has the replica rebuilt, before a damaged promise is removed."""
+
+    storage: PoolStorage
+    lost: Callable[[], None]
+
+    def read(self, names: Sequence[str]) -> list[Promise]:
+        layout = self.storage.layout
+        try:
+            return list(map(_promise_in, layout.pool.get_many(list(map(layout.promise, names)))))
+        except Corrupt:
+            return [self._read_one(name)[1] for name in names]
+
+    def update(self, names: Sequence[str], change: Callable[[str, Promise], Promise]) -> None:
+        layout = self.storage.layout
+        for name in names:
+            for _ in self.storage.attempts(f"promise a ballot for {name!r}"):
+                entry, before = self._read_one(name)
+                after = change(name, before)
+                # An unknown outcome stays an error: an equal entry may be another process's grant of the same ballot.
+                if after == before or layout.pool.swap(
+                    layout.promise(name), entry, written({"promise": after})
+                ):
+                    break
+
+    def page(self, after: str, limit: int) -> list[tuple[str, int]]:
+        names = sorted(name for name in self.storage.layout.promised_names() if name > after)[:limit]
+        return [(name, promise.ballot) for name, promise in zip(names, self.read(names), strict=True)]
+
+    def _read_one(self, name: str) -> tuple[Encoded | None, Promise]:
+        layout = self.storage.layout
+        try:
+            entry = layout.pool.get(layout.promise(name))
+            return entry, _promise_in(entry)
+        except Corrupt as error:
+            self.lost()
+            layout.pool.delete(layout.promise(name))
+            raise StorageError(
+                f"the promise of {self.storage.where} for {name!r} was damaged, so the replica is being rebuilt",
+                reason=DAMAGED,
+            ) from error
+
+
+def _promise_in(entry: Encoded | None) -> Promise:
+    if entry is None:
+        return NO_PROMISE
+    match parsed(entry).get("promise"):
+        case [int(ballot), int(voted_sequence), int(voted_ballot)]:
+            return Promise(ballot, voted_sequence, voted_ballot)
+    raise Corrupt("it is not a promise")

@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 import contextlib
+import uuid
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
@@ -98,6 +99,19 @@ class Records:
             return encode_identity(identity, self._storage.home())
 
         return self._change(IDENTITY, "write the identity", decide)
+
+    def is_complete(self) -> bool:
+        """Return whether the replica is neither blank nor being rebuilt."""
+        identity = self.identity()
+        return bool(identity.replica) and not identity.rebuilding
+
+    def start_rebuild(self) -> None:
+        """Stop counting until a repair that begins after this call has rebuilt the replica."""
+        for _ in self._storage.attempts("start a rebuild"):
+            now = self.identity()
+            rebuilding = replace(now, rebuilding=True, incarnation=uuid.uuid4().hex[:16])
+            if not now.store or self.set_identity(rebuilding, now):
+                return
 
     def _decode_identity(self, record: bytes | None) -> ReplicaIdentity:
         if record is None:

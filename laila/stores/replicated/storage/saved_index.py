@@ -25,7 +25,7 @@ from laila.common.system.durable_files import AtomicWrite, cache_home, private_d
 from laila.common.system.mounts import mount_of
 from laila.errors import LailaError
 from laila.stores.replicated.model.timeouts import Timeouts
-from laila.stores.replicated.model.versions import Tag, VersionInfo
+from laila.stores.replicated.model.versions import VERSION, VersionInfo
 from laila.stores.replicated.storage.directory_layout import contents
 
 Entry = tuple[tuple[int, ...], VersionInfo, bytes | None]
@@ -52,7 +52,7 @@ def load(root: Path, state: Path | None) -> dict[str, Entry]:
                 os.utime(file)
             rows = msgpack.unpackb(data, use_list=False, unicode_errors="surrogateescape")
             return {
-                path: (stat_fields, VersionInfo(Tag(*fields[:3]), *fields[3:]), certificate)
+                path: (stat_fields, VERSION.decode(list(fields)), certificate)
                 for path, stat_fields, fields, certificate in rows
             }
     return {}

@@ -17,11 +17,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Generic
 
-from laila.common.name_rules import check_name
 from laila.errors import ArtifactCorrupt, ArtifactError, StorageError, UntrustedSigner
 from laila.stores.replicated.model.replica import Health
 from laila.stores.replicated.model.version_file import VersionFile
-from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo
+from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo, check_version_name
 from laila.stores.replicated.storage.base import Storage
 from laila.stores.replicated.storage.known_names import S
 from laila.stores.replicated.storage.records import Records
@@ -45,7 +44,7 @@ class StoredVersions(Generic[S]):
 
     def stat(self, names: Sequence[str], number: int) -> list[Found]:
         for name in names:
-            check_name("artifact", name)
+            check_version_name(name)
         self._storage.require()
         found = {name: slot.found for name, slot in self.slots(dict.fromkeys(names))}
         suspect = self._why_not_counted()
@@ -53,7 +52,7 @@ class StoredVersions(Generic[S]):
         return [found[name] if suspect is None else suspect for name in names]
 
     def fetch(self, name: str, number: int) -> VersionFile | None:
-        check_name("artifact", name)
+        check_version_name(name)
         with self._under_membership(number):
             copy = self._fetch(name)
             if (suspect := self._why_not_counted()) is not None:
@@ -62,7 +61,7 @@ class StoredVersions(Generic[S]):
 
     def put_many(self, copies: Sequence[VersionFile], number: int) -> list[VersionInfo]:
         for copy in copies:
-            check_name("artifact", copy.name)
+            check_version_name(copy.name)
             if copy.intact_for is not self._storage.trust:
                 copy.require(self._storage.trust)
         with self._under_membership(number):
@@ -89,7 +88,7 @@ class StoredVersions(Generic[S]):
             return {name: slot.found for name, slot in self._storage.known.slots().items()}
 
     def check(self, name: str, number: int) -> Health:
-        check_name("artifact", name)
+        check_version_name(name)
         with self._under_membership(number):
             return self._verify(name)[0]
 
@@ -105,7 +104,7 @@ class StoredVersions(Generic[S]):
             yield name, health
 
     def mark_suspect(self, name: str, reason: str) -> None:
-        check_name("artifact", name)
+        check_version_name(name)
         self._storage.require()
         self._set_aside(name, reason)
 
@@ -118,7 +117,7 @@ class StoredVersions(Generic[S]):
                 return
 
     def clear_suspect(self, name: str, tag: Tag | None, mark: str) -> None:
-        check_name("artifact", name)
+        check_version_name(name)
         self._storage.require()
         for _ in self._storage.attempts(f"clear the mark of {name!r}"):
             slot = self.slot(name, writing=True)

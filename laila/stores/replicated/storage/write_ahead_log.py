@@ -39,7 +39,6 @@ from pathlib import Path
 import msgpack
 
 from laila.artifacts import TrustSet
-from laila.common.name_rules import check_name
 from laila.common.system.durable_files import (
     AtomicWrite,
     closing,
@@ -49,8 +48,16 @@ from laila.common.system.durable_files import (
     sync_directory,
 )
 from laila.errors import ArtifactError, LailaError, UntrustedSigner
+from laila.stores.replicated.model.ballots import MAX_BALLOT
 from laila.stores.replicated.model.version_file import VersionFile
-from laila.stores.replicated.model.versions import VERSION, Found, Suspect, Tag, VersionInfo
+from laila.stores.replicated.model.versions import (
+    VERSION,
+    Found,
+    Suspect,
+    Tag,
+    VersionInfo,
+    check_version_name,
+)
 from laila.stores.replicated.storage.directory_layout import LOG_SUFFIX, READING, UNREADABLE, DirectoryLayout
 
 SEGMENT_SIZE = 4 << 20
@@ -120,7 +127,7 @@ class Segment:
         """Record a damaged version. Its tag is unknown, so only a version with a higher number supersedes it."""
         known = self.lost.get(name)
         if known is None or known.copy.info.sequence < sequence:
-            version = VersionInfo(Tag(sequence, _MAX_HASH, _MAX_HASH), _MAX_HASH, False, 0, 0.0)
+            version = VersionInfo(Tag(sequence, MAX_BALLOT, _MAX_HASH, _MAX_HASH), _MAX_HASH, False, 0, 0.0)
             reason = f"version {sequence} of {name!r} was damaged in the write-ahead log"
             self.lost[name] = Logged(VersionFile(name, version, b""), Suspect(reason))
 
@@ -419,7 +426,7 @@ def _index(data: bytes) -> dict[int, tuple[int, str, int]]:
             start, end, name, sequence = msgpack.unpackb(body)
             if not (type(start) is type(end) is type(sequence) is int and start < end):
                 break
-            index[start] = end, check_name("artifact", name), sequence
+            index[start] = end, check_version_name(name), sequence
         except (ValueError, TypeError, LailaError, msgpack.UnpackException):
             break
         at += _HEAD.size + len(body)
@@ -448,4 +455,4 @@ def _copies(data: bytes, at: int) -> tuple[list[VersionFile], int]:
 
 
 def _copy(name: str, fields: object, data: bytes) -> VersionFile:
-    return VersionFile(check_name("artifact", name), VERSION.decode(fields), data)
+    return VersionFile(check_version_name(name), VERSION.decode(fields), data)
