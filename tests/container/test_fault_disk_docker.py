@@ -69,7 +69,7 @@ def broken(driver: Driver, text: str) -> Iterator[str]:
         fault.prove_healed()
 
 
-@pytest.mark.thorough(but=["seen_while_it_lasts", "disk_of_one", "volume-gone", "nodes_own"])
+@pytest.mark.thorough(but=["then[power-loss", "disk_of_one", "volume-gone", "nodes_own"])
 class TestDiskFaultsOfContainers(FaultConformance):
     driver_name = "docker"
     specs = ("power-loss", "read-only", "slow-fsync")

@@ -15,7 +15,7 @@ from tests.support.fault_conformance import FaultConformance
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 
 
-@pytest.mark.thorough(but=["seen_while_it_lasts"])
+@pytest.mark.thorough(but=["then[kill", "then[latency"])
 class TestFaultsOfServices(FaultConformance):
     driver_name = "compose"
     specs: ClassVar[tuple[str, ...]] = (

@@ -134,6 +134,7 @@ def test_health_needs_no_shell(engine: Any, tmp_path: Path) -> None:
         engine.images.remove(made.id, force=True)
 
 
+@pytest.mark.thorough
 def test_any_user_keeps_its_state_in_a_named_volume(engine: Any, tmp_path: Path) -> None:
     """As OpenShift runs it: a user that the image does not know, in group 0, on a read-only root.
 

@@ -25,6 +25,7 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 
 
+@pytest.mark.thorough(but=["seen_while_it_lasts", "its_agents_are_killed", "can_be_done", "detached_fault"])
 class TestNetworkFaultsOfContainers(FaultConformance):
     driver_name = "docker"
     test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
@@ -45,6 +46,7 @@ class TestNetworkFaultsOfContainers(FaultConformance):
         "partition@node1/node2+loss:percent=25@node1/node3" + amount("", "+bandwidth:kbit=800@node2/node3"),
     )
 
+    @pytest.mark.thorough
     def test_a_node_that_starts_anew_is_still_parted(self, driver: Driver) -> None:
         """Its network is a new one, without a rule; those of the others hold."""
         with made(driver, "partition@node1") as (fault,):
@@ -59,6 +61,7 @@ class TestNetworkFaultsOfContainers(FaultConformance):
             fault_journal.heal(fault, entry)
             fault.prove_healed()
 
+    @pytest.mark.thorough
     def test_a_node_that_is_killed_while_it_is_parted_spoils_no_proof(self, driver: Driver) -> None:
         with made(driver, "partition@node2+latency:ms=50@node1/node3") as several:
             done = [(fault, fault_journal.inject(fault)) for fault in several]

@@ -80,6 +80,7 @@ def test_three_containers_on_strict_glusterfs(engine: Any, tmp_path: Path) -> No
 
 
 @pytest.mark.usefixtures("volumes_image")
+@pytest.mark.thorough
 def test_a_volume_that_does_not_lock_is_named_unsafe(engine: Any, tmp_path: Path) -> None:
     code, result = check(tmp_path, "--volume", "sshfs")
     found = states(result)

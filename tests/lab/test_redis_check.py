@@ -117,18 +117,20 @@ def checks(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Future[Checked
         old_copy, forgets = copied(home / "copy", client=OLD_COPY), copied(home / "forgets", compose=FORGETS)
         futures = {
             "here": pool.submit(check, copied(home / "here"), here, *USUAL),
-            "attached": pool.submit(attached, copied(home / "attached")),
-            "old copy": pool.submit(check, old_copy, here, "--faults", "none", "--time", "2"),
             "forgets": pool.submit(check, forgets, here, "--faults", "kill"),
-            "dies": pool.submit(check, copied(home / "dies", client=DIES), here, "--faults", "none"),
         }
-        if THOROUGH:  # the attached project has its client beside the server too
-            futures["beside"] = pool.submit(check, copied(home / "beside"), "redis-beside.toml", *USUAL)
+        if THOROUGH:
+            futures |= {
+                "attached": pool.submit(attached, copied(home / "attached")),
+                "beside": pool.submit(check, copied(home / "beside"), "redis-beside.toml", *USUAL),
+                "old copy": pool.submit(check, old_copy, here, "--faults", "none", "--time", "2"),
+                "dies": pool.submit(check, copied(home / "dies", client=DIES), here, "--faults", "none"),
+            }
         pool.shutdown()
     return futures
 
 
-@pytest.mark.thorough(but=["here", "attached"])
+@pytest.mark.thorough(but=["here"])
 @pytest.mark.parametrize("where", ["here", "beside", "attached"])
 def test_a_server_that_keeps_its_promises_is_ok(checks: dict[str, Future[Checked]], where: str) -> None:
     found = checks[where].result()
@@ -138,10 +140,12 @@ def test_a_server_that_keeps_its_promises_is_ok(checks: dict[str, Future[Checked
     assert min(counts["register"]["ok"], counts["cas"]["ok"]) > 30
 
 
+@pytest.mark.thorough
 def test_a_project_that_runs_already_is_left_as_it_was(checks: dict[str, Future[Checked]]) -> None:
     assert checks["attached"].result().left == ("redis", "kept")
 
 
+@pytest.mark.thorough
 def test_a_client_that_answers_from_an_old_copy_is_illegal(checks: dict[str, Future[Checked]]) -> None:
     found = checks["old copy"].result()
     assert found.code == 1, f"{found.result.get('sentence')}\n{found.said}"
@@ -157,6 +161,7 @@ def test_a_server_that_forgets_what_it_acknowledged_is_illegal(checks: dict[str,
     assert ("read", None) in found.offenders
 
 
+@pytest.mark.thorough
 def test_a_client_that_keeps_dying_has_shown_nothing(checks: dict[str, Future[Checked]]) -> None:
     found = checks["dies"].result()
     assert found.code == 2, f"{found.result.get('sentence')}\n{found.said}"

@@ -141,6 +141,7 @@ def test_an_operation_that_it_does_not_have_is_refused(client: RemoteClient) -> 
     assert told("acquire", ask(client, "acquire", "x")) == ("fail", None)
 
 
+@pytest.mark.thorough
 def test_what_was_acknowledged_outlives_a_kill(driver: Driver, client: RemoteClient) -> None:
     """The client dies with its node, wherever it runs; another one finds what was written."""
     assert told("write", ask(client, "write", "kept", 7)) == ("ok", None)
@@ -157,6 +158,7 @@ def test_what_was_acknowledged_outlives_a_kill(driver: Driver, client: RemoteCli
     again.close()
 
 
+@pytest.mark.thorough
 def test_a_restart_keeps_it_too(driver: Driver) -> None:
     client = RemoteClient(driver.require(Clients).open(REDIS), REDIS)
     assert ask(client, "write", "again", 8).ok
@@ -182,6 +184,7 @@ def test_of_what_a_paused_server_was_asked_nobody_knows(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("spec", ["pause", "power-loss", "disk-full", "clock"])
+@pytest.mark.thorough
 def test_faults_take_effect_and_heal_and_lose_nothing(driver: Driver, spec: str) -> None:
     """Its state lies on a disk that can lose power, its programs are started with clocks that can be bent."""
     client = RemoteClient(driver.require(Clients).open(REDIS), REDIS)

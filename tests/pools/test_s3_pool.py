@@ -26,6 +26,19 @@ def server() -> Iterator[Any]:
     yield from running(S3Server)
 
 
+@pytest.mark.thorough(
+    but=[
+        "like_a_dict",
+        "swap_is",
+        "opened_again",
+        "keys_count",
+        "is_not_there",
+        "different_names",
+        "secrets",
+        "damage",
+        "kill_9",
+    ]
+)
 class TestS3Pool(ServedPoolConformance):
     kind = "s3"
     atomic_batches = False

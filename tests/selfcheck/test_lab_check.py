@@ -158,6 +158,7 @@ def test_a_node_that_refuses_its_peers_is_caught(tmp_path: Path) -> None:
     assert "AccessDenied" in evidence(result, "memory")
 
 
+@pytest.mark.thorough
 def test_nodes_that_do_not_accept_each_other_are_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -243,8 +244,11 @@ def test_gc_removes_what_a_killed_run_left_and_leaves_living_runs_alone(tmp_path
         done = json.loads(lab("gc", "--json").stdout)
         assert done == [{"run_id": dead_run.run_id, "driver": "process", "left": [], "healed": []}]
         assert processes_of(dead_run.run_id) == []
-        assert living.communicate(timeout=120)[0]
-        assert living.returncode == 0
+        (living_run,) = (run for run in run_registry.runs() if run.controller.pid == living.pid)
+        assert len(processes_of(living_run.run_id)) >= 2
+        living.send_signal(signal.SIGINT)
+        living.communicate(timeout=120)
+        assert processes_of(living_run.run_id) == []
     assert [run.run_id for run in run_registry.runs()] == [persistent_run]
     assert lab("gc").stdout == "nothing to remove\n"
     assert lab("gc", "--all").returncode == 0

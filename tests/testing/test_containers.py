@@ -111,6 +111,7 @@ def test_a_single_node_with_a_fixed_port_keeps_its_store_through_a_restart(tmp_p
             assert store.load("kept").texts == ["kept"]
 
 
+@pytest.mark.thorough
 def test_an_invalid_setting_is_reported_and_nothing_is_left() -> None:
     cluster = LailaCluster(2, image=IMAGE)
     cluster.nodes["node2"].with_env("LAILA_POOLS", "kept=nowhere")

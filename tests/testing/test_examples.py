@@ -85,6 +85,7 @@ def test_an_application_that_reads_stale_copies_is_caught(tmp_path: Path) -> Non
 
 @pytest.mark.container
 @pytest.mark.long
+@pytest.mark.thorough
 def test_sentinel_loses_acknowledged_writes_in_a_failover(tmp_path: Path) -> None:
     """The example of docs/lab/faults.md. Sentinel waits 2 s here, and 30 s by default."""
     need_engine(IMAGE)

@@ -51,6 +51,7 @@ def events(ran: TrialResult, *kinds: str) -> list[tuple[str, str, str]]:
     return [(one["what"], one["node"], one["text"]) for one in found]
 
 
+@pytest.mark.thorough
 def test_a_run_inside_a_fault_has_it_from_beginning_to_end(lab: Lab) -> None:
     """No client works beside a dead node, and the run does not wait for one."""
     with lab.fault("kill@node1"):
@@ -90,6 +91,7 @@ def test_faults_and_actions_during_a_run_are_part_of_it(lab: Lab) -> None:
     ]
 
 
+@pytest.mark.thorough
 def test_an_operator_replaces_the_leader_while_it_is_down(lab: Lab) -> None:
     def restart(node: Node) -> str:
         node.lab.nodes["node2"].kill()

@@ -66,6 +66,7 @@ def assert_the_step_catches_a_broken_server(example: Path) -> None:
     assert any("A crash can leave half a record" in page for page in pages)
 
 
+@pytest.mark.thorough
 def test_it_passes_as_processes(example: Path) -> None:
     assert_passes(example, "process")
 
@@ -74,6 +75,7 @@ def test_its_own_step_catches_a_broken_server(example: Path) -> None:
     assert_the_step_catches_a_broken_server(example)
 
 
+@pytest.mark.thorough
 def test_steps_that_succeed_are_ok_without_any_judgement(example: Path) -> None:
     edit(example / "test_server.py", "def test_it_is_linearizable", "def not_collected")
     done = pytest_in(example)

@@ -163,6 +163,7 @@ def test_the_job_summary_has_each_run_of_the_workers_once(session: tuple[Path, s
     assert [(folder / report).is_file() for report in reports] == [True, True]
 
 
+@pytest.mark.thorough
 def test_the_evidence_of_a_passing_run_can_be_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GITHUB_STEP_SUMMARY", str(tmp_path / "summary.md"))
     done = run(

@@ -439,6 +439,7 @@ def test_a_fault_by_hand_lasts_until_it_is_healed() -> None:
 
 
 @pytest.mark.usefixtures("persistent")
+@pytest.mark.thorough
 def test_a_fault_by_hand_follows_a_restart_by_another_command() -> None:
     (node,) = told(lab("fault", "inject", "pause", "--json"))["nodes"]
     kill = told(lab("fault", "inject", f"kill@{node}", "--json"))
@@ -448,6 +449,7 @@ def test_a_fault_by_hand_follows_a_restart_by_another_command() -> None:
 
 
 @pytest.mark.usefixtures("persistent")
+@pytest.mark.thorough
 def test_a_fault_for_some_seconds_ends_by_itself() -> None:
     done = lab("fault", "inject", "pause@node3", "--for", "8")
     assert done.returncode == 0, done.stderr

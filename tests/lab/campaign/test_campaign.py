@@ -144,6 +144,7 @@ def test_each_planted_bug_is_found(tmp_path: Path, application: str, bug: str, r
     assert json.loads(done.stdout)["summary"]["details"]["campaign"]["failure"]["rule"] == rule
 
 
+@pytest.mark.thorough
 def test_a_campaign_is_never_greener_than_its_plain_test(tmp_path: Path) -> None:
     with Lab.start(write_topology(tmp_path, dedupe=False), out=tmp_path) as lab:
         lab.begin_test(defaults=Plan(faults="drop-reply:match=typo@store:timeout=0.1"))

@@ -206,6 +206,7 @@ HTTPServer(("", 8000), Handler).serve_forever()
 
 @pytest.mark.container
 @pytest.mark.long
+@pytest.mark.thorough
 def test_a_queue_in_memory_does_not_pass_a_kill(tmp_path: Path) -> None:
     def client(node: Node) -> SimpleNamespace:
         def invoke(op: Invocation) -> ClientResult:

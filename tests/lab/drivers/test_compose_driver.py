@@ -119,6 +119,7 @@ def test_network_volumes_are_for_the_docker_driver() -> None:
         drivers.choose("compose", shared_volume(3, "sshfs"))
 
 
+@pytest.mark.thorough
 def test_nodes_of_laila_in_a_file_of_somebody(tmp_path: Path) -> None:
     """They are known by their settings, and the file stays as it is, but for the stranger that a check needs."""
     text = (ROOT / "compose" / "replicated.yaml").read_text().replace("7400", "7411")
@@ -243,6 +244,7 @@ def up(driver: Driver, service: str) -> bool:
     return str(driver._project.container(service).status) == "running"
 
 
+@pytest.mark.thorough
 def test_services_that_are_no_nodes_are_started_when_their_time_comes(tmp_path: Path) -> None:
     """What a node needs before it, in its condition; what needs the node after it."""
     file = write(tmp_path, SHOP, f'[[nodes]]\nname = "web"\n{FOREIGN}')
@@ -272,6 +274,7 @@ def test_a_node_waits_for_nodes_that_it_needs(tmp_path: Path) -> None:
             driver.files.state_path("web")
 
 
+@pytest.mark.thorough
 def test_two_runs_of_one_file_never_meet(tmp_path: Path) -> None:
     """It fixes a host port, a container's name and a volume's name."""
     file = write(tmp_path, SHOP, f'[[nodes]]\nname = "web"\n{FOREIGN}')
@@ -308,6 +311,7 @@ def test_a_node_that_does_not_get_ready_is_told_with_its_last_words(tmp_path: Pa
             driver.wait_ready("dead", 5)
 
 
+@pytest.mark.thorough
 def test_files_go_also_where_the_root_is_read_only(tmp_path: Path) -> None:
     """A place in memory is written by a program in the container, as the engine cannot reach it."""
     text = f"""services:

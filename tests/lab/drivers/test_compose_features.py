@@ -147,6 +147,7 @@ class TestShop:
         )
         assert sidecar == said(shop, "web", "readlink /proc/self/ns/net")
 
+    @pytest.mark.thorough
     def test_the_start_period_counts_for_more_than_the_timeout(self, shop: ComposeDriver) -> None:
         shop.kill("db")
         shop.start("db")
@@ -177,6 +178,7 @@ def test_too_many_services(tmp_path: Path) -> None:
         load(str(write(tmp_path, f"services: {{many: {{{IDLE}, scale: 33}}}}")))
 
 
+@pytest.mark.thorough
 def test_the_second_run_with_a_fixed_subnet_names_the_first(tmp_path: Path) -> None:
     subnet = f"198.18.{random.randrange(256)}.{random.randrange(32) * 8}/29"  # noqa: S311  for tests: RFC 2544
     text = f"services: {{a: {{{IDLE}}}}}\nnetworks: {{default: {{ipam: {{config: [{{subnet: {subnet}}}]}}}}}}"
@@ -232,6 +234,7 @@ def test_a_running_project_with_a_one_shot_service_and_without_logs(tmp_path: Pa
             assert (driver.topology.names, driver.logs("web")) == (("web",), b"")
 
 
+@pytest.mark.thorough
 def test_a_ready_node_is_restarted_while_another_one_waits_for_it(tmp_path: Path) -> None:
     """Without a health check `first` is ready at once. It exits when the test says so."""
     (tmp_path / "base.yaml").write_text(BASE)

@@ -152,6 +152,7 @@ def test_what_a_node_tells_others_of_itself_leads_over_the_links(nodes: Nodes) -
         driver.peer_address("node1", seen_from="nope")
 
 
+@pytest.mark.thorough
 def test_a_cut_pair_finds_no_way_around(nodes: Nodes) -> None:
     """Each still sees the third node, which sees both; they go on dialing each other, in vain."""
     links = nodes.driver.require(Links)

@@ -199,6 +199,16 @@ class TestSshDriver(DriverConformance):
 
 
 @pytest.mark.container
+@pytest.mark.thorough(
+    but=[
+        "then[partition",
+        "then[kill",
+        "then[flip",
+        "ends_with_its_controller",
+        "own_address",
+        "removal_undoes",
+    ]
+)
 class TestSshFaults(FaultConformance):
     """Packets and mounts of whole machines. Faults end with whoever does them, whatever becomes of the connection."""
 
@@ -503,6 +513,7 @@ class TestOtherUsers:
         ):
             assert "`Defaults:lab !requiretty`" in unsupported_reason(driver, Packets)
 
+    @pytest.mark.thorough
     def test_a_tilde_in_python_is_the_users_home_also_under_sudo(self, hosts: Machines) -> None:
         machine = hosts.each[0]
         machine.run("ln", "-s", "/opt/laila", "/home/lab/my venv")

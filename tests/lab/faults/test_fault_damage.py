@@ -292,7 +292,7 @@ class TestDamageToProcesses(DamageFaults):
 
 
 @pytest.mark.container
-@pytest.mark.thorough(but=["seen_while_it_lasts", "does_not_run_is_damaged[kill]"])
+@pytest.mark.thorough(but=["seen_while_it_lasts"])
 class TestDamageToContainers(DamageFaults):
     driver_name = "docker"
     specs: ClassVar[tuple[str, ...]] = DamageFaults.specs[:1]

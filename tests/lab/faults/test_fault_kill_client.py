@@ -144,6 +144,7 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
         yield made, made.must("hello", timeout=60)["pid"]
         made.close()
 
+    @pytest.mark.thorough
     def test_it_is_proven_while_another_fault_pauses_the_node(
         self, driver: Driver, context: FaultContext
     ) -> None:
@@ -204,6 +205,7 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
         wait_until(lambda: program.gone, "the program to be gone")
         fault.heal()
 
+    @pytest.mark.thorough
     def test_a_client_is_caught_though_each_journal_entry_outlasts_its_change(
         self, driver: Driver, client: tuple[RemoteClient, int]
     ) -> None:
@@ -222,6 +224,7 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
         wait_until(lambda: program.gone, "the program to be gone")
         fault.heal()
 
+    @pytest.mark.thorough
     def test_a_client_stopped_by_a_dead_controller_is_resumed(
         self, driver: Driver, client: tuple[RemoteClient, int]
     ) -> None:
@@ -240,6 +243,7 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
         fault.heal()
 
     @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+    @pytest.mark.thorough(but=["[9]"])
     def test_a_controller_ends_after_it_has_stopped_a_holder(
         self, driver: Driver, client: tuple[RemoteClient, int], number: signal.Signals
     ) -> None:

@@ -96,7 +96,7 @@ class TestProcessLimitsOfProcesses(ProcessLimits):
 
 
 @pytest.mark.container
-@pytest.mark.thorough(but=["seen_while_it_lasts"])
+@pytest.mark.thorough(but=["then[oom"])
 class TestLimitsOfContainers(LimitFaults):
     driver_name = "docker"
     test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself

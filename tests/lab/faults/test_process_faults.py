@@ -117,6 +117,7 @@ class TestLifeOfProcesses(LifeFaults):
         fault_journal.heal(fault, entry)
 
     @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+    @pytest.mark.thorough(but=["[9]"])
     def test_a_restart_whose_controller_ends_in_the_middle_comes_to_its_end(
         self, driver: Driver, number: signal.Signals
     ) -> None:

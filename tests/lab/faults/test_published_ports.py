@@ -101,6 +101,7 @@ class Client:
         return ok(request(self.nodes["follower"], "GET", op.key))
 
 
+@pytest.mark.thorough
 def test_a_partition_cuts_published_ports_at_every_address_of_the_host(lab: Lab) -> None:
     gateway = str(lab.driver.require(Packets).interfaces("leader")[0].gateway)
     to_follower = [published(lab, "follower", host) for host in ("outer", gateway)]

@@ -96,6 +96,7 @@ class TestContainers:
         host = lab.driver.require(Packets).ips(target)[0]
         return lab.nodes[source].exec("python3", "-c", CONNECT, host).code == 0
 
+    @pytest.mark.thorough
     def test_a_partition_holds_when_all_nodes_restart_with_other_addresses(self, lab: Lab) -> None:
         with lab.fault("partition@a/b"):
             before = {name: lab.driver.require(Packets).ips(name) for name in "abc"}

@@ -15,6 +15,7 @@ import pytest
 
 from laila.testing import ClientResult, Invocation, Lab, ok
 from tests.support.compose_projects import need_engine, write
+from tests.support.effort import amount
 from tests.support.labs import command
 
 pytestmark = pytest.mark.container
@@ -119,8 +120,9 @@ def check(folder: Path, policy: str) -> tuple[int, str]:
 def checks(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Future[tuple[int, str]]]:
     need_engine(IMAGE)
     home = tmp_path_factory.mktemp("dead")
+    policies = amount(["always"], ["always", "no"])
     with ThreadPoolExecutor(2) as pool:
-        return {policy: pool.submit(check, home / policy, policy) for policy in ("always", "no")}
+        return {policy: pool.submit(check, home / policy, policy) for policy in policies}
 
 
 def test_a_node_that_exits_is_restarted_by_its_policy_and_named(
@@ -132,6 +134,7 @@ def test_a_node_that_exits_is_restarted_by_its_policy_and_named(
     assert "restarted by its policy" in output
 
 
+@pytest.mark.thorough
 def test_a_node_that_exits_and_stays_down_is_no_pass(checks: dict[str, Future[tuple[int, str]]]) -> None:
     code, output = checks["no"].result()
     assert code == 1, output

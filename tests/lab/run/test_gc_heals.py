@@ -93,6 +93,7 @@ for line in sys.stdin:
 
 @collects
 @pytest.mark.container
+@pytest.mark.thorough
 def test_a_project_of_somebody_is_as_it_was_before_a_check_that_was_killed(tmp_path: Path) -> None:
     need_engine()
     file = tmp_path / "compose.yaml"

@@ -209,6 +209,7 @@ def test_a_signal_before_the_first_step_leaves_no_record(
     reason=cgroups.unavailable_reason() or disks.unavailable_reason(),
 )
 @pytest.mark.long
+@pytest.mark.thorough
 def test_interrupted_runs_leave_nothing(tmp_path: Path) -> None:
     homes = [tmp_path / str(number) / "home" for number in range(RUNS)]
     for home in homes:
