@@ -35,7 +35,8 @@ _MODULES = {
     "macros.arguments": "args read_args",
     "manifests": "Manifest manifest",
     "peering.policy": "Policy activate_policy add_peer exists forget keys listen local_policies memorize "
-    "remember remote_policies terminate universe using",
+    "remember remote_policies terminate universe update update_async using wait_for wait_for_async watch "
+    "watch_async",
     "peering.transport.tcp": "Listener",
     "stores.agents": "DistributedAgent",
     "stores.replicated.store": "ReplicatedStore",
@@ -102,7 +103,13 @@ if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
     from laila.peering.policy import remote_policies as remote_policies
     from laila.peering.policy import terminate as terminate
     from laila.peering.policy import universe as universe
+    from laila.peering.policy import update as update
+    from laila.peering.policy import update_async as update_async
     from laila.peering.policy import using as using
+    from laila.peering.policy import wait_for as wait_for
+    from laila.peering.policy import wait_for_async as wait_for_async
+    from laila.peering.policy import watch as watch
+    from laila.peering.policy import watch_async as watch_async
     from laila.peering.transport.tcp import Listener as Listener
     from laila.pools.base import Pool
     from laila.pools.pool_registry import PoolRegistry

@@ -71,6 +71,7 @@ class _Fields:
     __slots__ = (
         "_created",
         "_data",
+        "_version",
         "evolution",
         "global_id",
         "kind",
@@ -88,6 +89,7 @@ class _Fields:
     record: Encoded
     """The encoded entry, as pools keep it."""
     _data: Any
+    _version: str | None
     _created: float | str | None
     """The timestamp in the record, or else the time at which this process created the entry, or None."""
 
@@ -162,6 +164,7 @@ class Entry(_Fields, Wrapper):
         entry.locally_modified = False
         entry.record = record
         entry._created = created
+        entry._version = None
         entry._data = data if type(data) in _SCALARS else _MISSING
         entry.__class__ = Entry
         return entry  # type: ignore[return-value]  # it is an entry now
@@ -201,8 +204,29 @@ class Entry(_Fields, Wrapper):
 
     @data.setter
     def data(self, data: Any) -> None:
-        self._assign(self._next(data, self.evolution + (not self.locally_modified)))
+        self._assign(
+            self._next(data, self.evolution + (not self.locally_modified))._at_version(self._version)
+        )
         object.__setattr__(self, "locally_modified", True)
+
+    def _writable_data(self) -> Any:
+        return payload(buffers.private(self.record))
+
+    @property
+    def version(self) -> str:
+        """The version that the entry had in its pool when it was read: an opaque string for `if_version=` and `after=`.
+
+        Raises BadValue unless the entry comes from `remember(…, versioned=True)`, `update`, `wait_for` or `watch`.
+        """
+        if self._version is None:
+            raise BadValue(
+                "this entry was not read with its version; use laila.remember(…, versioned=True).result"
+            )
+        return self._version
+
+    def _at_version(self, version: str | None) -> Entry:
+        object.__setattr__(self, "_version", version)
+        return self
 
     @property
     def state(self) -> EntryState:
@@ -239,8 +263,16 @@ class Entry(_Fields, Wrapper):
         The id of a constant without a nickname is never reused, so the digest only verifies it. Other ids can be
         overwritten, so a pool keeps a copy of the entry under this string.
         """
-        unique = self.kind is Kind.CONSTANT and self.nickname is None and is_random_id(self.global_id)
-        return f"{self.global_id}{DIGEST if unique else COPY}{record_digest(self.record)}"
+        return f"{self.global_id}{DIGEST if self._is_unique() else COPY}{record_digest(self.record)}"
+
+    def _is_unique(self) -> bool:
+        return self.kind is Kind.CONSTANT and self.nickname is None and is_random_id(self.global_id)
+
+    def _updated(self, data: Any) -> Entry:
+        """Return the entry that replaces this one in an `update`. Raises Immutable if its id is never reused."""
+        if self.kind is Kind.VARIABLE or self._is_unique():
+            return self.evolve(data)
+        return constant(data, nickname=self.nickname, global_id=self.global_id)
 
     def evolve(self, data: Any) -> Entry:
         """Return the next version of a variable, with the same id. Raises Immutable for a constant."""

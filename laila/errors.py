@@ -46,6 +46,7 @@ LailaError
 │   ├── MixedReplicas                       a replica of another store, or one that is not a member
 │   ├── MembershipStale                     the request used an outdated membership; carries the new one
 │   └── MembershipBusy                      another membership change won, or is in progress
+├── ConditionFailed                     a conditional write stored nothing: another write came first
 ├── DeadlineExceeded (also TimeoutError)
 ├── Busy                                a queue is full; try again later
 ├── Closed                              this policy, peer or connection was closed
@@ -424,6 +425,10 @@ class MembershipBusy(ReplicaError):
     """Another membership change won, or is still in progress."""
 
     retryable = True
+
+
+class ConditionFailed(LailaError):
+    """A conditional write stored nothing, because the entry exists or no longer has the given version."""
 
 
 class DeadlineExceeded(LailaError, TimeoutError):

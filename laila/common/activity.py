@@ -28,12 +28,20 @@ class Activity:
     True
     """
 
-    __slots__ = ("abandoned", "progressed_at")
+    __slots__ = ("abandoned", "on_abandon", "progressed_at")
 
     def __init__(self) -> None:
         self.abandoned = False
         self.progressed_at = -math.inf
         """The monotonic time of the last progress."""
+        self.on_abandon: Callable[[], object] | None = None
+        """Ends work that has no thread, and so reaches no checkpoint."""
+
+    def abandon(self) -> None:
+        """Tell the work that its caller has gone."""
+        self.abandoned = True
+        if self.on_abandon is not None:
+            self.on_abandon()
 
     def run(self, work: Callable[..., T], *arguments: object) -> T:
         """Call `work` in this thread, as a part of this activity. Raises Abandoned, and the errors of `work`."""

@@ -311,6 +311,10 @@ class Communication(Completable):
 
         With `grace=None`, links close once this process's own calls have finished, or made no progress for 5 seconds.
         """
+        if not self.forked:
+            self._server.long_polls.close()
+        for link in list(self._links):
+            link.end_long_polls()
         if grace is None:
             finish_calls(self._links, _DRAIN_TIMEOUT)
         self._closed = True

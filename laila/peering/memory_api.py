@@ -1,4 +1,4 @@
-"""The verbs `memorize`, `remember`, `forget`, `exists` and `keys`, which work alike on local memory and on a peer's.
+"""The verbs, such as `memorize` and `remember`, which work alike on local memory and on a peer's.
 
 A single id, entry or nickname gives a single result in `.data`, and a list gives a list. `remember(entry_ids=x)` gives
 a list even for one id, as in the public library. A list of entries is one call with one future.
@@ -7,16 +7,31 @@ a list even for one id, as in the public library. A list of entries is one call 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
 from laila.common.display.prompt import HtmlRepr
 from laila.common.ids import EVOLUTION, MEMBERS, nickname_id, split_reference
 from laila.entries import Entry, Kind
-from laila.errors import BadValue, LailaError, UnsupportedType
+from laila.errors import BadValue, DeadlineExceeded, LailaError, UnsupportedType
 from laila.futures import Future, collect
 from laila.peering.call_future import CallFuture, CopyFuture
 from laila.peering.pool_operations import copies
+from laila.peering.versioned_calls import (
+    NOT_GIVEN,
+    NotGiven,
+    Steps,
+    VersionedFuture,
+    deadline_of,
+    run,
+    run_async,
+    updating,
+    waiting,
+    watching,
+    watching_async,
+)
+from laila.peering.versioned_operations import READ, WAIT, WRITE, VersionedRequest, check_version
 from laila.peering.wire.messages import (
     EXISTS,
     FORGET,
@@ -35,6 +50,10 @@ Entries = Entry | Iterable[Entry]
 FORKED = (
     "this process was forked, and the memory and the links of laila stay with its parent; "
     "create a laila.Policy() here, and connect it with laila.add_peer(address, secret)"
+)
+_NO_MANIFEST = (
+    "a manifest is stored as several records, which no condition covers at once; memorize it without a nickname, "
+    "and then store its `global_id` in another entry on the condition"
 )
 _CONSTANT = Kind.CONSTANT  # looking up a member of an enum takes as long as a call
 
@@ -73,6 +92,8 @@ class MemoryApi(HtmlRepr, ABC):
         pool: Pool | str | None = None,
         policy: MemoryApi | str | None = None,
         pool_nickname: str | None = None,
+        if_absent: bool = False,
+        if_version: str | NotGiven = NOT_GIVEN,
         **others: Unpack[TargetAliases],
     ) -> CallFuture:
         """Store entries in a pool, replacing those with the same ids.
@@ -93,11 +114,19 @@ class MemoryApi(HtmlRepr, ABC):
             pool: The pool's nickname or id, or a local pool object. The default is the pool "alpha".
             policy: The policy or peer to work on, or its id or name. The default is the active one.
             pool_nickname: An alias for `pool`.
+            if_absent: Store the entry only if the pool has none with its id.
+            if_version: Store the entry only if the one in the pool still has this `Entry.version`.
 
         Returns:
             A future whose `.data` is the id, or the list of ids. It may raise UnknownPool, AccessDenied, StorageError,
-            LimitExceeded, PeerLost or DeadlineExceeded.
+            LimitExceeded, PeerLost or DeadlineExceeded. A condition applies to a single entry; the future then raises
+            ConditionFailed if nothing was stored because of it, and OutcomeUnknown if the answer was lost.
         """
+        if if_absent or if_version is not NOT_GIVEN:
+            request = _conditional_write(args, entries, if_absent, if_version)
+            return self._start_versioned(
+                request, None, self._resolve_target(pool, policy, pool_nickname, others)
+            )
         node, store = self, pool_nickname
         if pool is not None or policy is not None or others:
             if source := self._source(others):
@@ -130,6 +159,7 @@ class MemoryApi(HtmlRepr, ABC):
         policy: MemoryApi | str | None = None,
         pool_nickname: str | None = None,
         persist: bool = False,
+        versioned: bool = False,
         **others: Unpack[TargetAliases],
     ) -> CallFuture:
         """Fetch entries from a pool.
@@ -153,11 +183,19 @@ class MemoryApi(HtmlRepr, ABC):
             policy: The policy or peer to work on, or its id or name. The default is the active one.
             pool_nickname: An alias for `pool`.
             persist: Also store the entries in this process's default pool.
+            versioned: Fetch a single entry together with its `version`, for `memorize(…, if_version=…)`.
 
         Returns:
             A future whose `.data` is the payload, or the list of payloads; `.wait()` and `await` give the entries. It
             may raise EntryNotFound, UnknownPool, AccessDenied, Corrupt, PeerLost or DeadlineExceeded.
         """
+        if versioned:
+            ids, plural = _ids(args, entry_ids, nickname, evolution, "remember", whole=False)
+            if plural or persist:
+                raise BadValue("versioned=True takes a single id or nickname, and no persist=")
+            place = self._resolve_target(pool, policy, pool_nickname, others)
+            name = nickname if isinstance(nickname, str) else None
+            return self._start_versioned(VersionedRequest(READ, ids[0]), name, place)
         node, store = self, pool_nickname
         if pool is not None or policy is not None or others:
             if source := self._source(others):
@@ -234,6 +272,197 @@ class MemoryApi(HtmlRepr, ABC):
         node, store = self._target({"pool": pool, **target})
         return node._start(CallFuture(KEYS, (), True), store, None)
 
+    def update(
+        self,
+        key: str | Entry,
+        function: Callable[[Any], Any],
+        *,
+        default: Any = NOT_GIVEN,
+        timeout: float | None = 60.0,
+        **target: Unpack[Target],
+    ) -> Entry:
+        """Replace an entry's value with `function(value)`, without losing the write of anyone else. Blocks.
+
+        If another write comes between the read and the write, it pauses and starts again. So `function` may be called
+        several times, but at most one of its results is stored.
+
+        Example:
+            >>> import laila
+            >>> laila.update("visits", lambda count: count + 1, default=0).data
+            1
+
+        Args:
+            key: An id, a nickname or an entry.
+            function: Takes a copy of the current value, and returns the new one. If it raises, nothing is stored.
+            default: The value that `function` gets if there is no entry. The result is then stored as a variable
+                without a history.
+            timeout: The seconds after which no further attempt begins. None means no limit.
+            **target: `pool` and `policy`, as for `remember`.
+
+        Returns:
+            The entry that was stored, with its `version`.
+
+        Raises:
+            EntryNotFound: There is neither an entry nor a `default`.
+            ConditionFailed: Other writers won every attempt until the timeout. Nothing was stored.
+            OutcomeUnknown: The answer to the write was lost, so it may have taken effect. It was not repeated.
+            QuorumLost: Too few replicas answered. The write may have taken effect, and was not repeated.
+            Immutable: The entry is a constant with a random id.
+            BadValue: The pool cannot make conditional writes.
+        """
+        return run(self._updating(key, function, default, timeout, target))
+
+    async def update_async(
+        self,
+        key: str | Entry,
+        function: Callable[[Any], Any],
+        *,
+        default: Any = NOT_GIVEN,
+        timeout: float | None = 60.0,
+        **target: Unpack[Target],
+    ) -> Entry:
+        """Like `update`, for asyncio and trio. `function` is an ordinary function, and runs in the calling task."""
+        return await run_async(self._updating(key, function, default, timeout, target))
+
+    def wait_for(
+        self,
+        key: str | Entry | None = None,
+        *,
+        nickname: str | None = None,
+        after: str | None = None,
+        timeout: float | None = None,
+        **target: Unpack[Target],
+    ) -> Entry:
+        """Block until an entry exists, and return it with its `version`. The write wakes the caller.
+
+        Example:
+            >>> import threading
+            >>> import laila
+            >>> threading.Timer(0.01, laila.memorize, [laila.constant(42, nickname="result")]).start()
+            >>> laila.wait_for(nickname="result", timeout=30).data
+            42
+
+        Args:
+            key: An id, a nickname or an entry.
+            nickname: A nickname, instead of `key`.
+            after: An `Entry.version`. Wait until the entry has another one.
+            timeout: How long to wait for the write, in seconds. None waits indefinitely. A read that has begun by then
+                is finished.
+            **target: `pool` and `policy`, as for `remember`.
+
+        Raises:
+            DeadlineExceeded: The timeout expired.
+            PeerLost: The link was lost. The other errors of `remember` end the wait too.
+            Closed: This policy or the peer was closed.
+        """
+        entry = run(self._waiting(key, nickname, after, timeout, target)(after))
+        return _in_time(entry, nickname or key, timeout)
+
+    async def wait_for_async(
+        self,
+        key: str | Entry | None = None,
+        *,
+        nickname: str | None = None,
+        after: str | None = None,
+        timeout: float | None = None,
+        **target: Unpack[Target],
+    ) -> Entry:
+        """Like `wait_for`, for asyncio and trio. It needs no thread, and cancelling the task ends the wait."""
+        entry = await run_async(self._waiting(key, nickname, after, timeout, target)(after))
+        return _in_time(entry, nickname or key, timeout)
+
+    def watch(
+        self,
+        key: str | Entry | None = None,
+        *,
+        nickname: str | None = None,
+        after: str | None = None,
+        timeout: float | None = None,
+        **target: Unpack[Target],
+    ) -> Iterator[Entry]:
+        """Yield an entry as soon as it exists, and then each new version. The iterator raises like `wait_for`.
+
+        Of the versions that are written while the caller is busy, only the last is yielded. Removals are not reported.
+
+        Example:
+            >>> import laila
+            >>> _ = laila.memorize(laila.variable(0.1, nickname="rate")).wait()
+            >>> [entry.data for entry in laila.watch(nickname="rate", timeout=0.01)]
+            [0.1]
+
+        Args:
+            key: An id, a nickname or an entry.
+            nickname: A nickname, instead of `key`.
+            after: The `Entry.version` that was seen last, to continue an earlier watch.
+            timeout: Stop after this many seconds without a new version. By default the iterator never stops.
+            **target: `pool` and `policy`, as for `remember`.
+        """
+        return watching(self._waiting(key, nickname, after, timeout, target), after)
+
+    def watch_async(
+        self,
+        key: str | Entry | None = None,
+        *,
+        nickname: str | None = None,
+        after: str | None = None,
+        timeout: float | None = None,
+        **target: Unpack[Target],
+    ) -> AsyncIterator[Entry]:
+        """Like `watch`, for `async for` in asyncio and trio."""
+        return watching_async(self._waiting(key, nickname, after, timeout, target), after)
+
+    def _updating(
+        self,
+        key: str | Entry,
+        function: Callable[[Any], Any],
+        default: Any,
+        timeout: float | None,
+        target: Any,
+    ) -> Steps[Entry]:
+        node, pool = self._target(target)
+        if isinstance(key, Entry) and key._members() is not None:
+            raise BadValue(_NO_MANIFEST)
+        reference = _one_key(key, None, "update")
+        send = partial(node._pinned()._send, pool, None)
+        return updating(send, key if isinstance(key, Entry) else reference, function, default, timeout)
+
+    def _waiting(
+        self,
+        key: str | Entry | None,
+        nickname: str | None,
+        after: str | None,
+        timeout: float | None,
+        target: Any,
+    ) -> Callable[[str | None], Steps[Entry | None]]:
+        """Check the arguments, and return the steps of a wait as a function of the version that was seen last."""
+        node, pool = self._target(target)
+        request = VersionedRequest(WAIT, _one_key(key, nickname, "a wait"), after).checked()
+        deadline_of(timeout)
+        return partial(waiting, partial(node._pinned()._send, pool, nickname), request.key, timeout=timeout)
+
+    @staticmethod
+    def _start_versioned(request: VersionedRequest, nickname: str | None, place: Location) -> CallFuture:
+        node, pool = place
+        future = node._send(pool, nickname, request)
+        collect(future)
+        return future
+
+    def _send(self, pool: Any, nickname: str | None, request: VersionedRequest) -> VersionedFuture:
+        """Start a call that no `guarantee` block waits for, since a conflict within `update` is not a failure."""
+        if pool is not None and (type(pool) is not str or not pool):
+            self._check_pool(pool)
+        future = VersionedFuture(request, nickname)
+        try:
+            self._call_versioned(future, pool)
+        except LailaError as error:
+            if not future.done:
+                future.reject(error)
+        return future
+
+    def _pinned(self) -> MemoryApi:
+        """The node for a series of calls, which must not follow a change of the active policy."""
+        return self
+
     def _target(self, target: Any) -> Location:
         return self._resolve_target(
             target.pop("pool", None), target.pop("policy", None), target.pop("pool_nickname", None), target
@@ -288,6 +517,10 @@ class MemoryApi(HtmlRepr, ABC):
     def _call(self, future: CallFuture, pool: Any, arguments: Any) -> None:
         """Start the call. Complete the future now or later, or raise the error."""
 
+    @abstractmethod
+    def _call_versioned(self, future: VersionedFuture, pool: Any) -> None:
+        """Start the future's request, like `_call`."""
+
 
 Location = tuple[MemoryApi, Any]
 """A node, and a pool there."""
@@ -313,6 +546,43 @@ def _copy(
     else:
         future.resolve(len(ids))
     return future
+
+
+def _conditional_write(
+    args: tuple[Any, ...], entries: Any, if_absent: bool, if_version: str | NotGiven
+) -> VersionedRequest:
+    given, plural = _one_or_many(args, entries, "memorize takes an entry")
+    if plural:
+        raise BadValue("a condition applies to a single entry; memorize each one in a call of its own")
+    if not isinstance(entry := given[0], Entry):
+        raise _not_an_entry(entry, entry, given)
+    if entry._members() is not None:
+        raise BadValue(_NO_MANIFEST)
+    version = None
+    if not isinstance(if_version, NotGiven):
+        if if_absent:
+            raise BadValue("give either if_absent= or if_version=, not both")
+        check_version(version := if_version)
+    key, record = entry._to_store()[0]
+    return VersionedRequest(WRITE, key, version, record=record)
+
+
+def _one_key(key: object, nickname: object, verb: str) -> str:
+    if nickname is None and isinstance(key, Entry):
+        return key.global_id
+    if nickname is None and isinstance(key, str) and key:
+        return str(key)
+    if key is None and isinstance(nickname, str) and nickname:
+        return nickname_id(nickname)
+    raise BadValue(f"{verb} takes a single id, nickname or entry")
+
+
+def _in_time(entry: Entry | None, name: object, timeout: float | None) -> Entry:
+    if entry is None:
+        raise DeadlineExceeded(
+            f"waited {timeout:g} s for a write of {name!r}; check that the writer uses the same pool and node"
+        )
+    return entry
 
 
 def _leaves(tree: Any) -> list[str]:

@@ -32,6 +32,8 @@ from laila.peering.memory_api import FORKED, MemoryApi
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.link import Link
 from laila.peering.transport.multiplexer import LinkState
+from laila.peering.versioned_calls import VersionedFuture
+from laila.peering.versioned_operations import SERVICE
 from laila.peering.wire.messages import (
     MEMORIZE,
     VERSION_FIRST,
@@ -150,12 +152,23 @@ class RemoteMemory(MemoryApi):
         if future.op is MEMORIZE:
             heads, counts, buffers = split_records(arguments[1])
             arguments = (future.ids, heads, counts)
+        self._submit(future, future.op, pool, arguments, buffers)
+
+    def _call_versioned(self, future: VersionedFuture, pool: str | None) -> None:
+        if self.communication.forked:
+            raise Closed(FORKED)
+        self._submit(future, Opcode.INVOKE, SERVICE, *future.request.to_wire(pool))
+
+    def _submit(
+        self, future: CallFuture, op: Opcode, pool: str | None, arguments: Any, buffers: Sequence[Buffer]
+    ) -> None:
+        link, route = self._route()
         ids = resolve_ids(future.ids, nicknames=future.op is not MEMORIZE)
         timeout = self.communication.limits.request_timeout
         while True:
             future.driver = link
             try:
-                envelope = pack_call(future.op, pool, arguments, route)
+                envelope = pack_call(op, pool, arguments, route)
                 link.submit(envelope, buffers, future, timeout, ids)
             except PeerLost as error:
                 # This link may have been retired in the meantime because it was one of two. Then the other link is

@@ -29,8 +29,11 @@ from laila.common.system.forks import unlocked_in_child
 from laila.errors import BadValue, Closed, EntryNotFound, UnknownPeer
 from laila.futures import Future
 from laila.peering.call_future import CallFuture, at_exit, left_to_parent, log_unread_failures
+from laila.peering.long_poll import LongPolls
 from laila.peering.memory_api import FORKED, MemoryApi
 from laila.peering.pool_operations import Put, may_block, perform, persist
+from laila.peering.versioned_calls import VersionedFuture
+from laila.peering.versioned_operations import VersionedOperation
 from laila.peering.wire.messages import Opcode
 
 if TYPE_CHECKING:
@@ -96,6 +99,7 @@ class Policy(MemoryApi, Closable):
         self._communication: Communication | None = None
         self._executor: KeyedExecutor | None = None
         self._worker_calls = _WorkerCalls()
+        self._long_polls = LongPolls()
         self._init_lock = unlocked_in_child(threading.RLock())
         self._closed = ""
         """Why the policy cannot be used any more."""
@@ -228,6 +232,7 @@ class Policy(MemoryApi, Closable):
                 _policies.remove(self)
             if self.owns(_active):
                 _active = _policies[0] if _policies else None
+        self._long_polls.close()
         if self._communication is not None:
             self._communication.stop(grace)
         if self._executor is not None:
@@ -310,6 +315,20 @@ class Policy(MemoryApi, Closable):
             self.executor().submit(lambda: self._run(future, store, nickname, arguments), keys, put)
         else:
             self._run(future, store, nickname, arguments)
+
+    def _call_versioned(self, future: VersionedFuture, pool: Pool | str | None) -> None:
+        if self._closed:
+            raise Closed(self._closed)
+        if pool is None or isinstance(pool, str):
+            nickname, store = self.memory.find(pool)
+        else:
+            nickname, store = pool.nickname or pool.global_id, pool
+        operation = VersionedOperation(future.request, store, nickname, self.executor)
+        future.driver = self._worker_calls
+        future.answer_from(operation)
+        if future.long_poll:
+            self._long_polls.hold(operation)
+        operation.start("")
 
     def _run(self, future: CallFuture, store: Pool, nickname: str, arguments: Any) -> None:
         try:
@@ -627,10 +646,19 @@ class _Active(MemoryApi):
     def _call(self, future: CallFuture, pool: Any, arguments: Any) -> None:
         (_using.get() or (_outside_blocks() if _blocks else _active or get()))._call(future, pool, arguments)
 
+    def _pinned(self) -> MemoryApi:
+        return _using.get() or (_outside_blocks() if _blocks else get())
+
+    def _call_versioned(self, future: VersionedFuture, pool: Any) -> None:
+        self._pinned()._call_versioned(future, pool)
+
 
 _active_api = _Active()
 memorize, remember, forget = _active_api.memorize, _active_api.remember, _active_api.forget
 exists, keys = _active_api.exists, _active_api.keys
+update, update_async = _active_api.update, _active_api.update_async
+wait_for, wait_for_async = _active_api.wait_for, _active_api.wait_for_async
+watch, watch_async = _active_api.watch, _active_api.watch_async
 
 
 def _stop_at_exit(communication: Communication) -> None:

@@ -42,7 +42,7 @@ def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any
             others = [key for key, record in zip(keys, found, strict=True) if key and record is None]
             records = dict(zip(others, pool.get_many(others), strict=True))
             found = [record or records.get(key or "") for key, record in zip(keys, found, strict=True)]
-            _require(arguments, found, nickname)
+            require_found(arguments, found, nickname)
         return found
     if op is MEMORIZE:
         ids, records = arguments
@@ -57,7 +57,7 @@ def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any
         ids = [one for one in ids if not one.endswith(MEMBERS)]
         keys = pool.index.find(ids, pool.contains_many(ids), forgetting=True)
         if not missing_ok:
-            _require(ids, keys, nickname)
+            require_found(ids, keys, nickname)
         return manifest_index.remove(pool, [key for key in keys if key is not None], manifests)
     if op is EXISTS:
         return [key is not None for key in pool.index.find(arguments, pool.contains_many(arguments))]
@@ -98,7 +98,7 @@ def _without_digest(reference: str) -> str:
     return name if selector.startswith(DIGEST) else reference
 
 
-def _require(references: Sequence[str], found: Sequence[object], nickname: str | None) -> None:
+def require_found(references: Sequence[str], found: Sequence[object], nickname: str | None) -> None:
     if missing := [one for one, there in zip(references, found, strict=True) if there is None]:
         from laila.pools.pool_registry import ALPHA  # `import laila` needs no pools
 

@@ -13,9 +13,9 @@ import mmap
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -26,11 +26,21 @@ from laila.common.ids import resolve_ids
 from laila.common.limits import Limits
 from laila.common.stats import Stats
 from laila.errors import Busy, Closed, LailaError, LimitExceeded, PeerLost, ProtocolError, UnknownPeer
+from laila.futures import Future
 from laila.peering.keyed_executor import KeyedExecutor, Postponed, may_wait
+from laila.peering.long_poll import LongPoll, LongPolls
 from laila.peering.peer import LinkInfo, PeerTable
 from laila.peering.pool_operations import Put, may_block, perform
 from laila.peering.services import AccessRules, Caller, Handler, Services
 from laila.peering.transport.multiplexer import Multiplexer
+from laila.peering.versioned_operations import (
+    SERVICE,
+    WAIT,
+    WRITE,
+    VersionedAnswer,
+    VersionedOperation,
+    VersionedRequest,
+)
 from laila.peering.wire import frames as wire
 from laila.peering.wire.frames import MAX_INLINE
 from laila.peering.wire.messages import (
@@ -51,11 +61,12 @@ from laila.peering.wire.messages import (
     split_records,
     unpack_call,
 )
-from laila.pools.base import Pool
+from laila.pools.base import Pool, check_key
 from laila.pools.pool_registry import ALPHA, PoolRegistry
 
 Out = tuple[bytes, Sequence[Buffer]]
 """The envelope and the buffers of an answer."""
+Work = Callable[[], Out | LongPoll]
 _NAMES = {op: op.name.lower() for op in Opcode}
 
 
@@ -73,6 +84,7 @@ class RequestHandler:
     answers: AnswerBudget
     peers: PeerTable
     links: Callable[[], list[LinkInfo]]
+    long_polls: LongPolls = field(default_factory=LongPolls)
 
     def requested(self, link: Multiplexer, request: wire.Request) -> None:
         """Answer a request, or relay it. Raises ProtocolError when it cannot be read."""
@@ -82,6 +94,8 @@ class RequestHandler:
             self._relay(link, request, route[1], call)
         elif op is PEERS:
             link.reply(request.request_id, pack([info.as_dict() for info in self.links()]))
+        elif op is INVOKE and call[1] == SERVICE:
+            self._serve_versioned(link, request.request_id, call, request.buffers)
         else:
             self._serve(link, request.request_id, call, request.buffers)
 
@@ -119,8 +133,9 @@ class RequestHandler:
         """Send a request on to a peer with its buffers unchanged, and send the answer back."""
         assert link.peer is not None
         activity = link.activities[request.request_id] = Activity()
-        relay = PeerReply(link, request.request_id, activity)
         op, pool, _, arguments = call
+        waits = op is INVOKE and pool == SERVICE and type(arguments) is dict and arguments.get("do") == WAIT
+        relay = PeerReply(link, request.request_id, activity, waits)
         try:
             peer = self.peers.named(target)
             next_hop = peer.link_for_calls
@@ -131,6 +146,8 @@ class RequestHandler:
             if next_hop is link:
                 raise UnknownPeer(f"{target!r} is the caller itself; name another node")
             envelope = pack_call(op, pool, arguments, ["from", link.peer_id, link.peer.name])
+            if waits:
+                activity.on_abandon = partial(next_hop.cancel, relay)
             # Without ids: the asking node keeps the order of its own calls.
             next_hop.submit(envelope, request.buffers, relay, self.limits.request_timeout)
         except LailaError as error:
@@ -175,28 +192,81 @@ class RequestHandler:
         link.reply(request_id, envelope, out)
         self.stats.served(_NAMES[op], time.perf_counter() - started, None)
 
+    def _serve_versioned(
+        self, link: Multiplexer, request_id: int, call: Call, buffers: Sequence[Buffer]
+    ) -> None:
+        """Answer a call of the built-in service, under the access rules and in the order of its pool's other calls."""
+        started = time.perf_counter()
+        try:
+            request, name = VersionedRequest.from_wire(call[3], buffers)
+            nickname, pool = self.memory.find(name)
+            check_key(request.key)
+            check_access = partial(self.access.check, _caller(link, call[2]), nickname)
+            check_access(write=False)  # the outcome of a conditional write tells about the entry too
+            if request.do == WRITE:
+                check_access(write=True)
+        except LailaError as error:
+            self.stats.served(_NAMES[INVOKE], time.perf_counter() - started, error)
+            link.reply(request_id, error)
+            return
+
+        def reading() -> AbstractContextManager[None]:
+            check_access(write=False)  # a rule may be added during a wait
+            return self.answers.reading()
+
+        operation = VersionedOperation(request, pool, nickname, self.executor, reading)
+        if request.do == WAIT:
+            self._hold(link, request_id, operation)
+        else:
+            op = MEMORIZE if request.do == WRITE else REMEMBER
+            operation.add_done_callback(partial(self._reply, link, request_id, op, started))
+        operation.start(link.peer_id)
+
+    def _hold(self, link: Multiplexer, request_id: int, poll: LongPoll) -> None:
+        """Answer a request when its poll ends. Half of the link's requests stay free for other calls."""
+        assert link.peer is not None
+        activity = link.activities.setdefault(request_id, Activity())
+        activity.on_abandon = poll.abandon
+        # The caller's and a relay's `request_timeout` may be shorter than the wait.
+        activity.progressed_at = time.monotonic() + poll.seconds
+        poll.add_done_callback(partial(self._reply, link, request_id, INVOKE, None))
+        self.long_polls.hold(poll, link, link.peer.max_requests // 2)
+        if activity.abandoned:
+            poll.abandon()
+
+    def _reply(
+        self, link: Multiplexer, request_id: int, op: Opcode, started: float | None, ended: Future
+    ) -> None:
+        """Send the outcome of a future. `started` is None for a wait, whose time is no latency."""
+        self._run(
+            link, request_id, op, lambda: _packed(ended.data), started or time.perf_counter(), Exception
+        )
+
     def _run(
         self,
         link: Multiplexer,
         request_id: int,
         op: Opcode,
-        work: Callable[[], Out],
+        work: Work,
         started: float,
         reported: type[BaseException],
     ) -> None:
         """Send the result of `work`, or its error, from a worker thread."""
         try:
-            envelope, out = work()
+            answer = work()
         except reported as error:
             self.stats.served(_NAMES[op], time.perf_counter() - started, error)
             link.reply(request_id, error, flush=True)
             return
-        link.reply(request_id, envelope, out, flush=True)
+        if isinstance(answer, LongPoll):
+            self._hold(link, request_id, answer)
+            return
+        link.reply(request_id, *answer, flush=True)
         self.stats.served(_NAMES[op], time.perf_counter() - started, None)
 
     def _invocation(
         self, caller: Caller, service: str | None, arguments: Any, buffers: Sequence[Buffer]
-    ) -> Callable[[], Out]:
+    ) -> Work:
         request = arguments_of(INVOKE, arguments, buffers)
         if self.access.rules:
             self.access.check(caller, f"service:{service}", write=True)
@@ -242,11 +312,11 @@ class RequestHandler:
         return pack(found), ()
 
 
-def _while_awaited(link: Multiplexer, request_id: int, work: Callable[[], Out]) -> Callable[[], Out]:
+def _while_awaited(link: Multiplexer, request_id: int, work: Work) -> Work:
     """Wrap `work` so that it reports its progress to the caller, and raises Closed once the caller has gone."""
     activity = link.activities[request_id] = Activity()
 
-    def run() -> Out:
+    def run() -> Out | LongPoll:
         try:
             if activity.abandoned:
                 raise Abandoned
@@ -257,8 +327,16 @@ def _while_awaited(link: Multiplexer, request_id: int, work: Callable[[], Out]) 
     return run
 
 
-def _invoked(handler: Handler, caller: Caller, request: dict[str, Any], buffers: Sequence[Buffer]) -> Out:
+def _invoked(
+    handler: Handler, caller: Caller, request: dict[str, Any], buffers: Sequence[Buffer]
+) -> Out | LongPoll:
     answer = handler(caller, request, buffers)
+    return answer if isinstance(answer, LongPoll) else _packed(answer)
+
+
+def _packed(answer: Mapping[str, Any] | ServiceAnswer | VersionedAnswer) -> Out:
+    if isinstance(answer, VersionedAnswer):
+        answer = answer.to_wire()
     fields, out = (answer.fields, answer.buffers) if isinstance(answer, ServiceAnswer) else (answer, ())
     return pack(dict(fields)), out
 
@@ -371,6 +449,7 @@ class PeerReply:
     link: Multiplexer
     request_id: int
     activity: Activity
+    long_poll: bool = False
     what = "a relayed call"
 
     def progressed(self, now: float) -> None:

@@ -25,6 +25,8 @@ from laila.codec import Buffer
 from laila.common.mutex import new_mutex
 from laila.errors import AccessDenied, BadConfig, BadValue, UnknownService
 from laila.peering.keyed_executor import KeyedExecutor
+from laila.peering.long_poll import LongPoll
+from laila.peering.versioned_operations import SERVICE
 from laila.peering.wire.messages import ServiceAnswer
 
 _CACHE_SIZE = 4096
@@ -105,7 +107,7 @@ class AccessRules:
                 )
 
 
-Handler = Callable[[Caller, dict[str, Any], Sequence[Buffer]], Mapping[str, Any] | ServiceAnswer]
+Handler = Callable[[Caller, dict[str, Any], Sequence[Buffer]], Mapping[str, Any] | ServiceAnswer | LongPoll]
 """Takes the caller, the map, and the buffers of the request."""
 
 
@@ -133,7 +135,7 @@ class Services:
         if not isinstance(name, str) or not name:
             raise BadValue(f"a service name must be a non-empty string, not {name!r}")
         with self._lock:
-            if name in self._handlers:
+            if name in self._handlers or name == SERVICE:
                 raise BadValue(f"service {name!r} is already offered; choose another name")
             self._handlers[name] = handler
 

@@ -37,10 +37,15 @@ from laila.common.system.forks import unlocked_in_child
 from laila.common.system.home import expanded
 from laila.entries import Entry, constant, payload, record_digest
 from laila.errors import BadConfig, BadValue, Corrupt, EntryNotFound, LailaError, LimitExceeded, PoolClosed
+from laila.pools.subscriptions import Feed, Subscriptions
 from laila.pools.variable_index import VariableIndex
 
 MAX_KEY_BYTES = 65_536
 """Longest key, in bytes of UTF-8."""
+
+_FINGERPRINT_FROM = 1 << 16
+"""Bytes from which reading a watched record again costs more than asking for its fingerprint."""
+_MAX_FINGERPRINTS = 1024
 
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 """A name that is valid in every server and file system."""
@@ -130,6 +135,8 @@ class Pool(HtmlRepr, Closable):
     """What a notebook shows as "durable" when `capabilities.durable` is false."""
     _where = ""
     """The place of the records, such as a path; empty when they are in memory."""
+    _recheck_interval = 1.0
+    """Seconds after which a caller that waits for a key reads it again, for writes that were not reported."""
 
     def __init__(self, nickname: str | None = None) -> None:
         self.nickname = nickname
@@ -139,6 +146,10 @@ class Pool(HtmlRepr, Closable):
         self.last_fill_failure: LailaError | None = None
         self._upstream: Pool | None = None
         self._closed = False
+        self._subscriptions = Subscriptions()
+        """A store notifies them after each of its writes."""
+        self._fingerprints: dict[str, tuple[object, str]] = {}
+        """The fingerprint and the version of large records that are watched."""
 
     # -- read-through ------------------------------------------------------------------------------------
 
@@ -224,6 +235,33 @@ class Pool(HtmlRepr, Closable):
             self.fill_failures += 1
             self.last_fill_failure = error.with_traceback(None)
 
+    # -- waiting for writes ------------------------------------------------------------------------------
+
+    def _feed(self) -> Feed | None:
+        """Return the backend's notifications about the writes of other processes, if it has any."""
+        return None
+
+    def _fingerprint(self, key: str) -> object:
+        """Return a value that changes with the key's record and is cheaper to read, or None if there is none."""
+        return None
+
+    def _get_unless(self, key: str, version: str | None) -> tuple[Encoded | None, str] | None:
+        """Like `get_versioned`, but without the record if it has this version. A large one is then not read again."""
+        known = self._fingerprints.get(key)
+        fingerprint = self._fingerprint(key) if known is not None and version is not None else None
+        if version is not None and fingerprint is not None and known == (fingerprint, version):
+            return None, version
+        found = self.get_versioned(key)
+        if found is None or found[1] != version:
+            return found
+        if found[0].nbytes >= _FINGERPRINT_FROM:
+            if len(self._fingerprints) >= _MAX_FINGERPRINTS:
+                self._fingerprints.clear()
+            # The fingerprint belongs to this record only if it was the same before and after the read.
+            unchanged = fingerprint is not None and fingerprint == self._fingerprint(key)
+            self._fingerprints[key] = (fingerprint if unchanged else None), found[1]
+        return None, found[1]
+
     # -- user level --------------------------------------------------------------------------------------
 
     def __getitem__(self, key: str) -> Any:
@@ -297,6 +335,7 @@ class Pool(HtmlRepr, Closable):
         """Release files and connections. Later operations raise PoolClosed; closing again does nothing."""
         if not self._closed:
             self._closed = True
+            self._subscriptions.close()
             self._close()
 
     def _check_open(self) -> None:
@@ -358,6 +397,9 @@ class Pool(HtmlRepr, Closable):
                 return None
         return record_digest(record) if self.swap(key, before, record) else None
 
+    def _require_atomic_swap(self) -> None:
+        """Raise BadValue if this kind of pool cannot keep the promise of `swap` against other processes."""
+
     def delete(self, key: str) -> bool:
         """Remove the record from this pool only, and return whether it existed."""
         return self.delete_many((key,)) == 1
@@ -408,10 +450,13 @@ class StoredPool(Pool):
         self._check_open()
         if batch := {check_key(key): record for key, record in items}:
             self._store(batch, replace=replace)
+            self._subscriptions.notify(key for key, _ in items)
 
     def swap(self, key: str, before: Encoded | None, after: Encoded) -> bool:
         self._check_open()
-        return self._swap(check_key(key), before, after)
+        if swapped := self._swap(check_key(key), before, after):
+            self._subscriptions.notify((key,))
+        return swapped
 
     def delete_many(self, keys: Sequence[str]) -> int:
         self._check_open()

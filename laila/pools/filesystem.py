@@ -274,7 +274,9 @@ class FilesystemPool(StoredPool):
             if placed:
                 with self._writing(what):
                     self._commit(placed, syncfs_fd)
-        return {key.decode() for key in placed}
+        stored = {key.decode() for key in placed}
+        self._subscriptions.notify(stored)
+        return stored
 
     def _write(
         self,

@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 from laila.codec import Encoded
 from laila.common.buffers import same
 from laila.common.system.forks import unlocked_in_child
-from laila.errors import BadConfig, LailaError, StorageError
+from laila.errors import BadConfig, BadValue, LailaError, StorageError
 from laila.pools.base import Pool, PoolCapabilities, check_key
 from laila.pools.record_format import pack, unpack
 
@@ -22,7 +22,8 @@ class KeyValuePool(Pool):
     """A base class for a pool in any key-value store. Implement `_read`, `_write`, `_delete` and `_keys`.
 
     laila calls these methods in its worker threads, one at a time, and reports their exceptions as StorageError. `swap`
-    is atomic only within this process. If the store is durable, declare that in `capabilities`.
+    is atomic only within this process, so the verbs refuse conditional writes unless you override it. If the store is
+    durable, declare that in `capabilities`.
 
     Example:
         >>> from laila.pools import KeyValuePool
@@ -125,6 +126,14 @@ class KeyValuePool(Pool):
             for key, record in dict(items).items():
                 if replace or not self._exists(key):
                     self._write(key, b"".join(pack(key.encode(), record)))
+        self._subscriptions.notify(key for key, _ in items)
+
+    def _require_atomic_swap(self) -> None:
+        if type(self).swap is KeyValuePool.swap:
+            raise BadValue(
+                f"{type(self).__name__} cannot make conditional writes, because laila cannot keep other processes out "
+                "of its store; override `swap` with the store's own compare-and-swap, or use another kind of pool"
+            )
 
     def swap(self, key: str, before: Encoded | None, after: Encoded) -> bool:
         with self.__lock:

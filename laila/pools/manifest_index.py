@@ -41,7 +41,7 @@ from laila.common.ids import (
 )
 from laila.entries import Entry, record_digest
 from laila.errors import Busy, Corrupt, EntryNotFound, Immutable, LimitExceeded, StorageError
-from laila.pools.variable_index import MAX_ID
+from laila.pools.variable_index import MAX_ID, check_id
 
 if TYPE_CHECKING:
     from laila.pools.base import Pool
@@ -84,6 +84,12 @@ def store(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> 
         _store_manifests(pool, manifests, items, keys_of)
     else:
         _put(pool, items)
+
+
+def check_storable(pool: Pool, key: str, record: Encoded) -> None:
+    """Raise what `store` would raise for this version of a variable, as far as that is known in advance."""
+    check_id(split_reference(key)[0])
+    _refuse_other_content(pool, {key: record})
 
 
 def remove(pool: Pool, keys: Sequence[str], manifests: Collection[str]) -> int:

@@ -10,11 +10,13 @@ read-only view of itself, so that a reader cannot change what other readers get.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import ClassVar
 
 from laila.codec import Encoded
 from laila.common.buffers import readonly, same
+from laila.common.ids import random_id
 from laila.common.mutex import new_mutex
 from laila.common.system.forks import unlocked_in_child
 from laila.errors import LimitExceeded
@@ -56,6 +58,7 @@ class MemoryPool(Pool):
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=False, shared=False)
     kind: ClassVar[str] = "memory"
+    _recheck_interval = math.inf
 
     def __init__(
         self, *, nickname: str | None = None, max_entries: int | None = None, max_bytes: int | None = None
@@ -64,6 +67,9 @@ class MemoryPool(Pool):
         self.max_entries = max_entries
         self.max_bytes = max_bytes
         self._records: dict[str, Encoded] = {}
+        self._versions: dict[str, str] = {}
+        """A record gets a random version when one is first asked for. A digest would keep the I/O thread busy."""
+        self._subscribed = self._subscriptions.by_key
         self._nbytes = 0
         self._writing = unlocked_in_child(new_mutex())
 
@@ -92,8 +98,12 @@ class MemoryPool(Pool):
                 grown -= old.nbytes if old[1] else len(old[0])
             if self._closed or self.max_entries is not None or self.max_bytes is not None:
                 self._check_room(int(old is None), grown)
+            if self._versions:
+                self._versions.pop(key, None)
             records[key] = record
             self._nbytes += grown
+        if self._subscribed and key in self._subscribed:
+            self._subscriptions.notify((key,))
 
     def _put_many(self, items: Sequence[tuple[str, Encoded]], *, replace: bool) -> None:
         batch = _checked(items)
@@ -101,6 +111,7 @@ class MemoryPool(Pool):
             if not replace:
                 batch = {key: record for key, record in batch.items() if key not in self._records}
             self._place(batch)
+        self._subscriptions.notify(batch)
 
     def swap(self, key: str, before: Encoded | None, after: Encoded) -> bool:
         batch = _checked([(key, after)])
@@ -109,7 +120,39 @@ class MemoryPool(Pool):
             if not same(self._records.get(key), before):
                 return False
             self._place(batch)
+        self._subscriptions.notify(batch)
         return True
+
+    def get_versioned(self, key: str) -> tuple[Encoded, str] | None:
+        check_key(key)
+        with self._writing:
+            return self._versioned(key)
+
+    def put_if(self, key: str, record: Encoded, version: str | None) -> str | None:
+        batch = _checked([(key, record)])
+        with self._writing:
+            _, current = self._versioned(key) or (None, None)
+            if current != version:
+                return None
+            self._place(batch)
+            version = self._versions[key] = random_id()
+        self._subscriptions.notify(batch)
+        return version
+
+    def _versioned(self, key: str) -> tuple[Encoded, str] | None:
+        """Return a record and its version. Called under the lock."""
+        self._check_open()
+        record = self._records.get(key)
+        if record is None:
+            return None
+        if key not in self._versions:
+            self._versions[key] = random_id()
+        return record, self._versions[key]
+
+    def _drop_versions(self, keys: Iterable[str]) -> None:
+        if self._versions:
+            for key in keys:
+                self._versions.pop(key, None)
 
     def _place(self, batch: dict[str, Encoded]) -> None:
         """Store the records if there is room. Called under the lock."""
@@ -117,6 +160,7 @@ class MemoryPool(Pool):
         old = [records[key] for key in batch if key in records]
         grown = _total(batch.values()) - _total(old)
         self._check_room(len(batch) - len(old), grown)
+        self._drop_versions(batch)
         records.update(batch)
         self._nbytes += grown
 
@@ -138,6 +182,7 @@ class MemoryPool(Pool):
     def delete_many(self, keys: Sequence[str]) -> int:
         with self._writing:
             self._check_open()
+            self._drop_versions(keys)
             gone = [record for key in keys if (record := self._records.pop(key, None)) is not None]
             self._nbytes -= _total(gone)
         return len(gone)
@@ -145,6 +190,7 @@ class MemoryPool(Pool):
     def empty(self) -> None:
         with self._writing:
             self._check_open()
+            self._versions.clear()
             self._records.clear()
             self._nbytes = 0
 
@@ -171,6 +217,7 @@ class MemoryPool(Pool):
 
     def _close(self) -> None:
         with self._writing:
+            self._versions.clear()
             self._records.clear()
             self._nbytes = 0
 

@@ -15,6 +15,7 @@ from laila.pools.base import NAME
 
 DEFAULT_POOL = "laila"
 DEFAULT_TIMEOUT = 10.0
+MAYBE_CHANGED = "the change may have been made: check before trying again"
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +75,7 @@ class ServerNamespace:
     ) -> StorageError:
         """Return the error to raise for a failed request. `unknown` means that the server may have executed it."""
         if unknown:
-            advice += "; the change may have been made: check before trying again"
+            advice += f"; {MAYBE_CHANGED}"
         problem = self.server.describe_error(error)
         text = f"cannot {doing} pool {self.name!r} in {self.server}: {problem} ({reason}); {advice}"
         failure = StorageError(text, reason=reason)

@@ -165,8 +165,8 @@ class VariableIndex:
         before = self._pool._get_many([global_id + INDEX])[0]
         listed = [] if before is None else self._ranges(global_id, before)
         ranges = change(listed, numbers)
-        if ranges and len(global_id) > MAX_ID:
-            raise BadValue(f"a variable with a history has an id of at most {MAX_ID} characters")
+        if ranges:
+            check_id(global_id)
         if _count(ranges) > MAX_VERSIONS:
             raise LimitExceeded(
                 f"the variable {global_id} has {MAX_VERSIONS} versions; forget it, or make it with history=False",
@@ -203,6 +203,11 @@ class VariableIndex:
                 f"this call works on more than {_PER_CALL} versions of variables; name fewer variables in one call",
                 limit="max_versions", allowed=_PER_CALL, got=_PER_CALL - self._budget,
             )  # fmt: skip
+
+
+def check_id(global_id: str) -> None:
+    if len(global_id) > MAX_ID:
+        raise BadValue(f"a variable with a history has an id of at most {MAX_ID} characters")
 
 
 def _merged(ranges: Iterable[list[int]]) -> Ranges:

@@ -286,7 +286,7 @@ class Link(Multiplexer):
             self.close_locked()
             self.session.drop_bodies()
         for activity in reversed(list(self.activities.values())):  # a worker that stops takes the next one
-            activity.abandoned = True
+            activity.abandon()
         if accepted:
             self._budget.give(accepted)
         try:

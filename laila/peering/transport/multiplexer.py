@@ -23,6 +23,7 @@ from laila.common.buffers import ReceiveBudget
 from laila.common.limits import Limits
 from laila.errors import (
     Busy,
+    Closed,
     DeadlineExceeded,
     LailaError,
     LimitExceeded,
@@ -257,7 +258,7 @@ class Multiplexer(Channel):
             raise Busy(f"{self.where()} has {limit} requests in flight already; try again later")
         deadline = time.monotonic() + timeout
         while len(self.pending) + self._order.waiting >= limit and self.state is LinkState.OPEN:
-            oldest = next(iter(list(self.pending.values())), None)
+            oldest = next((one for one in list(self.pending.values()) if not _is_long_poll(one[0])), None)
             if oldest is not None and isinstance(oldest[0], Future):
                 self.drive(oldest[0], deadline)
             else:
@@ -266,19 +267,31 @@ class Multiplexer(Channel):
             if time.monotonic() > deadline:
                 raise DeadlineExceeded(f"{self.where()} still had {limit} requests in flight at the timeout")
 
-    def cancel(self, future: Future) -> None:
+    def cancel(self, future: Future | PendingCall) -> None:
         """Cancel a call that was sent, so that the other side stops working and sending. It may have run anyway."""
         for request_id, (call, _) in list(self.pending.items()):
             if getattr(call, "answer", call) is future:  # `EntryOrder` wraps a large call
                 self._give_up(request_id, "its caller no longer waits")
 
+    def end_long_polls(self) -> None:
+        """Fail the calls that only wait for a write, so that they do not delay a shutdown."""
+        for request_id, (call, _) in list(self.pending.items()):
+            if _is_long_poll(call) and self._withdraw(request_id) is not None:
+                call.failed(Closed("the node was closed while this call waited for a write"))
+
     def _give_up(self, request_id: int, reason: str) -> None:
+        if (call := self._withdraw(request_id)) is not None:
+            call.failed(DeadlineExceeded(f"{call.what}: {reason}; it may have run"))
+
+    def _withdraw(self, request_id: int) -> PendingCall | None:
+        """Cancel a request, and return its call for the caller to complete; None if it has ended."""
         entry = self.pending.pop(request_id, None)
-        if entry is not None:
-            with self.lock:
-                self.session.cancel(request_id)
-                self.flush_locked()
-            entry[0].failed(DeadlineExceeded(f"{entry[0].what}: {reason}; it may have run"))
+        if entry is None:
+            return None
+        with self.lock:
+            self.session.cancel(request_id)
+            self.flush_locked()
+        return entry[0]
 
     def reply(
         self,
@@ -357,7 +370,7 @@ class Multiplexer(Channel):
             self._renew(event.request_id, time.monotonic())
         elif kind is wire.Cancelled:
             if activity := self.activities.get(event.request_id):
-                activity.abandoned = True
+                activity.abandon()
         else:
             self.on_control(event)
 
@@ -485,6 +498,10 @@ class Multiplexer(Channel):
         if entry := self.pending.get(request_id):
             self._renewed[request_id] = self._progressed_at = now
             entry[0].progressed(now)
+
+
+def _is_long_poll(call: PendingCall) -> bool:
+    return getattr(call, "long_poll", False)
 
 
 def _track_progress(call: PendingCall, body: wire.OutgoingBody | wire.IncomingBody | None) -> None:

@@ -1,0 +1,273 @@
+"""The operations on a pool that involve an entry's version: read it, write on a condition, and wait for another one.
+
+On a link they are calls of the built-in service `SERVICE`. A node that does not have it answers with an error, and so
+cannot ignore a condition. A relay need not know it.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from laila.codec import Buffer, Encoded
+from laila.common.ids import resolve_global_id, split_reference
+from laila.common.mutex import new_mutex
+from laila.common.timers import call_later
+from laila.entries import Entry
+from laila.errors import (
+    BadValue,
+    ConditionFailed,
+    LailaError,
+    OutcomeUnknown,
+    PoolClosed,
+    ProtocolError,
+    StorageError,
+)
+from laila.peering.long_poll import MAX_HOLD, LongPoll
+from laila.peering.pool_operations import may_block, require_found
+from laila.peering.wire.messages import ServiceAnswer
+from laila.pools import manifest_index
+
+if TYPE_CHECKING:
+    from laila.peering.keyed_executor import KeyedExecutor
+    from laila.pools.base import Pool
+
+SERVICE = "laila/versions"
+READ, WRITE, WAIT = "read", "write", "wait"
+MAX_VERSION_LENGTH = 1024
+_REFUSALS = ("EACCES", "ECONNREFUSED", "ENOTSUP", "EROFS")
+"""The reasons of a StorageError with which a backend refuses a write before it begins."""
+_IDLE_FACTOR = 20
+"""The pause between two periodic reads is at least this many times as long as a read."""
+
+
+class VersionedRequest(NamedTuple):
+    """A call on one entry. `version` is the one that a write requires, or that a wait ignores; None means absent."""
+
+    do: str
+    key: str
+    version: str | None = None
+    seconds: float = 0.0
+    record: Encoded | None = None
+
+    def to_wire(self, pool: str | None) -> tuple[dict[str, Any], Sequence[Buffer]]:
+        head, buffers = self.record or (None, ())
+        fields = {"do": self.do, "pool": pool, "key": self.key, "version": self.version}
+        return {**fields, "seconds": float(self.seconds), "head": head}, buffers
+
+    @classmethod
+    def from_wire(cls, fields: Any, buffers: Sequence[Buffer]) -> tuple[VersionedRequest, str | None]:
+        """Return a peer's request and the name of its pool. Raises BadValue."""
+        match fields:
+            case {
+                "do": "read" | "write" | "wait" as do,
+                "pool": None | str() as pool,
+                "key": str(key),
+                "version": None | str() as version,
+                "seconds": float(seconds),
+                "head": None | bytes() as head,
+            } if seconds >= 0 and (head is not None) == (do == WRITE) and (head or not buffers):
+                record = None if head is None else Encoded(head, tuple(buffers))
+                return cls(do, key, version, min(seconds, MAX_HOLD), record).checked(), pool
+        raise BadValue(f"this is not a valid request to the service {SERVICE}; see docs/reference/wire.md")
+
+    def checked(self) -> VersionedRequest:
+        """Return this request. Raises BadValue if its key or version cannot be used."""
+        if selector := split_reference(self.key)[1]:
+            raise BadValue(f"this call works on the latest version of an entry; leave out {selector[1:]}")
+        if self.version is not None:
+            check_version(self.version)
+        return self
+
+
+class VersionedAnswer(NamedTuple):
+    """The key and version of an entry, and after a read its record. A wait that has run out has no version."""
+
+    key: str
+    version: str | None = None
+    record: Encoded | None = None
+
+    def to_wire(self) -> ServiceAnswer:
+        head, buffers = self.record or (None, ())
+        return ServiceAnswer({"key": self.key, "version": self.version, "head": head}, buffers)
+
+    @classmethod
+    def from_wire(cls, do: str, fields: Any, buffers: Sequence[Buffer]) -> VersionedAnswer:
+        """Return a peer's answer to this kind of request. Raises ProtocolError."""
+        match do, fields:
+            case "read" | "wait", {"key": str(key), "version": str(version), "head": bytes(head)}:
+                return cls(key, version, Encoded(head, tuple(buffers)))
+            case "write", {"key": str(key), "version": str(version)}:
+                return cls(key, version)
+            case "wait", {"key": str(key), "version": None}:
+                return cls(key)
+        raise ProtocolError(f"the other side's answer to a {do} of a version is invalid")
+
+
+def check_version(version: object) -> None:
+    if not isinstance(version, str) or not 0 < len(version) <= MAX_VERSION_LENGTH:
+        raise BadValue(
+            f"{version!r:.80} is not a version; take the `.version` of an entry that "
+            "laila.remember(…, versioned=True).result gives"
+        )
+
+
+def outcome_unknown(key: str, cause: BaseException) -> OutcomeUnknown:
+    error = OutcomeUnknown(
+        f"the conditional write of {key} may or may not have taken effect; read the entry before you repeat it. "
+        f"The cause: {cause}"
+    )
+    error.__cause__ = cause
+    return error
+
+
+class VersionedOperation(LongPoll):
+    """One request on a pool. Its value is a `VersionedAnswer`.
+
+    A wait that finds nothing new gives its thread back, and reads again whenever the entry may have changed.
+    Reads happen in the context `reading`.
+    """
+
+    def __init__(
+        self,
+        request: VersionedRequest,
+        pool: Pool,
+        nickname: str,
+        executor: Callable[[], KeyedExecutor],
+        reading: Callable[[], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
+        super().__init__(request.seconds)
+        self._request, self._nickname = request, nickname
+        self._executor = executor() if may_block(pool) else None
+        self._reading = reading
+        self._pools = list(_chain(pool))
+        self._keys = list(dict.fromkeys((request.key, resolve_global_id(request.key))))
+        self._deadline = time.monotonic() + request.seconds
+        self._lock = new_mutex()
+        self._running, self._woken = True, False
+        self._cancel_timer: Callable[[], None] = lambda: None
+        if request.do == WAIT:  # before the first read, so that no write falls between the two
+            for one in self._pools:
+                for key in self._keys:
+                    one._subscriptions.add(key, self._wake, one._feed())
+            self.add_done_callback(self._unsubscribe)
+
+    def start(self, source: str) -> None:
+        """Begin, after the earlier calls of this source on the entry."""
+        self._submit([(source, self._pools[0].global_id, key) for key in self._keys])
+
+    def _submit(self, order: Sequence[Hashable] = ()) -> None:
+        if self._executor is None:
+            self._run()
+            return
+        try:
+            self._executor.submit(self._run, order)
+        except LailaError as error:
+            self.end(error)
+
+    def _run(self) -> None:
+        try:
+            if self._request.do == WRITE:
+                self.end(_write(self._pools[0], self._nickname, self._request))
+            elif self._request.do == READ:
+                found = self._read()
+                require_found([self._request.key], [found], self._nickname)
+                self.end(found)
+            elif not self.done:
+                self._check()
+        except Exception as error:  # the waiting caller gets the error
+            self.end(error)
+
+    def _read(self) -> VersionedAnswer | None:
+        """Return what `remember` would find, unless it has the request's version. Fills no cache."""
+        for key in self._keys:
+            for pool in self._pools:
+                with self._reading():
+                    found = pool._get_unless(key, self._request.version)
+                if found is not None:
+                    record, version = found
+                    return None if record is None else VersionedAnswer(key, version, record)
+        return None
+
+    def _check(self) -> None:
+        self._cancel_timer()
+        self._woken = False
+        started = time.monotonic()
+        found = self._read()
+        now = time.monotonic()
+        if found is not None or now >= self._deadline:
+            self.end(found or VersionedAnswer(self._request.key))
+            return
+        interval = max(min(pool._recheck_interval for pool in self._pools), _IDLE_FACTOR * (now - started))
+        with self._lock:
+            self._running = False
+            if not self.done:
+                pause = 0.0 if self._woken else min(interval, self._deadline - now)
+                self._cancel_timer = call_later(pause, self._wake)
+
+    def _wake(self) -> None:
+        """Read again, but never twice at once."""
+        with self._lock:
+            was_running, self._running, self._woken = self._running, True, True
+        if not was_running:
+            self._submit()
+
+    def _unsubscribe(self, _: object) -> None:
+        with self._lock:
+            self._cancel_timer()
+        for pool in self._pools:
+            for key in self._keys:
+                pool._subscriptions.remove(key, self._wake)
+
+
+def _chain(pool: Pool | None) -> Iterator[Pool]:
+    while pool is not None:
+        yield pool
+        pool = pool.upstream
+
+
+def _write(pool: Pool, nickname: str, request: VersionedRequest) -> VersionedAnswer:
+    """Store an entry on the request's condition. Only the winner adds its version to a variable's history."""
+    key, record = request.key, request.record
+    assert record is not None
+    if pool.upstream is not None:
+        raise BadValue(
+            f"pool {nickname!r} reads through to another pool, and no condition holds for both at once; "
+            "make the conditional write in the last pool of the chain"
+        )
+    pool._require_atomic_swap()
+    selector = split_reference(Entry.from_record(key, record).reference)[1]
+    if selector:
+        manifest_index.check_storable(pool, key + selector, record)
+    version = _put_if(pool, key, record, request.version)
+    if version is None:
+        problem = (
+            "exists already; remember it, or leave out if_absent= to replace it"
+            if request.version is None
+            else "was changed or removed after it was read; read it again, or use laila.update"
+        )
+        raise ConditionFailed(f"nothing was stored: the entry {key} in pool {nickname!r} {problem}")
+    if selector:
+        try:
+            manifest_index.store(pool, [key + selector], [record])
+        except LailaError as error:  # as it is, it would invite the caller to try again
+            raise OutcomeUnknown(
+                f"the entry {key} was stored, but its history may lack this version; do not repeat the write. "
+                f"The cause: {error}"
+            ) from error
+    return VersionedAnswer(key, version)
+
+
+def _put_if(pool: Pool, key: str, record: Encoded, version: str | None) -> str | None:
+    try:
+        return pool.put_if(key, record, version)
+    except StorageError as error:
+        from laila.pools.server import MAYBE_CHANGED  # `import laila` needs no pools
+
+        if isinstance(error, PoolClosed) or (
+            error.reason in _REFUSALS and MAYBE_CHANGED not in error.message
+        ):
+            raise
+        raise outcome_unknown(key, error) from error
