@@ -416,14 +416,8 @@ def replica_counts(replica: Replica) -> dict[str, Any]:
 
     Raises LailaError if the replica does not respond.
     """
-    from laila.stores.replicated.model.replica import ANY
-
-    names = replica.names(ANY)
-    return {
-        "names": len(names.live),
-        "quarantined": len(replica.quarantined()),
-        "suspect": len(names.suspect),
-    }
+    live, suspect = replica.count_names()
+    return {"names": live, "quarantined": len(replica.quarantined()), "suspect": suspect}
 
 
 def completed(

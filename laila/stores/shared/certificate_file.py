@@ -22,7 +22,7 @@ from laila.artifacts.trust import (
     unpack_certificates,
 )
 from laila.common.system.durable_files import make_directory, replace_durably, reported_unless_missing
-from laila.common.system.format_file import REPLICA, SHARED, FormatFile
+from laila.common.system.format_file import REPLICA, REPLICA_WITH_TABLE, SHARED, FormatFile
 from laila.errors import ArtifactError
 from laila.stores.shared.store_directory import FORMAT, SUFFIX, Fingerprint
 
@@ -79,7 +79,7 @@ def renew(directory: Path, secrets: Sequence[str]) -> Renewed:
 
     Only heads are read. It is safe to repeat this, and to do it while the artifacts are in use. Raises StorageError.
     """
-    FormatFile(directory, directory / FORMAT, SHARED, adopts=(REPLICA,)).check()
+    FormatFile(directory, directory / FORMAT, SHARED, adopts=(REPLICA, REPLICA_WITH_TABLE)).check()
     certificates = CertificateFile(directory)
     trust = TrustSet(secret=secrets[0], also_accept=secrets[1:])
     trust.learn(certificates.read())

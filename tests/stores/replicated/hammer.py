@@ -58,7 +58,7 @@ def cast_counts(replica: Replica, count: int) -> dict[str, Any]:
 
 
 def fields(tag: Tag | None) -> list[Any] | None:
-    return None if tag is None else [tag.sequence, tag.writer, tag.digest]
+    return None if tag is None else list(tag)
 
 
 def main() -> None:

@@ -174,7 +174,7 @@ def test_only_what_changed_is_computed_again(monkeypatch: pytest.MonkeyPatch) ->
     assert computed[0] > 256
     computed[0] = 0
     tree.branch("")
-    assert computed[0] == 0
+    assert computed[0] == 1, "only the root is asked"
     tree.set("name-7", info(999))
     tree.branch("")
     assert 1 <= computed[0] <= 4

@@ -185,7 +185,7 @@ def test_threads_that_wait_share_one_write(
         puts = [pool.submit(node.put, author.version("b", 1), 0)]
         wait_until(lambda: records, timeout=60)
         puts += [pool.submit(node.put, author.version(name, 1), 0) for name in "cde"]
-        wait_until(lambda: len(node._storage.wal._waiting.copies) == 3, timeout=60)
+        wait_until(lambda: len(node._storage.wal._waiting.items) == 3, timeout=60)
         go.set()
     assert ([put.result().sequence for put in puts], records) == ([1] * 4, [1, 3])
 

@@ -78,6 +78,13 @@ def adopted(before: Promise, ballot: int) -> Promise:
     return before if ballot <= before.voted_ballot else Promise(max(ballot, before.ballot))
 
 
+def later_promise(first: Promise, second: Promise) -> Promise:
+    """Return the later of two promises of one replica for one name. In one ballot, a vote can only be withdrawn."""
+    if first.ballot == second.ballot:
+        return second if second.voted_sequence < first.voted_sequence else first
+    return second if second.ballot > first.ballot else first
+
+
 class PromiseStorage(Protocol):
     """The promises of one replica. A damaged promise is never reported as `NO_PROMISE`. Raises StorageError."""
 

@@ -287,6 +287,11 @@ class Replica(ABC):
     def names(self, number: int) -> Listing:
         """Return all names. A blank or rebuilding replica lists them too, and the caller must ignore its answer."""
 
+    def count_names(self) -> tuple[int, int]:
+        """Return the numbers of live and of suspect names. They may be inexact while names are being written."""
+        listing = self.names(ANY)
+        return len(listing.live), len(listing.suspect)
+
     @abstractmethod
     def check(self, name: str, number: int) -> Health:
         """Read and verify every byte of a name now."""
@@ -308,7 +313,7 @@ class Replica(ABC):
         """Run `check` for each name, and move damaged versions to quarantine."""
 
     def quarantined(self) -> list[str]:
-        """Return the names with files in quarantine, and the file names of the log segments there, sorted."""
+        """Return the names with files in quarantine, and the file names of the logs and tables there, sorted."""
         return []
 
     def only_in_log(self) -> list[str]:

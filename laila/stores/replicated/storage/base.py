@@ -1,7 +1,8 @@
 """The interface of a replica's storage: a directory (directory_storage.py) or a pool (pool_storage.py).
 
 A storage reads and writes atomically and durably, and makes no decisions. The rules of a replica are in records.py and
-stored_versions.py, and are the same for both kinds.
+stored_versions.py, and are the same for both kinds. A directory has a second storage for its entries
+(entry_storage.py).
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from laila.artifacts import TrustSet
 from laila.errors import ArtifactCorrupt, ArtifactError, Corrupt, StorageError
 from laila.stores.replicated.model.timeouts import Timeouts
 from laila.stores.replicated.model.version_file import VersionFile
-from laila.stores.replicated.model.versions import Suspect, VersionInfo
+from laila.stores.replicated.model.versions import Found, Suspect, VersionInfo
 from laila.stores.replicated.storage.known_names import KnownNames, S
 
 IDENTITY, MEMBERSHIP, BALLOT, CERTIFICATES = "stamp", "membership", "ballot", "vouchers"
@@ -31,8 +32,8 @@ ReadRecord = Callable[[], bytes | None]
 """Returns the current content of a record, or None if it does not exist. Raises Corrupt."""
 
 
-class Storage(ABC, Generic[S]):
-    """The records and versions of one replica. `S` describes the state of a name in this kind of storage.
+class VersionStorage(ABC, Generic[S]):
+    """The versions of one replica, or those of one kind. `S` describes the state of a name in this storage.
 
     `require` comes from the replica. It raises StorageError unless the replica is open and its storage is still the one
     that was opened.
@@ -57,58 +58,19 @@ class Storage(ABC, Generic[S]):
             f"cannot {action} in {self.where}: other processes keep changing it; try again", reason="EAGAIN"
         )
 
-    # -- records --
-
-    @abstractmethod
-    def home(self) -> str | os.PathLike[str]:
-        """Return the file or directory of the storage, which the identity records; "" if it has none."""
-
-    def original(self, identity: bytes) -> str:
-        """Return the path that this storage was copied from, given its identity record; "" if it is unknown."""
-        return ""
-
-    @abstractmethod
-    def location(self, record: str) -> str:
-        """Return the file or key of a record, for error messages."""
-
-    @abstractmethod
-    def read_record(self, record: str) -> bytes | None:
-        """Return the content of a record, or None if it does not exist. Raises Corrupt."""
-
-    @abstractmethod
-    def update_record(self, record: str, action: str, update: Callable[[ReadRecord], bytes | None]) -> None:
-        """Replace a record, atomically and durably, with the result of `update`; None leaves it unchanged.
-
-        `update` may be called several times. `action` describes the change in error messages.
-        """
-
-    def membership_number(self) -> int | None:
-        """Return the number of the stored membership, or None if only the document has it. Raises StorageError."""
-        return None
-
-    @contextlib.contextmanager
-    def reading(self, record: str) -> Iterator[None]:
-        """Convert Corrupt to the StorageError for a damaged record."""
-        try:
-            yield
-        except Corrupt as error:
-            raise self.damaged(record, error) from error
-
-    def damaged(self, record: str, error: Corrupt) -> StorageError:
-        """Return the error for a damaged record."""
-        advice = (
-            f"remove {self.location(record)}: the artifacts are kept, and the other replicas restore the rest"
-        )
-        if record == MEMBERSHIP:
-            advice = "let the replica learn it again"
-        label = _LABELS.get(record, record)
-        return StorageError(f"the {label} of {self.where} is damaged ({error}); {advice}", reason=DAMAGED)
-
     # -- reading names --
 
     @abstractmethod
     def changed_names(self) -> Iterable[str]:
         """Return all names whose state may differ from the one in `known`."""
+
+    def all_names(self) -> Iterable[str]:
+        """Return all names, as of the last scan."""
+        return sorted(self.known.slots())
+
+    def undoubted_states(self, names: Sequence[str]) -> list[Found] | None:
+        """Return the current states if the storage knows that they reveal no loss. This is faster than `slots`."""
+        return None
 
     @abstractmethod
     def slots(self, names: Iterable[str]) -> Iterator[tuple[str, S]]:
@@ -179,3 +141,56 @@ class Storage(ABC, Generic[S]):
     @abstractmethod
     def sweep(self) -> None:
         """Remove the leftovers of killed writers."""
+
+
+class Storage(VersionStorage[S]):
+    """The records and versions of one replica."""
+
+    @abstractmethod
+    def home(self) -> str | os.PathLike[str]:
+        """Return the file or directory of the storage, which the identity records; "" if it has none."""
+
+    def original(self, identity: bytes) -> str:
+        """Return the path that this storage was copied from, given its identity record; "" if it is unknown."""
+        return ""
+
+    @abstractmethod
+    def location(self, record: str) -> str:
+        """Return the file or key of a record, for error messages."""
+
+    @abstractmethod
+    def read_record(self, record: str) -> bytes | None:
+        """Return the content of a record, or None if it does not exist. Raises Corrupt."""
+
+    @abstractmethod
+    def update_record(self, record: str, action: str, update: Callable[[ReadRecord], bytes | None]) -> None:
+        """Replace a record, atomically and durably, with the result of `update`; None leaves it unchanged.
+
+        `update` may be called several times. `action` describes the change in error messages.
+        """
+
+    def membership_number(self) -> int | None:
+        """Return the number of the stored membership, or None if only the document has it. Raises StorageError."""
+        return None
+
+    @contextlib.contextmanager
+    def reading(self, record: str) -> Iterator[None]:
+        """Convert Corrupt to the StorageError for a damaged record."""
+        try:
+            yield
+        except Corrupt as error:
+            raise self.damaged(record, error) from error
+
+    def damaged(self, record: str, error: Corrupt) -> StorageError:
+        """Return the error for a damaged record."""
+        advice = (
+            f"remove {self.location(record)}: the artifacts are kept, and the other replicas restore the rest"
+        )
+        if record == MEMBERSHIP:
+            advice = "let the replica learn it again"
+        label = _LABELS.get(record, record)
+        return StorageError(f"the {label} of {self.where} is damaged ({error}); {advice}", reason=DAMAGED)
+
+    def forget_seen(self) -> None:
+        """Forget the versions that were seen, because older ones were restored on purpose."""
+        self.known.forget_seen()

@@ -6,6 +6,8 @@
 <directory>/.laila/membership.maif        the newest membership document
 <directory>/.laila/ballot                 the acceptor's state
 <directory>/.laila/vouchers               key certificates for a new cluster secret
+<directory>/.laila/table                  entries and promises (name_table.py); SQLite adds table-journal
+<directory>/.laila/values/<digest>        the bytes of a large entry
 <directory>/.laila/gone/<name>.maif       a tombstone
 <directory>/.laila/suspect/<name>         why the files of this name do not count
 <directory>/.laila/quarantine/            damaged files, under other names
@@ -21,34 +23,37 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import hashlib
 import os
 import re
 import secrets
 import stat
 import threading
+import time
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from laila.common.name_rules import is_name
 from laila.common.system.durable_files import (
     closing,
+    drop_cached,
     fsync,
     identity,
     make_directory,
     move_durably,
     open_shared,
+    replace_durably,
     reported,
     storage_error,
     sync_directory,
 )
-from laila.common.system.format_file import REPLICA, SHARED, FormatFile
+from laila.common.system.format_file import REPLICA, REPLICA_WITH_TABLE, SHARED, FormatFile
 from laila.common.system.macos import IS_MACOS
 from laila.errors import LockTimeout, LockUnavailable, StorageError
 from laila.locks import LockService, connect
 from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
-from laila.stores.replicated.model.versions import Suspect
+from laila.stores.replicated.model.versions import Suspect, is_version_name
 from laila.stores.shared.store_directory import FORMAT, METADATA_DIR, SUFFIX, names_in
 
 READING = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
@@ -58,12 +63,13 @@ UNREADABLE = ("EIO", "EILSEQ", "EUCLEAN", "EBADMSG", "ELOOP")
 STRIPES = 64
 _DISK = re.compile(r"\((EROFS|ENOSPC|EDQUOT|EACCES|EPERM)\)")
 """Finds the errno name in the message about a lock file that cannot be written."""
-_MAX_MARK_SIZE = 2000
+MAX_MARK_SIZE = 2000
 """The maximum size of a suspect mark, in bytes."""
 _MARK = re.compile(rb"([0-9a-f]{16})\n(.*)", re.DOTALL)
-LOG_SUFFIX = ".log"
-"""The suffix of a log segment in quarantine."""
-PARTS = ("gone", "suspect", "quarantine", "incoming", "log", "locks")
+LOG_SUFFIX, TABLE_SUFFIX, _ENTRY_SUFFIX, _NAME_SUFFIX = ".log", ".table", ".entry", ".name"
+"""The suffixes in quarantine of a log segment, a name table, the bytes of an entry, and the name of that entry."""
+_MIN_LOCK_PAUSE, _MAX_LOCK_PAUSE = 0.0002, 0.002
+PARTS = ("gone", "suspect", "quarantine", "incoming", "log", "locks", "values")
 
 
 class DirectoryLayout:
@@ -76,6 +82,7 @@ class DirectoryLayout:
         self.membership = self.metadata_dir / f"membership{SUFFIX}"
         self.ballot = self.metadata_dir / "ballot"
         self.certificates = self.metadata_dir / "vouchers"
+        self.table = self.metadata_dir / "table"
         self.records = {
             "stamp": self.identity,
             "membership": self.membership,
@@ -83,11 +90,15 @@ class DirectoryLayout:
             "vouchers": self.certificates,
         }
         """The file of each record, by the record's name. Its lock file has that name too."""
-        self.gone, self.suspect, self.quarantine, self.incoming, self.log, self.locks = (
+        self.gone, self.suspect, self.quarantine, self.incoming, self.log, self.locks, self.values = (
             self.metadata_dir / part for part in PARTS
         )
         # A replica adopts the artifacts of a shared store. The reverse would overlook the log and the suspect marks.
-        self.format = FormatFile(self.root, self.root / FORMAT, REPLICA, adopts=(SHARED,))
+        self.format = FormatFile(
+            self.root, self.root / FORMAT, REPLICA, adopts=(SHARED,), upgraded=REPLICA_WITH_TABLE
+        )
+        self.is_local = False
+        """Whether only one kernel uses the file system, so that a `stat` shows every change immediately."""
         self._create = create
         self._live = f"{self.root}/"
         self._tombstones = f"{self.gone}/"
@@ -142,9 +153,9 @@ class DirectoryLayout:
                         reason="ENOTDIR",
                     )
 
-    def make_metadata_dirs(self) -> None:
-        """Create the metadata directories durably. Raises StorageError."""
-        if self._made and self.incoming.is_dir():
+    def make_metadata_dirs(self, *, again: bool = False) -> None:
+        """Create the metadata directories durably; `again` if one was found missing. Raises StorageError."""
+        if self._made and not again and self.incoming.is_dir():
             return
         self.require_real()
         with reported(f"create {self.metadata_dir}"):
@@ -157,11 +168,26 @@ class DirectoryLayout:
         """Move a damaged file to quarantine, if it exists. The caller holds the lock of the name. Raises OSError."""
         move_durably(Path(path), self.quarantine / f"{name}.{secrets.token_hex(4)}{SUFFIX}")
 
+    def quarantine_file_of_entry(self, name: str) -> Path:
+        """Return a new path for a damaged entry. Its name may not be a file name, so it is written beside it."""
+        path = self.quarantine / f"{secrets.token_hex(16)}{_ENTRY_SUFFIX}"
+        replace_durably(path.with_suffix(_NAME_SUFFIX), name.encode(), None, directory=self.incoming)
+        return path
+
     def quarantined(self) -> list[str]:
-        """The names of the artifacts and the log segments in quarantine, sorted. Raises StorageError."""
-        files = names_in(self.quarantine, checked=False)
-        names = {file.removesuffix(SUFFIX).rpartition(".")[0] for file in files if file.endswith(SUFFIX)}
-        return sorted(filter(is_name, names | {file for file in files if file.endswith(LOG_SUFFIX)}))
+        """The names of the artifacts, entries, log segments and tables in quarantine, sorted. Raises StorageError."""
+        names = set()
+        for file in names_in(self.quarantine, checked=False):
+            if file.endswith(SUFFIX):
+                names.add(file.removesuffix(SUFFIX).rpartition(".")[0])
+            elif file.endswith((LOG_SUFFIX, TABLE_SUFFIX)):
+                names.add(file)
+            elif file.endswith(_ENTRY_SUFFIX):
+                try:
+                    names.add(contents((self.quarantine / file).with_suffix(_NAME_SUFFIX)).decode())
+                except (OSError, ValueError):
+                    names.add(file)
+        return sorted(filter(is_version_name, names))
 
     # -- suspect marks; these methods raise OSError --
 
@@ -172,7 +198,7 @@ class DirectoryLayout:
         except FileNotFoundError:
             return None
         with closing(descriptor):
-            data, status = os.read(descriptor, _MAX_MARK_SIZE), os.fstat(descriptor)
+            data, status = os.read(descriptor, MAX_MARK_SIZE), os.fstat(descriptor)
         if found := _MARK.fullmatch(data):
             return Suspect(found[2].decode("utf-8", "replace"), found[1].decode())
         # On a full disk the mark was written without its id: derive one from the file's inode and time.
@@ -187,7 +213,7 @@ class DirectoryLayout:
         with closing(open_shared(self._marks + name, os.O_WRONLY | os.O_NOFOLLOW)) as descriptor:
             with contextlib.suppress(OSError):  # on a full disk the empty file is the mark
                 os.truncate(descriptor, 0)
-                os.write(descriptor, f"{secrets.token_hex(8)}\n{reason}".encode()[:_MAX_MARK_SIZE])
+                os.write(descriptor, f"{secrets.token_hex(8)}\n{reason}".encode()[:MAX_MARK_SIZE])
             fsync(descriptor)
         sync_directory(self.suspect)
 
@@ -264,6 +290,83 @@ class Stripes:
             return self._service
 
 
+class ShortLock:
+    """A flock that is taken for nearly every request. `with` holds it exclusively; threads always exclude each other.
+
+    Unlike those of `Stripes`, it writes no record of its holder, so it is cheap and works on a read-only disk.
+    """
+
+    def __init__(self, layout: DirectoryLayout, name: str, timeouts: Timeouts) -> None:
+        self._layout, self._timeouts = layout, timeouts
+        self._path = f"{layout.locks}/{name}.lock"
+        self.mutex = threading.Lock()
+        self._descriptor = -1
+
+    def acquire(self, *, shared: bool = False) -> None:
+        """Raises StorageError."""
+        deadline = time.monotonic() + self._timeouts.lock
+        if not self.mutex.acquire(timeout=self._timeouts.lock):
+            raise self._busy()
+        try:
+            self._descriptor = self._open(shared)
+            if self._descriptor >= 0:
+                self._flock(fcntl.LOCK_SH if shared else fcntl.LOCK_EX, deadline)
+        except BaseException as error:
+            self.release()
+            if isinstance(error, OSError) and not isinstance(error, StorageError):
+                raise storage_error(f"lock {self._path}", error) from error
+            raise
+
+    def release(self) -> None:
+        descriptor, self._descriptor = self._descriptor, -1
+        try:
+            if descriptor >= 0:
+                try:
+                    fcntl.flock(descriptor, fcntl.LOCK_UN)  # a forked child may have a copy of the descriptor
+                finally:
+                    os.close(descriptor)
+        except OSError:  # the volume has gone, and the lock with it
+            pass
+        finally:
+            self.mutex.release()
+
+    def __enter__(self) -> None:
+        self.acquire()
+
+    def __exit__(self, *error: object) -> None:
+        self.release()
+
+    def _open(self, shared: bool) -> int:
+        """Open the lock file. Return -1 to a reader that can neither find nor create it, as in a read-only backup."""
+        flags = READING if shared else READING | os.O_RDWR
+        try:
+            return os.open(self._path, flags)
+        except FileNotFoundError:
+            if shared and not os.access(self._layout.locks, os.W_OK):
+                return -1
+        if not shared:
+            self._layout.make_metadata_dirs(again=True)
+        return open_shared(self._path, flags)
+
+    def _flock(self, operation: int, deadline: float) -> None:
+        pause = _MIN_LOCK_PAUSE
+        while True:
+            try:
+                return fcntl.flock(self._descriptor, operation | fcntl.LOCK_NB)
+            except BlockingIOError:
+                if time.monotonic() >= deadline:
+                    raise self._busy() from None
+            time.sleep(pause)
+            pause = min(2 * pause, _MAX_LOCK_PAUSE)
+
+    def _busy(self) -> StorageError:
+        return StorageError(
+            f"cannot use {self._layout.root}: {self._path} was locked for {self._timeouts.lock:g} s; stop the process "
+            "that holds it if it is hung, then try again",
+            reason="EBUSY",
+        )
+
+
 def _stripe(name: str) -> str:
     return f"{zlib.crc32(name.encode()) % STRIPES:02}"
 
@@ -272,3 +375,26 @@ def contents(path: str | os.PathLike[str]) -> bytes:
     """Read a file up to its initial size, without following a symbolic link. Raises OSError."""
     with open(path, "rb", opener=lambda name, _: os.open(name, READING)) as file:
         return file.read(os.fstat(file.fileno()).st_size)
+
+
+def status_of(path: str) -> os.stat_result | None:
+    """Return the `lstat` of a file, or None if it is missing. Raises OSError."""
+    try:
+        return os.lstat(path)
+    except FileNotFoundError:
+        return None
+
+
+def forget_cached(path: str | Path) -> None:
+    """Drop the file from the page cache, where the system can do that, so that it is read from the disk."""
+    with closing(os.open(path, READING)) as descriptor, contextlib.suppress(OSError):
+        drop_cached(descriptor)
+
+
+def sync_if_writable(descriptor: int) -> None:
+    """Make a file that another process wrote durable. Raises OSError."""
+    try:
+        fsync(descriptor)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.EROFS):  # a read-only file system has nothing to write
+            raise

@@ -1,7 +1,7 @@
 """A replica in a directory. Several processes may serve the same directory, and the program in tests/seeds can read it.
 
-The replica combines its records (records.py), the versions in its files (stored_versions.py, directory_storage.py) and
-its write-ahead log (replica_log.py). It adds two rules:
+The replica combines its records (records.py), its artifacts and entries (stored_versions.py, directory_storage.py,
+entry_storage.py), its promises (directory_promises.py) and its write-ahead log (replica_log.py). It adds two rules:
 
 - The state of a name is the newer of its file and its log entry. The log is read first, because a checkpoint may move
   a version from the log to its file at any time.
@@ -14,7 +14,7 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from laila.artifacts import TrustSet
@@ -22,15 +22,17 @@ from laila.artifacts.trust import CertifiedKey
 from laila.common.system.durable_files import make_directory, reported, sweep
 from laila.common.system.mounts import Disk, mount_of, remember, require_mounted
 from laila.errors import StorageError, UnsafeVolume
-from laila.stores.replicated.model.replica import Health, Listing, MerkleNode, Replica, ReplicaIdentity
+from laila.stores.replicated.model.ballots import Grant, NameAcceptor
+from laila.stores.replicated.model.replica import ANY, Health, Listing, MerkleNode, Replica, ReplicaIdentity
 from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 from laila.stores.replicated.model.version_file import IncomingVersion, VersionFile
-from laila.stores.replicated.model.versions import Found, Tag, VersionInfo
+from laila.stores.replicated.model.versions import Found, Tag, VersionInfo, is_entry
 from laila.stores.replicated.storage.directory_layout import DirectoryLayout
+from laila.stores.replicated.storage.directory_promises import DirectoryPromises
 from laila.stores.replicated.storage.directory_storage import DirectoryStorage
-from laila.stores.replicated.storage.records import Records
+from laila.stores.replicated.storage.entry_storage import DirectoryVersions
+from laila.stores.replicated.storage.name_table import GONE, LIVE, SUSPECT
 from laila.stores.replicated.storage.replica_log import ReplicaLog
-from laila.stores.replicated.storage.stored_versions import StoredVersions
 from laila.stores.replicated.storage.write_ahead_log import Logged
 from laila.stores.shared.store_directory import check_volume
 
@@ -65,9 +67,12 @@ class DirectoryReplica(Replica):
         layout = DirectoryLayout(path, create=create)
         self.where = str(layout.root) if where is None else where
         self._storage = DirectoryStorage(layout, state, self.where, trust, timeouts, self._require)
-        self._records = Records(self._storage)
-        self._versions = StoredVersions(self._storage, self._records)
+        self._records = self._storage.records
+        self._versions = DirectoryVersions(self._storage)
         self._log = ReplicaLog(self._storage, self._records, self._versions, self._set_identity, appends=logs)
+        self._acceptor = NameAcceptor(
+            DirectoryPromises(self._storage, self._log), self._stat, self._is_complete
+        )
         self._opening = threading.Lock()
         self._inode: tuple[int, int] | None = None
         """The device and inode of the directory that was opened."""
@@ -79,6 +84,7 @@ class DirectoryReplica(Replica):
     def identity(self) -> ReplicaIdentity:
         if any(segment.damaged for segment in self._log.read().segments.values()):
             self.checkpoint()  # sets the suspect marks, or marks the replica as rebuilding
+        self._storage.table.refresh()  # as does damage to the table
         self._require()
         return self._records.identity()
 
@@ -91,6 +97,9 @@ class DirectoryReplica(Replica):
 
     def set_identity(self, identity: ReplicaIdentity, before: ReplicaIdentity | None = None) -> bool:
         self.checkpoint()  # so that the files are complete when a rebuild ends
+        self._storage.table.refresh()
+        if self._storage.layout.format.is_upgraded:
+            self._storage.table.create()  # a blank replica may lack it, but one with an identity has lost it
         return self._set_identity(identity, before)
 
     def membership(self) -> bytes | None:
@@ -114,19 +123,24 @@ class DirectoryReplica(Replica):
     # -- versions --
 
     def stat(self, names: Sequence[str], number: int) -> list[Found]:
+        return self._acceptor.judged(names, self._stat(names, number))
+
+    def _stat(self, names: Sequence[str], number: int) -> list[Found]:
         wal = self._log.read()
-        if any(name in segment.lost for segment in wal.segments.values() for name in names):
+        if not wal.segments:
+            return self._versions.stat(names, number)
+        if wal.foreign and any(name in segment.lost for segment in wal.foreign for name in names):
             self.checkpoint()  # a repair can clear the suspicion only once the name has a mark
         logged = list(map(wal.newest, names))
         return list(map(_newer, logged, self._versions.stat(names, number)))
 
     def fetch(self, name: str, number: int) -> VersionFile | None:
-        logged = self._log.read().newest(name)
-        if logged is None or not logged.follows(self._versions.stat([name], number)[0]):
-            return self._versions.fetch(name, number)
+        logged, versions = self._log.read().newest(name), self._versions.of(name)
+        if logged is None or not logged.follows(versions.stat([name], number)[0]):
+            return self._acceptor.judged_copy(versions.fetch(name, number))
         if logged.suspicion is not None:
-            raise self._versions.suspect_error(name, logged.suspicion)
-        return logged.copy
+            raise versions.suspect_error(name, logged.suspicion)
+        return self._acceptor.judged_copy(logged.copy)
 
     def receive(self, name: str, size: int) -> IncomingVersion:
         self._require()
@@ -137,24 +151,73 @@ class DirectoryReplica(Replica):
         return self.put_many([copy], number)[0]
 
     def put_many(self, copies: Sequence[VersionFile], number: int) -> list[VersionInfo]:
-        return self._log.put_many(copies, number)
+        plain = [copy.under(copy.info.tag.ballot) if copy.info.preempted else copy for copy in copies]
+        return self._acceptor.judged_puts(copies, self._log.put_many(plain, number))
+
+    # -- promises --
+
+    def promise(self, ballots: Mapping[str, int], number: int) -> list[Grant]:
+        return self._acceptor.promise(ballots, number)
+
+    def promises(self, after: str, limit: int) -> list[tuple[str, int]]:
+        return self._acceptor.storage.page(after, limit)
+
+    def adopt_promises(self, ballots: Mapping[str, int]) -> None:
+        self._require()
+        self._acceptor.adopt(ballots)
+        self._require()
+
+    def _is_complete(self) -> bool:
+        return self._storage.unknown_loss() is None and self._records.is_complete()
 
     # -- repair and verification --
 
     def branches(self, prefixes: Sequence[str]) -> list[MerkleNode]:
-        logged = self._log.read_all()
-        self._versions.scan_for(prefixes)
+        logged = self._log.read_undamaged().everything()
+        self._versions.artifacts.scan_for(prefixes)
+        entries = self._entries_outside_table(logged)
         return self._storage.known.branches(
-            prefixes, logged, lambda name, found: _newer(logged.get(name), found)
+            prefixes,
+            logged.keys() | entries.keys(),
+            lambda name, found: entries.get(name) or _newer(logged.get(name), found),
         )
 
     def names(self, number: int) -> Listing:
-        logged, found = self._log.read_all(), self._versions.stat_all(number)
-        return Listing.of(found | {name: _newer(entry, found.get(name)) for name, entry in logged.items()})
+        found = self._states_outside_table(number)
+        listing = Listing.of(found)
+        for name, kind in self._storage.table.entries():
+            if kind != GONE and name not in found:
+                (listing.live if kind == LIVE else listing.suspect).append(name)
+        return Listing(sorted(listing.live), sorted(listing.suspect))
+
+    def count_names(self) -> tuple[int, int]:
+        found, table = self._states_outside_table(ANY), self._storage.table
+        listing = Listing.of(found)
+        overridden = Listing.of({name: table.row(name).found for name in found if is_entry(name)})
+        return (
+            table.count(LIVE) + len(listing.live) - len(overridden.live),
+            table.count(SUSPECT) + len(listing.suspect) - len(overridden.suspect),
+        )
+
+    def _states_outside_table(self, number: int) -> dict[str, Found]:
+        """Return the state of each artifact, and of each entry for which the name table may have another one."""
+        logged, found = self._log.read_undamaged().everything(), self._versions.artifacts.stat_all(number)
+        found |= {name: _newer(entry, found.get(name)) for name, entry in logged.items()}
+        return found | self._entries_outside_table(logged)
+
+    def _entries_outside_table(self, logged: Mapping[str, Logged]) -> dict[str, Found]:
+        """Return the state of the entries that are logged, or that this process has had doubts about."""
+        table, changed = self._storage.table, self._versions.entry_storage.changed_names()
+        doubted = {name: slot.found for name, slot in self._versions.entries.slots(changed)}
+        return doubted | {
+            name: _newer(entry, doubted.get(name) or table.row(name).found)
+            for name, entry in logged.items()
+            if is_entry(name)
+        }
 
     def check(self, name: str, number: int) -> Health:
         self._log.checkpoint_if_logged(name)
-        logged, health = self._storage.wal.newest(name), self._versions.check(name, number)
+        logged, health = self._storage.wal.newest(name), self._versions.of(name).check(name, number)
         if logged is None or not logged.follows(health.found):
             return health
         if logged.suspicion is None:
@@ -165,14 +228,16 @@ class DirectoryReplica(Replica):
 
     def mark_suspect(self, name: str, reason: str) -> None:
         self._log.checkpoint_if_logged(name)
-        self._versions.mark_suspect(name, reason)
+        self._versions.of(name).mark_suspect(name, reason)
 
     def clear_suspect(self, name: str, tag: Tag | None, mark: str) -> None:
-        self._versions.clear_suspect(name, tag, mark)
+        self._require()
+        self._versions.of(name).clear_suspect(name, tag, mark)
 
     def scrub(self) -> Iterator[tuple[str, Health]]:
         self.checkpoint()
-        yield from self._versions.scrub()
+        yield from self._versions.artifacts.scrub()
+        yield from self._versions.entries.scrub()
 
     def quarantined(self) -> list[str]:
         self._require()
@@ -273,7 +338,8 @@ class DirectoryReplica(Replica):
         root = self._storage.layout.root
         self._disk = Disk(root)
         remember(root)
-        self._log.appends = self._log.appends and mount_of(root).one_kernel
+        self._storage.layout.is_local = mount_of(root).one_kernel
+        self._log.appends = self._log.appends and self._storage.layout.is_local
 
 
 def _newer(logged: Logged | None, found: Found) -> Found:

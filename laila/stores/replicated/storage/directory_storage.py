@@ -1,9 +1,10 @@
-"""The storage of a directory replica: one file per name (directory_layout.py).
+"""The storage of a directory replica: its records, and one file per artifact (directory_layout.py).
 
 A put takes three steps. If the process is killed at any point, either the old version or the new one is there.
 
 1. Write the verified copy to `.laila/incoming`, and fsync it.
-2. Take the lock of the name. If the name has changed since the copy was found to be newer, start over.
+2. Take the lock of the name. If the name has changed since the copy was found to be newer, start over. Record
+   the ballot of a contested version in the name table, beside that of the current file.
 3. Rename the file into place, and fsync the directory. A tombstone is in place before the live file is removed, and a
    live version before the tombstone is removed. Of two files the greater tag wins, so the name never looks empty in
    between. The next scan removes an older file that a kill left behind, because other programs read live files
@@ -24,12 +25,9 @@ from functools import partial
 from pathlib import Path
 
 from laila.artifacts import TrustSet
-from laila.artifacts.layout import FOOTER
 from laila.common.concurrency import in_parallel
 from laila.common.system.durable_files import (
     AtomicWrite,
-    closing,
-    drop_cached,
     replace_durably,
     reported,
     reported_unless_missing,
@@ -56,9 +54,12 @@ from laila.stores.replicated.storage.directory_layout import (
     DirectoryLayout,
     Stripes,
     contents,
+    forget_cached,
 )
-from laila.stores.replicated.storage.index import File, Index, IndexEntry
+from laila.stores.replicated.storage.index import File, Index, IndexEntry, ballot_of
 from laila.stores.replicated.storage.known_names import KnownNames
+from laila.stores.replicated.storage.name_table import NameTable
+from laila.stores.replicated.storage.records import Records
 from laila.stores.replicated.storage.write_ahead_log import WriteAheadLog
 from laila.stores.shared.store_directory import Fingerprint
 
@@ -88,26 +89,33 @@ class DirectoryStorage(Storage[IndexEntry]):
     ) -> None:
         super().__init__(where, trust, timeouts, require)
         self._state = state
+        self.records = Records(self)
         self._use(layout)
 
     def _use(self, layout: DirectoryLayout) -> None:
         self.layout = layout
         self._records: dict[str, tuple[Fingerprint, bytes]] = {}
         self._stripes = Stripes(layout, self.timeouts)
-        self._index = Index(layout, self.trust, self.known, self._state, self.timeouts)
+        self.table = NameTable(layout, self.records, self.timeouts, self.require)
+        self.known = KnownNames(self.where, self.table.tree)
+        self._index = Index(layout, self.trust, self.known, self.table, self._state, self.timeouts)
         self.wal = WriteAheadLog(layout, self.trust)
 
     def reset(self) -> None:
         """Start over with the different directory that is now at the same path."""
         old_wal = self.wal
-        self._stripes.close()
-        self.known = KnownNames(self.where)
+        self.close()
         self._use(DirectoryLayout(self.layout.root, create=False))
         old_wal.close()
 
     def close(self) -> None:
-        """Release the lock files. Later writes raise StorageError."""
+        """Release the lock files and the table. Later writes raise StorageError."""
         self._stripes.close()
+        self.table.file.close()
+
+    def forget_seen(self) -> None:
+        super().forget_seen()
+        self.table.forget_seen()
 
     # -- records --
 
@@ -166,19 +174,23 @@ class DirectoryStorage(Storage[IndexEntry]):
         try:
             with reported_unless_missing(f"read {path}"):
                 if uncached:
-                    _forget_cached(path)
+                    forget_cached(path)
                 size = os.lstat(path).st_size
                 if size > SMALL and file.put_here and not uncached and slot.info and size == slot.info.size:
                     # It was verified when it was put. A digest can be abandoned after any piece; a signature check
                     # cannot.
-                    copy = VersionFile(
+                    large = VersionFile(
                         name, slot.info, None, os.open(path, READING), certificate=file.certificate
                     )
-                    copy.require_digest(self.trust)
-                    return copy
+                    large.require_digest(self.trust)
+                    return large
                 if size > SMALL:
-                    return VersionFile.of_descriptor(name, os.open(path, READING), self.trust)
-                copy = VersionFile.of_bytes(name, contents(path), None)
+                    return _as_stored(
+                        VersionFile.of_descriptor(name, os.open(path, READING), self.trust), slot
+                    )
+                copy = _as_stored(VersionFile.of_bytes(name, contents(path), None), slot)
+                if copy is None:
+                    return None
                 known = file.put_here and copy.info == file.found and not uncached
                 (copy.require_digest if known else copy.require)(self.trust)
                 return copy
@@ -212,6 +224,7 @@ class DirectoryStorage(Storage[IndexEntry]):
             for (copy, slot), file in zip(plain.items(), files, strict=True):
                 with self._stripes.name(copy.name):
                     if self._unchanged(copy.name, slot):
+                        self._record_ballot(copy.name, slot, copy.info)
                         status = file.publish(self.layout.live_file(copy.name), durably=False)
                         placed[copy] = IndexEntry.of(
                             _written_now(status, copy.info, copy.certificate), None, None
@@ -246,6 +259,7 @@ class DirectoryStorage(Storage[IndexEntry]):
         def change() -> IndexEntry:
             self._quarantine(name, slot, newest=damaged)
             live, gone = self.layout.live_file(name), self.layout.gone_file(name)
+            self._record_ballot(name, slot, info)
             status = written.publish(gone if info.gone else live)
             _remove(live if info.gone else gone)
             file = _written_now(status, info, certificate)
@@ -256,6 +270,15 @@ class DirectoryStorage(Storage[IndexEntry]):
             )
 
         return self._locked(name, slot, "store", change)
+
+    def _record_ballot(self, name: str, slot: IndexEntry, info: VersionInfo) -> None:
+        """Record the ballot of a file that is about to be placed, if necessary. The caller holds the name's lock."""
+        table = self.table
+        if ballot_of(info, table.ballots.get(name, ())) != info.tag.ballot:
+            ballots = tuple({one.tag.digest: one.tag.ballot for one in (slot.info, info) if one}.items())
+            table.locked(
+                lambda: table.write([(name, table.row(name)._replace(ballots=ballots), None)]), writing=True
+            )
 
     def mark(self, name: str, slot: IndexEntry, reason: str, writing: bool) -> IndexEntry | None:
         return self._locked(name, slot, "mark", lambda: self.layout.mark(name, reason))
@@ -359,6 +382,13 @@ def follows(info: VersionInfo, slot: IndexEntry) -> bool:
     return slot.info is None or slot.info.tag < info.tag
 
 
+def _as_stored(copy: VersionFile, slot: IndexEntry) -> VersionFile | None:
+    """Give a copy that was read from a file its ballot. Return None if the file has just been replaced."""
+    if slot.info is None or copy.info.tag.digest != slot.info.tag.digest:
+        return None
+    return copy.under(slot.info.tag.ballot)
+
+
 def _written_now(status: os.stat_result, info: VersionInfo, certificate: bytes | None) -> File:
     """Describe a file that this process has just published.
 
@@ -371,7 +401,7 @@ def _written_now(status: os.stat_result, info: VersionInfo, certificate: bytes |
 def _write(file: AtomicWrite, copy: VersionFile) -> None:
     """Write the bytes of a copy. If another process may have changed them since they were verified, hash them again."""
     hash = None if copy.private else hashlib.sha256()
-    covered = copy.size - FOOTER
+    covered = copy.hashed_size
     for at, piece in copy.chunks():
         file.write(piece)
         if hash is not None:
@@ -385,9 +415,3 @@ def _remove(path: str) -> None:
     with contextlib.suppress(FileNotFoundError):
         os.unlink(path)  # noqa: PTH108  # the path is a str
         sync_directory(Path(path).parent)
-
-
-def _forget_cached(path: str) -> None:
-    """Drop the file from the page cache, where the system can do that, so that it is read from the disk."""
-    with closing(os.open(path, READING)) as descriptor, contextlib.suppress(OSError):
-        drop_cached(descriptor)

@@ -5,6 +5,7 @@
   again.
 - A file that another process wrote is made durable before it is reported, by syncing its directory. No decision is
   therefore based on a version that a power failure could remove.
+- A file does not contain its ballot. That is `first_ballot`, unless the name table has another one for its digest.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import contextlib
 import os
 import stat
 from collections.abc import Container, Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from pathlib import Path
 from typing import Self
@@ -24,10 +25,11 @@ from laila.common.name_rules import is_name, refuse_case_clash
 from laila.common.system.durable_files import sync_directory, sync_file
 from laila.errors import ArtifactError, BadName, LailaError, StorageError, UntrustedSigner
 from laila.stores.replicated.model.timeouts import Timeouts
-from laila.stores.replicated.model.versions import Suspect, VersionInfo
+from laila.stores.replicated.model.versions import Suspect, VersionInfo, first_ballot
 from laila.stores.replicated.storage import saved_index
-from laila.stores.replicated.storage.directory_layout import DirectoryLayout
+from laila.stores.replicated.storage.directory_layout import DirectoryLayout, status_of
 from laila.stores.replicated.storage.known_names import KnownNames, Slot
+from laila.stores.replicated.storage.name_table import Ballots, NameTable
 from laila.stores.shared.store_directory import SUFFIX, Fingerprint
 
 _ATTEMPTS = 20
@@ -89,6 +91,7 @@ class Index:
     _layout: DirectoryLayout
     _trust: TrustSet
     _known: KnownNames[IndexEntry]
+    _table: NameTable
     _state: Path | None
     _timeouts: Timeouts
 
@@ -125,6 +128,8 @@ class Index:
         gone = _listed(self._layout.gone, entries)
         if self._saved is None and len(live) + len(gone) >= MIN_CHANGES_TO_SAVE:
             self._saved = saved_index.load(self._layout.root, self._state)
+        self._table.refresh()
+        ballots = self._table.ballots
         changed = [name for name in {*live, *gone, *marked} if name not in entries]
         changed += [
             name
@@ -132,6 +137,7 @@ class Index:
             if entry.suspicion
             or entry.suspect is not None  # another mark may be there by now
             or name in marked
+            or _under(entry, ballots.get(name, ())) is not entry
             or not unchanged(entry.live, live.get(name))
             or not unchanged(entry.gone, gone.get(name))
         ]
@@ -141,21 +147,34 @@ class Index:
         """Yield each name with its current state."""
         left = iter(names)
         while some := list(islice(left, _BATCH)):
-            now, live, gone = {}, False, False
-            same = self._unchanged(some) if len(some) >= _MIN_FOR_LISTING else {}
-            for name in some:
-                known = same.get(name) or self._known.get(name) or _NOTHING
-                entry = now[name] = known if name in same else self._stat_one(name, known)
-                if entry is not known:
-                    live, gone = (
-                        live or _other(entry.live, known.live),
-                        gone or _other(entry.gone, known.gone),
-                    )
-            if live:
-                sync_directory(self._layout.root)
-            if gone:
-                sync_directory(self._layout.gone)
-            yield from now.items()
+            recorded = [self._table.ballots.get(name, ()) for name in some]
+            entries = self._stat_files(some)
+            self._table.refresh()
+            for name, ballots in zip(some, recorded, strict=True):
+                entry = entries[name]
+                while (
+                    latest := self._table.ballots.get(name, ())
+                ) != ballots:  # they may be for a later file
+                    ballots, entry = latest, self._stat_files([name])[name]
+                    self._table.refresh()
+                yield name, _under(entry, ballots)
+
+    def _stat_files(self, names: list[str]) -> dict[str, IndexEntry]:
+        now, live, gone = {}, False, False
+        same = self._unchanged(names) if len(names) >= _MIN_FOR_LISTING else {}
+        for name in names:
+            known = same.get(name) or self._known.get(name) or _NOTHING
+            entry = now[name] = known if name in same else self._stat_one(name, known)
+            if entry is not known:
+                live, gone = (
+                    live or _other(entry.live, known.live),
+                    gone or _other(entry.gone, known.gone),
+                )
+        if live:
+            sync_directory(self._layout.root)
+        if gone:
+            sync_directory(self._layout.gone)
+        return now
 
     def _unchanged(self, names: Iterable[str]) -> dict[str, IndexEntry]:
         """Return the names that still have only the live file that was last read, or none if any name has a mark.
@@ -168,14 +187,14 @@ class Index:
             entry = self._known.get(name)
             if entry is None or entry.gone or entry.suspect or entry.suspicion:
                 continue
-            if _status(layout.gone_file(name)) is None:
+            if status_of(layout.gone_file(name)) is None:
                 plain[name] = entry
         if not plain or layout.marked():
             return {}
         return {
             name: entry
             for name, entry in plain.items()
-            if unchanged(entry.live, _status(layout.live_file(name)))
+            if unchanged(entry.live, status_of(layout.live_file(name)))
         }
 
     def _stat_one(self, name: str, known: IndexEntry) -> IndexEntry:
@@ -236,7 +255,7 @@ class Index:
         try:
             head = read_head(path)
             info = VersionInfo.of(head, head.size, unpack_file_header(head.header).modified / 1e6)
-            if known is not None and known.found == info:
+            if known and isinstance(known.found, VersionInfo) and known.found.under(info.tag.ballot) == info:
                 return known.found, None, known.certificate  # read again only because the file is so new
             head.require(self._trust)
         except UntrustedSigner as error:
@@ -255,6 +274,29 @@ class Index:
         return info, None, None if head.version is None else head.version.certificate
 
 
+def ballot_of(info: VersionInfo, ballots: Ballots) -> int:
+    """Return the ballot of the file with this version, given the recorded ballots of its name."""
+    for digest, ballot in ballots:
+        if digest == info.tag.digest:
+            return ballot
+    return first_ballot(info.tag.sequence)
+
+
+def _under(entry: IndexEntry, ballots: Ballots) -> IndexEntry:
+    """Return the state with these ballots; the same object if it already has them."""
+    live, gone = (
+        entry.live and _file_under(entry.live, ballots),
+        entry.gone and _file_under(entry.gone, ballots),
+    )
+    return entry if live is entry.live and gone is entry.gone else IndexEntry.of(live, gone, entry.suspect)
+
+
+def _file_under(file: File, ballots: Ballots) -> File:
+    if isinstance(file.found, Suspect) or (ballot := ballot_of(file.found, ballots)) == file.found.tag.ballot:
+        return file
+    return replace(file, found=file.found.under(ballot))
+
+
 def _listed(directory: Path, known: Container[str]) -> dict[str, os.stat_result]:
     """The versions in a directory, by name. Names in `known` are not checked again."""
     found = {}
@@ -267,13 +309,6 @@ def _listed(directory: Path, known: Container[str]) -> dict[str, os.stat_result]
                 except FileNotFoundError:  # replaced or removed just now: `stat` will notice
                     continue
     return found
-
-
-def _status(path: str) -> os.stat_result | None:
-    try:
-        return os.lstat(path)
-    except FileNotFoundError:
-        return None
 
 
 def unchanged(file: File | None, status: os.stat_result | None) -> bool:

@@ -41,14 +41,19 @@ S = TypeVar("S", bound=Slot)
 
 
 class KnownNames(Generic[S]):
-    """The last known state of each name, the Merkle tree, and the newest version ever seen of each. Thread-safe."""
+    """The last known state of each name, the Merkle tree, and the newest version ever seen of each. Thread-safe.
 
-    def __init__(self, where: str) -> None:
+    A storage that has an index of its own uses `only_doubts`. A name is then kept only if it was passed to `saw`, or
+    could not be marked as suspect.
+    """
+
+    def __init__(self, where: str, tree: NameTree | None = None, *, only_doubts: bool = False) -> None:
         self._where = where
+        self._only_doubts = only_doubts
         self._mutex = threading.Lock()
         self._slots: dict[str, S] = {}
         self._seen: dict[str, Tag] = {}
-        self._tree = NameTree()
+        self._tree = tree or NameTree()
         self._logged = set[str]()
         """The names whose state in the tree may differ from their slot."""
         self.changes = 0
@@ -60,6 +65,17 @@ class KnownNames(Generic[S]):
     def slots(self) -> dict[str, S]:
         with self._mutex:
             return dict(self._slots)
+
+    def names(self) -> set[str]:
+        """Return the names that have a state or were seen."""
+        with self._mutex:
+            return {*self._slots, *self._seen}
+
+    def has_any(self, names: Iterable[str]) -> bool:
+        """Return whether one of these names has a state or was seen."""
+        return bool(self._slots or self._seen) and any(
+            name in self._slots or name in self._seen for name in names
+        )
 
     def branches(
         self,
@@ -93,6 +109,8 @@ class KnownNames(Generic[S]):
 
     def keep(self, name: str, slot: S) -> None:
         """Set the state of a name."""
+        if self._only_doubts and not slot.suspicion and not self.has_any([name]):
+            return
         if slot.clash:
             slot = type(slot)()
         with self._mutex:

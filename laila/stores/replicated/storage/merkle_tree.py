@@ -30,6 +30,8 @@ import secrets
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain, compress, islice
+from typing import Protocol
 
 from laila.errors import BadValue
 from laila.stores.replicated.model.quorum_call import ReplicaGroup
@@ -51,27 +53,51 @@ _BRANCHES = 256
 _BRANCHES_COST = 16
 """The digests of a large part are as long as this many names."""
 _BYTES = [bytes([number]) for number in range(_BRANCHES)]
+_PLACES = [slice(number * DIGEST, (number + 1) * DIGEST) for number in range(_BRANCHES)]
 _ABOVE = b"\xff" * 32
 """A prefix followed by these bytes sorts after every hash that begins with the prefix."""
 
 
-class NameTree:
-    """The Merkle tree of a map of names. Not thread-safe."""
+class TreeBase(Protocol):
+    """Names that are kept outside a tree. They may change at any time; `NameTree.invalidate` is called afterwards."""
 
-    def __init__(self, entries: Iterable[tuple[str, Found]] = ()) -> None:
+    def hashes(self, prefix: bytes) -> Iterable[bytes]:
+        """Return the hashes of the names that begin with this prefix."""
+
+    def entry(self, hash: bytes) -> tuple[str, Found]:
+        """Return the name with this hash and its state, which is None if it has just been removed."""
+
+
+class _LargePart:
+    """The digest and the number of names of each branch of a part, and which of them must be computed again."""
+
+    def __init__(self) -> None:
+        self.digests = bytearray(_BRANCHES * DIGEST)
+        self.counts = [0] * _BRANCHES
+        self.stale = bytearray(_BRANCHES)
+        self.digest = NOTHING
+
+
+class NameTree:
+    """The Merkle tree of a map of names, which overrides those in `base`. Only `invalidate` is thread-safe."""
+
+    def __init__(self, entries: Iterable[tuple[str, Found]] = (), base: TreeBase | None = None) -> None:
+        self._base = base
         self._entries: dict[bytes, tuple[str, Found]] = {}
         """The names by their hashes."""
         self._hashes: list[bytes] = []
         """The same hashes, in order if `_sorted`."""
         self._sorted = True
-        self._digests: dict[bytes, bytes] = {}
-        """The digests that were computed, by prefix."""
+        self._large: dict[bytes, _LargePart] = {}
+        """The parts that were large when they were first computed, by prefix."""
+        self._depth = -1
+        """The length of the longest of those prefixes."""
         self._salt = secrets.token_bytes(DIGEST)
         for name, found in entries:
             self.set(name, found)
 
     def set(self, name: str, found: Found) -> None:
-        """Set the state of a name; None removes it."""
+        """Set the state of a name; None removes it from the map."""
         key = hash_of(name)
         if found is not None:
             if key not in self._entries:
@@ -79,45 +105,80 @@ class NameTree:
                 self._sorted = False
             self._entries[key] = name, found
         elif key in self._entries:
-            del self._hashes[self._part(key)[0]]
+            del self._hashes[self._span(key)]
             del self._entries[key]
-        if self._digests:
-            for at in range(len(key) + 1):
-                self._digests.pop(key[:at], None)
+        self.invalidate([key])
+
+    def invalidate(self, hashes: Iterable[bytes]) -> None:
+        """Note that the names with these hashes have changed."""
+        depths = range(self._depth, -1, -1)  # from below, because a concurrent computation begins at the root
+        for hash in hashes if depths else ():
+            for depth in depths:
+                if (part := self._large.get(hash[:depth])) is not None:
+                    part.stale[hash[depth]] = True
 
     def branch(self, prefix: str) -> MerkleNode:
         """Return the part with this prefix. Raises BadValue unless it is an even number of hex digits, at most 64."""
         key = _key(prefix)
-        start, end = self._part(key)
-        if end - start > SMALL_PART:
-            branches = b"".join([self._digest(key + byte) for byte in _BYTES])
-            return MerkleNode(prefix, self._digest(key), end - start, branches=branches)
-        entries = tuple(self._entries[hash] for hash in self._hashes[start:end])
-        return MerkleNode(prefix, self._compute(key), end - start, entries=entries)
+        digest, count, entries = self._compute(key)
+        if entries is None:
+            return MerkleNode(prefix, digest, count, branches=bytes(self._large[key].digests))
+        return MerkleNode(prefix, digest, count, entries=tuple(entries))
 
-    def _part(self, key: bytes) -> tuple[int, int]:
-        """Return where the hashes with this prefix begin and end."""
+    def _span(self, key: bytes) -> slice:
         if not self._sorted:
             self._hashes.sort()
             self._sorted = True
-        start = bisect.bisect_left(self._hashes, key)
-        return start, bisect.bisect_left(self._hashes, key + _ABOVE, start)
+        return span_of(self._hashes, key)
 
-    def _digest(self, key: bytes) -> bytes:
-        digest = self._digests.get(key)
-        if digest is None:
-            digest = self._digests[key] = self._compute(key)
-        return digest
+    def _hashes_in(self, key: bytes) -> Iterable[bytes]:
+        own = self._hashes[self._span(key)]
+        if self._base is None:
+            return own
+        others = self._base.hashes(key)
+        return chain(own, (hash for hash in others if hash not in self._entries)) if own else others
 
-    def _compute(self, key: bytes) -> bytes:
-        start, end = self._part(key)
-        if start == end:
-            return NOTHING
-        if end - start > SMALL_PART:
-            digests = [(byte, self._digest(key + byte)) for byte in _BYTES]
-            return _hash(b"part", *(byte + digest for byte, digest in digests if digest != NOTHING))
-        names = self._hashes[start:end]
-        return _hash(b"leaf", *(hash + _bytes_of(self._entries[hash][1], self._salt) for hash in names))
+    def _compute(self, key: bytes) -> tuple[bytes, int, list[tuple[str, Found]] | None]:
+        """Return the digest of a part, the number of its names and, if it is small, its entries."""
+        part = self._large.get(key)
+        if part is not None and (count := self._update(key, part)) > SMALL_PART:
+            return part.digest, count, None
+        hashes = sorted(islice(self._hashes_in(key), SMALL_PART + 1))
+        if len(hashes) > SMALL_PART:
+            self._depth = max(self._depth, len(key))
+            part = self._large[key] = _LargePart()
+            for hash in self._hashes_in(key):
+                part.stale[hash[len(key)]] = True
+            return self._compute(key)
+        entries, pieces = [], []
+        for hash in hashes:
+            entry = (
+                self._entries[hash] if self._base is None or hash in self._entries else self._base.entry(hash)
+            )
+            if entry[1] is not None:
+                entries.append(entry)
+                pieces.append(hash + _bytes_of(entry[1], self._salt))
+        return _hash(b"leaf", *pieces) if pieces else NOTHING, len(entries), entries
+
+    def _update(self, key: bytes, part: _LargePart) -> int:
+        """Compute the stale branches of a part. Return the number of its names."""
+        number = part.stale.find(True)
+        if number >= 0:
+            while number >= 0:
+                part.stale[number] = False
+                part.digests[_PLACES[number]], part.counts[number], _ = self._compute(key + _BYTES[number])
+                number = part.stale.find(True, number + 1)
+            filled = compress(range(_BRANCHES), part.counts)
+            part.digest = _hash(
+                b"part", *[_BYTES[number] + part.digests[_PLACES[number]] for number in filled]
+            )
+        return sum(part.counts)
+
+
+def span_of(hashes: Sequence[bytes], prefix: bytes) -> slice:
+    """Return where those of these sorted hashes are that begin with a prefix."""
+    start = bisect.bisect_left(hashes, prefix)
+    return slice(start, bisect.bisect_left(hashes, prefix + _ABOVE, start))
 
 
 def hash_of(name: str) -> bytes:

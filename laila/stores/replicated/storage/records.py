@@ -68,7 +68,7 @@ class Records:
             return last
         identity = self._decode_identity(record)
         if identity.incarnation != last.incarnation and identity.incarnation.startswith(RESTORED):
-            self._storage.known.forget_seen()
+            self._storage.forget_seen()
         self._identity = record, identity
         return identity
 

@@ -3,7 +3,7 @@
 Writing a version to its own file costs two fsyncs and ten system calls. A busy node therefore appends small versions to
 the log, with one fsync for all waiting puts, and acknowledges them. A moment later a checkpoint writes the files, only
 the newest of each name, and removes the segment. Idle nodes, repairs, and processes that open the directory themselves
-write the files immediately.
+write the files immediately. Entries and promises take the same way, and end up in the name table.
 
 - Every process that opens the directory reads the log. The state of a name is the newer of its file and its log entry.
 - The next process that finds the segment of a dead writer checkpoints it.
@@ -26,13 +26,12 @@ from laila.common.system.macos import IS_MACOS
 from laila.errors import LailaError, StorageError
 from laila.stores.replicated.model.replica import ANY, MAX_BATCHED_SIZE, RESTORED, ReplicaIdentity
 from laila.stores.replicated.model.version_file import VersionFile
-from laila.stores.replicated.model.versions import VersionInfo
+from laila.stores.replicated.model.versions import VersionInfo, first_ballot, is_entry
 from laila.stores.replicated.storage.base import DAMAGED
 from laila.stores.replicated.storage.directory_storage import DirectoryStorage, follows
-from laila.stores.replicated.storage.index import IndexEntry
+from laila.stores.replicated.storage.entry_storage import DirectoryVersions
 from laila.stores.replicated.storage.records import Records
-from laila.stores.replicated.storage.stored_versions import StoredVersions
-from laila.stores.replicated.storage.write_ahead_log import Logged, Segment, WriteAheadLog
+from laila.stores.replicated.storage.write_ahead_log import Item, Promises, Segment, WriteAheadLog
 
 log = logging.getLogger("laila.stores.replicated")
 
@@ -54,7 +53,7 @@ class ReplicaLog:
         self,
         storage: DirectoryStorage,
         records: Records,
-        versions: StoredVersions[IndexEntry],
+        versions: DirectoryVersions,
         set_identity: Callable[[ReplicaIdentity, ReplicaIdentity], bool],
         *,
         appends: bool,
@@ -79,13 +78,16 @@ class ReplicaLog:
     def read(self) -> WriteAheadLog:
         """Return the log, including everything that other processes have appended. Raises StorageError."""
         self._storage.require()
+        return self.catch_up()
+
+    def catch_up(self) -> WriteAheadLog:
+        """Like `read`, within a call that has already checked the directory."""
         wal = self._storage.wal
         try:
             removed = wal.read()
         except OSError as error:
             raise storage_error(f"read the log of {self._storage.where}", error) from error
-        others = [segment for segment in wal.segments.values() if not segment.own]
-        if others:
+        if others := wal.foreign:
             incarnation = self._records.identity().incarnation
             restored = incarnation != self._incarnation and incarnation.startswith(RESTORED)
             for segment in removed:
@@ -99,12 +101,12 @@ class ReplicaLog:
                 self._start_checkpoints()
         return wal
 
-    def read_all(self) -> dict[str, Logged]:
-        """Return the newest logged version of each name. Raises StorageError if some may be missing."""
+    def read_undamaged(self) -> WriteAheadLog:
+        """Like `read`, but raise StorageError if unknown names may be missing."""
         wal = self.read()
         if (loss := self._storage.unknown_loss()) is not None:
             raise StorageError(f"{self._storage.where}: {loss.reason}", reason=DAMAGED)
-        return wal.everything()
+        return wal
 
     def only_in_log(self) -> list[str]:
         """Implement `Replica.only_in_log`."""
@@ -112,14 +114,14 @@ class ReplicaLog:
             segment for segment in self._storage.wal.segments.values() if segment.own or segment.ended
         ]
         logged = [entry for segment in segments for entry in list(segment.versions.values())]
-        files = self._storage.known.slots()
         return sorted(
-            {
-                entry.copy.name
-                for entry in logged
-                if entry.copy.name not in files or entry.follows(files[entry.copy.name].info)
-            }
+            {entry.copy.name for entry in logged if entry.follows(self._last_stored(entry.copy.name))}
         )
+
+    def _last_stored(self, name: str) -> VersionInfo | None:
+        """Return the version that was last found outside the log."""
+        state = self._storage.table.row(name) if is_entry(name) else self._storage.known.get(name)
+        return None if state is None else state.info
 
     def _expect_files(self, segment: Segment, restored: bool) -> None:
         """Stat the files of a segment that another process has removed.
@@ -127,11 +129,14 @@ class ReplicaLog:
         An older version there is a loss, unless it was deliberately `restored`. The Merkle tree must know the files
         before the segment is forgotten.
         """
-        versions = dict(segment.versions)
+        versions, table = dict(segment.versions), self._storage.table
+        table.refresh()
+        if not restored and self._records.is_complete():
+            table.save_promises(dict(segment.promises))
         for name, entry in versions.items():
-            if entry.suspicion is None and not restored:
-                self._storage.known.saw(name, entry.copy.info.tag)
-        for _ in self._versions.slots(versions):
+            if entry.suspicion is None and not restored and entry.follows(self._last_stored(name)):
+                (table.known if is_entry(name) else self._storage.known).saw(name, entry.copy.info.tag)
+        for _ in self._versions.artifacts.slots(name for name in versions if not is_entry(name)):
             pass
 
     # -- writing --
@@ -155,6 +160,22 @@ class ReplicaLog:
             for entry, info in zip(newest, found, strict=True)
         ]
 
+    def save_promises(self, promises: Promises) -> None:
+        """Append the promises to the log if the node is busy, and write them to the name table otherwise."""
+        wal, table = self._storage.wal, self._storage.table
+        if self._idle:
+            self._consecutive = 0
+        try:
+            self._last_put = math.inf
+            if self.appends and self._consecutive >= BUSY_THRESHOLD and not self._stopped.is_set():
+                table.create()
+                if self._append_to(wal, [promises]):
+                    return
+            table.save_promises(promises)
+            wal.wait_for_append()  # a version that another process has reported as a vote must be in the answer
+        finally:
+            self._last_put = self._clock.now()
+
     @property
     def _idle(self) -> bool:
         return self._clock.now() - self._last_put >= self._timeouts.log_idle
@@ -170,21 +191,33 @@ class ReplicaLog:
         self._consecutive += len(copies)
         if self._consecutive <= BUSY_THRESHOLD:
             return False
-        # The cached state is good enough: the checkpoint stats the files again.
-        known = self._storage.known
-        return all(
-            follows(copy.info, known.get(copy.name) or self._versions.slot(copy.name)) for copy in copies
+        self._storage.table.refresh()
+        return all(map(self._is_newer, copies))
+
+    def _is_newer(self, copy: VersionFile) -> bool:
+        """Compare a copy with the cached state, which is good enough: the checkpoint reads the state again."""
+        if is_entry(copy.name):
+            return self._versions.entry_storage.replaces(copy)
+        return follows(
+            copy.info, self._storage.known.get(copy.name) or self._versions.artifacts.slot(copy.name)
         )
 
     def _append(self, copies: Sequence[VersionFile], number: int, wal: WriteAheadLog) -> bool:
         """Log the copies. Return whether they are on disk."""
         self._records.require_membership(number)
-        try:
-            logged = wal.append(copies)
-        finally:
-            self._start_checkpoints()
+        if any(
+            is_entry(copy.name) or copy.info.tag.ballot != first_ballot(copy.info.sequence) for copy in copies
+        ):
+            self._storage.table.create()  # earlier builds would take these records for damage
+        logged = self._append_to(wal, copies)
         self._records.require_membership(number)
         return logged
+
+    def _append_to(self, wal: WriteAheadLog, items: Sequence[Item]) -> bool:
+        try:
+            return wal.append(items)
+        finally:
+            self._start_checkpoints()
 
     # -- checkpoints --
 
@@ -227,7 +260,8 @@ class ReplicaLog:
             while True:
                 wal = self._storage.wal
                 last = self._wait_for_checkpoint()
-                wal.end_segment()
+                if last or self._idle or not self._has_full_segment:
+                    wal.end_segment()
                 self._write_files(wal, [segment for segment in wal.segments.values() if segment.ended])
                 with self._mutex:
                     if last or not any(segment.own for segment in self._storage.wal.segments.values()):
@@ -237,15 +271,19 @@ class ReplicaLog:
             self._thread = None  # the next call starts another one
             raise
 
-    def _wait_for_checkpoint(self) -> bool:
-        """Wait for the checkpoint interval, or until the replica is idle. Return whether the log was closed.
+    @property
+    def _has_full_segment(self) -> bool:
+        return any(segment.own and segment.ended for segment in self._storage.wal.segments.values())
 
-        Right after a failed checkpoint, being idle does not end the wait.
+    def _wait_for_checkpoint(self) -> bool:
+        """Wait for the interval, a full segment or an idle replica. Return whether the log was closed.
+
+        Right after a failed checkpoint, only the interval ends the wait.
         """
         interval = self._timeouts.checkpoint_interval
         end, failed = self._clock.now() + interval, self._since_failure < interval
         while not self._stopped.wait(self._timeouts.log_idle):
-            if self._clock.now() >= end or (self._idle and not failed):
+            if self._clock.now() >= end or ((self._idle or self._has_full_segment) and not failed):
                 return False
         return True
 
@@ -267,6 +305,7 @@ class ReplicaLog:
             return  # another thread was first, or the disk was replaced
         ended, versions = segment.ended, list(segment.versions.values())
         self._versions.put_many([entry.copy for entry in versions if entry.suspicion is None], ANY)
+        self._storage.table.save_promises(dict(segment.promises))
         if not ended:
             return
         where = self._storage.where
@@ -276,12 +315,17 @@ class ReplicaLog:
                 return
             log.warning("the log was damaged: the replica will be rebuilt", extra={"replica": where})
         suspected = [entry for entry in (*versions, *segment.lost.values()) if entry.suspicion]
-        missing = [entry for entry in suspected if entry.follows(self._versions.slot(entry.copy.name).info)]
+        missing = [
+            entry
+            for entry in suspected
+            if entry.follows(self._versions.of(entry.copy.name).slot(entry.copy.name).info)
+        ]
         if not segment.lost_unknown and any(entry.untrusted for entry in missing):
             self._failed_at = self._clock.now()  # leave them for a process that trusts their writer
             return
         for entry in missing:
-            self._versions.mark_lost(entry.copy.name, entry.suspicion.reason if entry.suspicion else "")
+            name = entry.copy.name
+            self._versions.of(name).mark_lost(name, entry.suspicion.reason if entry.suspicion else "")
         wal.remove(segment)
         if segment.damaged:
             names = sorted(entry.copy.name for entry in missing)

@@ -21,7 +21,7 @@ from laila.errors import ArtifactCorrupt, ArtifactError, StorageError, Untrusted
 from laila.stores.replicated.model.replica import Health
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo, check_version_name
-from laila.stores.replicated.storage.base import Storage
+from laila.stores.replicated.storage.base import VersionStorage
 from laila.stores.replicated.storage.known_names import S
 from laila.stores.replicated.storage.records import Records
 
@@ -29,14 +29,10 @@ from laila.stores.replicated.storage.records import Records
 class StoredVersions(Generic[S]):
     """The versions in one storage. Methods that `Replica` also has are documented there."""
 
-    def __init__(self, storage: Storage[S], records: Records) -> None:
+    def __init__(self, storage: VersionStorage[S], records: Records) -> None:
         self._storage = storage
         self._records = records
         self._clock = storage.timeouts.clock
-        self.reset()
-
-    def reset(self) -> None:
-        """Forget the last scan, because the storage has been replaced."""
         self._scanning = threading.Lock()
         self._scanned_at = -math.inf
 
@@ -45,11 +41,14 @@ class StoredVersions(Generic[S]):
     def stat(self, names: Sequence[str], number: int) -> list[Found]:
         for name in names:
             check_version_name(name)
-        self._storage.require()
-        found = {name: slot.found for name, slot in self.slots(dict.fromkeys(names))}
+        states = self._storage.undoubted_states(names)
+        if states is None:
+            self._storage.require()
+            found = {name: slot.found for name, slot in self.slots(dict.fromkeys(names))}
+            states = [found[name] for name in names]
         suspect = self._why_not_counted()
         self._records.require_membership(number)
-        return [found[name] if suspect is None else suspect for name in names]
+        return states if suspect is None else [suspect] * len(names)
 
     def fetch(self, name: str, number: int) -> VersionFile | None:
         check_version_name(name)
@@ -97,7 +96,7 @@ class StoredVersions(Generic[S]):
         self._scan()
         with contextlib.suppress(OSError):  # a read-only replica can still be read
             self._storage.sweep()
-        for name in sorted(self._storage.known.slots()):
+        for name in self._storage.all_names():
             health, damaged = self._verify(name)
             if damaged is not None:
                 self._set_aside(name, health.error, damaged)

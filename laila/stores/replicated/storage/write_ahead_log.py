@@ -1,4 +1,4 @@
-"""The write-ahead log of a directory replica: versions that are on disk, and whose files may not exist yet.
+"""The write-ahead log of a directory replica: versions and promises that are on disk, but maybe not yet in place.
 
 The log consists of segments: files in `.laila/log`, named by 32 random hex digits. One process appends to a segment,
 and holds its flock meanwhile. Any process may read it. A segment has three parts; each is a sequence of records, and
@@ -7,6 +7,9 @@ then zeros. A record is a u32 size of the body, a u32 CRC-32 of the body, and th
     offset 0        the header     one record: a u64, the size of the segment after the last fsync, and `_INDEXED`
     offset `INDEX`  the index      for each version a record with the msgpack list `[start, end, name, sequence]`
     offset `DATA`   the versions   for each a record with the msgpack list `[[name, version, bytes of the file]]`
+
+Promises are logged among the versions, as a record with the msgpack map `{name: promise}`. The index repeats them, as
+`[start, end, map]`, so damage to one record loses none.
 
 The header is written after each fsync. So a segment is damaged if its valid versions end before that size. After that
 size, a power failure may have torn a record that was never acknowledged.
@@ -17,8 +20,8 @@ another part leaves it unknown which names are affected.
 
 The first segments had no index: their header is only the u64, and their versions follow it. They can still be read.
 
-Each version in a record is a put that may be repeated at any time, because a replica takes only newer versions. So the
-order of records and segments does not matter.
+Each version in a record is a put that may be repeated at any time, because a replica takes only newer versions. The
+same holds for promises. So the order of records and segments does not matter.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import operator
 import os
 import re
 import secrets
@@ -42,13 +46,12 @@ from laila.artifacts import TrustSet
 from laila.common.system.durable_files import (
     AtomicWrite,
     closing,
-    fsync,
     identity,
     move_durably,
     sync_directory,
 )
 from laila.errors import ArtifactError, LailaError, UntrustedSigner
-from laila.stores.replicated.model.ballots import MAX_BALLOT
+from laila.stores.replicated.model.ballots import MAX_BALLOT, NO_PROMISE, Promise, later_promise
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.model.versions import (
     VERSION,
@@ -58,7 +61,14 @@ from laila.stores.replicated.model.versions import (
     VersionInfo,
     check_version_name,
 )
-from laila.stores.replicated.storage.directory_layout import LOG_SUFFIX, READING, UNREADABLE, DirectoryLayout
+from laila.stores.replicated.storage.directory_layout import (
+    LOG_SUFFIX,
+    READING,
+    UNREADABLE,
+    DirectoryLayout,
+    sync_if_writable,
+)
+from laila.stores.shared.store_directory import Fingerprint
 
 SEGMENT_SIZE = 4 << 20
 """The size at which a segment is full. Its versions are kept in memory, and are verified after a crash."""
@@ -73,8 +83,14 @@ _BLOCK = 4096
 """The number of bytes that a disk loses together."""
 INDEX, DATA = _BLOCK, 128 << 10
 """The offsets of the index and of the versions. The index has room for some 3,000 versions with short names."""
+_INDEX_FULL = DATA - _BLOCK
+"""A segment ends when its index reaches this offset, so that few groups find no room there."""
 _MAX_HASH = "f" * 64
 _NAME = re.compile("[0-9a-f]{32}")
+
+Promises = dict[str, Promise]
+Item = VersionFile | Promises
+"""The content of a record."""
 
 
 @dataclass(slots=True)
@@ -105,6 +121,7 @@ class Segment:
     versions: dict[str, Logged] = field(default_factory=dict)
     lost: dict[str, Logged] = field(default_factory=dict)
     """The newest version of each name among the damaged records. It has no bytes, only its number and a `suspicion`."""
+    promises: Promises = field(default_factory=dict)
     size: int = 0
     """The number of bytes that were written or read."""
     index_end: int = INDEX
@@ -123,6 +140,15 @@ class Segment:
             if known is None or not known.follows(entry.copy.info):
                 self.versions[entry.copy.name] = entry
 
+    def take(self, items: Sequence[Item]) -> None:
+        """Add the content of records."""
+        self.add([Logged(item) for item in items if not isinstance(item, dict)])
+        for item in items:
+            if isinstance(item, dict):
+                for name, promise in item.items():
+                    known = self.promises.get(name)
+                    self.promises[name] = promise if known is None else later_promise(known, promise)
+
     def lose(self, name: str, sequence: int) -> None:
         """Record a damaged version. Its tag is unknown, so only a version with a higher number supersedes it."""
         known = self.lost.get(name)
@@ -134,9 +160,9 @@ class Segment:
 
 @dataclass(eq=False, repr=False, slots=True)
 class _Group:
-    """The versions that share one fsync, from all threads that arrived while the previous group was being written."""
+    """The records that share one fsync, from all threads that arrived while the previous group was being written."""
 
-    copies: list[VersionFile] = field(default_factory=list)
+    items: list[Item] = field(default_factory=list)
     logged: bool | None = None
 
 
@@ -147,12 +173,17 @@ class WriteAheadLog:
         self._layout, self._trust = layout, trust
         self.segments: dict[str, Segment] = {}
         """By file name. The dict is replaced rather than changed, so that it can be read without a lock."""
+        self.foreign: list[Segment] = []
+        """The segments of other processes. Only these can be damaged."""
         self._mutex = threading.Lock()
         self._reading, self._writing = threading.Lock(), threading.Lock()
         self._waiting = _Group()
         self._open: tuple[Segment, AtomicWrite, tuple[int, int]] | None = None
         """The segment that is being appended to, its file, and the file's device and inode."""
         self._closed = False
+        self._directory = str(layout.log)
+        self._listed: Fingerprint | None = None
+        """The log's directory as it was when it last had only segments of this process."""
 
     # -- reading --
 
@@ -165,10 +196,18 @@ class WriteAheadLog:
                     found = entry
         return found
 
+    def promise(self, name: str) -> Promise:
+        """Return the latest logged promise for a name. Call it before reading the name table."""
+        found = NO_PROMISE
+        for segment in self.segments.values():
+            if (promise := segment.promises.get(name)) is not None:
+                found = promise if found is NO_PROMISE else later_promise(found, promise)
+        return found
+
     @property
     def lost_unknown(self) -> bool:
         """Whether acknowledged versions may have been lost without their names being known."""
-        return any(segment.lost_unknown for segment in self.segments.values())
+        return bool(self.foreign) and any(segment.lost_unknown for segment in self.foreign)
 
     def everything(self) -> dict[str, Logged]:
         """Return the newest version of each name."""
@@ -179,12 +218,19 @@ class WriteAheadLog:
 
     def read(self) -> list[Segment]:
         """Read what other processes have logged. Return their segments that have been removed since. Raises OSError."""
+        listed = None
         try:
+            if self._layout.is_local:
+                status = os.lstat(self._directory)
+                if self._listed is not None and self._listed.matches(status) and not self.foreign:
+                    return []
+                listed = Fingerprint.of(status)
             names = os.listdir(self._layout.log)  # noqa: PTH208  # names are wanted
         except FileNotFoundError:
             names = []
         known = self.segments
-        if known.keys() >= set(names) and all([segment.own for segment in known.values()]):
+        if known.keys() >= set(names) and all(segment.own for segment in known.values()):
+            self._listed = listed or self._listed
             return []
         with self._reading:
             for name in filter(_NAME.fullmatch, names):
@@ -213,16 +259,19 @@ class WriteAheadLog:
     def _take_records(self, segment: Segment, descriptor: int) -> None:
         ended = _is_unlocked(descriptor)
         if ended:
-            copies = _recover(segment, descriptor)
+            items = _recover(segment, descriptor)
         else:  # a running writer changes the header, and has all its versions in memory
             at = segment.size or _first_record(os.pread(descriptor, _HEAD.size, 0))
             count = min(os.fstat(descriptor).st_size, _MAX_LENGTH) - at
-            copies, size = _copies(os.pread(descriptor, max(count, 0), at), 0)
+            items, size = _items(os.pread(descriptor, max(count, 0), at), 0)
         new = Segment(segment.path, own=False)
-        new.add(map(Logged, copies))
-        if new.versions:
-            _sync(descriptor)  # no decision may be based on a version that a power failure could remove
+        new.take(items)
+        if items:
+            sync_if_writable(
+                descriptor
+            )  # no decision may be based on a record that a power failure could remove
         segment.add(self.verified(entry.copy) for entry in new.versions.values())
+        segment.take([new.promises])
         if not ended:
             segment.size = at + size
         segment.ended = ended
@@ -238,31 +287,31 @@ class WriteAheadLog:
 
     # -- writing --
 
-    def append(self, copies: Sequence[VersionFile]) -> bool:
-        """Log verified in-memory copies. Return True if they are on disk; after False the outcome is unknown."""
+    def append(self, items: Sequence[Item]) -> bool:
+        """Log promises and verified in-memory copies. Return True if they are on disk; after False that is unknown."""
         with self._mutex:
             group = self._waiting
-            group.copies += copies
+            group.items += items
         with self._writing:
             if group.logged is None:
                 with self._mutex:
                     self._waiting = _Group()
                 group.logged = False
                 try:
-                    group.logged = self._write(group.copies)
+                    group.logged = self._write(group.items)
                 except (
                     OSError
                 ):  # the caller writes the files instead, and reports what is wrong with the disk
                     self._end()
             return group.logged
 
-    def _write(self, copies: Sequence[VersionFile]) -> bool:
+    def _write(self, items: Sequence[Item]) -> bool:
         if self._open is None:
             if self._closed or sum(segment.own for segment in self.segments.values()) > 1:
                 return False  # the files are two segments behind
             self._open = self._begin()
         segment, file, same = self._open
-        records, index = _packed(copies, segment.size)
+        records, index = _packed(items, segment.size)
         size = segment.size + len(records)
         if size > _MAX_LENGTH or segment.index_end + len(index) > DATA:
             self._end()
@@ -275,11 +324,11 @@ class WriteAheadLog:
         file.sync_data()
         if identity(segment.path) != same:
             raise FileNotFoundError(f"{segment.path} was replaced")
-        segment.add(map(Logged, copies))
+        segment.take(items)
         file.write_at(0, _header(size))
         segment.size = size
         segment.index_end += len(index)
-        if size >= SEGMENT_SIZE or self._closed:
+        if size >= SEGMENT_SIZE or segment.index_end >= _INDEX_FULL or self._closed:
             self._end()
         return True
 
@@ -296,6 +345,11 @@ class WriteAheadLog:
             status = file.publish(segment.path)
             undo.pop_all()
         return segment, file, (status.st_dev, status.st_ino)
+
+    def wait_for_append(self) -> None:
+        """Wait for a running append, which other processes can read sooner than the threads of this one."""
+        with self._writing:
+            pass
 
     def end_segment(self) -> None:
         """End the current segment. The next record starts a new one."""
@@ -331,11 +385,15 @@ class WriteAheadLog:
 
     def forget(self, segment: Segment) -> None:
         with self._mutex:
-            self.segments = {name: other for name, other in self.segments.items() if other is not segment}
+            self._use({name: other for name, other in self.segments.items() if other is not segment})
 
     def _enter(self, segment: Segment) -> None:
         with self._mutex:
-            self.segments = {segment.path.name: segment, **self.segments}
+            self._use({segment.path.name: segment, **self.segments})
+
+    def _use(self, segments: dict[str, Segment]) -> None:
+        self.foreign = [segment for segment in segments.values() if not segment.own]
+        self.segments = segments
 
 
 def _is_unlocked(descriptor: int) -> bool:
@@ -346,14 +404,6 @@ def _is_unlocked(descriptor: int) -> bool:
     return True
 
 
-def _sync(descriptor: int) -> None:
-    try:
-        fsync(descriptor)
-    except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.EROFS):  # a read-only file system has nothing to write
-            raise
-
-
 def _record(body: bytes) -> bytes:
     return _HEAD.pack(len(body), zlib.crc32(body)) + body
 
@@ -362,13 +412,19 @@ def _header(synced: int) -> bytes:
     return _record(synced.to_bytes(_SYNCED) + _INDEXED)
 
 
-def _packed(copies: Sequence[VersionFile], start: int) -> tuple[bytes, bytes]:
-    """Return the records of these copies, which are written at the offset `start`, and their records for the index."""
+def _packed(items: Sequence[Item], start: int) -> tuple[bytes, bytes]:
+    """Return the records of these items, which are written at the offset `start`, and their records for the index."""
     records, index = [], []
-    for copy in copies:
-        records.append(_record(msgpack.packb([(copy.name, copy.info.encode(), copy.read(0, copy.size))])))
-        end = start + len(records[-1])
-        index.append(_record(msgpack.packb([start, end, copy.name, copy.info.sequence])))
+    pack = msgpack.Packer().pack
+    for item in items:
+        if isinstance(item, dict):
+            records.append(_record(pack(item)))
+            end = start + len(records[-1])
+            index.append(_record(pack([start, end, item])))
+        else:
+            records.append(_record(pack([(item.name, item.info.encode(), item.read(0, item.size))])))
+            end = start + len(records[-1])
+            index.append(_record(pack([start, end, item.name, item.info.sequence])))
         start = end
     return b"".join(records), b"".join(index)
 
@@ -398,35 +454,42 @@ def _read(descriptor: int, count: int, at: int) -> bytes | None:
         return None
 
 
-def _recover(segment: Segment, descriptor: int) -> list[VersionFile]:
-    """Return the unread copies in a segment that has ended, and record its damage in `segment`."""
+def _recover(segment: Segment, descriptor: int) -> list[Item]:
+    """Return the unread items in a segment that has ended, and record its damage in `segment`."""
     data, readable = _read_all(descriptor)
     header = _body(data, 0)
     # An unreadable block may have held the last versions, which the header may not know of after a power failure.
     synced = int.from_bytes(header[:_SYNCED]) if header and readable else None
-    copies, at = _copies(data, segment.size or _first_record(data))
+    items, at = _items(data, segment.size or _first_record(data))
     if synced is None or at < synced:
         index = _index(data)
-        end = max((end for end, _, _ in index.values()), default=None) if synced is None else synced
+        end = max((end for end, _ in index.values()), default=None) if synced is None else synced
         while at in index and at < (end or 0):
-            after, name, sequence = index[at]
-            segment.lose(name, sequence)
-            more, at = _copies(data, after)
-            copies += more
+            after, content = index[at]
+            if isinstance(content, dict):
+                items.append(content)
+            else:
+                segment.lose(*content)
+            more, at = _items(data, after)
+            items += more
         segment.damaged = True
         segment.lost_unknown = at != end if synced is None else at < synced
-    return copies
+    return items
 
 
-def _index(data: bytes) -> dict[int, tuple[int, str, int]]:
-    """Return the end, name and sequence of each version by its start, up to the first invalid record."""
-    index, at = {}, INDEX
+def _index(data: bytes) -> dict[int, tuple[int, tuple[str, int] | Promises]]:
+    """Return the end of each record by its start, with its name and sequence or its promises. Stops at damage."""
+    index: dict[int, tuple[int, tuple[str, int] | Promises]] = {}
+    at = INDEX
     while at < DATA and (body := _body(data, at)):
         try:
-            start, end, name, sequence = msgpack.unpackb(body)
-            if not (type(start) is type(end) is type(sequence) is int and start < end):
-                break
-            index[start] = end, check_version_name(name), sequence
+            match msgpack.unpackb(body):
+                case [int(start), int(end), name, int(sequence)] if start < end:
+                    index[start] = end, (check_version_name(name), sequence)
+                case [int(start), int(end), dict(promises)] if start < end:
+                    index[start] = end, _promises(promises)
+                case _:
+                    break
         except (ValueError, TypeError, LailaError, msgpack.UnpackException):
             break
         at += _HEAD.size + len(body)
@@ -442,17 +505,22 @@ def _body(data: bytes, at: int) -> bytes | None:
     return body if len(body) == size and zlib.crc32(body) == checksum else None
 
 
-def _copies(data: bytes, at: int) -> tuple[list[VersionFile], int]:
-    """Return the unverified copies from this offset on, and the offset of the first invalid record."""
-    copies: list[VersionFile] = []
+def _items(data: bytes, at: int) -> tuple[list[Item], int]:
+    """Return the unverified items from this offset on, and the offset of the first invalid record."""
+    items: list[Item] = []
     while body := _body(data, at):
         try:
-            copies += [_copy(*row) for row in msgpack.unpackb(body)]
+            content = msgpack.unpackb(body)
+            items += [_promises(content)] if isinstance(content, dict) else [_copy(*row) for row in content]
         except (ValueError, TypeError, LailaError, msgpack.UnpackException):
             break
         at += _HEAD.size + len(body)
-    return copies, at
+    return items, at
 
 
 def _copy(name: str, fields: object, data: bytes) -> VersionFile:
     return VersionFile(check_version_name(name), VERSION.decode(fields), data)
+
+
+def _promises(fields: dict[str, list[int]]) -> Promises:
+    return {check_version_name(name): Promise._make(map(operator.index, row)) for name, row in fields.items()}
