@@ -21,7 +21,7 @@ from laila.pools import FilesystemPool, MemoryPool
 from tests.peering.support import SECRET, node
 
 HOSTILE = "<img src=x onerror=alert(1)>$x$\\(y\\)\x1b[2J"
-VERBS = "exists forget keys memorize remember "
+VERBS = "update update_async wait_for wait_for_async watch watch_async exists forget keys memorize remember "
 
 
 @pytest.fixture
@@ -81,11 +81,11 @@ def test_objects_list_their_public_names(policy: DefaultPolicy) -> None:
          "policy_id"),
         (MemoryPool(), "capabilities close closed count delete delete_many empty exists contains_many fill_failures "
          "get get_many global_id keys kind last_fill_failure max_bytes max_entries nbytes place probe put put_many "
-         "swap upstream index nickname proxy_to"),
+         "get_versioned put_if swap upstream index nickname proxy_to"),
         (policy.keys(), waitable + "add_done_callback detach remove_done_callback"),
         (FutureGroup([]), waitable + "count index"),
         (laila.constant(1), "data evolution evolve global_id kind nickname state creation_timestamp "
-         "locally_modified reference scopes uuid"),
+         "locally_modified reference scopes uuid version"),
     ):  # fmt: skip
         assert [name for name in dir(shown) if name[:2] != "__"] == sorted(names.split()), type(shown)
     assert "key" not in MagicMock(spec=MemoryPool())

@@ -34,7 +34,7 @@ from typing import BinaryIO, ClassVar
 
 from laila.codec import Encoded
 from laila.common.buffers import same
-from laila.common.system import syncfs
+from laila.common.system import inotify, syncfs
 from laila.common.system.durable_files import (
     TEMPORARY,
     closing,
@@ -52,7 +52,17 @@ from laila.common.system.format_file import POOL, FormatFile
 from laila.common.system.mounts import Disk, remember, require_mounted
 from laila.errors import LailaError, StorageError
 from laila.pools.base import PoolCapabilities, StoredPool, check_key, pool_path
-from laila.pools.record_format import HASHED_SUFFIX, RECORD_SUFFIX, content, file_name, key_of, unpack
+from laila.pools.record_format import (
+    HASHED_SUFFIX,
+    PREFIX_BYTES,
+    RECORD_SUFFIX,
+    content,
+    decode_file_name,
+    file_name,
+    key_of,
+    unpack,
+)
+from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 from laila.pools.unfinished_files import announce, remove_dead, write_records
 
 _SWAP = ".swap"
@@ -247,6 +257,27 @@ class FilesystemPool(StoredPool):
 
     def _is_here(self) -> bool:
         return self.path.is_dir() and identity(self.path) == self._identity
+
+    # -- waiting for writes ------------------------------------------------------------------------------
+
+    def _fingerprint(self, key: str) -> object:
+        with contextlib.suppress(OSError), self._file(check_key(key)).open("rb", buffering=0) as file:
+            return os.fstat(file.fileno()).st_ctime_ns, file.read(PREFIX_BYTES)
+        return None
+
+    def _feed(self) -> Feed | None:
+        return self._notifications if inotify.AVAILABLE else None
+
+    def _notifications(self, keys: Collection[str]) -> Notifications:
+        with contextlib.closing(inotify.NewFiles()) as files:
+            while True:
+                files.add(self.path)
+                for shard in self.path.glob("[0-9a-f][0-9a-f]"):
+                    files.add(shard)
+                yield keys
+                # A name that gives no key is that of a new shard, or the hash of a long key.
+                while None not in (written := set(map(decode_file_name, files.read(FEED_TURN)))):
+                    yield filter(None, written)
 
     # -- writing -----------------------------------------------------------------------------------------
 

@@ -8,6 +8,8 @@ Rules
 - Every change of an entry changes its row first: the row's lock keeps its chunks consistent. Batches change their rows
   in the order of their hashes, so that two batches cannot deadlock.
 - An idempotent operation is repeated once, on a new connection, when the old one had ended; a swap never is.
+- NOTIFY makes the commits of the whole server take turns, so a write notifies only while somebody listens. One listener
+  says so by holding the pool's advisory lock, which each writer tries to share, without ever waiting for it.
 """
 
 from __future__ import annotations
@@ -16,7 +18,9 @@ import errno
 import hashlib
 import os
 import threading
-from collections.abc import Callable, Iterator, Sequence
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import closing
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from laila.codec import Encoded
@@ -37,6 +41,7 @@ from laila.errors import Corrupt
 from laila.pools.base import PoolCapabilities, StoredPool
 from laila.pools.record_format import pack, unpack
 from laila.pools.server import ServerNamespace, ServerOptions, system_reason
+from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 
 CHUNK = 16 << 20
 """Bytes of an entry in one row."""
@@ -78,6 +83,8 @@ _FIRST_CHUNK = (
     "SELECT size, content, (SELECT coalesce(sum(length(data)), 0)::bigint FROM laila_chunks "
     "WHERE pool = $1 AND id = $2) FROM laila_records WHERE pool = $1 AND id = $2"
 )
+_MAX_NOTIFIED = 100  # ids in one notification, whose payload is limited to 8000 bytes
+_LOCK_RETRY = 0.25  # seconds
 _GROUP = 500  # entries per SELECT statement
 _SYNCS = """current_setting('fsync') = 'on' OR (
   current_setting('synchronous_standby_names') = 'walproposer' AND current_setting('synchronous_commit') <> 'local')"""
@@ -145,6 +152,8 @@ class PostgresPool(StoredPool):
         self._sessions = PostgresSessions(options.url, timeout=self.timeout, silence=self.timeout)
         self._preparing = threading.Lock()
         self._prepared = False
+        self._listening_lock = int.from_bytes(_id(f"laila/pool/{self.name}".encode())[:7])
+        self._channel = f"laila_{self._listening_lock}"
         forks.connected.add(self)
         self.server = self._sessions.server
         self._namespace = ServerNamespace(self.server, self.name)
@@ -158,14 +167,14 @@ class PostgresPool(StoredPool):
             for row in rows:
                 self._write(session, insert, row)
 
-        self._change("write", store)
+        self._change("write", store, rows)
 
     def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
         row = _Row.of(key, after)
         expected = () if before is None else (_Row.of(key, before).digest,)
         sql = _UPDATE_IF if expected else _INSERT_OR_KEEP
         return self._change(
-            "swap", lambda session: self._write(session, sql, row, *expected), repeatable=False
+            "swap", lambda session: self._write(session, sql, row, *expected), [row], repeatable=False
         )
 
     def _write(self, session: PostgresSession, sql: str, row: _Row, *expected: bytes) -> bool:
@@ -276,6 +285,29 @@ class PostgresPool(StoredPool):
         session.execute("COMMIT")
         return unpack(whole, key, self._namespace.describe_entry(key))
 
+    # -- waiting for writes ------------------------------------------------------------------------------
+
+    def _fingerprint(self, key: str) -> object:
+        return self._rows([key.encode()], "digest")
+
+    def _feed(self) -> Feed:
+        return self._notifications
+
+    def _notifications(self, keys: Collection[str]) -> Notifications:
+        with closing(self._sessions.connect()) as session:
+            if session.read("SELECT pg_backend_pid()")[0][0] != session.announced_pid:
+                return  # a pooler would pass the LISTEN and the lock on to its other clients
+            session.execute(f"LISTEN {self._channel}")
+            yield keys
+            locked, next_try = False, 0.0
+            while True:
+                if not locked and time.monotonic() >= next_try:  # a writer or another listener may have it
+                    next_try = time.monotonic() + _LOCK_RETRY
+                    if locked := session.read(f"SELECT pg_try_advisory_lock({self._listening_lock})")[0][0]:
+                        yield keys
+                ids = set(b" ".join(session.notifications(FEED_TURN)).decode().split())
+                yield (key for key in keys if "*" in ids or _id(key.encode()).hex() in ids) if ids else ()
+
     # -- transactions ------------------------------------------------------------------------------------
 
     def _query(self, doing: str, sql: str, *values: str | bytes | int) -> list[tuple[Any, ...]]:
@@ -283,7 +315,12 @@ class PostgresPool(StoredPool):
         return self._use(doing, lambda session: session.read(sql, *values))
 
     def _change(
-        self, doing: str, operation: Callable[[PostgresSession], Result], *, repeatable: bool = True
+        self,
+        doing: str,
+        operation: Callable[[PostgresSession], Result],
+        written: Sequence[_Row] = (),
+        *,
+        repeatable: bool = True,
     ) -> Result:
         """Run `operation` in a transaction: committed when this returns, rolled back when it raises.
 
@@ -293,8 +330,13 @@ class PostgresPool(StoredPool):
 
         def transaction(session: PostgresSession) -> Result:
             session.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
-            _require_fsync(session.execute(_DURABILITY).rows)
+            checks = f"{_DURABILITY}, NOT pg_try_advisory_xact_lock_shared({self._listening_lock})"
+            answer = session.execute(checks).rows
+            _require_fsync(answer)
             result = operation(session)
+            if written and answer[0][-1]:
+                ids = " ".join(row.id.hex() for row in written) if len(written) <= _MAX_NOTIFIED else "*"
+                session.execute(f"NOTIFY {self._channel}, '{ids}'")
             session.execute("COMMIT")
             return result
 

@@ -35,6 +35,8 @@ _MAGIC = b"LAILAREC"
 _FORMAT = 1
 _FIXED = struct.Struct("<8sHHIIIQ")
 _CHECKED_FROM = 16  # the checksum covers what follows it
+PREFIX_BYTES = _FIXED.size
+"""The first bytes of a file, which have its checksum and so change with its content."""
 _ALIGNMENT = 64
 _PLAIN = b"abcdefghijklmnopqrstuvwxyz0123456789-_"
 _BYTE_ESCAPES = [chr(byte) if byte in _PLAIN else f"={byte:02x}" for byte in range(256)]

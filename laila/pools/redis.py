@@ -7,13 +7,15 @@ Rules
 - An idempotent command is sent again once, when the connection had ended; a swap never is.
 - A server that may evict keys without an expiry time would drop the whole hash. There, writes are refused, and a
   missing entry is an error. Entries that are still there can be read and deleted.
+- Each write publishes its keys, separated by NUL, on the channel with the name of the hash.
 - A value in Redis is limited to 512 MiB: a larger entry is refused with LimitExceeded.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import closing
 from typing import Any, ClassVar
 
 from laila.codec import Buffer, Encoded
@@ -22,8 +24,9 @@ from laila.common.servers.redis_client import Command, RedisClient, RedisReply
 from laila.common.servers.server_address import UnsuitableServerError, client_library
 from laila.errors import LimitExceeded
 from laila.pools.base import PoolCapabilities, StoredPool
-from laila.pools.record_format import pack, unpack
+from laila.pools.record_format import PREFIX_BYTES, pack, unpack
 from laila.pools.server import ServerNamespace, ServerOptions, system_reason
+from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 
 MAX_VALUE = 512 << 20
 """Maximum bytes of one value, by the server's default setting."""
@@ -35,6 +38,7 @@ if (found or '') ~= ARGV[2] then return 0 end
 redis.call('HSET', KEYS[1], ARGV[1], ARGV[3])
 return 1
 """
+_PREFIX = f"return string.sub(redis.call('HGET', KEYS[1], ARGV[1]) or '', 1, {PREFIX_BYTES})"
 _REASONS = {
     "OOM": "ENOSPC", "MISCONF": "EIO", "LOADING": "EBUSY", "BUSY": "EBUSY", "NOPERM": "EACCES", "NOAUTH": "EACCES",
     "WRONGPASS": "EACCES", "NOREPLICAS": "EROFS", "WRONGTYPE": "EEXIST",
@@ -102,14 +106,18 @@ class RedisPool(StoredPool):
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
         for part in _parts({key: _packed(key, record) for key, record in batch.items()}):
             if replace:
-                self._change("write", ("HSET", self._hash, *(each for pair in part.items() for each in pair)))
+                self._change(
+                    "write",
+                    ("HSET", self._hash, *(each for pair in part.items() for each in pair)),
+                    keys=part,
+                )
             else:
-                self._change("write", *(("HSETNX", self._hash, *pair) for pair in part.items()))
+                self._change("write", *(("HSETNX", self._hash, *pair) for pair in part.items()), keys=part)
 
     def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
         expected = b"" if before is None else _packed(key, before)
         swap = ("EVAL", _SWAP, 1, self._hash, key, expected, _packed(key, after))
-        return bool(self._change("swap", swap, repeatable=False)[0])
+        return bool(self._change("swap", swap, keys=[key], repeatable=False)[0])
 
     def _remove(self, keys: list[bytes]) -> int:
         return sum(
@@ -174,13 +182,29 @@ class RedisPool(StoredPool):
         self._refuse_eviction(doing, reply)
         return reply.results[0]
 
+    # -- waiting for writes ------------------------------------------------------------------------------
+
+    def _fingerprint(self, key: str) -> object:
+        return self._execute("read", ("EVAL", _PREFIX, 1, self._hash, key)).results[0]
+
+    def _feed(self) -> Feed:
+        return self._notifications
+
+    def _notifications(self, keys: Collection[str]) -> Notifications:
+        with closing(self._client.subscribe(self._hash, FEED_TURN)) as messages:
+            for message in messages:
+                yield keys if message is None else message.decode(errors="replace").split("\0")
+
     # -- the server --------------------------------------------------------------------------------------
 
-    def _change(self, doing: str, *commands: Command, repeatable: bool = True) -> list[Any]:
+    def _change(
+        self, doing: str, *commands: Command, keys: Iterable[bytes], repeatable: bool = True
+    ) -> list[Any]:
         """Run commands that store entries. They succeed only in a server that keeps them."""
         if not self._eviction_checked:
             self._refuse_eviction(doing, self._execute(doing))
-        reply = self._execute(doing, *commands, repeatable=repeatable)
+        publish = ("PUBLISH", self._hash, b"\0".join(keys))
+        reply = self._execute(doing, *commands, publish, repeatable=repeatable)
         self._refuse_eviction(doing, reply, unknown=True)  # the policy was set since the last request
         return reply.results
 

@@ -275,6 +275,11 @@ class S3Pool(StoredPool):
             )
         return None
 
+    def _fingerprint(self, key: str) -> object:
+        self._check_open()
+        found = self._head(self._locate(key.encode()))
+        return found and found["Metadata"].get(_DIGEST)
+
     def _head(self, name: str) -> Mapping[str, Any] | None:
         """Return an object's metadata, None for no object. HEAD would not report a missing bucket."""
         return (self._read_prefix(name, 1) or (None,))[0]

@@ -20,7 +20,7 @@ from typing import Any, ClassVar, TypeVar
 from laila.codec import Encoded
 from laila.common import buffers
 from laila.errors import Corrupt
-from laila.pools.base import PoolCapabilities, StoredPool, pool_path
+from laila.pools.base import PoolCapabilities, StoredPool, check_key, pool_path
 from laila.pools.record_format import chunks
 from laila.pools.sqlite_database import Database
 
@@ -65,6 +65,7 @@ class SqlitePool(StoredPool):
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)
     kind: ClassVar[str] = "sqlite"
+    _recheck_interval = 0.1  # SQLite tells no other process about a commit
 
     def __init__(self, path: str | os.PathLike[str] | None = None, *, nickname: str | None = None) -> None:
         super().__init__(nickname)
@@ -138,6 +139,13 @@ class SqlitePool(StoredPool):
             return _in_snapshot(connection, lambda: [self._select(connection, key) for key in keys])
 
         return self._database.read(select)
+
+    def _fingerprint(self, key: str) -> object:
+        self._check_open()
+        select = "SELECT checksum, lengths FROM records WHERE key = ?"
+        return self._database.read(
+            lambda connection: connection.execute(select, (check_key(key),)).fetchone()
+        )
 
     def _find(self, keys: list[bytes]) -> list[bool]:
         return self._database.read(

@@ -18,7 +18,8 @@ from laila.common.system import forks
 Notifications = Generator[Iterable[str], None, None]
 Feed = Callable[[Collection[str]], Notifications]
 """Takes a live view of the subscribed keys, and yields those that may have been written: at least every `FEED_TURN`
-seconds, and each key once when the feed has begun to cover it."""
+seconds, and each key once when the feed has begun to cover it. What it yields is iterated under the lock that guards
+the view."""
 
 FEED_TURN = 0.1
 _LINGER = 5.0

@@ -10,6 +10,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import ClassVar
 
@@ -17,7 +18,9 @@ import pytest
 import writer
 from pool_conformance import PoolConformance, content, record
 
-from laila import errors
+from laila import Policy, errors
+from laila.common.concurrency import wait_until
+from laila.peering import versioned_calls
 from laila.pools import Pool
 from tests.support.forked import Forked
 
@@ -156,6 +159,40 @@ class SharedPoolConformance(PoolConformance):
             assert process.returncode == 0
         with self.open(path) as pool:
             assert int(pool.get("counter").head) == PROCESSES * self.each_counts
+
+    def test_a_watcher_sees_the_writes_of_another_user(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(versioned_calls, "MAX_HOLD", 3600)
+        with self.make(tmp_path) as pool, self.make(tmp_path) as other:
+            pool._recheck_interval = 3600 if pool._feed() else 0.01
+            subscribed = pool._subscriptions.by_key
+            with ThreadPoolExecutor(1) as thread, Policy() as policy:
+                watching = policy.watch("k", pool=pool)
+                for number in range(4):
+                    waiting = thread.submit(next, watching)
+                    wait_until(
+                        lambda: any(not wake.__self__._running for wake in list(subscribed.get("k", ()))),
+                        30,
+                        interval=0.005,
+                    )
+                    if number % 2:
+                        policy.update("k", lambda old: old + 1, pool=other)
+                    else:
+                        other["k"] = number
+                    assert waiting.result(30).data == number
+
+    def test_a_watched_large_record_is_not_read_again_and_again(
+        self, pool: Pool, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        version = pool.put_if("k", record(b"1" * 70_000), None)
+        for _ in range(2):
+            pool._get_unless("k", version)
+        with monkeypatch.context() as patch:
+            patch.setattr(pool, "get_versioned", None)
+            assert pool._get_unless("k", version) == (None, version)
+        pool.put("k", record(b"2" * 70_000))
+        assert content(pool._get_unless("k", version)[0]) == content(record(b"2" * 70_000))
 
     def test_a_forked_child_and_its_parent_both_go_on(self, tmp_path: Path) -> None:
         process = self.start(tmp_path / "pool", "fork")

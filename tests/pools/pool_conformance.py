@@ -65,6 +65,19 @@ class PoolConformance:
             policy.forget(first, pool=pool).wait()
         assert pool.keys(include_index=True) == []
 
+    def test_a_write_wakes_the_subscribers_of_its_key(self, pool: Pool) -> None:
+        woken = threading.Event()
+        pool._subscriptions.add("k", woken.set, pool._feed())
+        for write in (
+            lambda: pool.put_if("k", record(b"1"), None),
+            lambda: pool.swap("k", record(b"1"), record(b"2")),
+            lambda: pool.put("k", record(b"3")),
+            lambda: pool.put_many([("other", record()), ("k", record(b"4"))]),
+        ):
+            woken.clear()
+            write()
+            assert woken.wait(30)
+
     # -- records --------------------------------------------------------------------------------------------
 
     @pytest.mark.parametrize(

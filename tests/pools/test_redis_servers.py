@@ -42,6 +42,14 @@ def restricted(server: RedisServer, *rules: str) -> str:
     return server.url.replace("//", "//app:word@")
 
 
+def test_a_user_who_may_not_publish_still_writes_and_is_refused_only_once(server: RedisServer) -> None:
+    with RedisPool(restricted(server, "-publish")) as pool:
+        for number in range(3):
+            pool["k"] = number
+        assert pool["k"] == 2
+    assert [event["count"] for event in command(server, "ACL LOG")] == [1]
+
+
 # -- eviction ---------------------------------------------------------------------------------------------
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 import functools
 import logging
 import re
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from laila.common.servers.server_address import ServerAddress, UnsuitableServerError
@@ -53,7 +53,7 @@ class RedisClient:
         self._url = url
         self._timeout = timeout
         self._closed = False
-        self._info_allowed = True
+        self._info_allowed = self._publish_allowed = True
         self._clients = {timeout: _new_client(url, timeout)}  # redis-py has one timeout per client
         options = self._clients[timeout].connection_pool.connection_kwargs
         where = options.get("path") or f"{options.get('host', 'localhost')}:{options.get('port', 6379)}"
@@ -66,6 +66,8 @@ class RedisClient:
 
         The request is sent once more, on a new connection, if a replica refused it. A `repeatable` one is also sent
         again if its connection ended or a replica answered it. One that timed out is never sent again.
+
+        A PUBLISH at the end is optional: it has no result, and is left out from now on if the server forbids it.
         """
         import redis
 
@@ -96,11 +98,16 @@ class RedisClient:
 
     def _send(self, client: redis.Redis, commands: Sequence[Command]) -> RedisReply:
         checks = _INFO if self._info_allowed else ()
+        required = len(commands) - (bool(commands) and commands[-1][0] == "PUBLISH")
+        if not self._publish_allowed:
+            commands = commands[:required]
         with client.pipeline(transaction=False) as pipeline:
             for command in (*checks, *commands):
                 pipeline.execute_command(*command)  # type: ignore[no-untyped-call]  # in redis-py
             answers = pipeline.execute(raise_on_error=False)
         info, results = answers[: len(checks)], answers[len(checks) :]
+        if len(results) > required and _is_forbidden(results.pop()):
+            self._publish_allowed = False
         for result in results:
             if isinstance(result, Exception):
                 raise _translated(result)
@@ -114,12 +121,10 @@ class RedisClient:
 
     def _text(self, info: list[bytes | Exception]) -> bytes:
         """Join the answers to INFO. Stop asking a server that forbids it: each refusal is a security event there."""
-        import redis
-
         for answer in info:
             if not isinstance(answer, Exception):
                 continue
-            if isinstance(answer, redis.exceptions.NoPermissionError) or "command" in str(answer):
+            if _is_forbidden(answer):
                 self._info_allowed = False
                 log.warning(
                     "%s refuses INFO, so laila cannot check that it is the primary and evicts no keys; allow INFO for "
@@ -130,10 +135,31 @@ class RedisClient:
             raise answer
         return b"".join(answer for answer in info if isinstance(answer, bytes))
 
+    def subscribe(self, channel: str, turn: float) -> Generator[bytes | None, None, None]:
+        """Yield None once subscribed, and then each message, or b"" after `turn` seconds. Raises RedisError."""
+        connection: Any = _new_client(self._url, self._timeout).connection_pool.make_connection()
+        try:
+            connection.send_command("SUBSCRIBE", channel)
+            connection.read_response()
+            yield None
+            while True:
+                yield connection.read_response()[2] if connection.can_read(turn) else b""
+        finally:
+            connection.disconnect()
+
     def close(self) -> None:
         """Close the connections; one that is in use is closed when its request ends."""
         self._closed = True
         _disconnect(self._clients)
+
+
+def _is_forbidden(answer: object) -> bool:
+    """Whether an answer says that the command is denied to this user, or disabled."""
+    if not isinstance(answer, Exception):
+        return False
+    from redis.exceptions import NoPermissionError
+
+    return isinstance(answer, NoPermissionError) or "command" in str(answer)
 
 
 def _translated(error: Exception) -> Exception:

@@ -1,0 +1,48 @@
+"""Notifications about new files in directories, by Linux's inotify(7). It does not see what other machines write."""
+
+from __future__ import annotations
+
+import os
+import selectors
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+
+AVAILABLE = os.uname().sysname == "Linux"
+_MOVED_TO, _CREATE, _ONLY_DIRECTORY = 0x80, 0x100, 0x0100_0000
+_EVENT = struct.Struct("iIII")
+"""Watch descriptor, mask, cookie, and the length of the name that follows."""
+
+
+class NewFiles:
+    """Reports the names that are created in, or moved into, the added directories. Raises OSError."""
+
+    def __init__(self) -> None:
+        import ctypes  # Python has no module for inotify
+
+        self._libc, self._errno = ctypes.CDLL(None, use_errno=True), ctypes.get_errno
+        self._selector = selectors.PollSelector()
+        self._descriptor = self._checked(self._libc.inotify_init1(os.O_CLOEXEC | os.O_NONBLOCK))
+        self._selector.register(self._descriptor, selectors.EVENT_READ)
+
+    def add(self, directory: Path) -> None:
+        mask = _MOVED_TO | _CREATE | _ONLY_DIRECTORY
+        self._checked(self._libc.inotify_add_watch(self._descriptor, os.fsencode(directory), mask))
+
+    def read(self, timeout: float) -> Iterator[str]:
+        """Yield the next names, or none after `timeout` seconds. An empty name means that some may have been missed."""
+        events = os.read(self._descriptor, 1 << 16) if self._selector.select(timeout) else b""
+        end = 0
+        while end < len(events):
+            start = end + _EVENT.size
+            end = start + _EVENT.unpack_from(events, end)[3]
+            yield os.fsdecode(events[start:end].rstrip(b"\0"))
+
+    def close(self) -> None:
+        self._selector.close()
+        os.close(self._descriptor)
+
+    def _checked(self, result: int) -> int:
+        if result < 0:
+            raise OSError(self._errno(), os.strerror(self._errno()))
+        return result
