@@ -76,7 +76,7 @@ class UnsignedWarning(UserWarning):
 
 
 class Artifact(Versioned):
-    """A signed file of text, JSON, binary data and embeddings, with a record of who added what.
+    """A signed file of text, JSON, Python values, binary data and embeddings, with a record of who added what.
 
     The constructor creates an empty artifact. Use `Artifact.load` to open an existing one. Any number of threads may
     read an artifact, but only one at a time may add to it.
@@ -351,6 +351,29 @@ class Artifact(Versioned):
         raw = contents.metadata_of(title, metadata, **{contents.CONTENT_TYPE: contents.JSON})
         return self._add(b"TEXT", InputBuffer(contents.json_data(value)), raw, encrypt)
 
+    def add_value(
+        self, value: Any, title: Title = None, metadata: Metadata = None, *, encrypt: bool | None = None
+    ) -> str:
+        """Add a snapshot of any value that an entry can hold, such as a tensor or a table. Otherwise like `add_text`.
+
+        `values` and `get_content_list` return it with its type. Other MAIF programs see a binary block.
+
+        Example:
+            >>> from laila.artifacts import Artifact
+            >>> artifact = Artifact("trainer")
+            >>> item_id = artifact.add_value({"shape": (2, 3), "seen": {7}}, title="State")
+            >>> Artifact.from_bytes(artifact.to_bytes()).values
+            [{'shape': (2, 3), 'seen': {7}}]
+
+        Raises:
+            UnsupportedType: The value contains a type that cannot be encoded; see `laila.register`.
+            LimitExceeded: The value is too large or too deeply nested for the codec.
+            BadValue: The encoded value has 4 GiB or more.
+        """
+        fields = {contents.CONTENT_TYPE: contents.VALUE, contents.VALUE_TYPE: type(value).__name__}
+        raw = contents.metadata_of(title, metadata, **fields)
+        return self._add(b"BINA", InputBuffer(contents.value_data(value)), raw, encrypt)
+
     @keyword_aliases(name="title")
     def add_binary(
         self, data: Any, title: Title = None, metadata: Metadata = None, *, encrypt: bool | None = None
@@ -571,11 +594,12 @@ class Artifact(Versioned):
 
     # ---- reading ----
 
-    def get_content_list(self, *, decrypt: bool = True) -> list[dict[str, Any]]:
+    def get_content_list(self, *, decrypt: bool = True, decode: bool = True) -> list[dict[str, Any]]:
         """Return all items, in the order in which they were added.
 
         Args:
             decrypt: If False, an encrypted item has the type "encrypted" and its ciphertext as content.
+            decode: If False, an item of the type "value" has its encoded bytes as content.
 
         Returns:
             A dict for each item, with the keys `index`, `type`, `title`, `text`, `content`, `metadata` and `id`.
@@ -583,6 +607,8 @@ class Artifact(Versioned):
         Raises:
             ArtifactCorrupt: The file fails verification.
             Denied: An item is encrypted with a key that this program does not have.
+            UnsupportedType: A value needs a package that is not installed, or a class that is not registered.
+            Corrupt: An item is marked as a value, but its writer stored something else.
         """
         items: list[dict[str, Any]] = []
         for block in self._items():
@@ -593,7 +619,7 @@ class Artifact(Versioned):
                 items.append(contents.item(len(items), self._own_key().decrypt(block, self.path or "")))
             else:
                 items.append(contents.item(len(items), block) | {"type": "encrypted"})
-        return items
+        return [contents.decoded(item) for item in items] if decode else items
 
     def _items(self) -> Iterator[PendingBlock]:
         """Verify the file, and yield its blocks except the lineage, followed by the unsaved blocks."""
@@ -608,7 +634,12 @@ class Artifact(Versioned):
     @property
     def texts(self) -> list[str]:
         """The text items in order, excluding JSON items. Raises the same errors as `get_content_list`."""
-        return [item["text"] for item in self.get_content_list() if item["type"] == "text"]
+        return [item["text"] for item in self.get_content_list(decode=False) if item["type"] == "text"]
+
+    @property
+    def values(self) -> list[Any]:
+        """New copies of the values added with `add_value`, in order. Raises the same errors as `get_content_list`."""
+        return [item["content"] for item in self.get_content_list() if item["type"] == "value"]
 
     def search(self, query: str, top_k: int = 5) -> list[dict[str, Any]]:
         """Return the `top_k` items whose title and text best match `query`, each with a positive `score`.
@@ -618,7 +649,7 @@ class Artifact(Versioned):
         """
         from laila.artifacts.search import ranked  # compiles patterns that few programs need
 
-        return ranked(self.get_content_list(), query, top_k)
+        return [contents.decoded(item) for item in ranked(self.get_content_list(decode=False), query, top_k)]
 
     @property
     def blocks(self) -> list[dict[str, Any]]:
@@ -648,7 +679,7 @@ class Artifact(Versioned):
         `embedding_count` counts the vectors whose dimensions are known. Times are in microseconds since the epoch.
         Raises ArtifactCorrupt.
         """
-        items = self.get_content_list(decrypt=False)
+        items = self.get_content_list(decrypt=False, decode=False)
         types = Counter(item["type"] for item in items)
         vectors = (item["content"] for item in items if item["type"] == "embeddings")
         info = {
@@ -676,7 +707,7 @@ class Artifact(Versioned):
 
     def summary(self) -> str:
         """Return a few readable lines about the agent, the file and the items. Raises ArtifactCorrupt."""
-        types = Counter(item["type"] for item in self.get_content_list(decrypt=False))
+        types = Counter(item["type"] for item in self.get_content_list(decrypt=False, decode=False))
         lines = [f"Agent: {self.agent_id}"]
         if self._document is not None:
             lines.append(

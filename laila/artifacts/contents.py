@@ -12,14 +12,19 @@ from collections.abc import Mapping, Set
 from dataclasses import dataclass
 from typing import Any
 
+from laila import codec
 from laila.artifacts.canonical import MAX_METADATA, canonical, check_keys, json_bytes, parse_metadata
 from laila.artifacts.input_buffer import InputBuffer
 from laila.artifacts.layout import BLOCK_HEADER, MAX_BLOCK, NO_HASH, type_name
+from laila.common import buffers
 from laila.errors import BadValue, NotAnArtifact, UnsupportedType
 
 JSON = "application/json"
 CONTENT_TYPE = "content_type"
-"""The metadata key that marks a JSON text, and compressed embeddings."""
+"""The metadata key that marks a JSON text, an encoded value, and compressed embeddings."""
+VALUE = "application/x-laila-value"
+VALUE_TYPE = "value_type"
+"""The metadata key with the name of a value's class, so that a listing need not decode it."""
 COMPRESSED = "application/x-laila-embeddings+zlib"
 MAX_RATIO = 8
 """Maximum expansion of compressed embeddings: a Huffman code uses at least one bit per byte."""
@@ -90,7 +95,7 @@ def metadata_of(title: Title, metadata: Metadata, **extra: Any) -> bytes:
 def text_data(text: object) -> bytes:
     if not isinstance(text, str):
         raise UnsupportedType(
-            f"add_text takes a string, not {type(text).__name__}; use add_json or add_binary"
+            f"add_text takes a string, not {type(text).__name__}; use add_json, add_value or add_binary"
         )
     try:
         return text.encode()
@@ -104,6 +109,26 @@ def json_data(value: Any) -> bytes:
     raw = json_bytes("the value", value, ensure_ascii=False)
     check_keys(raw)
     return raw
+
+
+def value_data(value: Any) -> bytes:
+    """Encode a value as a record without a key. Raises the errors of `codec.encode`."""
+    from laila.pools import record_format  # most programs that use artifacts need no pools
+
+    encoded = codec.encode(value)
+    check_size(encoded.nbytes)  # before it is copied
+    return b"".join(record_format.pack(b"", encoded))
+
+
+def decoded(item: dict[str, Any]) -> dict[str, Any]:
+    """Return the item with its value decoded, if it has one. Raises the errors of `codec.decode`."""
+    if item["type"] != "value":
+        return item
+    from laila.pools import record_format
+
+    record = record_format.unpack(item["content"], b"", f"item {item['index']} of the artifact")
+    # Arrays use their buffers directly. The file's own bytes are neither aligned nor writable.
+    return item | {"content": codec.decode((record.head, tuple(map(buffers.copy, record.buffers))))}
 
 
 def binary_data(data: object) -> InputBuffer:
@@ -207,7 +232,7 @@ def item(index: int, block: PendingBlock) -> dict[str, Any]:
     """One entry of a content list. Raises ValueError for metadata that cannot be read.
 
     `content` is the text, the parsed value of a JSON block, a (rows, dimensions) view of float32, or the bytes (a view
-    above 1 MiB). `text` is empty except for text and JSON items.
+    above 1 MiB). `text` is empty except for text and JSON items. A value stays encoded; see `decoded`.
     """
     item_type, data, metadata = type_name(block.kind), memoryview(block.data), parse_metadata(block.metadata)
     text, content = "", _bytes(data)
@@ -217,6 +242,8 @@ def item(index: int, block: PendingBlock) -> dict[str, Any]:
             item_type, content = "json", _parsed(text)
     elif item_type == "embeddings":
         content = _matrix(data, metadata)
+    elif item_type == "binary" and metadata.get(CONTENT_TYPE) == VALUE:
+        item_type = "value"
     elif metadata.get(CONTENT_TYPE) == COMPRESSED and (floats := _decompressed(data)) is not None:
         item_type, content = "embeddings", _matrix(floats, metadata)
     return {

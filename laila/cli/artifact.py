@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.artifacts import Artifact, Finding, TrustSet, load_maif
+from laila.artifacts.contents import VALUE_TYPE
 from laila.cli.command import Command, command, group, option, trust_options
 from laila.cli.output import print_result, trust_set, when
 from laila.common.display.formatting import plain, size, table
@@ -116,7 +117,7 @@ def _show(artifact: Artifact, intact: bool, verdict: str) -> View:
     title = f"artifact of {plain(artifact.agent_id)}{named}\n{verdict}; saved {when(artifact.modified)}"
     if not intact:
         return {"items": []}, title, ["its content is not shown, because the artifact is damaged"]
-    items = [_row(item) for item in artifact.get_content_list(decrypt=False)]
+    items = [_row(item) for item in artifact.get_content_list(decrypt=False, decode=False)]
     rows = [
         [str(item["index"]), item["type"], size(item["bytes"]), plain(item["title"]), plain(item["preview"])]
         for item in items
@@ -130,6 +131,8 @@ def _row(item: dict[str, Any]) -> dict[str, Any]:
     count = len(text.encode("utf-8", "replace"))
     if isinstance(content, bytes | memoryview):
         count = memoryview(content).nbytes
+    if item["type"] == "value":
+        text = str(item["metadata"].get(VALUE_TYPE, ""))
     preview = " ".join(text.split())[:60]
     fields = {key: item[key] for key in ("index", "type", "title", "metadata", "id")}
     return {**fields, "bytes": count, "preview": preview}

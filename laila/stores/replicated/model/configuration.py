@@ -161,7 +161,7 @@ class SignedMembership:
             raise _corrupt(f"it has {len(data)} bytes; a membership has at most {MAX_DOCUMENT_SIZE}")
         artifact = Artifact.from_bytes(data, trust=trust, path=NAME)
         version = artifact.version
-        items = artifact.get_content_list()
+        items = artifact.get_content_list(decode=False)
         if version is None or version.name != NAME or version.tombstone or len(items) != 1:
             raise _corrupt(f"it is not a version of {NAME!r} with one block")
         try:
