@@ -37,7 +37,7 @@ from laila.artifacts.layout import Version, Versioned
 from laila.artifacts.reading import ParsedFile, read
 from laila.artifacts.signing import Signer, ascii_agent_id, check_agent_id, default_identity
 from laila.artifacts.trust import TrustSet
-from laila.artifacts.verification import UNSIGNED, Finding, Verification, raise_for, untrusted
+from laila.artifacts.verification import UNSIGNED, Finding, Verification, raise_for, untrusted, verify
 from laila.common.secret import check_secret
 from laila.errors import ArtifactCorrupt, ArtifactError, BadValue, UnsupportedType
 from laila.peering.transport.identity import Identity
@@ -794,8 +794,7 @@ class Artifact(Versioned):
     def _verify_once(self, document: ParsedFile) -> list[Finding]:
         with self._lock:
             if self._findings is None:
-                check = Verification(document)
-                self._findings, self._unusual = check.run(), check.unusual
+                self._findings, self._unusual = verify(document)
             return self._findings
 
     def verify(self, trust: TrustSet | None = None) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 from laila.errors import BadValue, UnsupportedType
@@ -130,36 +130,41 @@ def content_hash(data: Any, metadata: bytes) -> bytes:
 
 
 class MerkleTree:
-    """The leaves, and the inner nodes whose leaves are complete.
+    """A growing tree, of which only the roots of the complete subtrees are kept.
 
     The root can be computed after each leaf with as many hashes as the tree has levels, because a file has a root for
     each of its versions.
     """
 
-    def __init__(self, leaves: Iterable[bytes] = ()) -> None:
-        self._levels: list[list[bytes]] = [[]]
-        for leaf in leaves:
-            self.add(leaf)
+    def __init__(self) -> None:
+        self._unpaired: list[bytes | None] = []
+        """For each height, the node that still waits for its right sibling."""
+
+    def copy(self) -> MerkleTree:
+        other = MerkleTree()
+        other._unpaired = self._unpaired.copy()
+        return other
 
     def add(self, leaf: bytes) -> None:
         """Append a content hash, 32 bytes."""
         node = leaf
-        for level in self._levels:
-            level.append(node)
-            if len(level) % 2:
+        for height, left in enumerate(self._unpaired):
+            if left is None:
+                self._unpaired[height] = node
                 return
-            node = hashlib.sha256(level[-2] + node).digest()
-        self._levels.append([node])
+            self._unpaired[height] = None
+            node = hashlib.sha256(left + node).digest()
+        self._unpaired.append(node)
 
     @property
     def root(self) -> bytes:
         """32 bytes; zeros for no leaves."""
-        count, height = len(self._levels[0]), 0
-        if not count:
+        if not self._unpaired:
             return bytes(32)
-        last = self._levels[0][-1]
-        while count > 1:
-            left = last if count % 2 else self._levels[height][count - 2]
-            last = hashlib.sha256(left + last).digest()
-            count, height = (count + 1) // 2, height + 1
-        return last
+        *lower, top = self._unpaired
+        assert top is not None
+        right = None
+        for left in lower:
+            if first := left or right:  # a node without a sibling is doubled
+                right = hashlib.sha256(first + (right or first)).digest()
+        return top if right is None else hashlib.sha256(top + right).digest()

@@ -261,9 +261,9 @@ class FileWriter:
 
     def _chain(self) -> None:
         """Link each block to the one before it, and compute the Merkle root."""
-        kept = [] if self.old is None or self.sign_again else self.old.blocks
-        tree = MerkleTree(block.content_hash for block in kept)
-        previous = kept[-1].content_hash if kept else NO_HASH
+        tree, previous = MerkleTree(), NO_HASH
+        if self.old is not None and self.old.blocks and not self.sign_again:
+            tree, previous = self.old.tree(), self.old.blocks[-1].content_hash
         for block in self.blocks:
             block.previous, previous = previous, block.digest
             tree.add(block.digest)

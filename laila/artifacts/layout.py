@@ -144,9 +144,11 @@ def unpack_file_header(data: bytes) -> FileHeader:
     return FileHeader(*_FILE.unpack_from(data)[3:])
 
 
-def unpack_block(offset: int, data: bytes) -> Block:
-    """Parse the header of the block at this offset, from a buffer of at least 372 bytes."""
-    return Block(offset, *_BLOCK.unpack_from(data))
+def unpack_block(offset: int, data: bytes | memoryview, at: int = 0) -> Block:
+    """Parse the header of the block at this offset of a file, from the 372 bytes at `at` in `data`."""
+    return tuple.__new__(
+        Block, (offset, *_BLOCK.unpack_from(data, at))
+    )  # without the class's Python function
 
 
 def unpack_index(entry: bytes) -> tuple[int, int, bytes, int]:

@@ -12,7 +12,7 @@ from functools import partial
 from json.encoder import encode_basestring_ascii as _quoted
 from typing import Any
 
-from laila.artifacts.canonical import MerkleTree, canonical, load_json
+from laila.artifacts.canonical import canonical, load_json
 from laila.artifacts.layout import Block, FileHeader, type_name
 from laila.artifacts.reading import ParsedFile
 from laila.artifacts.signing import (
@@ -23,6 +23,7 @@ from laila.artifacts.signing import (
     split_by_cores,
     verify_signature,
 )
+from laila.artifacts.verified_prefix import VerifiedPrefix
 
 FORMAT_VERSION = "2.1"
 _FIELDS = {
@@ -45,11 +46,11 @@ _ENTRY_START = b', {"timestamp": '
 Sign = Callable[[bytes], bytes]
 
 
-def parse(raw: bytes) -> list[dict[str, Any]]:
-    """Parse all entries. Raises ValueError with the reason."""
+def parse(raw: bytes, *, spare: int = 16) -> list[dict[str, Any]]:
+    """Parse all entries, with `spare` more values than their size allows. Raises ValueError with the reason."""
     if raw != b"[]" and not (raw.startswith(b"[{") and raw.endswith(b"}]")):
         raise ValueError("it is not a list of entries, or has white space around it")
-    if raw.count(b"{") + raw.count(b"[") > len(raw) // 40 + 16 or raw.count(b",") > len(raw) // 6 + 16:
+    if raw.count(b"{") + raw.count(b"[") > len(raw) // 40 + spare or raw.count(b",") > len(raw) // 6 + spare:
         raise ValueError("it holds more values than entries of its size can")
     entries = load_json(raw)
     if type(entries) is not list or not all(type(entry) is dict for entry in entries):
@@ -64,6 +65,18 @@ def parse(raw: bytes) -> list[dict[str, Any]]:
         if not all(-_INT_LIMIT < entry[name] < _INT_LIMIT for name in ("timestamp", "chain_position")):
             raise ValueError(f"entry {position}: a number is out of range")
     return entries
+
+
+def parse_after(raw: bytes, size: int) -> list[dict[str, Any]]:
+    """Parse the entries after the first `size` bytes, which end with an entry. Raises ValueError."""
+    if not size:
+        return parse(raw)
+    if raw[size:] == b"]":
+        return []
+    if not raw.startswith(b", {", size):
+        raise ValueError("no entry follows the known ones")
+    # The known entries may have used up the spare values, and the separator is one more.
+    return parse(b"[" + raw[size + 2 :], spare=-1)
 
 
 def is_plain_agent_id(agent_id: str) -> bool:
@@ -98,7 +111,7 @@ class Chain:
         self._agent_id = agent_id
         self._agent, self._did = _quoted(agent_id), _quoted(did_of(agent_id))
         self._sign = sign
-        self._before = raw[:-1]
+        self._before = memoryview(raw)[:-1]
         self._entries: list[tuple[str, str, str]] = []
         """The hash of each new entry, and its text before and after the signature."""
         if raw == b"[]":
@@ -117,7 +130,7 @@ class Chain:
             for (_, front, rest), signature in zip(self._entries, signatures, strict=True)
         ]
         separator = b", " if len(self._before) > 1 and texts else b""
-        return self._before + separator + ", ".join(texts).encode("ascii") + b"]"
+        return b"".join((self._before, separator, ", ".join(texts).encode("ascii"), b"]"))
 
     def genesis(self, created: int, file_id: bytes, creator_id: bytes) -> None:
         """Append the first entry. `created` is the file's creation time, in microseconds since the epoch."""
@@ -207,11 +220,15 @@ def signed_by(entry: dict[str, Any], key: bytes) -> bool:
     return verify_signature(key, signature, entry["entry_hash"].encode("utf-8", "replace"))
 
 
-def chain_errors(entries: list[dict[str, Any]], document: ParsedFile) -> Iterator[tuple[int, str]]:
-    """The errors in the chain of this file, as (position, message)."""
-    blocks = document.blocks
-    previous, added, tree = "", 0, MerkleTree()
-    for position, entry in enumerate(entries):
+def chain_errors(
+    entries: list[dict[str, Any]], document: ParsedFile, prefix: VerifiedPrefix
+) -> Iterator[tuple[int, str]]:
+    """The errors in the entries of this file that follow `prefix`, as (position, message)."""
+    blocks, last = document.blocks, prefix.last_entry
+    previous, first = ("", 0) if last is None else (last["entry_hash"], last["chain_position"] + 1)
+    added, tree = prefix.blocks.count, prefix.blocks.tree.copy()
+    for position, entry in enumerate(entries, first):
+        last = entry
         if entry["chain_position"] != position:
             yield position, f"it claims to be entry {entry['chain_position']}"
         if entry["previous_entry_hash"] != previous:
@@ -234,9 +251,9 @@ def chain_errors(entries: list[dict[str, Any]], document: ParsedFile) -> Iterato
             tree.add(blocks[added].content_hash)
             added += 1
     if added != len(blocks):
-        yield len(entries), f"it lists {added} blocks; the file has {len(blocks)}"
-    if not entries or entries[-1]["action"] != "finalize":
-        yield len(entries), "its last entry is not finalize"
+        yield first + len(entries), f"it lists {added} blocks; the file has {len(blocks)}"
+    if last is None or last["action"] != "finalize":
+        yield first + len(entries), "its last entry is not finalize"
 
 
 def _mismatch(entry: dict[str, Any], block: Block) -> bool:

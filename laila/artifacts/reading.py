@@ -7,7 +7,7 @@ after they were compared with the file's own size.
 from __future__ import annotations
 
 import struct
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
 from laila.artifacts import layout
@@ -20,7 +20,23 @@ from laila.errors import ArtifactCorrupt, ArtifactError, NotAnArtifact, Unsuppor
 MAX_SECURITY = 64 << 10
 MAX_PROVENANCE = 64 << 20
 """In bytes; about 90,000 entries. JSON takes ten times its size in memory."""
+_WINDOW = 64 << 10
+"""Bytes that are read at once to find block headers: each read of a mapped file costs a system call."""
 _U32 = struct.Struct(">I")
+
+
+@dataclass(frozen=True, slots=True)
+class BlockSummary:
+    """What is needed to continue after the first `count` blocks of a file. Copy `tree` before adding to it."""
+
+    count: int = 0
+    last_hash: bytes = layout.NO_HASH
+    tree: MerkleTree = field(default_factory=MerkleTree)
+    versions: tuple[tuple[int, Version], ...] = ()
+    """The block number and the version of each lineage block."""
+
+
+NO_BLOCKS = BlockSummary()
 
 
 @dataclass(slots=True, weakref_slot=True)
@@ -35,6 +51,8 @@ class ParsedFile:
     security: dict[str, Any]
     index: bytes
     footer: bytes
+    verified: BlockSummary = NO_BLOCKS
+    """The summary of all blocks, once they have passed verification."""
     _newest: Version | None = None
 
     @property
@@ -76,14 +94,27 @@ class ParsedFile:
             self._newest = layout.decode_version(bytes(self.data(self.blocks[-1])), self.header.root.hex())
         return self._newest
 
-    def versions(self) -> list[tuple[int, Version]]:
+    def versions(self) -> tuple[tuple[int, Version], ...]:
         """(block number, version) of each lineage block. Raises ValueError when one cannot be read."""
-        tree, found = MerkleTree(), []
-        for number, block in enumerate(self.blocks):
-            tree.add(block.content_hash)
+        return self.summarize(self.verified).versions
+
+    def summarize(self, first: BlockSummary) -> BlockSummary:
+        """Extend a summary of the first blocks to all. Raises ValueError when a lineage block cannot be read."""
+        last_hash, tree, found = first.last_hash, first.tree.copy(), []
+        for number, block in enumerate(self.blocks[first.count :], first.count):
+            last_hash = block.content_hash
+            tree.add(last_hash)
             if self.is_lineage(block):
                 found.append((number, layout.decode_version(bytes(self.data(block)), tree.root.hex())))
-        return found
+        return BlockSummary(len(self.blocks), last_hash, tree, (*first.versions, *found))
+
+    def tree(self) -> MerkleTree:
+        """Return a new Merkle tree of all blocks."""
+        verified = self.verified
+        tree = verified.tree.copy()
+        for block in self.blocks[verified.count :]:
+            tree.add(block.content_hash)
+        return tree
 
 
 def public_key_of(security: dict[str, Any]) -> bytes | None:
@@ -113,10 +144,13 @@ def read(source: InputBuffer) -> ParsedFile:
 
 def _blocks(source: InputBuffer, header: FileHeader) -> list[Block]:
     found, at, end, metadata_size = [], FILE_HEADER, header.provenance_at, 0
+    window, window_at = memoryview(b""), at
     for number in range(header.blocks):  # `check_header` compared it with the index
         if end - at < BLOCK_HEADER:
             _fail(source.path, f"block {number}", at, f"begins {end - at} bytes before the provenance")
-        block = layout.unpack_block(at, source.read(at, BLOCK_HEADER))
+        if at + BLOCK_HEADER > window_at + len(window):
+            window, window_at = source.view(at, min(_WINDOW, end - at)), at
+        block = layout.unpack_block(at, window, at - window_at)
         if not BLOCK_HEADER + block.metadata_size <= block.size <= end - at:
             what = f"claims to have {block.size} bytes; {end - at} are available"
             _fail(source.path, f"block {number}", at, what)

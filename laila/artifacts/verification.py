@@ -3,7 +3,8 @@
 The check covers structure, hashes, chain, Merkle root, every signature, provenance and lineage, and with a trust set
 also the signer. All errors are listed with their offsets; the check ends early only when the rest cannot be read.
 Features that other programs write and laila does not (agents without did:maif, block types that the format does not
-name) are reported as unusual, not as errors.
+name) are reported as unusual, not as errors. Of a long history, only the part that is new to this process is checked
+block by block; see verified_prefix.py.
 """
 
 from __future__ import annotations
@@ -16,18 +17,20 @@ from itertools import pairwise
 from typing import Any
 
 from laila.artifacts import layout, provenance
-from laila.artifacts.canonical import MerkleTree, content_hash, parse_metadata
+from laila.artifacts.canonical import content_hash, parse_metadata
 from laila.artifacts.input_buffer import JOINED_UP_TO
-from laila.artifacts.layout import FILE_HEADER, FOOTER, NO_HASH, SIGNED_PART, TYPES, Version
+from laila.artifacts.layout import FILE_HEADER, FOOTER, SIGNED_PART, TYPES, Version
 from laila.artifacts.reading import ParsedFile
 from laila.artifacts.signing import SIGNATURE_COST, did_of, run_jobs, split_by_cores, verify_signature
 from laila.artifacts.trust import TrustSet
+from laila.artifacts.verified_prefix import EMPTY, MAX_BODY, MIN_VERSIONS, PrefixCache, VerifiedPrefix
 from laila.errors import ArtifactCorrupt, Unsigned, UntrustedSigner
 
 UNSIGNED, UNTRUSTED = "unsigned", "untrusted"
 """Kinds of findings about the signer, not about damage."""
 UNUSUAL = "unusual"
 """The kind of findings that are not errors."""
+_prefixes = PrefixCache()
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,11 +59,27 @@ class Finding:
         return f"{self.where} {self.what} (offset {self.offset})"
 
 
-class Verification:
-    """One check of one document. Do not run two checks of the same document at the same time."""
+def verify(document: ParsedFile) -> tuple[list[Finding], list[Finding]]:
+    """Return the findings and the unusual features of a document."""
+    if (prefix := _prefixes.find(document)) is not None:
+        check = Verification(document, prefix)
+        if not check.run():
+            return [], check.unusual
+    # Findings always come from a full check, so they do not depend on what this process has seen before.
+    check = Verification(document)
+    return check.run(), check.unusual
 
-    def __init__(self, document: ParsedFile) -> None:
+
+class Verification:
+    """One check of one document, after `prefix`. Do not run two checks of the same document at the same time."""
+
+    def __init__(self, document: ParsedFile, prefix: VerifiedPrefix = EMPTY) -> None:
         self._doc = document
+        self._prefix = prefix
+        self._blocks = list(enumerate(document.blocks[prefix.blocks.count :], prefix.blocks.count))
+        """The blocks to check, with their numbers."""
+        self._summary = prefix.blocks
+        self._last_entry = prefix.last_entry
         self._findings: list[Finding] = []
         self.unusual: list[Finding] = []
         """Unusual features that were found and accepted."""
@@ -77,7 +96,17 @@ class Verification:
         jobs, cost = self._jobs()
         with doc.source.trimming():
             run_jobs(jobs, cost=cost)
+        if not self._findings and not self.unusual:
+            self._remember()
         return sorted(self._findings, key=lambda finding: (finding.offset, finding.where))
+
+    def _remember(self) -> None:
+        doc = self._doc
+        doc.verified = self._summary
+        if len(self._summary.versions) < MIN_VERSIONS or doc.header.provenance_at > MAX_BODY:
+            return
+        if (prefix := self._prefix.extended(doc, self._summary, self._last_entry)) is not None:
+            _prefixes.keep(doc, prefix)
 
     def content(self) -> list[Finding]:
         """Only the checks that are needed before a new version is signed over the content.
@@ -94,7 +123,7 @@ class Verification:
 
     def _check_hashes(self) -> None:
         doc = self._doc
-        for number, block in enumerate(doc.blocks):
+        for number, block in self._blocks:
             if content_hash(doc.data(block), doc.metadata(block)) != block.content_hash:
                 self._report("hash", f"block {number}", "does not match its hash", block.data_at)
 
@@ -113,18 +142,19 @@ class Verification:
 
     def _jobs(self) -> tuple[list[Callable[[], object]], int]:
         """The expensive checks, the most expensive first, and their weight in bytes of work."""
-        blocks = self._doc.blocks
+        blocks = self._blocks
         jobs: list[Callable[[], object]] = []
-        large = [n for n, block in enumerate(blocks) if block.body_size > JOINED_UP_TO]
+        large = [n for n, block in blocks if block.body_size > JOINED_UP_TO]
         if self._signed and self._key is not None:
             jobs += [partial(self._check_signatures, [number]) for number in large]
         jobs += [self._check_footer, self._check_contents]
         entries = self._check_provenance()
         jobs += [partial(self._check_entries, part) for part in split_by_cores(entries)]
         if self._signed and self._key is not None:
-            small = [n for n, block in enumerate(blocks) if block.body_size <= JOINED_UP_TO]
+            small = [n for n, block in blocks if block.body_size <= JOINED_UP_TO]
             jobs += [partial(self._check_signatures, part) for part in split_by_cores(small)]
-        return jobs, 2 * self._doc.source.size + SIGNATURE_COST * (len(entries) + len(blocks))
+        unchecked = self._doc.source.size - self._prefix.body_size - self._prefix.provenance_size
+        return jobs, 2 * unchecked + SIGNATURE_COST * (len(entries) + len(blocks))
 
     # ---- structure ----
 
@@ -183,7 +213,7 @@ class Verification:
 
     def _check_index(self) -> None:
         doc = self._doc
-        expected = b"".join(block.index_entry for block in doc.blocks)
+        expected = self._prefix.index + b"".join(block.index_entry for _, block in self._blocks)
         if doc.index != expected:
             position = next(i for i in range(len(expected)) if doc.index[i] != expected[i])
             number = position // layout.INDEX_ENTRY
@@ -192,8 +222,8 @@ class Verification:
             )
 
     def _check_chain(self) -> None:
-        previous, tree = NO_HASH, MerkleTree()
-        for number, block in enumerate(self._doc.blocks):
+        previous, tree = self._prefix.blocks.last_hash, self._prefix.blocks.tree.copy()
+        for number, block in self._blocks:
             where = f"block {number}"
             if block.previous != previous:
                 self._report("chain", where, "does not follow the block before it", block.offset + 40)
@@ -222,10 +252,12 @@ class Verification:
     def _check_lineage(self) -> None:
         doc = self._doc
         try:
-            versions = doc.versions()
+            self._summary = doc.summarize(self._prefix.blocks)
         except ValueError as error:
             self._report("lineage", "a lineage block", f"cannot be read: {error}", FILE_HEADER)
             return
+        last_known = max(len(self._prefix.blocks.versions) - 1, 0)
+        versions = self._summary.versions[last_known:]
         for (_, before), (number, version) in pairwise(versions):
             linked = version.parent == before.root and version.fence >= before.fence
             if not linked or (version.name, version.sequence) != (before.name, before.sequence + 1):
@@ -249,7 +281,7 @@ class Verification:
 
     def _check_contents(self) -> None:
         doc = self._doc
-        for number, block in enumerate(doc.blocks):
+        for number, block in self._blocks:
             at, constants = block.offset + block.size - block.metadata_size, set[str]()
             try:
                 parse_metadata(doc.metadata(block), constant=constants.add)
@@ -272,14 +304,15 @@ class Verification:
         """Check the provenance except for the signatures of its entries. Return the entries."""
         doc, at = self._doc, self._doc.header.provenance_at
         try:
-            entries = provenance.parse(doc.provenance)
+            entries = provenance.parse_after(doc.provenance, self._prefix.provenance_size)
         except ValueError as error:
             self._report("provenance", "the provenance", f"cannot be read: {error}", at)
             return []
-        for position, message in provenance.chain_errors(entries, doc):
+        for position, message in provenance.chain_errors(entries, doc, self._prefix):
             self._report("provenance", f"provenance entry {position}", message, at)
         signer = [doc.security.get(name) for name in ("signer_id", "signer_did")]
-        if entries and self._signed and [entries[-1]["agent_id"], entries[-1]["agent_did"]] != signer:
+        last = self._last_entry = entries[-1] if entries else self._prefix.last_entry
+        if last is not None and self._signed and [last["agent_id"], last["agent_did"]] != signer:
             self._report("provenance", "the last provenance entry", "was not made by the signer", at)
         return entries
 
@@ -306,7 +339,7 @@ def digest(doc: ParsedFile) -> bytes:
     """
     source, end = doc.source, doc.source.size - FOOTER
     sha = hashlib.sha256(doc.header_raw)
-    if all(block.body_size <= JOINED_UP_TO for block in doc.blocks):
+    if all(block.size <= JOINED_UP_TO for block in doc.blocks):
         sha.update(source.view(FILE_HEADER, end - FILE_HEADER))
         return sha.digest()
     for block in doc.blocks:
