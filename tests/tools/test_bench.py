@@ -27,16 +27,15 @@ from tools.lib.benchmarks import (
     replica_group,
 )
 from tools.lib.benchmarks.artifact_works import LARGE, damage
-from tools.lib.benchmarks.bare_replicas import Bare as BareReplicas
 from tools.lib.benchmarks.bars import Bar, judge
-from tools.lib.benchmarks.etcd_replicas import FIRST, SECOND, field, find
+from tools.lib.benchmarks.etcd_replicas import FIRST, SECOND, field, fields
 from tools.lib.benchmarks.flock_locks import Bare
 from tools.lib.benchmarks.group import Group, Plan
 from tools.lib.benchmarks.lock_contender import Place
 from tools.lib.benchmarks.lock_driver import alone, contend, shared_counter
 from tools.lib.benchmarks.processes import ChildFailed
-from tools.lib.benchmarks.replica_contender import Place as ReplicaPlace
-from tools.lib.benchmarks.replica_works import FEWEST, Settings, durable, in_turns, run_concurrently
+from tools.lib.benchmarks.replica_contender import Sizes
+from tools.lib.benchmarks.replica_works import FEWEST, in_turns
 from tools.lib.benchmarks.results import Results
 from tools.lib.benchmarks.run import run
 from tools.lib.benchmarks.table import report
@@ -131,45 +130,23 @@ def test_a_lock_is_cycled_alone_and_in_turns_and_the_counter_counts(tmp_path: Pa
 
 
 def test_servers_that_are_not_there_are_left_out_with_a_remark(tmp_path: Path) -> None:
-    results = Results(("durable", "concurrent", "verify"), ("bare", "laila", "etcd", "redis"))
+    results = Results(("durable", "concurrent", "verify"), ("laila", "etcd", "redis"))
     steps = list(replica_group.steps(plan(tmp_path), results))
-    shared = [(("durable", "concurrent"), "bare"), (("durable", "concurrent"), "laila")]
+    shared = [(("durable", "concurrent"), "laila")]
     once = [(0, ("verify",), "laila")]
     assert steps == [(0, *each) for each in shared] + once + [(1, *each) for each in shared]
     assert len(results.remarks) == 2
 
 
-def test_values_are_put_and_got_by_one_thread_and_by_many(tmp_path: Path) -> None:
-    contender = BareReplicas(ReplicaPlace(tmp_path, (), ""))
-    contender.connect()
-    try:
-        settings = Settings(0.01, (), 3)
-        numbers = durable(contender, settings) | run_concurrently(contender, settings)
-    finally:
-        contender.close()
-    assert sorted(numbers) == [
-        "concurrent.get",
-        "concurrent.new",
-        "concurrent.put",
-        "durable.first",
-        "durable.get",
-        "durable.put",
-    ]
-    assert min(numbers.values()) > 0
-    written = {path.name.partition("-")[0] for path in (tmp_path / "server-0").iterdir()}
-    assert written == {"concurrent", "durable", "new"}
-
-
 @pytest.mark.real
-@pytest.mark.parametrize(
-    "works", [("durable", "concurrent", "quorum"), ("verify", "repair"), ("catchup",)], ids=",".join
-)
+@pytest.mark.parametrize("works", replica_group.BATCHES, ids=",".join)
 @pytest.mark.thorough(but=["verify"])
 def test_a_store_on_three_nodes_is_measured_whole(
     works: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replica_group.environments, "python", lambda environment: sys.executable)
     monkeypatch.delenv("XDG_STATE_HOME", raising=False)
+    monkeypatch.setattr(replica_group, "SIZES", Sizes(footprint=20, idle=20, versions=20, pause=0.2))
     tiny = replace(plan(tmp_path), seconds=0.01, names=20)
     numbers = replica_group.do(tiny, works, "laila")
     tables = [table for work in works for table in replica_group.TABLES[work]]
@@ -258,8 +235,9 @@ def test_every_bar_is_measured_in_every_repetition_and_the_builds_take_turns(
 
     results, older = Results(group.works, ("laila",)), older_build.OlderBuild("0", tmp_path)
     run(replace(group, do=do), replace(plan(tmp_path), repetitions=5), results, lambda line: None, older)
-    # The container needs an image, and `verify` and `repair` count the same in every repetition.
-    exempt = {"image", "verify", "repair"} if group.name in ("commands", "replicas") else set()
+    # The container needs an image, and some workloads of the replicas run once.
+    once = {work for batch in replica_group.ONCE for work in batch}
+    exempt = {"commands": {"image"}, "replicas": once}.get(group.name, set())
     for work in {bar.metric.partition(".")[0] for bar in group.bars if bar.contender == "laila"} - exempt:
         assert len(results.ratios("laila", work, older_build.NAME)) == 5, work
         assert [old for works, old in done if work in works][:4] == [False, True, True, False], work
@@ -309,10 +287,8 @@ def test_messages_of_etcd_are_written_and_read() -> None:
     assert field(FIRST, b"k") + field(SECOND, bytes(200)) == b"\x0a\x01k\x12\xc8\x01" + bytes(200)
     # RangeResponse{header{revision: 300}, kvs{key: "k", mod_revision: 300, value: "v"}, count: 1}
     answer = b"\x0a\x03\x18\xac\x02" + b"\x12\x09\x0a\x01k\x18\xac\x02\x2a\x01v" + b"\x20\x01"
-    assert find(find(answer, 2), 5) == b"v"
-    assert find(field(SECOND, bytes(200)) + field(FIRST, b"k"), 1) == b"k"
-    with pytest.raises(KeyError):
-        find(answer, 9)
+    assert fields(fields(answer)[2]) == {1: b"k", 3: 300, 5: b"v"}
+    assert fields(field(SECOND, bytes(200)) + field(FIRST, b"k")) == {2: bytes(200), 1: b"k"}
 
 
 def test_a_damaged_cache_keeps_its_size_and_times(tmp_path: Path) -> None:

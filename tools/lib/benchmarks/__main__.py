@@ -132,9 +132,7 @@ def parse() -> argparse.Namespace:
         metavar="A,B",
         help="measure only these contenders",
     )
-    parser.add_argument(
-        "--works", type=_names(WORK_NAMES), default=WORK_NAMES, metavar="A,B", help="run only these workloads"
-    )
+    parser.add_argument("--works", type=_names(WORK_NAMES), metavar="A,B", help="run only these workloads")
     parser.add_argument(
         "--maif",
         type=_checkout,
@@ -157,7 +155,7 @@ def parse() -> argparse.Namespace:
         type=int,
         default=10_000,
         metavar="N",
-        help="number of names in the replicated store (default: 10000)",
+        help="number of names for capacity, verify, repair and catchup (default: 10000)",
     )
     parser.add_argument(
         "--pin",
@@ -174,6 +172,7 @@ def parse() -> argparse.Namespace:
     )
     parser.epilog = " ".join(
         f"{name}: contenders {', '.join(group.contenders)}; workloads {', '.join(group.works)}."
+        + (f" Only with --works: {', '.join(group.on_request)}." if group.on_request else "")
         for name, group in GROUPS.items()
     )
     options = parser.parse_args()
@@ -222,7 +221,8 @@ def choose(options: argparse.Namespace) -> list[tuple[Group, Results]]:
     chosen = []
     for name in GROUPS:
         group = GROUPS[name]
-        works = tuple(work for work in group.works if work in options.works)
+        wanted = options.works or set(group.works) - set(group.on_request)
+        works = tuple(work for work in group.works if work in wanted)
         only = {contender for contender in group.contenders if contender in options.only}
         if name == "peers" and "laila" in only:
             only.add("laila-node")

@@ -2,7 +2,8 @@
 
 The few messages are encoded by hand, which is less work than a client library does. The gateway that laila.locks uses
 speaks JSON and base64, and takes about twice as long. A put is on the disks of a majority. A get is linearizable, which
-is etcd's default: the leader confirms its leadership with a majority.
+is etcd's default: the leader confirms its leadership with a majority. A conditional put is one transaction that
+compares the key's revision, and its response has the next one. Unlike laila's links, etcd's are not encrypted here.
 """
 
 from __future__ import annotations
@@ -14,12 +15,19 @@ import urllib.request
 from collections.abc import Sequence
 from typing import Any
 
-from .replica_contender import SERVERS, Place, ReplicaContender
+from .replica_contender import SERVERS, Conditional, Place, ReplicaContender
 
 CALL_TIMEOUT = 60.0
 # https://protobuf.dev/programming-guides/encoding: a field starts with its number and wire type, then a length
 FIRST, SECOND = b"\x0a", b"\x12"  # the tags of length-delimited fields 1 and 2
 KVS, VALUE = 2, 5  # RangeResponse.kvs and mvccpb.KeyValue.value, of etcd's api/etcdserverpb/rpc.proto
+HEADER, SUCCEEDED = 1, 2  # of TxnResponse
+REVISION = 3  # ResponseHeader.revision, and also KeyValue.mod_revision
+TARGET_MOD, KEY, MOD_REVISION = (
+    b"\x10\x02",
+    b"\x1a",
+    b"\x30",
+)  # of Compare: field 2 with its value, and tags 3 and 6
 
 
 class Etcd(ReplicaContender):
@@ -29,6 +37,7 @@ class Etcd(ReplicaContender):
         super().__init__(place)
         self.call_put: Any = None
         self.call_range: Any = None
+        self.call_txn: Any = None
 
     def serve(self, number: int) -> Sequence[str]:
         place = self.place
@@ -49,12 +58,29 @@ class Etcd(ReplicaContender):
         grpc.channel_ready_future(channel).result(timeout=CALL_TIMEOUT)
         self.call_put = channel.unary_unary("/etcdserverpb.KV/Put")
         self.call_range = channel.unary_unary("/etcdserverpb.KV/Range")
+        self.call_txn = channel.unary_unary("/etcdserverpb.KV/Txn")
 
     def put(self, name: str, value: bytes) -> None:
         self.call_put(field(FIRST, name.encode()) + field(SECOND, value))
 
     def get(self, name: str) -> bytes:
-        return find(find(self.call_range(field(FIRST, name.encode())), KVS), VALUE)
+        value: bytes = self._read(name)[VALUE]
+        return value
+
+    def conditional(self) -> Conditional:
+        return self
+
+    def version(self, name: str) -> Any:
+        return self._read(name)[REVISION]
+
+    def put_if(self, name: str, value: bytes, version: Any) -> Any:
+        compare = TARGET_MOD + field(KEY, name.encode()) + MOD_REVISION + number(version or 0)
+        put = field(SECOND, field(FIRST, name.encode()) + field(SECOND, value))
+        response = fields(self.call_txn(field(FIRST, compare) + field(SECOND, put)))
+        return fields(response[HEADER])[REVISION] if response.get(SUCCEEDED) else None
+
+    def _read(self, name: str) -> dict[int, Any]:
+        return fields(fields(self.call_range(field(FIRST, name.encode())))[KVS])
 
     def _leader(self) -> int:
         """Return the leader's client port."""
@@ -90,17 +116,19 @@ def number(value: int) -> bytes:
     return bytes(out)
 
 
-def find(message: bytes, wanted: int) -> bytes:
-    """Return the first length-delimited field with the number `wanted`. Raises KeyError."""
+def fields(message: bytes) -> dict[int, Any]:
+    """Return a message's varints and length-delimited fields, by their numbers."""
+    found: dict[int, Any] = {}
     at = 0
     while at < len(message):
         head, at = read_number(message, at)
         value, at = read_number(message, at)
         if head & 7 == 2:  # length-delimited: `value` is the length
-            if head >> 3 == wanted:
-                return message[at : at + value]
+            found[head >> 3] = message[at : at + value]
             at += value
-    raise KeyError(wanted)
+        else:
+            found[head >> 3] = value
+    return found
 
 
 def read_number(message: bytes, at: int) -> tuple[int, int]:

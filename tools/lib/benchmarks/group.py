@@ -46,7 +46,9 @@ class Plan:
     maif: Path | None
     pin: str
     etcd: str | None = None
-    names: int = 10_000  # the number of names in the replicated store for verify, repair and catchup
+    names: int = (
+        10_000  # the number of names in the replicated store for capacity, verify, repair and catchup
+    )
     build: Path | None = None  # a directory whose `laila` package is measured instead of this checkout's
 
     def settings(self) -> dict[str, str]:
@@ -101,3 +103,4 @@ class Group:
     steps: Callable[[Plan, Results], Iterator[Step]]
     do: Callable[[Plan, tuple[str, ...], str], dict[str, Any]]
     by_default: bool = True  # whether it runs if no group is named
+    on_request: tuple[str, ...] = ()  # workloads that run only if `--works` names them

@@ -1,7 +1,7 @@
-"""laila's ReplicatedStore over three `laila node` processes, each serving a directory to its peers.
+"""laila on three `laila node` processes, each serving a directory. The client has one link to each.
 
-A put creates a new artifact, which the client signs and every replica verifies. A get verifies what it returns. The
-client is a peer of all three nodes, with one link to each.
+A value is encoded and stored as an entry of a `ReplicatedPool`. For the workload `signed`, and in an older build that
+has no such pool, it is a new artifact in the `ReplicatedStore`, which the client signs and each reader verifies.
 """
 
 from __future__ import annotations
@@ -14,21 +14,23 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from .replica_contender import SERVERS, Place, ReplicaContender
+from laila import codec, pools
+
+from .replica_contender import SERVERS, Conditional, Place, ReplicaContender
 
 STORE = "store"
-POOL = "memory"
 CALL_TIMEOUT = 60.0
 
 
 class Laila(ReplicaContender):
-    """The store as a user would open it. `replica_quorum` runs its comparisons over the same links."""
+    """The store as a user would open it."""
 
     def __init__(self, place: Place) -> None:
         super().__init__(place)
         self.policy: Any = None
         self.peers: list[Any] = []
         self.wheres: list[str] = []
+        self.peer_ids: list[str] = []
 
     def serve(self, number: int) -> Sequence[str]:
         place, own = self.place, self.place.own(number)
@@ -42,7 +44,6 @@ class Laila(ReplicaContender):
             "LAILA_SECRET_FILE": str(secret),
             "LAILA_STATE_DIR": str(own / "state"),
             "LAILA_REPLICAS": f"{STORE}={self.directory(number)}",
-            "LAILA_POOLS": f"{POOL}=memory",
             "LAILA_LOG_LEVEL": "warning",
         }
         return [sys.executable, "-m", "laila.cli.main", "node"]
@@ -55,9 +56,14 @@ class Laila(ReplicaContender):
         from laila.macros.defaults import DefaultPolicy
 
         self.policy = DefaultPolicy()
-        ids = [self._peering(self.place.port(number)) for number in range(SERVERS)]
-        self.peers = [self.policy.peers[each] for each in ids]
-        self.wheres = [f"laila://{each}/{STORE}" for each in ids]
+        ports = [self.place.port(number) for number in range(SERVERS)]
+        self.peer_ids = [self._peering(port) for port in ports]
+        self.peers = [self.policy.peers[each] for each in self.peer_ids]
+        self.wheres = [f"laila://127.0.0.1:{port}/{STORE}" for port in ports]
+
+    def isolate_nodes(self) -> None:
+        """Name the replicas without addresses, so that the nodes cannot reach and repair each other."""
+        self.wheres = [f"laila://{each}/{STORE}" for each in self.peer_ids]
 
     @cached_property
     def store(self) -> Any:
@@ -66,12 +72,31 @@ class Laila(ReplicaContender):
 
         return ReplicatedStore(self.wheres, secret=self.place.secret, policy=self.policy)
 
+    @cached_property
+    def pool(self) -> Any:
+        """The store's entries, or None if values are stored as artifacts."""
+        kind = getattr(pools, "ReplicatedPool", None)
+        return None if kind is None else kind(self.store)
+
     def put(self, name: str, value: bytes) -> None:
-        self.store.save(name, artifact_of(value))
+        if self.pool is None:
+            self.store.save(name, artifact_of(value))
+        else:
+            self.pool.put(name, codec.encode(value))
 
     def get(self, name: str) -> bytes:
-        found: bytes = self.store.load(name).get_content_list()[0]["content"]
-        return found
+        if self.pool is None:
+            return bytes(self.store.load(name).get_content_list()[0]["content"])
+        return bytes(codec.decode(self.pool.get(name)))
+
+    def conditional(self) -> Conditional | None:
+        return None if self.pool is None else self
+
+    def version(self, name: str) -> Any:
+        return self.pool.get_versioned(name)[1]
+
+    def put_if(self, name: str, value: bytes, version: Any) -> Any:
+        return self.pool.put_if(name, codec.encode(value), version)
 
     def _peering(self, port: int) -> str:
         from laila.errors import LailaError
@@ -85,6 +110,12 @@ class Laila(ReplicaContender):
                 if time.monotonic() > deadline:
                     raise
                 time.sleep(0.05)
+
+
+class Artifacts(Laila):
+    """Stores each value as an artifact, in every build."""
+
+    pool = None
 
 
 def artifact_of(value: bytes) -> Any:

@@ -12,32 +12,42 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any, Protocol
 
 from .facts import Facts
 
 SERVERS = 3
 DIFFERING = 3  # names that are repaired
-LOCAL = "bare"  # has no servers
-SHARED_WORKS = ("durable", "concurrent")
-OWN_WORKS = ("quorum", "stream", "verify", "repair", "catchup")  # only laila has these
+SHARED_WORKS = ("durable", "concurrent", "conditional")
+ON_REQUEST = ("capacity", "verbs", "stream", "verify", "repair", "catchup")
+OWN_WORKS = ("signed", "history", "footprint", "idle", *ON_REQUEST)  # only laila has these
 
 # Keyed by the name on the command line, in table order.
 CONTENDERS: dict[str, Facts] = {
-    "bare": Facts(
-        "bare_replicas", "Bare", "one bare file, local", environment="replicas", works=SHARED_WORKS
-    ),
     "laila": Facts(
         "laila_replicas",
         "Laila",
-        "ReplicatedStore",
+        "laila",
         encrypted=True,
         environment="replicas",
         works=(*SHARED_WORKS, *OWN_WORKS),
         checkout=True,
     ),
     "etcd": Facts("etcd_replicas", "Etcd", "etcd, grpcio", environment="replicas", works=SHARED_WORKS),
-    "redis": Facts("redis_replicas", "Redis", "redis-py, WAIT 1", environment="replicas", works=SHARED_WORKS),
+    "redis": Facts(
+        "redis_replicas", "Redis", "redis-py, WAIT 1", environment="replicas", works=("durable", "concurrent")
+    ),
 }
+
+
+@dataclass(frozen=True, slots=True)
+class Sizes:
+    """The sizes for which the bars were set. Tests use smaller ones."""
+
+    footprint: int = 100_000  # names
+    idle: int = 15_000  # names
+    versions: int = 2000
+    pause: float = 4.0  # seconds between a node's comparisons of the replicas
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +82,16 @@ class Place:
         return folder
 
 
+class Conditional(Protocol):
+    """Compare-and-set on a name's version. None is the version of a name that does not exist."""
+
+    def version(self, name: str) -> Any:
+        """Read a name's value and version, and return the version."""
+
+    def put_if(self, name: str, value: bytes, version: Any) -> Any:
+        """Store a value if the name still has this version. Return the new version, or None if it has not."""
+
+
 class ReplicaContender(ABC):
     """A way to keep values on three servers."""
 
@@ -93,6 +113,10 @@ class ReplicaContender(ABC):
     @abstractmethod
     def get(self, name: str) -> bytes:
         """Return the latest value of a name."""
+
+    def conditional(self) -> Conditional | None:
+        """Return the contender's conditional writes, if it has them."""
+        return None
 
 
 def load(name: str) -> type[ReplicaContender]:

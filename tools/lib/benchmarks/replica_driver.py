@@ -1,17 +1,18 @@
-"""The client process: `python -m benchmarks.replica_driver NAME WORKS SECONDS NAMES PLACE PIDS`.
+"""The client process: `python -m benchmarks.replica_driver NAME WORKS SECONDS NAMES PLACE PIDS SIZES`.
 
 WORKS is, for example, `durable,concurrent`, and PIDS lists the servers' pids. The results are printed as one JSON line.
 """
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Callable
 from typing import Any
 
 from .driver import last_work, say
 from .processes import begin_child
-from .replica_contender import OWN_WORKS, Place, ReplicaContender, load
+from .replica_contender import OWN_WORKS, Place, ReplicaContender, Sizes, load
 from .replica_works import WORKS, Settings
 from .works import Numbers
 
@@ -28,16 +29,20 @@ def find(work: str) -> Callable[[Any, Settings], Numbers]:
     """Return the function that runs a workload."""
     if work not in OWN_WORKS:
         return WORKS[work]
-    from . import replica_catch_up, replica_quorum  # lazily: they import laila, and other contenders do not
+    # Lazily: they import laila, and other contenders do not.
+    from . import replica_catch_up, replica_history, replica_scale, replica_transfers
 
-    return {**replica_quorum.WORKS, "catchup": replica_catch_up.catchup}[work]
+    single = {"catchup": replica_catch_up.catchup, "history": replica_history.history}
+    return {**replica_transfers.WORKS, **replica_scale.WORKS, **single}[work]
 
 
 def main() -> None:
     """Run the workloads given on the command line, in order."""
     begin_child()
-    name, works, seconds, names, place, pids = sys.argv[1:7]
-    settings = Settings(float(seconds), tuple(map(int, pids.split(","))) if pids else (), int(names))
+    name, works, seconds, names, place, pids, sizes = sys.argv[1:8]
+    settings = Settings(
+        float(seconds), tuple(map(int, pids.split(","))), int(names), Sizes(*json.loads(sizes))
+    )
     with last_work():
         contender = load(name)(Place.from_json(place))
         contender.connect()

@@ -1,29 +1,31 @@
-"""Replicated stores: laila on three nodes, compared with three etcd members and with redis plus two replicas.
+"""Replicas: laila on three nodes, compared with three etcd members and with redis plus two replicas.
 
-All servers are real processes on loopback, with their files on the local disk. The laila-only workloads compare
-ReplicatedStore with its own building blocks, alternating between them in the same process:
+All servers are real processes on loopback, with their files on the local disk.
 
-- `quorum`: a 1 KB save, compared with putting the same encoded copy to each replica separately (the second-fastest
-  counts); and a load, compared with fetching and verifying one replica's copy.
-- `stream`: a 64 MiB save, compared with putting the same copy to each replica separately (the slowest counts). Three
-  links share the CPUs with three nodes here, so it also reports three concurrent puts without a store, and the minimum
-  time that signing and two puts need on these cores.
-- `verify` and `repair`: many names that agree, and then three that do not. An initial scan comes first, in which each
-  node reads and verifies its directory. Transfers are counted by the nodes, not by the store. The nodes are not peers
-  of each other, so only the store repairs.
+- `durable`, `concurrent` and `conditional`: the speed of 1 KB entries (replica_works.py).
+- `signed` and `history`: small artifacts, and one with a long history (replica_transfers.py, replica_history.py).
+- `footprint` and `idle`: what many names cost a node (replica_scale.py).
+
+These run only when `--works` names them:
+
+- `capacity` and `verbs`: listing and rebuilding `--names` entries, and values of several sizes (replica_scale.py).
+- `stream`: the time and memory for an artifact of 64 MiB.
+- `verify` and `repair`: many artifacts that agree, and then three that do not. The nodes count the transfers.
 - `catchup`: see replica_catch_up.py.
 
-The bars that compare with `--against` are meant for commit 6f2ba1b, the last one before saves shared their rounds.
+The bars that compare with `--against` are meant for commit afa807f5, the last one without replicated entries.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import secrets
 import shutil
 import socket
 import tempfile
 from collections.abc import Iterator
+from dataclasses import astuple
 from pathlib import Path
 from typing import Any
 
@@ -31,73 +33,124 @@ from . import environments, older_build
 from .bars import Bar
 from .group import Group, Plan, Step, Table
 from .processes import Child
-from .replica_contender import CONTENDERS, LOCAL, OWN_WORKS, SERVERS, SHARED_WORKS, Place
+from .replica_contender import CONTENDERS, ON_REQUEST, OWN_WORKS, SERVERS, SHARED_WORKS, Place, Sizes
 from .results import Results
 
 WORK_TIMEOUT = 1800.0  # seconds per batch of workloads; creating 100,000 names takes a while
-ONCE = ("verify", "repair")  # their counts are the same in every repetition
-BATCHES = (SHARED_WORKS, ("quorum",), ("stream",), ONCE, ("catchup",))  # each batch shares its processes
+SIZES = Sizes()
+# Each batch shares its processes. Those that run once take long to fill, or count the same in every repetition.
+ONCE = (("footprint",), ("idle",), ("capacity",), ("verify", "repair"))
+BATCHES = ((*SHARED_WORKS, "signed", "history"), ("verbs",), ("stream",), ("catchup",), *ONCE)
 PROGRAMS = {"etcd": "BENCH_ETCD", "redis": "BENCH_REDIS_SERVER"}
 
 TABLES: dict[str, tuple[Table, ...]] = {
     "durable": (
         Table(
-            "1 KB, sequential calls",
-            (("durable.put", "put ms", ",.2f"), ("durable.get", "get ms", ",.2f")),
+            "1 KB, sequential writes, ms",
+            (("durable.put", "overwrite", ",.2f"), ("durable.new", "new key", ",.2f")),
         ),
-        Table("1 KB, the first get of a value", (("durable.first", "get ms", ",.2f"),)),
+        Table(
+            "1 KB, sequential reads by another client, ms",
+            (("durable.first", "first", ",.2f"), ("durable.get", "repeated", ",.2f")),
+        ),
     ),
     "concurrent": (
         Table(
-            "1 KB, 16 concurrent threads",
-            (("concurrent.put", "put/s", ",.0f"), ("concurrent.get", "get/s", ",.0f")),
+            "1 KB, 16 threads, writes per second",
+            (("concurrent.put", "overwrite", ",.0f"), ("concurrent.new", "new key", ",.0f")),
         ),
-        Table("the same, each put under a new name", (("concurrent.new", "put/s", ",.0f"),)),
+        Table("1 KB, 16 threads, reads per second", (("concurrent.get", "repeated", ",.0f"),)),
     ),
-    "quorum": (
+    "conditional": (
         Table(
-            "1 KB to three peers, compared with a single peer",
+            "1 KB, 16 threads on their own keys, conditional writes per second",
+            (("conditional.put", "write", ",.0f"), ("conditional.update", "read, write", ",.0f")),
+        ),
+    ),
+    "signed": (
+        Table(
+            "1 KB artifacts, sequential calls, ms",
             (
-                ("quorum.save", "save ms", ",.2f"),
-                ("quorum.put", "one put ms", ",.2f"),
-                ("quorum.save.ratio", "ratio", ".2f"),
-                ("quorum.load", "load ms", ",.2f"),
-                ("quorum.get", "one get ms", ",.2f"),
-                ("quorum.load.ratio", "ratio", ".2f"),
+                ("signed.durable.put", "overwrite", ",.2f"),
+                ("signed.durable.new", "new name", ",.2f"),
+                ("signed.durable.first", "first load", ",.2f"),
+                ("signed.durable.get", "repeated", ",.2f"),
             ),
             ratios=False,
         ),
         Table(
-            "16 threads only create and sign 1 KB files", (("quorum.made", "files/s", ",.0f"),), ratios=False
+            "1 KB artifacts, 16 threads, calls per second",
+            (
+                ("signed.concurrent.put", "overwrite", ",.0f"),
+                ("signed.concurrent.new", "new name", ",.0f"),
+                ("signed.concurrent.get", "load", ",.0f"),
+            ),
+            ratios=False,
         ),
+    ),
+    "history": (
+        Table(
+            f"load, add 1 KB and save, with {SIZES.versions:,} earlier versions",
+            (
+                ("history.cycle", "ms", ",.0f"),
+                ("history.first", "1st load ms", ",.0f"),
+                ("history.size", "file MB", ",.1f"),
+            ),
+            ratios=False,
+        ),
+    ),
+    "footprint": (
+        Table(
+            f"a node with {SIZES.footprint:,} names of 1 KB: resident MB, and bytes per name",
+            (
+                ("footprint.memory", "MB", ",.0f"),
+                ("footprint.empty", "empty MB", ",.0f"),
+                ("footprint.each", "memory", ",.0f"),
+                ("footprint.disk", "disk", ",.0f"),
+            ),
+            ratios=False,
+        ),
+    ),
+    "idle": (
+        Table(
+            f"an idle node with {SIZES.idle:,} names, and with three times as many",
+            (
+                ("idle.cpu", "% of a core", ".2f"),
+                ("idle.more", "with more", ".2f"),
+                ("idle.growth", "growth", ".2f"),
+            ),
+            ratios=False,
+        ),
+    ),
+    "capacity": (
+        Table(
+            "entries of 1 KB: writing in batches, listing, rebuilding a node, and listing after all were forgotten",
+            (
+                ("capacity.names", "names", ",.0f"),
+                ("capacity.fill", "written/s", ",.0f"),
+                ("capacity.list", "list, s", ",.2f"),
+                ("capacity.rebuild", "rebuilt/s", ",.0f"),
+                ("capacity.forgotten", "list, s", ",.2f"),
+            ),
+            ratios=False,
+        ),
+    ),
+    "verbs": tuple(
+        Table(
+            f"{verb} of a new entry, ms",
+            tuple((f"verbs.{call}.{size}", size, ",.1f") for size in ("1kb", "1mib", "64mib")),
+            ratios=False,
+        )
+        for verb, call in (("memorize", "put"), ("remember", "get"))
     ),
     "stream": (
         Table(
-            "64 MiB to three peers, compared with the slowest single peer",
+            "saving an artifact of 64 MiB, and peak memory above idle (the caller's own artifact is 64)",
             (
-                ("stream.save", "save ms", ",.0f"),
-                ("stream.link", "one put ms", ",.0f"),
-                ("stream.ratio", "ratio", ".2f"),
-                ("stream.encode", "encode ms", ",.0f"),
-                ("stream.together", "3 at once", ",.0f"),
-                ("stream.memorize", "memorize", ",.0f"),
+                ("stream.save", "ms", ",.0f"),
+                ("stream.client", "client MiB", ",.0f"),
+                ("stream.node", "node MiB", ",.0f"),
             ),
-            ratios=False,
-        ),
-        Table(
-            "the floor on these cores, from the CPU time of bare signing and of a quorum's puts",
-            (
-                ("stream.signing", "signing ms", ",.0f"),
-                ("stream.computing", "a put's ms", ",.0f"),
-                ("stream.floor", "floor ms", ",.0f"),
-                ("stream.floor.ratio", "floor / put", ".2f"),
-                ("stream.fair", "save / floor", ".2f"),
-            ),
-            ratios=False,
-        ),
-        Table(
-            "peak memory above idle, MiB (the caller's own artifact is 64)",
-            (("stream.client", "client", ",.0f"), ("stream.node", "node", ",.0f")),
             ratios=False,
         ),
     ),
@@ -141,26 +194,24 @@ TABLES: dict[str, tuple[Table, ...]] = {
 }
 
 BARS: tuple[Bar, ...] = (
-    Bar("concurrent.put", 15, older_build.NAME),
-    Bar("concurrent.put", 1, "etcd", aim=True),
-    Bar("concurrent.get", 10, older_build.NAME),
-    Bar("durable.put", 5, LOCAL, at_most=True),
-    Bar("durable.get", 8, "redis", at_most=True),
+    Bar("concurrent.put", 1.5, "etcd"),
+    Bar("concurrent.new", 1.5, "etcd"),
+    Bar("concurrent.put", 2.5, "etcd", aim=True),
+    Bar("concurrent.new", 2.5, "etcd", aim=True),
+    Bar("durable.put", 1.25, "etcd", at_most=True),
+    Bar("durable.new", 1.25, "etcd", at_most=True),
+    Bar("durable.first", 1, "etcd", at_most=True),
+    Bar("conditional.put", 0.8, "etcd"),
+    Bar("footprint.memory", 0.333, older_build.NAME, at_most=True),
+    Bar("idle.cpu", 0.1, older_build.NAME, at_most=True),
+    Bar("idle.growth", 1.25, at_most=True),  # no growth, within the noise
+    Bar("history.cycle", 0.2, older_build.NAME, at_most=True),
     Bar("catchup.seconds", 5, at_most=True),
-    Bar("quorum.save.ratio", 1.5, at_most=True),
-    Bar("quorum.load.ratio", 1.5, at_most=True),
-    Bar("stream.ratio", 1.5, at_most=True),
-    Bar("stream.fair", 1.5, at_most=True, aim=True),
     Bar("stream.client", 96, at_most=True),
     Bar("stream.node", 80, at_most=True),
     Bar("verify.exchanges", 1, at_most=True),
     Bar("verify.wire", 1000, at_most=True),
     Bar("repair.transfers", 3, at_most=True),
-    *(
-        Bar(f"durable.{each}", 1, other, at_most=True, aim=True)
-        for each in ("put", "get")
-        for other in PROGRAMS
-    ),
 )
 
 
@@ -175,7 +226,7 @@ def steps(plan: Plan, results: Results) -> Iterator[Step]:
         for batch in BATCHES:
             for name in results.contenders:
                 works = tuple(work for work in batch if work in results.works and CONTENDERS[name].does(work))
-                if works and name not in missing and not (repetition and batch == ONCE):
+                if works and name not in missing and not (repetition and batch in ONCE):
                     yield repetition, works, name
 
 
@@ -194,13 +245,13 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     try:
         with contextlib.ExitStack() as stack:
             servers = []
-            for number in range(0 if name == LOCAL else SERVERS):
+            for number in range(SERVERS):
                 command = [python, "-m", "benchmarks.replica_server", name, str(number), place.to_json()]
                 servers.append(stack.enter_context(Child(command, settings, plan.home)))
             pids = ",".join(str(server.read(60)["pid"]) for server in servers)
             command = [
                 python, "-m", "benchmarks.replica_driver", name, ",".join(works), str(plan.seconds),
-                str(plan.names), place.to_json(), pids,
+                str(plan.names), place.to_json(), pids, json.dumps(astuple(SIZES)),
             ]  # fmt: skip
             return stack.enter_context(Child(command, settings, plan.home)).read(WORK_TIMEOUT)
     finally:
@@ -219,10 +270,12 @@ GROUP = Group(
     contenders=CONTENDERS,
     works=(*SHARED_WORKS, *OWN_WORKS),
     tables=TABLES,
-    references=(("bare", "of bare"), ("etcd", "of etcd"), ("redis", "of redis")),
+    references=(("etcd", "of etcd"),),
     note="* encrypted links. Each ratio is the median of the per-repetition ratios. For times, lower is better. "
-    "redis gives weaker guarantees than the others; see redis_replicas.py.",
+    "redis gives weaker guarantees than the others; see redis_replicas.py. "
+    "A build without replicated entries stores artifacts instead.",
     bars=BARS,
     steps=steps,
     do=do,
+    on_request=ON_REQUEST,
 )

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from .replica_contender import ReplicaContender
+from .replica_contender import ReplicaContender, Sizes
 from .works import Numbers, check
 
 SIZE = 1024
@@ -29,12 +29,14 @@ class Settings:
     seconds: float
     pids: tuple[int, ...]
     names: int
+    sizes: Sizes
 
 
 def in_turns(
     operations: Mapping[str, Operation],
     seconds: float,
     prepare: Operation = lambda turn: None,
+    fewest: int = FEWEST,
 ) -> dict[str, list[float]]:
     """Run the operations in turns for `seconds`, cycling through every order, and return the duration of each call.
 
@@ -50,29 +52,38 @@ def in_turns(
             operations[name](number)
             times[name].append(time.perf_counter() - begin)
         end = end or time.perf_counter() + seconds
-        if number >= FEWEST and time.perf_counter() > end:
+        if number >= fewest and time.perf_counter() > end:
             return {name: each[1:] for name, each in times.items()}
     raise AssertionError("there was nothing to do")
 
 
 def durable(contender: ReplicaContender, settings: Settings) -> Numbers:
-    """Measure milliseconds per sequential put and get. `first` is the first get after a put."""
+    """Measure milliseconds per sequential put and get.
+
+    `put` overwrites a name that this client wrote last, and `new` writes a fresh one. `first` is the first get after a
+    put, by a second client, which cannot have the value yet.
+    """
+    reader = type(contender)(contender.place)
+    reader.connect()
     names = [f"durable-{number}" for number in range(NAMES)]
     values = [os.urandom(SIZE) for _ in names]
     for name, value in zip(names, values, strict=True):
         contender.put(name, value)
-        check(contender.get(name) == value, "get after put")
+        check(reader.get(name) == value, "get after put")
 
     def put(turn: int) -> None:
         contender.put(names[turn % NAMES], values[turn % NAMES])
 
+    def new(turn: int) -> None:
+        contender.put(f"fresh-{turn}", values[turn % NAMES])
+
     def get(turn: int) -> object:
-        return contender.get(names[turn % NAMES])
+        return reader.get(names[turn % NAMES])
 
     # Not counted: in their first second, new nodes dial each other and compare their replicas.
     in_turns({"put": put}, 2 * settings.seconds)
-    puts = in_turns({"put": put}, 2 * settings.seconds)
-    gets = in_turns({"get": get}, settings.seconds) | in_turns({"first": get}, settings.seconds, put)
+    puts = in_turns({"put": put}, settings.seconds) | in_turns({"new": new}, settings.seconds)
+    gets = in_turns({"get": get}, settings.seconds / 2) | in_turns({"first": get}, settings.seconds, put)
     return {f"durable.{name}": middle(times) * 1000 for name, times in (puts | gets).items()}
 
 
@@ -88,11 +99,35 @@ def run_concurrently(contender: ReplicaContender, settings: Settings) -> Numbers
 
     return {
         "concurrent.put": at_once(put, settings.seconds),
-        "concurrent.get": at_once(get, settings.seconds),
+        "concurrent.get": at_once(get, settings.seconds / 2),
         "concurrent.new": at_once(
             lambda number: contender.put(f"new-{next(turns)}", value), settings.seconds
         ),
     }
+
+
+def conditional(contender: ReplicaContender, settings: Settings) -> Numbers:
+    """Measure conditional puts per second from THREADS threads, each with its own name.
+
+    `put` uses the version that the thread's last put returned, and `update` reads it first.
+    """
+    if (client := contender.conditional()) is None:
+        return {}
+    value, names = os.urandom(SIZE), [f"conditional-{number}" for number in range(THREADS)]
+    versions = [client.put_if(name, value, None) for name in names]
+    stale = versions[0]
+
+    def put(number: int) -> None:
+        versions[number] = client.put_if(names[number], value, versions[number])
+        check(versions[number] is not None, "a put from the current version was refused")
+
+    def update(number: int) -> None:
+        versions[number] = client.version(names[number])
+        put(number)
+
+    puts, updates = at_once(put, settings.seconds), at_once(update, settings.seconds)
+    check(client.put_if(names[0], value, stale) is None, "a put from an old version was accepted")
+    return {"conditional.put": puts, "conditional.update": updates}
 
 
 def at_once(operation: Operation, seconds: float) -> float:
@@ -137,4 +172,5 @@ def middle(times: list[float]) -> float:
 WORKS: dict[str, Callable[[ReplicaContender, Settings], Numbers]] = {
     "durable": durable,
     "concurrent": run_concurrently,
+    "conditional": conditional,
 }
