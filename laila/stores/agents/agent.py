@@ -29,11 +29,13 @@ from laila.common.system.durable_files import reported
 from laila.common.system.forks import unlocked_in_child
 from laila.errors import ArtifactNotFound, BadValue, Closed, DeadlineExceeded, Denied
 from laila.peering.transport.identity import Identity
+from laila.stores.agents.claims import Claims
 from laila.stores.agents.liveness import Heartbeat, HeartbeatThread, VolumeClock, write_in_place
 from laila.stores.agents.records import (
     ACTIVE,
     MAX_METADATA,
     MAX_RESULT,
+    Claim,
     Registration,
     Result,
     as_json,
@@ -209,7 +211,7 @@ class AgentDirectory:
 
 
 class DistributedAgent(AgentDirectory, Closable):
-    """An agent that registers itself, finds other agents and exchanges results through a shared directory.
+    """An agent that registers itself, finds others, claims tasks and exchanges results through a shared directory.
 
     Call `register` once. Then call `heartbeat` more often than every `expiry` seconds, or let `start_heartbeat` do it.
     An agent that sends no heartbeats expires. Its next heartbeat makes it active again, unless another key has
@@ -277,6 +279,7 @@ class DistributedAgent(AgentDirectory, Closable):
         check_volume(self._files.root, has_lock_service=locks is not None, example=example)
         locking = StoreLocks(self._files, locks, timeout=self.timeout, node=node)
         self._files.enable_writing(identity, locking, self._clock.now)
+        self._claims = Claims(self._files, self._registry, self._results)
         self._registry.own_heartbeat = weakref.WeakMethod(self._beat_if_registered)
         self._registration_lock, self._mutex = (
             unlocked_in_child(threading.Lock()),
@@ -409,6 +412,55 @@ class DistributedAgent(AgentDirectory, Closable):
         if marker is not None:
             self._summary.merge(marker)
 
+    # -- tasks -------------------------------------------------------------------------------------------
+
+    def claim_task(self, task_id: str) -> bool:
+        """Try to become the one agent that runs a task. From then on, only its holder can publish its result.
+
+        The claim lasts until the agent publishes the result, calls `release_task`, deregisters or is restarted. If it
+        sends no heartbeat for `expiry` seconds, another agent's `claim_task` takes the task over.
+
+        Example:
+            >>> import tempfile
+            >>> from laila.stores.agents import DistributedAgent
+            >>> with DistributedAgent("worker-1", tempfile.mkdtemp()).start_heartbeat() as agent:
+            ...     agent.claim_task("task-001"), agent.claim_task("task-001")
+            (True, False)
+
+        Args:
+            task_id: The task's name.
+
+        Returns:
+            Whether this call claimed the task. False if it has a result, or a live holder, which may be this agent.
+
+        Raises:
+            ArtifactNotFound: The agent is not registered.
+            Denied: Another process or key has registered this id since.
+            UntrustedSigner: The task's claim or result is signed by a key that this agent does not trust.
+            BadName: `task_id` is not a valid name.
+            StorageError: The directory cannot be used. The claim may have been written, so call `release_task`.
+        """
+        self._require_open()
+        if (number := self._claims.next_free(task_id)) is None:
+            return False
+        self.heartbeat()  # after a pause, the new claim would otherwise look abandoned at once
+        if self._require_ownership().instance != self._beat.instance:
+            raise Denied(
+                f"agent {self.agent_id!r} has been registered again elsewhere; give each worker its own id"
+            )
+        return self._claims.append(number, self._own_claim(task_id))
+
+    def release_task(self, task_id: str) -> None:
+        """Give up a task without a result, so that any agent can claim it. Does nothing unless this agent holds it.
+
+        Raises UntrustedSigner, BadName and StorageError, like `claim_task`.
+        """
+        self._require_open()
+        self._claims.release(self._own_claim(task_id))
+
+    def _own_claim(self, task_id: str) -> Claim:
+        return Claim(task_id, self.agent_id, self._beat.instance)
+
     def publish_result(self, task_id: str, result: Mapping[str, Any]) -> dict[str, Any]:
         """Durably publish this agent's result for a task. It cannot be changed, but may be published again.
 
@@ -421,6 +473,7 @@ class DistributedAgent(AgentDirectory, Closable):
 
         Raises:
             AlreadyPublished: This agent has published a different result for the task.
+            LockLost: The task has been claimed, and this agent does not hold it, or no longer. Nothing was published.
             Denied: Another key has registered this id.
             UnsupportedType: `result` is not a JSON-serializable mapping.
             BadValue: `result` contains a value that JSON cannot represent, such as NaN.
@@ -432,8 +485,8 @@ class DistributedAgent(AgentDirectory, Closable):
         check_name("task", task_id)
         value = as_json("a result", result, "max_result", MAX_RESULT)
         self._clock.refresh()
-        found = self._results.publish(Result(task_id, self.agent_id, value, iso(self._clock.wall())))
-        return found.describe()
+        record = Result(task_id, self.agent_id, value, iso(self._clock.wall()))
+        return self._claims.publish(self._own_claim(task_id), record).describe()
 
     # -- closing -----------------------------------------------------------------------------------------
 
@@ -463,7 +516,7 @@ class DistributedAgent(AgentDirectory, Closable):
             raise Closed(f"agent {self.agent_id!r} was closed; create a new DistributedAgent")
         super()._require_open()
 
-    def _require_ownership(self) -> None:
+    def _require_ownership(self) -> Registration:
         found = self._registry.find(self.agent_id, expected=True)
         if found is None or found.registration.status != ACTIVE:
             self._registered = False
@@ -474,6 +527,7 @@ class DistributedAgent(AgentDirectory, Closable):
                 f"agent {self.agent_id!r} sent no heartbeat for {self.expiry:g} s, and node {found.signed.node_id} "
                 "took over the id; register under another id"
             )
+        return found.registration
 
     def _advance(self) -> int:
         self._files.make_directory(self._files.agents)

@@ -1,4 +1,4 @@
-"""Registrations and results as JSON: the format of public MAIF programs, with additional keys.
+"""Registrations, claims and results as JSON: the format of public MAIF programs, with additional keys.
 
 The times `registered_at` and `timestamp` are for people. They are from the writer's wall clock, and no decision depends
 on them.
@@ -19,7 +19,7 @@ from laila.common.tables import build
 from laila.errors import BadValue, LimitExceeded, UnsupportedType
 
 ACTIVE, GONE = "active", "gone"
-REGISTRATION, RESULT = "Agent Registration", "Result"
+REGISTRATION, CLAIM, RESULT = "Agent Registration", "Claim", "Result"
 """The beginnings of titles; the name follows after a colon."""
 MAX_CAPABILITIES, MAX_METADATA, MAX_RESULT = 256, 64 << 10, 16 << 20
 MAX_FORMER_KEYS = 64
@@ -82,6 +82,26 @@ class Result:
     def parse(cls, text: str) -> Result:
         """Parse a result. Raises ValueError."""
         return build(cls, _object(text), "the text", others=True)
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """An agent's claim of a task, or its release. `instance` identifies the agent's run, as in its registration."""
+
+    task_id: str
+    agent_id: str
+    instance: str
+    released: bool = False
+
+    def text(self) -> str:
+        return json.dumps(asdict(self), ensure_ascii=False)
+
+    @classmethod
+    def parse(cls, text: str) -> Claim:
+        """Parse a claim. Raises ValueError."""
+        found = build(cls, _object(text), "the text", others=True)
+        check_name("agent", found.agent_id)
+        return found
 
 
 def _object(text: str) -> dict[str, Any]:

@@ -15,8 +15,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from laila.artifacts import create_maif
-from laila.artifacts.signing import agent_id_of
 from laila.common.name_rules import refuse_case_clash
 from laila.common.system.durable_files import reported, reported_unless_missing, sync_directory
 from laila.errors import (
@@ -132,11 +130,12 @@ class Results:
         """Read one result, or None if it is missing. An empty `agent_id` matches any agent. Raises StorageError."""
         try:
             signed = self._files.read(path)
-            return None if signed is None else self._verified(signed, path, task_id, agent_id)
+            return None if signed is None else self.verified(signed, path, task_id, agent_id)
         except ArtifactError as error:
             return ResultFile(Result(task_id, agent_id, {}, ""), error=error)
 
-    def _verified(self, signed: SignedFile, path: Path, task_id: str, agent_id: str) -> ResultFile:
+    def verified(self, signed: SignedFile, path: Path, task_id: str, agent_id: str = "") -> ResultFile:
+        """The result in a file, if it is this task's and its key may sign for the agent. Raises ArtifactError."""
         result = signed.record(Result.parse, path)
         if result.task_id != task_id or result.agent_id != (agent_id or result.agent_id):
             refuse_case_clash(path, task_id, result.task_id)
@@ -158,22 +157,32 @@ class Results:
 
     # -- publishing, by an agent -------------------------------------------------------------------------
 
-    def publish(self, result: Result) -> ResultFile:
+    def require_own_key(self, agent_id: str) -> None:
+        """Raise Denied if this program's key may not sign for the agent."""
+        if (keys := self._registry.keys(agent_id)) and self._files.own_key not in keys:
+            raise Denied(
+                f"agent {agent_id!r} is registered under a different key, so no reader would trust "
+                "its result; publish under another id, or with that key"
+            )
+
+    def publish(self, result: Result, *, committed: Path | None = None) -> ResultFile:
         """Publish durably, unless the same result was published before. Return the published result.
+
+        `committed` is its file in the log of a claimed task, which any agent may publish.
 
         Raises AlreadyPublished, Denied when the agent is registered under another key, LockTimeout and
         LockUnavailable (only where a lock is needed), StorageError.
         """
         path = self._files.result(result.task_id, result.agent_id)
-        if (keys := self._registry.keys(result.agent_id)) and self._files.own_key not in keys:
-            raise Denied(
-                f"agent {result.agent_id!r} is registered under a different key, so no reader would trust "
-                "its result; publish under another id, or with that key"
-            )
+        if committed is None:
+            self.require_own_key(result.agent_id)
         self._files.make_directory(path.parent)
         found = self._existing(path, result)
         if found is None:
-            self._files.add(path, self._encode(result))
+            if committed is None:
+                self._files.add(path, self._files.encode(RESULT, result.task_id, result.text()))
+            else:
+                self._files.add_name(committed, path)
             found = self.read(path, result.task_id, result.agent_id)
         if found is None or found.error:
             raise StorageError(f"{path} was removed or changed as soon as it was published; find the cause")
@@ -214,12 +223,6 @@ class Results:
             if found is None or found.status not in _BROKEN:
                 return
             self._quarantine(first, task_id)
-
-    def _encode(self, result: Result) -> bytes:
-        artifact = create_maif(agent_id_of(f"{RESULT.lower()}-{result.task_id}"))
-        artifact.add_text(result.text(), title=f"{RESULT}: {result.task_id}")
-        artifact.name_as(result.task_id, sequence=1)
-        return artifact.to_bytes(key=self._files.signer)
 
 
 def _same_file(path: Path, other: Path) -> bool:

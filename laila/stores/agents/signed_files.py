@@ -9,6 +9,7 @@
     agents/.new/                                 files that are being written
     results/<task>.maif                          the first result of a task, for public MAIF programs
     results/.by-agent/<hh>/<task>/<agent>.maif   each agent's result; hh is the low byte of the crc32 of the task
+    results/.claims/<hh>/<task>/<number>.maif    the log of a claimed task (claims.py)
     .laila/format                                the format of the directory, as in a shared store
     .laila/vouchers                              key certificates that were renewed
     .laila/set-aside/                            quarantine: files that failed verification
@@ -47,11 +48,12 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-from laila.artifacts import Signer, TrustSet
+from laila.artifacts import Signer, TrustSet, create_maif
 from laila.artifacts.canonical import parse_metadata
 from laila.artifacts.input_buffer import InputBuffer
 from laila.artifacts.layout import Version, Versioned, footer_digest
 from laila.artifacts.reading import ParsedFile, read
+from laila.artifacts.signing import agent_id_of
 from laila.artifacts.verification import Verification, raise_for, untrusted
 from laila.common.closable import Closable
 from laila.common.ids import node_id
@@ -152,9 +154,10 @@ class AgentFiles(StoreDirectory):
             self.new = self.agents / ".new"
             self.results = self.root / "results"
             self.by_agent = self.results / ".by-agent"
+            self.claimed = self.results / ".claims"
             self.quarantine_dir = self.root / ".laila" / "set-aside"
             refuse_links(self.agents, self.clock, self.pending, self.new)
-            refuse_links(self.results, self.by_agent, self.quarantine_dir)
+            refuse_links(self.results, self.by_agent, self.claimed, self.quarantine_dir)
         self.trust = trust.with_certificate_source(CertificateFile(self.root).read)
         self._known: dict[bytes, SignedFile] = {}
 
@@ -185,8 +188,11 @@ class AgentFiles(StoreDirectory):
 
     def task(self, task_id: str) -> Path:
         """The directory of all results of a task."""
-        shard = f"{zlib.crc32(check_name('task', task_id).encode()) & 0xFF:02x}"
-        return self.by_agent / shard / task_id
+        return self.by_agent / _shard(task_id) / task_id
+
+    def claims(self, task_id: str) -> Path:
+        """The directory of a claimed task's log."""
+        return self.claimed / _shard(task_id) / task_id
 
     def result(self, task_id: str, agent_id: str) -> Path:
         return self.task(task_id) / f"{check_name('agent', agent_id)}{SUFFIX}"
@@ -237,6 +243,13 @@ class AgentFiles(StoreDirectory):
         return known
 
     # -- writing -----------------------------------------------------------------------------------------
+
+    def encode(self, title: str, task_id: str, text: str) -> bytes:
+        """Return the signed file of a task's result or claim."""
+        artifact = create_maif(agent_id_of(f"{title.lower()}-{task_id}"))
+        artifact.add_text(text, title=f"{title}: {task_id}")
+        artifact.name_as(task_id, sequence=1)
+        return artifact.to_bytes(key=self.signer)
 
     def lock(self, purpose: str, path: Path) -> FencedHold:
         """Acquire the lock for replacing `path`.
@@ -339,6 +352,10 @@ class FencedHold(Closable):
             make_directory(target.parent, below=self._files.root)
             if move_durably(path, target):
                 log.warning("%s failed verification and was moved to %s: %s", path, target, why)
+
+
+def _shard(task_id: str) -> str:
+    return f"{zlib.crc32(check_name('task', task_id).encode()) & 0xFF:02x}"
 
 
 def _verify(source: InputBuffer) -> SignedFile:
