@@ -43,6 +43,7 @@ LailaError
 │   └── SelfPeer                        a node was asked to peer with itself
 ├── ReplicaError                        an operation on replicas failed, or is not allowed
 │   ├── QuorumLost                          too few replicas answered; says which, why, and what may have been stored
+│   ├── OutcomeUnknown                      competing writes hide whether a write took effect
 │   ├── MixedReplicas                       a replica of another store, or one that is not a member
 │   ├── MembershipStale                     the request used an outdated membership; carries the new one
 │   └── MembershipBusy                      another membership change won, or is in progress

@@ -757,6 +757,27 @@ class Artifact(Versioned):
         other._document, other._findings, other._unusual = self._document, self._findings, self._unusual
         return other
 
+    def snapshot(self) -> Artifact:
+        """Return a second object in the same state, which can be saved without changing this one. For stores."""
+        with self._lock:
+            other = self.as_loaded()
+            other._drafts, other._key, other._written_valid = [*self._drafts], self._key, self._written_valid
+            return other
+
+    def squashed_onto(self, base: Artifact) -> Artifact:
+        """Return an earlier version of this artifact, with all later items as unsaved additions. For stores."""
+        other, known = base.as_loaded(), {item.block_id for item in base._items()}
+        other._drafts = [item for item in self._items() if item.block_id not in known]
+        return other
+
+    def continue_from(self, saved: Artifact, snapshot: Artifact) -> None:
+        """Become the version that was saved from a snapshot. Items that were added since stay unsaved. For stores."""
+        with self._lock:
+            written = {draft.block_id for draft in snapshot._drafts}
+            self._drafts = [draft for draft in self._drafts if draft.block_id not in written]
+            self._identity, self._document, self._next_version = saved._identity, saved._document, None
+            self._findings, self._written_valid = saved._findings, saved._written_valid
+
     # ---- verifying ----
 
     def check(self, trust: TrustSet | None = None) -> list[Finding]:

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from laila.pools.redis import RedisPool
     from laila.pools.s3 import S3Pool
     from laila.pools.sqlite import SqlitePool
+    from laila.stores.replicated.pool import ReplicatedPool
 
 __all__ = [
     "DefaultPool",
@@ -25,16 +26,18 @@ __all__ = [
     "PoolCapabilities",
     "PostgresPool",
     "RedisPool",
+    "ReplicatedPool",
     "S3Pool",
     "SqlitePool",
 ]
+_MODULES = {"KeyValuePool": ".key_value", "ReplicatedPool": "laila.stores.replicated.pool"}
 
 
 def __getattr__(name: str) -> type[Pool]:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    module = "key_value" if name == "KeyValuePool" else name.removesuffix("Pool").lower()
-    found: type[Pool] = getattr(import_module(f".{module}", __name__), name)
+    module = _MODULES.get(name, "." + name.removesuffix("Pool").lower())
+    found: type[Pool] = getattr(import_module(module, __name__), name)
     return found
 
 

@@ -93,6 +93,15 @@ def unpack(data: Buffer, key: bytes, path: Path | str) -> Encoded:
     return Encoded(head, tuple(found))
 
 
+def packed_key(data: Buffer, path: Path | str) -> bytes:
+    """Return the key in a file's content. Raises Corrupt, which names `path`."""
+    view = memoryview(data)
+    key_length, count = _FIXED.unpack_from(view)[4:6] if len(view) >= _FIXED.size else (0, 0)
+    key = bytes(view[_FIXED.size + 8 * count :][:key_length])
+    unpack(view, key, path)
+    return key
+
+
 def content(path: Path) -> tuple[bytes | memoryview, int]:
     """Return a file's bytes and its ctime in nanoseconds. Raises OSError, including for a symbolic link."""
     parent, _, name = str(path).rpartition("/")  # much faster than path.parent

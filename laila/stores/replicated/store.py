@@ -19,15 +19,15 @@ from functools import cached_property, partial, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from laila.artifacts import Artifact, Signer, TrustSet, Version, default_identity
+from laila.artifacts import Artifact, Signer, TrustSet, Version, create_maif, default_identity
 from laila.artifacts.artifact import require_artifact
+from laila.artifacts.signing import agent_id_of
 from laila.artifacts.trust import known_secret
 from laila.common.clock import RateLimit
 from laila.common.closable import Closable
 from laila.common.name_rules import check_name
 from laila.common.system.durable_files import cache_home, private_directory
 from laila.errors import (
-    AlreadyPublished,
     ArtifactNotFound,
     BadConfig,
     BadName,
@@ -49,13 +49,15 @@ from laila.stores.replicated.members.replica_addresses import (
     close_quietly,
     where_of,
 )
-from laila.stores.replicated.model.configuration import NAME, WRITE, Configuration, Member, Quorums
+from laila.stores.replicated.model.configuration import NAME, Configuration, Member, Quorums
 from laila.stores.replicated.model.replica import RESTORED, Replica
 from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
-from laila.stores.replicated.model.upload_order import UploadOrder
-from laila.stores.replicated.model.version_file import SMALL, VersionFile
-from laila.stores.replicated.model.versions import Suspect, follow, tombstone
+from laila.stores.replicated.model.versions import Suspect, check_version_name, is_entry
+from laila.stores.replicated.register import artifact_writes
+from laila.stores.replicated.register.edit_lock import EditLock
+from laila.stores.replicated.register.entries import Entries
+from laila.stores.replicated.register.proposer import Proposer
 from laila.stores.replicated.register.quorum_register import QuorumRegister
 from laila.stores.replicated.repair.anti_entropy import AntiEntropyWorker, scrub
 from laila.stores.replicated.repair.hinted_handoff import Hints
@@ -195,6 +197,9 @@ class ReplicatedStore(Closable):
         )
         self._members = self._bootstrap(replicas, quorums, create)
         self._register = QuorumRegister(self._members, self._record_hint)
+        self._proposer = Proposer(self._register)
+        self.entries = Entries(self._proposer, self._call)
+        """The store's unsigned values. Use them through `laila.pools.ReplicatedPool`."""
         self._repair = Repair(self._register, rebuilt=self._renew)
         self._members.on_rebuilding = self._rebuild
         self._members.on_restored = self._register.forget_seen
@@ -228,12 +233,9 @@ class ReplicatedStore(Closable):
     def save(self, name: str, artifact: Artifact) -> Version:
         """Save an artifact as the next version of `name`, durably on a write quorum.
 
-        This is not a compare-and-swap. A loaded artifact that is found to be out of date is rejected, but that check is
-        not atomic with the write: two overlapping saves both succeed, and only one remains. A loop of load, add and
-        save therefore loses the additions of concurrent writers, even if it retries. Give each addition its own name
-        instead (see "Several writers" in the guide to replication)::
-
-            store.save(f"note-{uuid.uuid4().hex}", addition)
+        Saving a loaded artifact is a compare-and-swap: it succeeds only if the loaded version is still the current one,
+        so of two overlapping saves one raises `AlreadyPublished`. Load it again and repeat the addition, or use `edit`.
+        A new artifact replaces whatever version is current.
 
         Args:
             name: The name of the artifact in the store.
@@ -245,7 +247,9 @@ class ReplicatedStore(Closable):
         Raises:
             QuorumLost: Too few replicas answered, and later reads may or may not return the version. Save the same
                 artifact again when they are back.
-            AlreadyPublished: A newer version was saved after the artifact was loaded.
+            AlreadyPublished: A newer version was saved after the artifact was loaded. Nothing was saved.
+            OutcomeUnknown: Competing saves hide whether this one took effect.
+            ReplicaError: The artifact was loaded, and some member is too old for conditional writes.
             BadName: The name is invalid.
             BadValue: `artifact` is not an artifact, or is a version of another name.
             UntrustedSigner: The store's trust set does not include its own identity.
@@ -254,19 +258,46 @@ class ReplicatedStore(Closable):
         """
         with self._call(name) as limit:
             require_artifact("save", artifact)
-            newest = self._register.newest(name, limit)
-            try:
-                follow(name, artifact, newest, self._signer)
-            except AlreadyPublished:  # a single replica may have reported a wrong version
-                follow(name, artifact, self._register.agreed(name, limit), self._signer)
-            copy = VersionFile.encode(name, artifact, self._signer, self._trust)
-            limit.restart(self._timeouts.clock.now())  # signing a large artifact is slow
-            if copy.size > SMALL:
-                copy.order = UploadOrder(self.view.needed(WRITE), limit.end, self._timeouts)
-            self._register.write(copy, limit)
+            artifact_writes.save(self._proposer, name, artifact, self._signer, limit)
         version = artifact.version
-        assert version is not None  # follow() named it
+        assert version is not None
         return version
+
+    @contextlib.contextmanager
+    def edit(self, name: str, *, create: bool = False) -> Iterator[Artifact]:
+        """Lock an artifact against other edits, yield its latest version, and save your additions when the block ends.
+
+        Nothing is saved if the block raises or adds nothing. The lock of a dead process is taken over after ten
+        seconds. `save` and `forget` do not wait for the lock.
+
+        Example:
+            Add to an artifact that other processes add to as well::
+
+                with store.edit("notes", create=True) as notes:
+                    notes.add_text("Ship on Friday")
+
+        Args:
+            name: The name of the artifact in the store.
+            create: If true, start with an empty artifact instead of raising `ArtifactNotFound`.
+
+        Raises:
+            LockTimeout: One other edit held the lock for the store's whole `timeout`.
+            AlreadyPublished: Another version was saved during the block, by `save` or by an edit that took the lock
+                over. Nothing was saved. The other errors are those of `load` and `save`.
+        """
+        self._check(name)
+        with EditLock(self.entries, name, self._timeout, self._timeouts):
+            try:
+                artifact, new = self.load(name), False
+            except ArtifactNotFound:
+                if not create:
+                    raise
+                artifact, new = create_maif(agent_id_of(name)), True
+            before = artifact.root
+            yield artifact
+            if artifact.changed or artifact.root != before:
+                with self._call(name) as limit:
+                    artifact_writes.save(self._proposer, name, artifact, self._signer, limit, if_absent=new)
 
     def load(self, name: str) -> Artifact:
         """Return the newest version of an artifact, verified, once a write quorum has it.
@@ -302,7 +333,7 @@ class ReplicatedStore(Closable):
             newest, or None if unknown) and `error` (empty if the replica has the newest version). The failure of a
             replica is reported there instead of being raised.
         """
-        self._check(name)
+        self._check(name, entries=True)
         number = self.view.number
         self._register.rounds.wait_for_puts(name, self._timeouts.running_puts)
         answers = self._members.ask(lambda id, replica: replica.check(name, number))
@@ -322,13 +353,8 @@ class ReplicatedStore(Closable):
             QuorumLost: Too few replicas answered, and the outcome is unknown.
         """
         with self._call(name) as limit:
-            newest = self._register.agreed(name, limit)
-            if newest is None or newest.gone:
-                if missing_ok:
-                    return
+            if not artifact_writes.forget(self._proposer, name, self._signer, limit) and not missing_ok:
                 raise ArtifactNotFound(f"Artifact {name} not found in any replica, so it cannot be forgotten")
-            copy = VersionFile.encode(name, tombstone(name, newest), self._signer, self._trust)
-            self._register.write(copy, limit)
 
     def names(self, *, settled: bool = True) -> list[str]:
         """Return the names of all artifacts, sorted.
@@ -402,7 +428,7 @@ class ReplicatedStore(Closable):
 
         Other processes remember the newer versions until they exit or call this too.
         """
-        self._check(*names)
+        self._check(*names, entries=True)
         self._register.forget_seen(*names)
 
     # -- repair and verification --
@@ -446,7 +472,7 @@ class ReplicatedStore(Closable):
         This is never needed while a majority still has the name.
 
         Returns:
-            The accepted version, or None if none is left.
+            The accepted version, or None if none is left or the name is that of an entry (`entry:KEY`).
 
         Raises:
             QuorumLost: No majority answered.
@@ -454,7 +480,7 @@ class ReplicatedStore(Closable):
         self._verify_identity(name)
         info = self._repair.accept_loss(name)
         self._register.forget_seen(name)
-        return None if info is None or info.gone else self.version(name)
+        return None if info is None or info.gone or is_entry(name) else self.version(name)
 
     def restored(self) -> list[str]:
         """Make the versions on the replicas current again, after all replicas were restored from a backup.
@@ -462,7 +488,7 @@ class ReplicatedStore(Closable):
         Every running process and node follows within seconds.
 
         Returns:
-            The names in the store.
+            The names of the artifacts in the store.
 
         Raises:
             QuorumLost: A member did not answer. It might still have newer versions, and would bring them back.
@@ -485,7 +511,9 @@ class ReplicatedStore(Closable):
         self._members.expire_identities()
         self._verify_identity()
         names = self.names(settled=False)
-        for name in names:
+        number = self.view.number
+        listings = self._members.ask(lambda id, replica: replica.names(number)).got.values()
+        for name in sorted({*names, *(name for listing in listings for name in listing.suspect)}):
             self.accept(name)
         return names
 
@@ -699,8 +727,8 @@ class ReplicatedStore(Closable):
 
     # -- internals --
 
-    def _check(self, *names: str) -> None:
-        """Raise Closed if the store is closed, and BadName for an invalid name."""
+    def _check(self, *names: str, entries: bool = False) -> None:
+        """Raise Closed if the store is closed, and BadName unless each name is an artifact's or one of `entries`."""
         if os.getpid() != self._pid:
             raise Closed(
                 "this process was forked, and the threads and links of this replicated store stay with its parent; "
@@ -709,7 +737,7 @@ class ReplicatedStore(Closable):
         if self._closed:
             raise Closed("this replicated store was closed; open it again")
         for name in names:
-            if check_name("artifact", name) == NAME:
+            if (check_version_name(name) if entries else check_name("artifact", name)) == NAME:
                 raise BadName(
                     f"{NAME!r} is reserved for the store's membership document; choose another name"
                 )
@@ -730,7 +758,7 @@ class ReplicatedStore(Closable):
 
     def _verify_identity(self, *names: str) -> None:
         """Before a repair, verify the identity of all members, which enrols blank ones. Raises like `_check`."""
-        self._check(*names)
+        self._check(*names, entries=True)
         self._members.ask(lambda id, replica: None)
 
     def _label(self, member: Member) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import cast
@@ -16,8 +16,12 @@ from laila.stores.replicated.members.member_connections import MemberConnections
 from laila.stores.replicated.model.configuration import Configuration, Member, Quorums
 from laila.stores.replicated.model.quorum_call import ReplicaGroup
 from laila.stores.replicated.model.replica import Replica, ReplicaIdentity
+from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.model.version_file import VersionFile
-from laila.stores.replicated.model.versions import VersionInfo, follow, tombstone
+from laila.stores.replicated.model.versions import VersionInfo
+from laila.stores.replicated.register import artifact_writes
+from laila.stores.replicated.register.entries import Entries
+from laila.stores.replicated.register.proposer import Proposer
 from laila.stores.replicated.register.quorum_register import QuorumRegister
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from tests.stores.replicated.faulty import Faulty
@@ -34,20 +38,24 @@ class Client:
     trust: TrustSet
     owed: set[tuple[str, str]]
 
+    def __post_init__(self) -> None:
+        self.proposer = Proposer(self.register)
+        self.entries = Entries(self.proposer, lambda: nullcontext(self.limit()))
+
     def save(self, name: str, text: str) -> Artifact:
         artifact = create_maif("writer")
         artifact.add_text(text)
         return self.save_artifact(name, artifact)
 
     def save_artifact(self, name: str, artifact: Artifact) -> Artifact:
-        follow(name, artifact, self.register.newest(name), self.signer)
-        self.register.write(VersionFile.encode(name, artifact, self.signer, self.trust))
+        artifact_writes.save(self.proposer, name, artifact, self.signer, self.limit())
         return artifact
 
     def forget(self, name: str) -> None:
-        newest = self.register.newest(name)
-        assert newest is not None
-        self.register.write(VersionFile.encode(name, tombstone(name, newest), self.signer, self.trust))
+        assert artifact_writes.forget(self.proposer, name, self.signer, self.limit())
+
+    def limit(self) -> TimeLimit:
+        return TimeLimit(self.register.timeout, self.register.timeouts)
 
     def load(self, name: str) -> Artifact | None:
         """None when there is none, or it was forgotten."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NoReturn
 
 from laila.artifacts import Artifact, TrustSet
@@ -105,6 +105,15 @@ class MemoryReplica(Replica):
         self._none()
 
     def put(self, copy: VersionFile, number: int) -> VersionInfo:
+        self._none()
+
+    def promise(self, ballots: Mapping[str, int], number: int) -> NoReturn:
+        self._none()
+
+    def promises(self, after: str, limit: int) -> NoReturn:
+        self._none()
+
+    def adopt_promises(self, ballots: Mapping[str, int]) -> None:
         self._none()
 
     def branches(self, prefixes: Sequence[str]) -> list[MerkleNode]:

@@ -14,12 +14,12 @@ all of them (RMWPaxos: Skrzypczak, Schintke and Schütt, 2020). register/propose
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple, Protocol, TypeVar, cast
 
 from laila.stores.replicated.model.version_file import VersionFile
-from laila.stores.replicated.model.versions import Found, Suspect, VersionInfo, first_ballot
+from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo, first_ballot
 
 F = TypeVar("F", bound=Found)
 
@@ -83,6 +83,26 @@ def later_promise(first: Promise, second: Promise) -> Promise:
     if first.ballot == second.ballot:
         return second if second.voted_sequence < first.voted_sequence else first
     return second if second.ballot > first.ballot else first
+
+
+def voters(tag: Tag, answers: Mapping[str, Found]) -> set[str]:
+    """Return the replicas that have voted for this version. It is chosen once they are a write quorum."""
+    return {
+        id
+        for id, found in answers.items()
+        if isinstance(found, VersionInfo) and found.tag == tag and not found.preempted
+    }
+
+
+def owned_ballot(
+    grants: Mapping[str, Grant], is_quorum: Callable[[Collection[str]], bool]
+) -> tuple[int, list[str]]:
+    """Return the ballot that a quorum has granted, and the replicas that did; there are none if they disagree."""
+    for ballot in {grant.ballot for grant in grants.values()}:
+        ids = [id for id, grant in grants.items() if grant.granted and grant.ballot == ballot]
+        if is_quorum(ids):
+            return ballot, ids
+    return 0, []
 
 
 class PromiseStorage(Protocol):

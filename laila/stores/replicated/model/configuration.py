@@ -28,6 +28,8 @@ from laila.stores.replicated.model.version_file import VersionFile
 
 READ = "read"
 WRITE = "write"
+PROMISE = "promise"
+"""The quorum that grants a ballot. It is both a read and a write quorum, so any two of them overlap."""
 NAME = "laila-membership"
 """The artifact name of the document; a store refuses this name for other artifacts."""
 MAX_MEMBERS = 99
@@ -67,6 +69,8 @@ class Quorums:
             )
 
     def of(self, kind: str, count: int) -> int:
+        if kind == PROMISE:
+            return max(self.of(READ, count), self.of(WRITE, count))
         chosen = self.write if kind == WRITE else self.read
         return count // 2 + 1 if chosen is None else chosen
 
@@ -102,7 +106,7 @@ class Configuration:
         return tuple(frozenset(member.id for member in group) for group in self.groups)
 
     def enough(self, kind: str, ids: Collection[str]) -> bool:
-        """Return whether these replicas are a quorum of this kind (`READ` or `WRITE`)."""
+        """Return whether these replicas are a quorum of this kind (`READ`, `WRITE` or `PROMISE`)."""
         for group, size in self._quorums[kind]:  # noqa: SIM110  # `all` takes twice as long, 15 times in a save
             if len(group.intersection(ids)) < size:
                 return False
@@ -122,7 +126,7 @@ class Configuration:
         """Each group and the size of its quorum, by kind."""
         return {
             kind: [(group, self.quorums.of(kind, len(group))) for group in self.acceptors]
-            for kind in (READ, WRITE)
+            for kind in (READ, WRITE, PROMISE)
         }
 
     def needed(self, kind: str) -> int:

@@ -1,4 +1,4 @@
-"""Paxos for a single decision: which document becomes membership number n+1. Nothing else is decided this way.
+"""Paxos for a single decision: which document becomes membership number n+1. For versions, see ballots.py.
 
 This is the textbook single-decree Synod (Lamport, "The Part-Time Parliament", 1998; "Paxos Made Simple", 2001). The
 acceptors are the members under number n. A document is chosen, permanently, once a majority of each of their groups has

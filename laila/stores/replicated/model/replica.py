@@ -148,6 +148,8 @@ class Replica(ABC):
     """Whether its bytes travel over a network."""
     member_id = ""
     """The member that it is being used as, or "". A remote replica refuses answers from any other member."""
+    makes_promises: bool | None = True
+    """Whether it supports ballots and entries. For a node, this is None until it has answered."""
     _closed = False
 
     # -- identity and membership --
@@ -225,6 +227,15 @@ class Replica(ABC):
         version is damaged, and moves it to quarantine.
         """
 
+    def look_up(self, names: Sequence[str], number: int) -> list[VersionFile | Found]:
+        """Like `stat` for up to `MAX_BATCH` names, but return the copy of each version up to `MAX_BATCHED_SIZE`."""
+        return [
+            self.fetch(name, number)
+            if isinstance(found, VersionInfo) and found.size <= MAX_BATCHED_SIZE
+            else found
+            for name, found in zip(names, self.stat(names, number), strict=True)
+        ]
+
     def receive(self, name: str, size: int) -> IncomingVersion:
         """Return a buffer for a large copy that will be received in pieces and then put here."""
         return IncomingVersion(name, size)
@@ -251,6 +262,12 @@ class Replica(ABC):
 
         This fast path saves two thread switches per call. docs/internals/decisions.md has the measurement.
         """
+        return None
+
+    def begin_look_up(
+        self, names: Sequence[str], number: int
+    ) -> PendingRequest[list[VersionFile | Found]] | None:
+        """Send a `look_up` if that is possible without blocking, and return None otherwise."""
         return None
 
     def begin_put(

@@ -59,6 +59,12 @@ class Timeouts:
     """How long after a round with all members only its fastest quorum is asked; also the longest wait for it."""
     preferred_quorum_min_wait: float = 0.05
     """The shortest wait for that quorum."""
+    straggler: float = 0.05
+    """How long a round whose first quorum disagrees waits for the remaining answers."""
+    kept_ballot: float = 1.0
+    """How long after a write of an entry the next one reuses its ballot, which saves a round unless it is contested."""
+    edit_lease: float = 10.0
+    """How long the lock of an `edit` must go without renewal before another process takes it over."""
     batch_linger: float = 0.25
     """The age at which a shared round is no longer joined or waited for."""
     batch: float = 2.0

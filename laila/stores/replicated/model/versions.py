@@ -1,9 +1,4 @@
-"""The versions of a name: their order, the state of a name on a replica, and the next version of an artifact.
-
-The file of a version contains its history, so saving a loaded artifact is refused if a newer version is found. A new
-artifact follows the current version, whatever that is. The check is not atomic: two overlapping saves may still create
-two versions with the same number. The greater tag then wins, as in any multi-writer register.
-"""
+"""The versions of a name: their order, their description, and the state of a name on a replica."""
 
 from __future__ import annotations
 
@@ -13,10 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, Self
 
-from laila.artifacts import Artifact, Head, Signer, create_maif
-from laila.artifacts.signing import agent_id_of
+from laila.artifacts import Artifact, Head
 from laila.common.name_rules import check_name, is_name
-from laila.errors import AlreadyPublished, BadValue
 from laila.stores.replicated.model.field_types import FieldType
 
 ENTRY = "entry:"
@@ -155,51 +148,3 @@ Found = VersionInfo | Suspect | None
 def suspect_marks(found: Mapping[str, object]) -> dict[str, str]:
     """Return the suspect marks among the answers of replicas about one name, by replica."""
     return {id: state.mark for id, state in found.items() if isinstance(state, Suspect) and state.mark}
-
-
-def follow(name: str, artifact: Artifact, newest: VersionInfo | None, signer: Signer) -> None:
-    """Name the artifact as the version after `newest`.
-
-    An artifact that is already the newest version, or whose earlier save failed, keeps its version.
-
-    Raises:
-        AlreadyPublished: There are newer versions than the one that was loaded.
-        BadValue: The artifact is a version of another name, or a tombstone.
-        ArtifactCorrupt: The artifact is damaged.
-    """
-    version = artifact.version
-    sequence, root = (0, "") if newest is None else (newest.sequence, newest.root)
-    if version is None:
-        artifact.name_as(name, sequence=sequence + 1, parent=root)
-        return
-    if version.name != name:
-        raise BadValue(
-            f"this artifact is version {version.sequence} of {version.name!r}, and cannot be saved as {name!r}: save "
-            "a copy() of it"
-        )
-    if version.tombstone:
-        raise BadValue(f"this is the tombstone of {name!r}; create a new artifact, or use forget()")
-    if newest is not None and not _descends_from(artifact, newest):
-        what = "it was forgotten" if newest.gone else f"version {newest.sequence} was saved"
-        raise AlreadyPublished(
-            f"this artifact is version {version.sequence} of {name!r}, and {what} since: load it again and add to "
-            "that, or save a copy() of this one in its place"
-        )
-    if not artifact.changed and artifact.signer != signer.public_key.hex():
-        artifact.name_as(name, sequence=version.sequence + 1, parent=version.root, fence=version.fence)
-
-
-def tombstone(name: str, newest: VersionInfo) -> Artifact:
-    """Create the version that marks a name as forgotten."""
-    artifact = create_maif(agent_id_of(name))
-    artifact.name_as(name, sequence=newest.sequence + 1, parent=newest.root, tombstone=True)
-    return artifact
-
-
-def _descends_from(artifact: Artifact, newest: VersionInfo) -> bool:
-    """Return whether the newest version is this artifact's own, in its history, or its predecessor."""
-    if (artifact.sequence, artifact.root) == (newest.sequence, newest.root):
-        return artifact.digest == newest.tag.digest
-    if newest.gone or newest.sequence >= artifact.sequence:
-        return False
-    return any(newest.root in (version.root, version.parent) for version in artifact.history)

@@ -4,8 +4,8 @@
   and answers Suspect from then on.
 - A replica that missed a version gets a hint.
 - The mark of a clone probe (clones.py) is not a loss: the replica never had anything under that name.
-- `begin_stat` and `begin_put` are the fast path of quorum_call.py. Neither they nor their results ever block. They
-  leave every case that needs a further call to `stat` and `put`.
+- The `begin_` methods are the fast path of quorum_call.py. Neither they nor their results ever block. They
+  leave every case that needs a further call to the other methods.
 """
 
 from __future__ import annotations
@@ -13,12 +13,14 @@ from __future__ import annotations
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Generic, TypeVar
 
 from laila.common.activity import Abandoned
 from laila.errors import ArtifactError, MembershipStale, ReplicaError
 from laila.stores.replicated.members.member_connections import MemberConnections
+from laila.stores.replicated.model.ballots import Grant
 from laila.stores.replicated.model.configuration import Configuration
 from laila.stores.replicated.model.replica import PendingRequest, Replica
 from laila.stores.replicated.model.version_file import VersionFile
@@ -57,6 +59,35 @@ class NewestTags(Generic[K]):
             self._tags.clear()
 
 
+@dataclass(slots=True)
+class Lookup:
+    """The read of a name in a shared round, and the unverified copy that one replica has sent."""
+
+    name: str
+    copy: VersionFile | None = None
+
+
+class _Prepare:
+    """One prepare request to one replica. A name occurs twice if its writer has given up on the first request."""
+
+    __slots__ = ("_grants", "_names", "ballots")
+
+    def __init__(self, names: Sequence[str], ballot: int) -> None:
+        self._names = names
+        self.ballots = dict.fromkeys(names, ballot)
+
+    def states(self, grants: list[Grant]) -> list[Found]:
+        by_name = dict(zip(self.ballots, grants, strict=True))
+        self._grants = [by_name[name] for name in self._names]
+        return [grant.found for grant in self._grants]
+
+    def grants(self, checked: list[Found]) -> list[Grant]:
+        return [
+            grant if found is grant.found else grant._replace(found=found)
+            for grant, found in zip(self._grants, checked, strict=True)
+        ]
+
+
 class MemberCalls:
     """Calls to the members of one store. `record_hint(id, name)` is called when a replica missed a version."""
 
@@ -84,7 +115,12 @@ class MemberCalls:
         ]
 
     def begin_stat(
-        self, view: Configuration, names: Sequence[str], id: str, replica: Replica
+        self,
+        view: Configuration,
+        names: Sequence[str],
+        id: str,
+        replica: Replica,
+        begin: Callable[[], PendingRequest[list[Found]] | None] | None = None,
     ) -> PendingRequest[list[Found]] | None:
         if not self._members.verified(id):
             return None
@@ -95,11 +131,55 @@ class MemberCalls:
                 raise ReplicaError("it has lost a version that it acknowledged")
             return _without_probes(names, answers)
 
-        pending = replica.begin_stat(names, view.number)
+        pending = replica.begin_stat(names, view.number) if begin is None else begin()
         return pending and pending.then(checked)
 
-    def put(self, view: Configuration, copies: Sequence[VersionFile], id: str, replica: Replica) -> list[Tag]:
-        """Put the copies, and return the tags that the replica has afterwards."""
+    def look_up(
+        self, view: Configuration, lookups: Sequence[Lookup], id: str, replica: Replica
+    ) -> list[Found]:
+        """Like `stat`, and store the copies of small versions in the lookups."""
+        names = [lookup.name for lookup in lookups]
+        return self.stat(
+            view, names, id, replica, lambda: _deliver(lookups, replica.look_up(names, view.number))
+        )
+
+    def begin_look_up(
+        self, view: Configuration, lookups: Sequence[Lookup], id: str, replica: Replica
+    ) -> PendingRequest[list[Found]] | None:
+        names = [lookup.name for lookup in lookups]
+
+        def begin() -> PendingRequest[list[Found]] | None:
+            pending = replica.begin_look_up(names, view.number)
+            return None if pending is None else pending.then(partial(_deliver, lookups))
+
+        return self.begin_stat(view, names, id, replica, begin)
+
+    def promise(
+        self, view: Configuration, names: Sequence[str], ballot: int, id: str, replica: Replica
+    ) -> list[Grant]:
+        """Request a ballot for each name. The states in the answers are checked like those of `stat`."""
+        request = _Prepare(names, ballot)
+        found = self.stat(
+            view, names, id, replica, lambda: request.states(replica.promise(request.ballots, view.number))
+        )
+        return request.grants(found)
+
+    def begin_promise(
+        self, view: Configuration, names: Sequence[str], ballot: int, id: str, replica: Replica
+    ) -> PendingRequest[list[Grant]] | None:
+        request = _Prepare(names, ballot)
+
+        def begin() -> PendingRequest[list[Found]] | None:
+            pending = replica.begin_promise(request.ballots, view.number)
+            return None if pending is None else pending.then(request.states)
+
+        pending = self.begin_stat(view, names, id, replica, begin)
+        return None if pending is None else pending.then(request.grants)
+
+    def put(
+        self, view: Configuration, copies: Sequence[VersionFile], id: str, replica: Replica
+    ) -> list[VersionInfo]:
+        """Put the copies, and return the versions that the replica has afterwards."""
         try:
             self._members.verify_identity(view, id, replica)
             return self._stored(id, copies, replica.put_many(copies, view.number))
@@ -111,7 +191,7 @@ class MemberCalls:
 
     def begin_put(
         self, view: Configuration, copies: Sequence[VersionFile], id: str, replica: Replica
-    ) -> PendingRequest[list[Tag]] | None:
+    ) -> PendingRequest[list[VersionInfo]] | None:
         pending = replica.begin_put(copies, view.number) if self._members.verified(id) else None
         return None if pending is None else pending.then(partial(self._stored, id, copies))
 
@@ -120,14 +200,13 @@ class MemberCalls:
         for copy in copies:
             self._record_hint(id, copy.name)
 
-    def _stored(self, id: str, copies: Sequence[VersionFile], infos: list[VersionInfo]) -> list[Tag]:
-        tags = [info.tag for info in infos]
-        for copy, there in zip(copies, tags, strict=True):
-            name, tag = copy.name, copy.info.tag
+    def _stored(self, id: str, copies: Sequence[VersionFile], infos: list[VersionInfo]) -> list[VersionInfo]:
+        for copy, info in zip(copies, infos, strict=True):
+            name, tag, there = copy.name, copy.info.tag, info.tag
             if there < tag:
                 raise ArtifactError(f"it acknowledged version {tag} of {name!r} but says that it has {there}")
             self.acknowledged.remember((id, name), there)
-        return tags
+        return infos
 
     def _lost(self, id: str, replica: Replica, name: str, tag: Tag, found: Found) -> Suspect:
         """Return the answer of a replica that lacks a version which it acknowledged before the call."""
@@ -138,6 +217,13 @@ class MemberCalls:
         reason = f"it acknowledged version {tag} of {name!r} but now has {now}: an older state was put back"
         replica.mark_suspect(name, reason)
         return Suspect(reason)
+
+
+def _deliver(lookups: Sequence[Lookup], answers: list[VersionFile | Found]) -> list[Found]:
+    for lookup, answer in zip(lookups, answers, strict=True):
+        if isinstance(answer, VersionFile):
+            lookup.copy = answer
+    return [answer.info if isinstance(answer, VersionFile) else answer for answer in answers]
 
 
 def _without_probes(names: Sequence[str], answers: list[Found]) -> list[Found]:

@@ -1,18 +1,19 @@
-"""The multi-writer register of Attiya, Bar-Noy and Dolev (1995; Lynch and Shvartsman 1997), one per name.
+"""The register of each name: reads, and the two phases from which proposer.py builds writes.
 
-- Write: ask a read quorum for the newest version, create a newer one, put it to all replicas, and return once a write
-  quorum has it.
+- Prepare: get a ballot from a quorum, and make sure that the newest version there is chosen.
+- Accept: put a version to all replicas. It is chosen once a write quorum has voted for it (model/ballots.py).
 - Read: ask all replicas for their version, and one for the bytes. The newest version on a read quorum is verified, and
-  written back to the replicas that lack it until a write quorum has it. Only then is it returned, so no later read
-  returns an older one.
+  returned once it is chosen, so no later read returns an older one. If votes are missing, it is written back in its own
+  ballot, as in the register of Attiya, Bar-Noy and Dolev (1995), which disturbs no writer. Only a read that keeps
+  finding a preempted version, because its competitor has died, prepares a ballot of its own.
 
-Every read quorum overlaps every write quorum, and a replica accepts only newer versions. Each name is therefore
+Every read quorum overlaps every write quorum, and a replica stores only newer versions. Each name is therefore
 linearizable for as long as quorums answer. There is no leader, and no clock orders the versions.
 
 When a replica's answer counts
 - Bytes are always verified here. A version that is merely reported counts as long as all reports agree. When they
   differ, the bytes of the newest version decide, and a replica that cannot send the bytes it reported does not count.
-- Suspect does not count in a read. A replica that is being rebuilt does not count in a read, but accepts versions.
+- Suspect does not count in a read. A replica that is being rebuilt stores versions, but neither counts nor votes.
 - A replica that has lost a version which it acknowledged to this process answers Suspect (member_calls.py).
 
 The threads of a process share their rounds (quorum_rounds.py). A small version that was read within
@@ -22,18 +23,21 @@ of its bytes.
 
 from __future__ import annotations
 
+import itertools
 import logging
 import math
 import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from operator import itemgetter
+from functools import partial
+from operator import attrgetter, itemgetter
 from typing import TypeVar
 
 from laila.common.activity import Abandoned
 from laila.errors import (
     ArtifactError,
+    Busy,
     DeadlineExceeded,
     LailaError,
     MembershipStale,
@@ -42,7 +46,8 @@ from laila.errors import (
     RolledBack,
 )
 from laila.stores.replicated.members.member_connections import MemberConnections
-from laila.stores.replicated.model.configuration import READ, WRITE, Configuration
+from laila.stores.replicated.model.ballots import MAX_BALLOT, NEXT, Grant, owned_ballot, voters
+from laila.stores.replicated.model.configuration import PROMISE, READ, WRITE, Configuration
 from laila.stores.replicated.model.quorum_call import (
     LOST_MAJORITY,
     Responses,
@@ -53,15 +58,18 @@ from laila.stores.replicated.model.quorum_call import (
 from laila.stores.replicated.model.replica import MAX_BATCHED_SIZE, Listing, PendingRequest, Replica
 from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.model.version_file import CHUNK, VersionFile
-from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo, suspect_marks
-from laila.stores.replicated.register.member_calls import MemberCalls, NewestTags
+from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo, is_entry, suspect_marks
+from laila.stores.replicated.register.contention import Backoff, Preempted
+from laila.stores.replicated.register.member_calls import Lookup, MemberCalls, NewestTags
 from laila.stores.replicated.register.quorum_rounds import Quorum, QuorumRounds
 
 T = TypeVar("T")
 log = logging.getLogger("laila.stores.replicated")
 
-MAX_LEAD = 16
-"""How many versions one replica may be ahead of the others because of unfinished writes."""
+PASSIVE_READS = 3
+"""How many times a read leaves a preempted version to the writers before it prepares a ballot itself."""
+PREPARE_RETRIES = 2
+"""How many times a higher ballot is requested at once, before the proposer backs off."""
 MAX_RESTARTS = 3
 """The maximum number of retries of a call whose transfers broke off. Their progress would otherwise keep it alive."""
 MAX_RECENT = 512
@@ -90,18 +98,27 @@ class QuorumRegister:
     # -- the register --
 
     def newest(self, name: str, limit: TimeLimit | None = None, *, wait: bool = True) -> VersionInfo | None:
-        """Return the newest version on a read quorum, live or tombstone, in preparation for a write.
+        """Return the newest version that a read quorum reports, live or tombstone. It need not be chosen.
 
         The default `limit` is `timeout` seconds without progress. `wait` is passed to `with_retries`. Raises
         QuorumLost.
         """
         until = self._until(limit)
-        return self.with_retries(lambda view: self._newest(view, name, until, agreed=False), until, wait=wait)
+        return self.with_retries(lambda view: self._newest(view, name, until), until, wait=wait)[0]
+
+    def decided(self, name: str, limit: TimeLimit) -> VersionInfo | None:
+        """Like `newest`, but return None unless the reports show that it is chosen."""
+        newest, chosen = self.with_retries(lambda view: self._newest(view, name, limit), limit)
+        return newest if chosen else None
 
     def agreed(self, name: str, limit: TimeLimit | None = None) -> VersionInfo | None:
-        """Like `read`, but return only the version's info, and fetch nothing if all replicas agree."""
+        """Like `read`, but return only the version's info, and fetch nothing if a quorum agrees."""
         until = self._until(limit)
-        return self.with_retries(lambda view: self._newest(view, name, until, agreed=True), until)
+        newest, chosen = self.with_retries(lambda view: self._newest(view, name, until), until)
+        if newest is None or chosen:
+            return newest
+        copy = self.read(name, until)
+        return None if copy is None else copy.info
 
     def read(
         self,
@@ -112,7 +129,7 @@ class QuorumRegister:
         holders: Collection[str] = (),
         among: Configuration | None = None,
     ) -> VersionFile | None:
-        """Return the newest version, verified, once a write quorum has it.
+        """Return the newest version, verified, once it is chosen.
 
         Args:
             name: The name to read.
@@ -132,30 +149,72 @@ class QuorumRegister:
         """
         until = self._until(limit)
 
+        backoff = Backoff(until, self.timeouts)
+
         def work(view: Configuration) -> VersionFile | None:
-            known = self._read_again(view, name, until) if write_back else None
-            return known or self._read(among or view, name, until, write_back, holders)
+            if backoff.count >= PASSIVE_READS:
+                self._prepare(view, name, until, Responses())
+            elif write_back and is_entry(name):
+                conclusive, copy = self._look_up(view, name, until)
+                if conclusive:
+                    return copy
+            elif write_back and (copy := self._read_again(view, name, until)):
+                return copy
+            return self._read(among or view, name, until, write_back, holders)
 
-        return self.with_retries(work, until, wait=write_back)
+        while True:
+            try:
+                return self.with_retries(work, until, wait=write_back)
+            except Preempted:
+                if not backoff.pause():
+                    raise Busy(
+                        f"the writers of {name!r} preempted this read for {until.seconds:g} s; try again"
+                    ) from None
 
-    def write(self, copy: VersionFile, limit: TimeLimit | None = None) -> None:
-        """Put a copy to the replicas until a write quorum has it, or has a newer version.
+    def prepare(self, name: str, limit: TimeLimit, own: VersionFile | None) -> tuple[int, VersionInfo | None]:
+        """Return a ballot that a quorum has granted, and the current version, which is chosen.
 
-        Raises QuorumLost, after which later reads may or may not return it.
+        One thread at a time may call this for a name. `own` is its earlier proposal, which need not be fetched if it
+        is the one to complete. Raises Preempted, QuorumLost and RolledBack.
+        """
+        floor = self._seen.get(name)
+        ballot, current = self.with_retries(
+            lambda view: self._prepare(view, name, limit, self.rounds.promise(view, name, limit), own), limit
+        )
+        self._refuse_older(name, floor, current)
+        return ballot, current
+
+    def accept(self, copy: VersionFile, limit: TimeLimit | None = None) -> None:
+        """Put a copy to the replicas until it is chosen.
+
+        Raises Preempted if a write quorum has it or a newer version but has not voted for it, and QuorumLost. After
+        either, later reads may or may not return it.
         """
         until = self._until(limit)
         reached = set[str]()
         self.with_retries(lambda view: self._write(view, copy, set(), until, reached), until)
         self._seen.remember(copy.name, copy.info.tag)
 
-    def names(self, limit: TimeLimit | None = None, *, settled: bool = True) -> list[str]:
-        """Return the live names, sorted; if `settled` is false, all that any replica lists. Raises QuorumLost."""
+    def seen(self, name: str) -> Tag | None:
+        """Return the newest chosen version that this process has read or written, if it still remembers one."""
+        return self._seen.get(name)
+
+    def names(
+        self, limit: TimeLimit | None = None, *, settled: bool = True, entries: bool = False
+    ) -> list[str]:
+        """Return the names of the live artifacts, or `entries`, sorted. Raises QuorumLost.
+
+        If `settled` is false, return all that any replica lists.
+        """
         until = self._until(limit)
         everything, uncertain = self.with_retries(lambda view: self._names(view, until), until)
+        everything = {name for name in everything if is_entry(name) == entries}
+        uncertain = [name for name in uncertain if is_entry(name) == entries]
         if not settled:
             return sorted({*everything, *uncertain})
         for name in uncertain:  # the answers differ: forgotten, or not everywhere yet
             newest = self.agreed(name, until)
+            until.restart(self._clock.now())
             if newest is not None and not newest.gone:
                 everything.add(name)
         return sorted(everything)
@@ -185,35 +244,43 @@ class QuorumRegister:
             return listing
 
         answers = self.rounds.ask(view, call, quorum, limit)
-        have = self._counting(quorum, answers)
+        have = self.counting(quorum, answers, action="list names")
         lists = [set(answers.got[id].live) for id in have]
         suspect = {name for id in have for name in answers.got[id].suspect}
         everywhere = set.intersection(*lists) - suspect
         return everywhere, sorted((set.union(*lists) | suspect) - everywhere)
 
-    def _newest(self, view: Configuration, name: str, limit: TimeLimit, agreed: bool) -> VersionInfo | None:
-        """Return the newest reported version.
-
-        If the replicas differ and `agreed` is set, the version is read and written back. Without `agreed`, it is read
-        only if it is far ahead of the others.
-        """
+    def _newest(self, view: Configuration, name: str, limit: TimeLimit) -> tuple[VersionInfo | None, bool]:
+        """Return the newest reported version, and whether it is chosen."""
         floor = self._seen.get(name)
         quorum: Quorum[Found] = self.rounds.read_quorum(view)
         answers = self.rounds.stat(quorum, name, limit)
-        counting = self._counting(quorum, answers, name)
-        infos = _versions(answers, counting)
-        newest = max(infos.values(), key=lambda info: info.tag, default=None)
-        if agreed:
-            same = len(infos) == len(counting) and len({info.tag for info in infos.values()}) == 1
-            confirmed = newest is None or (same and view.enough(WRITE, infos))
-        else:
-            highest, second = [*sorted((info.sequence for info in infos.values()), reverse=True), 0, 0][:2]
-            confirmed = highest <= second + MAX_LEAD
-        if not confirmed:
-            copy = self._read(view, name, limit)
-            newest = None if copy is None else copy.info
+        claims = _versions(answers, self.counting(quorum, answers, name))
+        newest = _newest_of(claims)
         self._refuse_older(name, floor, newest)
-        return newest
+        return newest, newest is not None and view.enough(WRITE, voters(newest.tag, claims))
+
+    def _look_up(self, view: Configuration, name: str, limit: TimeLimit) -> tuple[bool, VersionFile | None]:
+        """Try to read a small version in a shared round. Return whether all answers agree on it, and the copy."""
+        floor, lookup = self._seen.get(name), Lookup(name)
+        answers = self.rounds.look_up(view, lookup, limit)
+        copy, quorum = lookup.copy, self.rounds.read_quorum(view)
+        if not limit.left:  # these answers explain the failure; those of another round would not
+            self.counting(quorum, answers, name)
+        if copy is None:
+            absent = floor is None and not any(answers.got.values())
+            return absent and view.enough(READ, quorum.of(answers)), None
+        tag = copy.info.tag
+        voted = voters(tag, answers.got)
+        if len(voted) < len(answers.got) or not view.enough(PROMISE, voted):
+            return False, None
+        try:
+            copy.require(self.members.trust)
+        except ArtifactError:
+            return False, None
+        self._refuse_older(name, floor, copy.info)
+        self._seen.remember(name, tag)
+        return True, copy
 
     def _read_again(self, view: Configuration, name: str, limit: TimeLimit) -> VersionFile | None:
         """Return the cached copy, if a read and a write quorum report it and no replica reports anything else."""
@@ -223,7 +290,7 @@ class QuorumRegister:
             return None
         quorum: Quorum[Found] = self.rounds.read_quorum(view)
         answers = self.rounds.stat(quorum, name, limit)
-        counting = self._counting(quorum, answers, name)
+        counting = self.counting(quorum, answers, name)
         same = all(isinstance(answer, VersionInfo) and answer.tag == floor for answer in answers.got.values())
         return copy if same and view.enough(WRITE, counting) else None
 
@@ -254,8 +321,8 @@ class QuorumRegister:
             received: dict[str, VersionFile] = {}
             answers = self._ask_for(view, name, received, invalid, limit, holders)
             answers.got |= {id: Suspect(text) for id, text in invalid.items()}
-            claims = _versions(answers, self._counting(quorum, answers, name))
-            newest = max(claims.values(), key=lambda info: info.tag, default=None)
+            claims = _versions(answers, self.counting(quorum, answers, name))
+            newest = _newest_of(claims)
             self._refuse_older(name, floor, newest)
             copy = None
             if newest is not None:
@@ -264,7 +331,7 @@ class QuorumRegister:
                 continue  # some reports were wrong: the others may still be a quorum
             if write_back:
                 self._write_back(view, name, copy, answers.got, limit)
-                if copy is not None and copy.size <= MAX_BATCHED_SIZE:
+                if copy is not None and copy.size <= MAX_BATCHED_SIZE and not is_entry(name):
                     self._keep(copy)
             return copy
 
@@ -340,7 +407,7 @@ class QuorumRegister:
                 copy = received.pop(id, None) or self._fetch(view, id, name, limit)
                 if copy is not None and copy.info.tag >= tag:
                     copy.require(self.members.trust)
-                    return copy
+                    return copy.under(copy.info.tag.ballot)  # that replica's vote is not part of the version
                 invalid[id] = f"it reported version {tag} but did not send it"
             except MembershipStale:
                 raise
@@ -368,14 +435,14 @@ class QuorumRegister:
         missing: list[str] = []
         if copy is not None:
             tag = copy.info.tag
-            have = {
-                id for id, answer in found.items() if isinstance(answer, VersionInfo) and answer.tag >= tag
-            }
-            if not view.enough(WRITE, have):
-                self._write(view, copy, have, limit, set(), reading=True)
+            voted = voters(tag, found)
+            if not view.enough(WRITE, voted):
+                self._write(view, copy, voted, limit, set(), reading=True)
             self._seen.remember(name, tag)
             missing = [
-                id for id, answer in found.items() if id not in have and not isinstance(answer, Suspect)
+                id
+                for id, answer in found.items()
+                if answer is None or (isinstance(answer, VersionInfo) and answer.tag < tag)
             ]
         # Only these marks may be cleared: a later loss has its own.
         marks = suspect_marks(found)
@@ -383,6 +450,67 @@ class QuorumRegister:
             self._read_repair(view, name, copy, missing, marks)
 
     # -- writing --
+
+    def _prepare(
+        self,
+        view: Configuration,
+        name: str,
+        limit: TimeLimit,
+        answers: Responses[Grant],
+        own: VersionFile | None = None,
+    ) -> tuple[int, VersionInfo | None]:
+        """Implement `prepare`, beginning with the `answers` of a shared round."""
+        invalid: dict[str, str] = {}
+        while True:
+            ballot, claims = self._win_ballot(view, name, limit, answers, invalid)
+            newest = _newest_of(claims)
+            if newest is None or view.enough(WRITE, voters(newest.tag, claims)):
+                return ballot, newest
+            copy = own
+            if copy is None or copy.info.tag.digest != newest.tag.digest:
+                copy = self._verified_copy(view, name, newest.tag, claims, {}, invalid, limit)
+            if copy is None or claims.keys() & invalid.keys():
+                continue  # some reports were wrong: the others may still be a quorum
+            if copy.info.tag.digest != newest.tag.digest:
+                raise Preempted
+            copy = copy.under(ballot)
+            self._write(view, copy, set(), limit, set(), reading=True)
+            return ballot, copy.info
+
+    def _win_ballot(
+        self,
+        view: Configuration,
+        name: str,
+        limit: TimeLimit,
+        answers: Responses[Grant],
+        invalid: Mapping[str, str],
+    ) -> tuple[int, dict[str, VersionInfo]]:
+        """Return a ballot that a quorum has granted, and the versions of those replicas. Raises Preempted.
+
+        If the `answers` do not have one, a ballot above all of theirs is requested from every replica.
+        """
+        quorum: Quorum[Grant] = Quorum(view, PROMISE, self.timeouts, self.rounds.counts)
+        for attempt in itertools.count():
+            answers.got |= {id: Grant(False, 0, Suspect(reason)) for id, reason in invalid.items()}
+            # The shared round may have asked only some replicas, so its failure is final only when the time is up.
+            ids = (
+                self.counting(quorum, answers, name, "write")
+                if attempt or not limit.left
+                else quorum.of(answers)
+            )
+            grants = {id: answers.got[id] for id in ids}
+            ballot, granting = owned_ballot(grants, partial(view.enough, PROMISE))
+            if granting:
+                return ballot, {
+                    id: found for id in granting if isinstance(found := grants[id].found, VersionInfo)
+                }
+            if attempt == PREPARE_RETRIES:
+                break
+            wanted = max(
+                (grant.ballot + 1 for grant in grants.values() if grant.ballot + 1 < MAX_BALLOT), default=NEXT
+            )
+            answers = self.rounds.promise_alone(view, name, wanted, view.where.keys() - invalid.keys(), limit)
+        raise Preempted
 
     def _write(
         self,
@@ -393,16 +521,19 @@ class QuorumRegister:
         reached: set[str],
         reading: bool = False,
     ) -> None:
-        """Put the copy to all replicas except those in `have`, and return once a write quorum has it.
+        """Put the copy to all replicas except those that `have` voted for it, until it is chosen. Raises Preempted.
 
         `reached` holds the replicas that may have it from earlier attempts, and gains those of this attempt. With
         `reading`, a read is completing an unfinished write. It must fail if it cannot, because the version might
         disappear again.
         """
         name, tag = copy.name, copy.info.tag
-        stored, unknown, answers = self.rounds.put(view, copy, have, limit)
-        if view.enough(WRITE, stored):
+        answers, unknown = self.rounds.put(view, copy, have, limit)
+        if view.enough(WRITE, have | voters(tag, answers.got)):
             return
+        stored = have.union(answers.got)
+        if view.enough(WRITE, stored):
+            raise Preempted
         where = view.where
         reached.update(stored, unknown)
         kept = sorted(where[id] for id in stored)
@@ -418,8 +549,9 @@ class QuorumRegister:
         else:
             message = (
                 f"version {tag.sequence} of {name!r} was stored on {len(kept)} of {len(where)} replicas, and "
-                f"{view.quorum_text(WRITE)}: {listed(reasons)}. The outcome of this save is unknown: the version may "
-                f"be on {', '.join(kept + maybe) or 'none of them'}. Save it again when they answer"
+                f"{view.quorum_text(WRITE)}: {listed(reasons)}. The outcome of this write is unknown: the version may "
+                f"be on {', '.join(kept + maybe) or 'none of them'}. "
+                f"{'Read it' if is_entry(name) else 'Save it'} again when they answer"
             )
         unreachable = _unreachable(view, WRITE, stored, answers)
         raise QuorumLost(
@@ -521,29 +653,34 @@ class QuorumRegister:
                 return True
         return False
 
-    def _counting(self, quorum: Quorum[T], answers: Responses[T], name: str = "") -> frozenset[str]:
-        """Return the replicas that count for a name or a listing. Raises QuorumLost unless they form a read quorum."""
-        view, have = quorum.view, quorum.of(answers)
-        if view.enough(READ, have):
+    def counting(
+        self, quorum: Quorum[T], answers: Responses[T], name: str = "", action: str = "read"
+    ) -> frozenset[str]:
+        """Return the replicas that count. Raises QuorumLost, which names the `action`, unless they form the quorum."""
+        view, kind, have = quorum.view, quorum.kind, quorum.of(answers)
+        if view.enough(kind, have):
             return have
         where = view.where
         reasons = answers.reasons(where)
-        for id, answer in answers.got.items():
+        states = {
+            id: answer.found if isinstance(answer, Grant) else answer for id, answer in answers.got.items()
+        }
+        for id, answer in states.items():
             if isinstance(answer, Suspect):
                 reasons[where[id]] = answer.reason
             elif self.members.rebuilding(id):
                 reasons[where[id]] = "it is being rebuilt, and its answers do not count yet"
-        answered = f"{len(have)} of {len(where)} replicas answered, and {view.quorum_text(READ)}"
-        unreachable = _unreachable(view, READ, have, answers)
+        answered = f"{len(have)} of {len(where)} replicas answered, and {view.quorum_text(kind)}"
+        unreachable = _unreachable(view, kind, have, answers)
         rebuilding = set(filter(self.members.rebuilding, where))
-        marked = suspect_marks(answers.got).keys()
-        action = f"read {name!r}" if name else "list names"
+        marked = suspect_marks(states).keys()
+        action = f"{action} {name!r}" if name else action
         advice = ""
         if view.beyond_repair(rebuilding) or (view.next and not marked):
             advice = f". {LOST_MAJORITY}"
         elif marked and view.beyond_repair(marked | rebuilding):
             advice = f". {accept_advice(name)}"
-        raise no_quorum(f"cannot {action}: {answered}", reasons, view.needed(READ), advice, unreachable)
+        raise no_quorum(f"cannot {action}: {answered}", reasons, view.needed(kind), advice, unreachable)
 
     def _until(self, limit: TimeLimit | None) -> TimeLimit:
         return TimeLimit(self.timeout, self.timeouts) if limit is None else limit
@@ -579,6 +716,10 @@ def _unreachable(view: Configuration, kind: str, have: Collection[str], answers:
     """Return the locations of the unreachable replicas, if they form a quorum together with those in `have`."""
     ids = answers.unreachable
     return [member.where for member in view if member.id in ids] if view.enough(kind, ids.union(have)) else []
+
+
+def _newest_of(claims: Mapping[str, VersionInfo]) -> VersionInfo | None:
+    return max(claims.values(), key=attrgetter("tag"), default=None)
 
 
 def _versions(answers: Responses[Found], ids: Collection[str]) -> dict[str, VersionInfo]:

@@ -1,8 +1,8 @@
 """The rounds of the register: a request to the members, and the wait for a quorum of answers.
 
-Stats, and puts of small versions, are batched across threads (shared_rounds.py). A put goes to all members. A stat goes
-only to the quorum that answered first a moment ago, which saves a third of the work with three replicas. If their
-answers are late or do not form a quorum, all members are asked.
+Requests about small versions are batched across threads (shared_rounds.py). A put goes to all members. The other
+requests go only to the quorum that answered first a moment ago, which saves a third of the work with three replicas. If
+their answers are late or do not form a quorum, all members are asked.
 """
 
 from __future__ import annotations
@@ -17,14 +17,15 @@ from weakref import WeakKeyDictionary
 
 from laila.errors import Busy, Closed
 from laila.stores.replicated.members.member_connections import MemberConnections
-from laila.stores.replicated.model.configuration import READ, WRITE, Configuration
+from laila.stores.replicated.model.ballots import NEXT, Grant
+from laila.stores.replicated.model.configuration import PROMISE, READ, WRITE, Configuration
 from laila.stores.replicated.model.quorum_call import Begin, Responses, not_executed
-from laila.stores.replicated.model.replica import MAX_BATCHED_SIZE, Replica
+from laila.stores.replicated.model.replica import MAX_BATCHED_SIZE, PendingRequest, Replica
 from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.model.timeouts import Timeouts
 from laila.stores.replicated.model.version_file import CHUNK, VersionFile
-from laila.stores.replicated.model.versions import Found, Suspect, Tag
-from laila.stores.replicated.register.member_calls import MemberCalls
+from laila.stores.replicated.model.versions import Found, Suspect, VersionInfo
+from laila.stores.replicated.register.member_calls import Lookup, MemberCalls
 from laila.stores.replicated.register.shared_rounds import SharedRounds
 
 T = TypeVar("T")
@@ -38,6 +39,8 @@ class QuorumRounds:
         self._timeouts = members.timeouts
         self._calls = calls
         self._stats = SharedRounds(self._stat_round, self._timeouts)
+        self._lookups = SharedRounds(self._lookup_round, self._timeouts)
+        self._promises = SharedRounds(self._promise_round, self._timeouts)
         self._puts = SharedRounds(self._put_round, self._timeouts)
         self._last_quorum: _LastQuorum | None = None
         self._mutex = threading.Lock()
@@ -75,6 +78,8 @@ class QuorumRounds:
 
     def counts(self, id: str, found: object) -> bool:
         """Return whether this answer of a replica counts in a read."""
+        if type(found) is Grant:
+            found = found.found
         return not isinstance(found, Suspect) and not self._members.rebuilding(id)
 
     def stat(self, quorum: Quorum[Found], name: str, limit: TimeLimit) -> Responses[Found]:
@@ -84,26 +89,39 @@ class QuorumRounds:
         ask_all = len(answers.got) + len(answers.failed) + len(answers.silent) == len(view.where)
         if (alone and ask_all) or view.enough(READ, quorum.of(answers)):
             return answers
-        return self._stat_round(view, [name], limit, ask_all=True).at(0)
+        return self._stat_round(view, [name], limit, view.where).at(0)
+
+    def look_up(self, view: Configuration, lookup: Lookup, limit: TimeLimit) -> Responses[Found]:
+        """Ask for the version of a name, and one replica for its bytes, in a shared round. It may have no quorum."""
+        return self._lookups.ask(view, lookup, limit)[0]
+
+    def promise(self, view: Configuration, name: str, limit: TimeLimit) -> Responses[Grant]:
+        """Request the next ballot of a name in a shared round, one thread per name. It may have no quorum."""
+        return self._promises.ask(view, name, limit)[0]
+
+    def promise_alone(
+        self, view: Configuration, name: str, ballot: int, ids: Collection[str], limit: TimeLimit
+    ) -> Responses[Grant]:
+        """Request a ballot from all of these replicas."""
+        return self._promise_round(view, [name], limit, ballot, ids).at(0)
 
     def put(
         self, view: Configuration, copy: VersionFile, have: Collection[str], limit: TimeLimit
-    ) -> tuple[set[str], set[str], Responses[Tag]]:
-        """Put a copy to all replicas except those that `have` it, until a write quorum has it.
+    ) -> tuple[Responses[VersionInfo], set[str]]:
+        """Put a copy to all replicas except those that `have` it, until a write quorum has it or a newer version.
 
-        Returns the replicas that have it, those that may have it, and the last answers.
+        Returns the answers, and the other replicas that may have it.
         """
-        stored, unknown = set(have), set[str]()
+        got, unknown = dict[str, VersionInfo](), set[str]()
         if not have and copy.size <= MAX_BATCHED_SIZE:
             answers, alone = self._puts.ask(view, copy, limit)
-            stored.update(answers.got)
-            if alone or view.enough(WRITE, stored):
-                return stored, _unknown(answers), answers
+            if alone or view.enough(WRITE, answers.got):
+                return answers, _unknown(answers)
             # An error may be about another version of the round.
-            unknown.update(answers.silent, answers.failed)
-        answers = self._put_round(view, [copy], limit, frozenset(stored)).at(0)
-        stored.update(answers.got)
-        return stored, (unknown | _unknown(answers)) - stored, answers
+            got, unknown = answers.got, answers.silent.union(answers.failed)
+        answers = self._put_round(view, [copy], limit, frozenset(have).union(got)).at(0)
+        answers.got |= got
+        return answers, (unknown | _unknown(answers)) - answers.got.keys()
 
     def wait_for_puts(self, name: str, timeout: float) -> None:
         """Wait until this process's running puts of a name have ended, including those whose callers have moved on."""
@@ -122,27 +140,74 @@ class QuorumRounds:
             return any(name in names for names in self._running_puts.values())
 
     def _stat_round(
-        self, view: Configuration, names: Sequence[str], limit: TimeLimit, ask_all: bool = False
+        self, view: Configuration, names: Sequence[str], limit: TimeLimit, ids: Collection[str] | None = None
     ) -> Responses[list[Found]]:
-        """Ask all replicas or, with a short timeout, only the quorum that answered a moment ago."""
-        # A batch does not wait for a replica that only one of its names needs.
-        quorum: Quorum[list[Found]] = Quorum(
-            view,
-            READ,
-            self._timeouts,
-            lambda id, found: self.counts(id, found[0] if len(names) == 1 else None),
-        )
         call, begin = partial(self._calls.stat, view, names), partial(self._calls.begin_stat, view, names)
-        last, now = self._last_quorum, self._timeouts.clock.now()
-        shortest, longest = self._timeouts.preferred_quorum_min_wait, self._timeouts.preferred_quorum
-        if not ask_all and last is not None and last.view is view and now - last.at < longest:
-            timeout = min(max(shortest, 4 * last.seconds), longest, (limit.end - now) / 2)
-            return self.ask(
-                view, call, quorum, TimeLimit(timeout, self._timeouts, fixed=True), last.ids, begin=begin
-            )
-        answers = self.ask(view, call, quorum, limit, begin=begin)
+        return self._query(Quorum(view, READ, self._timeouts, self._batch_counts), call, begin, limit, ids)
+
+    def _lookup_round(
+        self, view: Configuration, lookups: Sequence[Lookup], limit: TimeLimit
+    ) -> Responses[list[Found]]:
+        names, last = [lookup.name for lookup in lookups], self._preferred(view)
+
+        def call(id: str, replica: Replica) -> list[Found]:
+            if last is None or id == last.ids[0]:
+                return self._calls.look_up(view, lookups, id, replica)
+            return self._calls.stat(view, names, id, replica)
+
+        def begin(id: str, replica: Replica) -> PendingRequest[list[Found]] | None:
+            if last is None or id == last.ids[0]:
+                return self._calls.begin_look_up(view, lookups, id, replica)
+            return self._calls.begin_stat(view, names, id, replica)
+
+        return self._query(Quorum(view, READ, self._timeouts, self._batch_counts), call, begin, limit)
+
+    def _promise_round(
+        self,
+        view: Configuration,
+        names: Sequence[str],
+        limit: TimeLimit,
+        ballot: int = NEXT,
+        ids: Collection[str] | None = None,
+    ) -> Responses[list[Grant]]:
+        def unanimous(answers: Responses[list[Grant]]) -> bool:
+            first, *others = answers.got.values()
+            return all(other == first for other in others)
+
+        quorum = Quorum(view, PROMISE, self._timeouts, self._batch_counts, conclusive=unanimous)
+        call = partial(self._calls.promise, view, names, ballot)
+        return self._query(quorum, call, partial(self._calls.begin_promise, view, names, ballot), limit, ids)
+
+    def _batch_counts(self, id: str, answers: Sequence[object]) -> bool:
+        """Like `counts`. A batch does not wait for a replica that only one of its names needs."""
+        return self.counts(id, answers[0] if len(answers) == 1 else None)
+
+    def _query(
+        self,
+        quorum: Quorum[T],
+        call: Callable[[str, Replica], T],
+        begin: Begin[T],
+        limit: TimeLimit,
+        ids: Collection[str] | None = None,
+    ) -> Responses[T]:
+        """Ask these replicas. The default is the quorum that answered a moment ago, with a short timeout, or all."""
+        view, timeouts = quorum.view, self._timeouts
+        if ids is None and (last := self._preferred(view)) is not None:
+            wait = max(timeouts.preferred_quorum_min_wait, 4 * last.seconds)
+            short = TimeLimit(min(wait, timeouts.preferred_quorum, limit.left / 2), timeouts, fixed=True)
+            answers = self.ask(view, call, quorum, short, last.ids, begin=begin)
+            if len(answers.got) < len(last.ids):
+                self._last_quorum = None
+            return answers
+        answers = self.ask(view, call, quorum, limit, ids, begin=begin)
         self._answered(view, answers.got, answers.waited)
         return answers
+
+    def _preferred(self, view: Configuration) -> _LastQuorum | None:
+        last = self._last_quorum
+        if last is None or last.view is not view:
+            return None
+        return last if self._timeouts.clock.now() - last.at < self._timeouts.preferred_quorum else None
 
     def _put_round(
         self,
@@ -150,13 +215,22 @@ class QuorumRounds:
         copies: Sequence[VersionFile],
         limit: TimeLimit,
         have: frozenset[str] = frozenset(),
-    ) -> Responses[list[Tag]]:
+    ) -> Responses[list[VersionInfo]]:
         """Put the copies to all replicas except those in `have`, until a write quorum has them."""
-        quorum: Quorum[list[Tag]] = Quorum(view, WRITE, self._timeouts, have=have)
+
+        def all_voted(answers: Responses[list[VersionInfo]]) -> bool:
+            return all(
+                info.tag == copy.info.tag and not info.preempted
+                for id, infos in answers.got.items()
+                if self.counts(id, None)
+                for copy, info in zip(copies, infos, strict=True)
+            )
+
+        quorum = Quorum(view, WRITE, self._timeouts, self.counts, have, all_voted)
         call, begin = partial(self._calls.put, view, copies), partial(self._calls.begin_put, view, copies)
         self.track(call, [copy.name for copy in copies])
 
-        def stored(answers: Responses[list[Tag]]) -> bool:
+        def stored(answers: Responses[list[VersionInfo]]) -> bool:
             return view.enough(WRITE, quorum.of(answers))
 
         weight = sum(copy.size for copy in copies)
@@ -174,7 +248,7 @@ class QuorumRounds:
         for id in ids:
             if not self._members.rebuilding(id):
                 first.append(id)
-            if len(first) < len(view.where) and view.enough(READ, first) and view.enough(WRITE, first):
+            if len(first) < len(view.where) and view.enough(PROMISE, first):
                 self._last_quorum = _LastQuorum(view, first, self._timeouts.clock.now(), seconds)
                 return
         self._last_quorum = None
@@ -195,7 +269,8 @@ class Quorum(Generic[T]):
     """The condition that ends a round. The replicas in `have` count without answering.
 
     It is true when a quorum of this kind counts. It is also true when no quorum is possible any more, once the silent
-    replicas have had `Timeouts.collect_errors` to report their errors.
+    replicas have had `Timeouts.collect_errors` to report their errors. A quorum whose answers are not `conclusive`
+    gives the silent replicas `Timeouts.straggler`, because one more answer may save several rounds.
     """
 
     view: Configuration
@@ -203,7 +278,8 @@ class Quorum(Generic[T]):
     _timeouts: Timeouts
     counts: Callable[[str, T], bool] = lambda id, answer: True
     have: frozenset[str] = frozenset()
-    _impossible_since: float = 0.0
+    conclusive: Callable[[Responses[T]], bool] = lambda answers: True
+    _waiting_since: float = 0.0
 
     def of(self, answers: Responses[T]) -> frozenset[str]:
         """Return the replicas that count."""
@@ -212,14 +288,17 @@ class Quorum(Generic[T]):
     def __call__(self, answers: Responses[T]) -> bool:
         have = self.of(answers)
         if self.view.enough(self.kind, have):
-            return True
+            return self.conclusive(answers) or self._has_waited(self._timeouts.straggler)
         if self.view.enough(self.kind, have | answers.silent):
             return False
+        return self._has_waited(self._timeouts.collect_errors)
+
+    def _has_waited(self, seconds: float) -> bool:
         now = self._timeouts.clock.now()
-        self._impossible_since = self._impossible_since or now
-        return now - self._impossible_since >= self._timeouts.collect_errors
+        self._waiting_since = self._waiting_since or now
+        return now - self._waiting_since >= seconds
 
 
-def _unknown(answers: Responses[Tag]) -> set[str]:
+def _unknown(answers: Responses[VersionInfo]) -> set[str]:
     """Return the replicas that did not acknowledge a put, and may have the version."""
     return {id for id, error in answers.failed.items() if not not_executed(error)} | answers.silent

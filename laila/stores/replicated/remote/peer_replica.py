@@ -47,6 +47,7 @@ from laila.peering.call_future import CallFuture
 from laila.peering.peer import Peer
 from laila.peering.services import Caller
 from laila.peering.wire.messages import Opcode, ServiceAnswer
+from laila.stores.replicated.model.ballots import Grant
 from laila.stores.replicated.model.replica import (
     MAX_BATCHED_SIZE,
     Health,
@@ -139,6 +140,7 @@ class PeerReplica(Replica):
     """
 
     remote = True
+    makes_promises = None
 
     where: str
     connect: Callable[[], Peer | OwnNode]
@@ -161,6 +163,7 @@ class PeerReplica(Replica):
     def identity(self) -> ReplicaIdentity:
         answer = self._ask("identity")
         self._remote_digest = answer["certificates"]
+        self.makes_promises = bool(answer["promises"])
         identity: ReplicaIdentity = answer["identity"]
         return replace(identity, at_home=answer["home"])
 
@@ -230,6 +233,15 @@ class PeerReplica(Replica):
     def fetch(self, name: str, number: int) -> VersionFile | None:
         return self._again(lambda: self._fetch(name, number))
 
+    def look_up(self, names: Sequence[str], number: int) -> list[VersionFile | Found]:
+        return self._looked_up(names, self._ask("look_up", names, number))
+
+    def begin_look_up(
+        self, names: Sequence[str], number: int
+    ) -> PendingRequest[list[VersionFile | Found]] | None:
+        pending = self._begin("look_up", names, number)
+        return pending and pending.then(partial(self._looked_up, names))
+
     def put(self, copy: VersionFile, number: int) -> VersionInfo:
         if copy.size <= CHUNK:
             info = self._ask("put", *self._put_request(copy, number))
@@ -255,6 +267,24 @@ class PeerReplica(Replica):
             else None
         )
         return pending and pending.then(lambda info: self._acknowledged(copies, [info]))
+
+    # -- promises --
+
+    def promise(self, ballots: Mapping[str, int], number: int) -> list[Grant]:
+        return self._one_per_name(ballots, self._ask("promise", ballots, number))
+
+    def begin_promise(self, ballots: Mapping[str, int], number: int) -> PendingRequest[list[Grant]] | None:
+        pending = self._begin("promise", ballots, number)
+        return pending and pending.then(partial(self._one_per_name, ballots))
+
+    def promises(self, after: str, limit: int) -> list[tuple[str, int]]:
+        page: list[tuple[str, int]] = self._ask("promises", after, limit)
+        names = [name for name, _ in page]
+        if any(map(ge, [after, *names], names)):
+            raise ProtocolError(f"{self.where} listed promises out of order")
+        return page
+
+    adopt_promises = _request("adopt_promises")
 
     # -- repair and verification --
 
@@ -332,7 +362,16 @@ class PeerReplica(Replica):
         delegations = [delegation.sign(copy, self._sender) for copy in copies]
         return data, [copy.name for copy in copies], number, [copy.info for copy in copies], delegations
 
-    def _one_per_name(self, names: Sequence[str], found: list[Found]) -> list[Found]:
+    def _looked_up(self, names: Sequence[str], answer: Mapping[str, Any]) -> list[VersionFile | Found]:
+        states, pieces = self._one_per_name(names, answer["found"]), self._one_per_name(names, answer["data"])
+        return [
+            VersionFile(name, found, self._piece(data, found.size))
+            if data and isinstance(found, VersionInfo)
+            else found
+            for name, found, data in zip(names, states, pieces, strict=True)
+        ]
+
+    def _one_per_name(self, names: Collection[str], found: list[T]) -> list[T]:
         if len(found) != len(names):
             raise ProtocolError(f"{self.where} reported on {len(found)} names instead of {len(names)}")
         return found
@@ -354,8 +393,9 @@ class PeerReplica(Replica):
             copy = verify()
         except ArtifactError as error:
             raise _InvalidTransfer(error) from error
-        if same_file(copy.info, info):
-            return copy
+        received = copy.info.under(info.tag.ballot)
+        if same_file(received, info):
+            return copy.described_by(replace(received, preempted=True) if info.preempted else received)
         raise ProtocolError(
             f"{self.where} announced version {info.tag} of {copy.name!r} but sent {copy.info.tag}"
         )

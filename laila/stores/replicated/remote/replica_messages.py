@@ -14,6 +14,7 @@ from typing import Any
 from laila.artifacts.trust import pack_certificates, unpack_certificates
 from laila.codec import Buffer
 from laila.errors import LailaError, LimitExceeded
+from laila.stores.replicated.model.ballots import MAX_BALLOT, Grant
 from laila.stores.replicated.model.configuration import MAX_MEMBERS
 from laila.stores.replicated.model.field_types import (
     FLAG,
@@ -105,6 +106,15 @@ ONE_BUFFER = FieldType(
     lambda value: exact(list, "exactly one buffer", lambda value: len(value) == 1).decode(value)[0],
     lambda buffer: [buffer],
 )
+BALLOT = exact(int, "a ballot", lambda value: 0 <= value < MAX_BALLOT)
+NAMED_BALLOT = row(lambda *pair: pair, NAME, BALLOT, parts=tuple)
+GRANT = row(Grant, FLAG, BALLOT, FOUND, parts=tuple)
+PAGE_LIMIT = exact(int, f"an integer from 1 to {MAX_NAMES}", lambda value: 0 < value <= MAX_NAMES)
+
+
+def _ballots(limit: int) -> FieldType:
+    pairs = list_of(NAMED_BALLOT, limit)
+    return FieldType(lambda value: dict(pairs.decode(value)), lambda ballots: pairs.encode(ballots.items()))
 
 
 # -- requests and answers --
@@ -128,7 +138,9 @@ class Operation:
 OPERATIONS = {
     # identity and membership
     "identity": Operation(
-        "_identity", {}, {"identity": IDENTITY, "certificates": text(32), "home": optional(FLAG)}
+        "_identity",
+        {},
+        {"identity": IDENTITY, "certificates": text(32), "home": optional(FLAG), "promises": optional(FLAG)},
     ),
     "set_identity": Operation(
         "set_identity", {"identity": IDENTITY, "before": optional(IDENTITY)}, {"done": FLAG}
@@ -152,6 +164,11 @@ OPERATIONS = {
         "_fetch",
         {"name": NAME, "number": NUMBER},
         {BUFFERS: optional(ONE_BUFFER), "info": optional(VERSION), "download": optional(TEXT)},
+    ),
+    "look_up": Operation(
+        "_look_up",
+        {"names": list_of(NAME, MAX_BATCH), "number": NUMBER},
+        {"found": list_of(FOUND, MAX_BATCH), "data": list_of(optional(DATA), MAX_BATCH)},
     ),
     "read": Operation("_read", {"download": TEXT, "at": NUMBER, "count": NUMBER}, {BUFFERS: ONE_BUFFER}),
     "release": Operation("_release", {"download": TEXT, "number": NUMBER}, {}),
@@ -179,6 +196,14 @@ OPERATIONS = {
     "piece": Operation("_piece", {BUFFERS: ONE_BUFFER, "upload": TEXT, "at": NUMBER}, {}),
     "end": Operation("_end", {"upload": TEXT, "number": NUMBER, "delegation": DELEGATION}, {"info": VERSION}),
     "drop": Operation("_drop", {"token": TEXT}, {}),
+    # promises
+    "promise": Operation(
+        "promise", {"ballots": _ballots(MAX_BATCH), "number": NUMBER}, {"grants": list_of(GRANT, MAX_BATCH)}
+    ),
+    "promises": Operation(
+        "promises", {"after": TEXT, "limit": PAGE_LIMIT}, {"ballots": list_of(NAMED_BALLOT, MAX_NAMES)}
+    ),
+    "adopt_promises": Operation("adopt_promises", {"ballots": _ballots(MAX_NAMES)}, {}),
     # lists, verification and repair
     "branches": Operation(
         "_branches", {"prefixes": list_of(PREFIX, MAX_PREFIXES)}, {"branches": list_of(BRANCH, MAX_PREFIXES)}

@@ -2,8 +2,8 @@
 
 Rules
 - Every value from a peer is validated. An invalid request is refused with a reason, and has no effect.
-- Every version is verified here before it is put into the replica: by its digest if it comes from its writer
-  (delegation.py), and in full otherwise.
+- Every version is verified here before it is put into the replica: by its digest if it is an entry or comes from its
+  writer (delegation.py), and in full otherwise.
 - Answers are bounded: long lists are sent in pages, and large copies in pieces. Scrubs run in short turns, so that they
   do not starve other calls of threads.
 - An open transfer or scrub belongs to the peer that started it, and has a random token. Their number and size are
@@ -40,10 +40,16 @@ from laila.errors import (
 from laila.peering.services import Caller
 from laila.peering.wire.messages import ServiceAnswer
 from laila.stores.replicated.model.paxos import is_founding_vote
-from laila.stores.replicated.model.replica import Health, MerkleNode, Replica, next_scrub_results
+from laila.stores.replicated.model.replica import (
+    MAX_BATCHED_SIZE,
+    Health,
+    MerkleNode,
+    Replica,
+    next_scrub_results,
+)
 from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 from laila.stores.replicated.model.version_file import CHUNK, VersionFile
-from laila.stores.replicated.model.versions import VersionInfo
+from laila.stores.replicated.model.versions import VersionInfo, is_entry
 from laila.stores.replicated.remote.delegation import certificate_in, is_valid
 from laila.stores.replicated.remote.replica_messages import (
     BUFFERS,
@@ -146,7 +152,12 @@ class ReplicaService:
             found is not self._certificate_digest[0]
         ):  # while they are unchanged, the replica returns the same list
             self._certificate_digest = found, digest_certificates(found)
-        return {"identity": identity, "certificates": self._certificate_digest[1], "home": identity.at_home}
+        return {
+            "identity": identity,
+            "certificates": self._certificate_digest[1],
+            "home": identity.at_home,
+            "promises": True,
+        }
 
     def _reach(self, client: ClientId, milliseconds: int) -> list[tuple[str, str]]:
         if not self._probing.acquire(blocking=False):
@@ -181,6 +192,18 @@ class ReplicaService:
             answer["download"] = self.transfers.begin(client, DOWNLOADS, copy, copy.size)
         self._note(fetches=1)
         return answer
+
+    def _look_up(self, client: ClientId, names: list[str], number: int) -> dict[str, Any]:
+        answers = self.replica.look_up(names, number)
+        data = [
+            bytes(one.read(0, one.size))
+            if isinstance(one, VersionFile) and one.size <= MAX_BATCHED_SIZE
+            else None
+            for one in answers
+        ]
+        sizes = [len(piece) for piece in data if piece is not None]
+        self._note(fetches=len(sizes), bytes_out=sum(sizes))
+        return {"found": [one.info if isinstance(one, VersionFile) else one for one in answers], "data": data}
 
     def _read(self, client: ClientId, download: str, at: int, count: int) -> Buffer:
         _require_piece(count)
@@ -263,9 +286,11 @@ class ReplicaService:
         self, client: ClientId, name: str, info: VersionInfo, data: Buffer, delegation: bytes | None
     ) -> VersionFile:
         """Return the verified copy of a version that came in one piece. Raises ArtifactError."""
-        if delegation is None or not _delegated(client, info, delegation) or len(data) != info.size:
+        if not (is_entry(name) or _delegated(client, info, delegation)) or len(data) != info.size:
             return _announced(VersionFile.of_bytes(name, data, self.trust), info)
-        copy = VersionFile(name, info, memoryview(data), certificate=certificate_in(delegation))
+        copy = VersionFile(
+            name, info.under(info.tag.ballot), memoryview(data), certificate=certificate_in(delegation or b"")
+        )
         copy.require_digest(self.trust)
         return copy
 
@@ -364,6 +389,7 @@ def _delegated(client: ClientId, info: VersionInfo, delegation: bytes | None) ->
 
 def _announced(copy: VersionFile, info: VersionInfo) -> VersionFile:
     """Return the copy. Raises ArtifactCorrupt unless it is this version."""
+    copy = copy.under(info.tag.ballot)
     if not same_file(copy.info, info):
         raise ArtifactCorrupt(
             f"version {info.tag} of {copy.name!r} was announced, but {copy.info.tag} arrived", path=copy.name

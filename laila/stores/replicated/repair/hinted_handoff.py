@@ -2,7 +2,8 @@
 
 Each replica has a directory with one empty file per name. This needs no lock, no write can be partial, several
 processes may share the directory, and it outlives them. Beyond `MAX_HINTS` names, one file stands for all names,
-because comparing the Merkle trees is cheaper then.
+because comparing the Merkle trees is cheaper then. That file also stands for any entry: a file for each would cost more
+than the write that it records.
 
 - A hint is claimed before it is delivered, by renaming its file. A hint that is recorded in the meantime is a new file,
   and remains when the first one is delivered. A hint that a killed process had claimed still exists under its new name.
@@ -24,6 +25,7 @@ from pathlib import Path
 from laila.common.name_rules import check_name
 from laila.common.system.durable_files import reported
 from laila.errors import StorageError
+from laila.stores.replicated.model.versions import is_entry
 from laila.stores.shared.store_directory import names_in
 
 MAX_HINTS = 100_000
@@ -55,7 +57,7 @@ class Hints:
     def record_hint(self, replica: str, name: str) -> None:
         """Record that this replica lacks the newest version of `name`. Raises BadName."""
         check_name("replica", replica)
-        check_name("artifact", name)
+        name = EVERYTHING if is_entry(name) else check_name("artifact", name)
         try:
             with reported(f"store a hint in {self.directory}"):
                 self._record_hint(replica, name)

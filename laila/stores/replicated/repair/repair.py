@@ -14,6 +14,7 @@ Rules
 - A replica that is being rebuilt is marked as complete only after a pass over all names. Enough other replicas must
   have answered throughout the pass, and no repair of this replica may have failed. All identities are read again at the
   end: a replica whose disk was replaced during the pass does not count, and is not complete.
+- A pass over all names first carries the promises (model/ballots.py) over to the replicas that vote in new quorums.
 - An error in one name or replica does not stop the others. A replica that hangs, or fails one kind of call several
   times in a row, is excluded from the rest of the pass and reported. Without a read quorum the pass ends.
 """
@@ -25,6 +26,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import chain, islice
 from typing import TypeVar
 
 from laila.common.clock import RateLimit
@@ -55,6 +57,7 @@ MAX_FAILURES = 8
 """The number of consecutive failures after which a replica is excluded."""
 _ATTEMPTS = 3
 _PAGE = 256
+_PROMISE_PAGE = 1024
 _CANCELLED = "it was cancelled"
 
 
@@ -155,6 +158,7 @@ class _Pass:
         return self._result()
 
     def _compare_all(self) -> None:
+        self._carry_promises()
         replicas, report = self._register.replicas, self._report
         walk = TreeWalk(replicas, self._reachable(self._view), timeout=self._timeout, stop=self._is_stopped)
         self._work(self._differences(walk))
@@ -169,6 +173,34 @@ class _Pass:
             report.asked = frozenset(asked)
             self._report_progress("", REPAIR, walk.names)
             report.complete = complete and not self._is_stopped()
+
+    def _carry_promises(self) -> None:
+        """Give the members' promises to the replicas that are being rebuilt and, during a change, to the next members.
+
+        A replica that fails on either side is left out of the pass, so it neither completes nor vouches for another.
+        """
+        replicas = self._register.replicas.by_id
+        able = {id for id in self._initial_identities if id in replicas and replicas[id].makes_promises}
+        rebuilt = {id for id in self._rebuilding if self._targets is None or id in self._targets}
+        heirs = able & rebuilt.union(member.id for member in self._view.next)
+        after: str | None = ""
+        while after is not None and heirs - self._unreachable.keys() and not self._is_stopped():
+            after = self._carry_page(after, able - self._rebuilding.keys(), heirs)
+
+    def _carry_page(self, after: str, sources: set[str], heirs: set[str]) -> str | None:
+        """Carry the promises of the next names over. Return the last name, or None if there are no more."""
+        pages, failed = self._ask(
+            sources - self._unreachable.keys(), lambda id, replica: replica.promises(after, _PROMISE_PAGE)
+        )
+        self._leave_out(failed)
+        highest = dict(sorted(chain(*pages.values())))
+        ballots = dict(islice(highest.items(), _PROMISE_PAGE))
+        if ballots:
+            _, failed = self._ask(
+                heirs - self._unreachable.keys(), lambda id, replica: replica.adopt_promises(ballots)
+            )
+            self._leave_out(failed)
+        return max(ballots) if len(ballots) == _PROMISE_PAGE else None
 
     def _differences(self, walk: TreeWalk) -> Iterator[TreeDifference]:
         for difference in walk:
@@ -255,7 +287,7 @@ class _Pass:
             raise QuorumLost(
                 f"version {best[0]} of {name!r} disappeared while it was being accepted; try again"
             )
-        self._put(view, name, copy, found, marks)
+        self._put(view, name, copy.under(copy.info.tag.ballot), found, marks)
         return copy.info
 
     # -- one name --
