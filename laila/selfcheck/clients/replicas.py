@@ -167,7 +167,7 @@ class ReplicasClient(ClientBase):
                 os.kill(os.getpid(), signal.SIGKILL)
             raise BadValue(f"{location} is not a member of the store; give the location of one")
 
-        register.write = put_and_die  # type: ignore[method-assign]
+        register.accept = put_and_die  # type: ignore[method-assign]
         value = json.dumps(request.get("value"))
         for key in keys[1:]:
             threading.Thread(target=self._save, args=(key, value), daemon=True).start()

@@ -87,8 +87,6 @@ class ReplicatedPool(StoredPool):
     ) -> None:
         super().__init__(nickname)
         self._open: Callable[..., ReplicatedStore] | None = None
-        if options.get("allow_stale_reads"):
-            raise BadConfig("a replicated pool is always linearizable; omit allow_stale_reads")
         if isinstance(replicas, ReplicatedStore):
             if options or (secret, timeout, policy) != (None, None, None):
                 raise BadConfig("this store is already open; pass its options to ReplicatedStore instead")

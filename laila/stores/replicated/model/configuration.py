@@ -105,6 +105,14 @@ class Configuration:
         """The ids of the members in each group."""
         return tuple(frozenset(member.id for member in group) for group in self.groups)
 
+    @cached_property
+    def overlapping(self) -> bool:
+        """Whether every read quorum overlaps every write quorum, which only `allow_stale_reads` can prevent."""
+        return all(
+            self.quorums.of(READ, size) + self.quorums.of(WRITE, size) > size
+            for size in map(len, self.groups)
+        )
+
     def enough(self, kind: str, ids: Collection[str]) -> bool:
         """Return whether these replicas are a quorum of this kind (`READ`, `WRITE` or `PROMISE`)."""
         for group, size in self._quorums[kind]:  # noqa: SIM110  # `all` takes twice as long, 15 times in a save

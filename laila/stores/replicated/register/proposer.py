@@ -90,6 +90,10 @@ class Proposer:
             ReplicaError: Some member does not support it yet.
         """
         upgraded = self.upgraded(limit)
+        if is_entry(name) and not self._members.view.overlapping:
+            raise ReplicaError(
+                "entries and edits need quorums that overlap; use a store without allow_stale_reads"
+            )
         if write.needs_ballots:
             self._require_support(upgraded)
         turn = self._turns.of(name)

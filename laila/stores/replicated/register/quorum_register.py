@@ -264,7 +264,8 @@ class QuorumRegister:
         """Try to read a small version in a shared round. Return whether all answers agree on it, and the copy."""
         floor, lookup = self._seen.get(name), Lookup(name)
         answers = self.rounds.look_up(view, lookup, limit)
-        copy, quorum = lookup.copy, self.rounds.read_quorum(view)
+        copy = lookup.copy
+        quorum: Quorum[Found] = self.rounds.read_quorum(view)
         if not limit.left:  # these answers explain the failure; those of another round would not
             self.counting(quorum, answers, name)
         if copy is None:

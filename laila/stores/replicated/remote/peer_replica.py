@@ -365,7 +365,7 @@ class PeerReplica(Replica):
     def _looked_up(self, names: Sequence[str], answer: Mapping[str, Any]) -> list[VersionFile | Found]:
         states, pieces = self._one_per_name(names, answer["found"]), self._one_per_name(names, answer["data"])
         return [
-            VersionFile(name, found, self._piece(data, found.size))
+            VersionFile(name, found, memoryview(self._piece(data, found.size)))
             if data and isinstance(found, VersionInfo)
             else found
             for name, found, data in zip(names, states, pieces, strict=True)

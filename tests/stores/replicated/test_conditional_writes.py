@@ -1,0 +1,322 @@
+"""Conditional writes of both kinds of value, on real directories: competitors, dead writers and changing members."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from laila.artifacts import Artifact, create_maif
+from laila.codec import Encoded
+from laila.errors import (
+    AlreadyPublished,
+    ArtifactNotFound,
+    BadConfig,
+    BadName,
+    LockTimeout,
+    OutcomeUnknown,
+    QuorumLost,
+    ReplicaError,
+    StorageError,
+)
+from laila.pools import ReplicatedPool
+from laila.stores.replicated.model.replica import ANY, Replica
+from laila.stores.replicated.model.timeouts import Timeouts
+from laila.stores.replicated.model.version_file import VersionFile
+from laila.stores.replicated.register import entry_writes
+from laila.stores.replicated.register.edit_lock import EditLock
+from laila.stores.replicated.repair import repair
+from laila.stores.replicated.store import ReplicatedStore
+
+Open = Callable[..., ReplicatedStore]
+
+
+@pytest.fixture
+def open_store(tmp_path: Path) -> Iterator[Open]:
+    """Each store that this opens is a separate client of the same three directories."""
+    with contextlib.ExitStack() as stores:
+        yield lambda **options: stores.enter_context(
+            ReplicatedStore([tmp_path / name for name in "abc"], background=False, **options)
+        )
+
+
+def text(value: str) -> Artifact:
+    artifact = create_maif("writer")
+    artifact.add_text(value)
+    return artifact
+
+
+def replicas(store: ReplicatedStore) -> list[Replica]:
+    return [store._members.replicas.by_id[member.id] for member in store.members]
+
+
+def overtake(store: ReplicatedStore, competitor: Callable[[], object], *, seen: bool) -> None:
+    """Run a competitor during this store's next accept, before or after its proposal has reached the replicas."""
+    register = store._register
+
+    def accept(copy: VersionFile, limit: Any) -> None:
+        del register.accept
+        for replica in replicas(store) if seen else ():
+            replica.put(copy, ANY)
+        competitor()
+        register.accept(copy, limit)
+
+    register.accept = accept
+
+
+def add(store: ReplicatedStore, value: str) -> None:
+    artifact = store.load("list")
+    artifact.add_text(value)
+    store.save("list", artifact)
+
+
+def refuse(*arguments: object) -> None:
+    raise StorageError("it is offline", reason="EIO")
+
+
+# -- entries --
+
+
+def test_entries_and_artifacts_share_replicas_and_not_names(open_store: Open) -> None:
+    store = open_store()
+    pool, artifact = ReplicatedPool(store), text("signed")
+    pool["plan"] = np.arange(50_000)
+    store.save("plan", artifact)
+    with store.edit("plan"):
+        assert (store.names(), pool.keys()) == (["plan"], ["plan"])
+    found = ReplicatedPool(open_store())["plan"]
+    assert np.array_equal(found, np.arange(50_000))
+    assert found.flags.aligned
+    with pytest.raises(BadName):
+        store.load("entry:plan")
+    pool.close()
+    assert store.load("plan").texts == ["signed"]
+
+
+def test_a_pool_refuses_options_that_it_could_not_honour(open_store: Open, tmp_path: Path) -> None:
+    with pytest.raises(BadConfig, match="already open"):
+        ReplicatedPool(open_store(), timeout=5)
+    stale = ReplicatedStore(
+        [tmp_path / "x", tmp_path / "y"], write_quorum=1, read_quorum=1, allow_stale_reads=True
+    )
+    with stale, pytest.raises(ReplicaError, match="quorums that overlap"):
+        ReplicatedPool(stale)["key"] = 1
+
+
+def test_a_version_never_comes_twice(open_store: Open) -> None:
+    pool, record, versions = ReplicatedPool(open_store()), Encoded(b"same"), []
+    for _ in range(3):
+        versions.append(pool.put_if("key", record, None))
+        versions.append(pool.put_if("key", record, versions[-1]))
+        assert pool.put_if("key", record, versions[0]) is None
+        assert pool.delete("key")
+    assert [version.partition("-")[0] for version in versions] == ["1", "2", "4", "5", "7", "8"]
+
+
+def test_clients_that_count_lose_nothing_and_count_nothing_twice(open_store: Open) -> None:
+    def count(pool: ReplicatedPool) -> None:
+        done = 0
+        while done < 10:
+            record, version = pool.get_versioned("n") or (Encoded(b"0"), None)
+            done += pool.put_if("n", Encoded(b"%d" % (int(record.head) + 1)), version) is not None
+
+    pools = [ReplicatedPool(open_store(timeout=120)) for _ in range(3)]
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(count, pools))
+    assert pools[0].get("n").head == b"30"
+
+
+@pytest.mark.parametrize("seen", [True, False])
+def test_an_overtaken_write_learns_whether_it_took_effect(open_store: Open, seen: bool) -> None:
+    mine, other = ReplicatedPool(open_store()), ReplicatedPool(open_store())
+    overtake(mine.store, lambda: [other.put("key", Encoded(b"other")) for _ in range(3)], seen=seen)
+    assert (mine.put_if("key", Encoded(b"mine"), None) is not None) is seen
+    record, version = mine.get_versioned("key")
+    assert (record.head, version[0]) == (b"other", "4" if seen else "3")
+
+
+def test_an_outcome_that_too_many_writers_have_hidden_is_unknown(open_store: Open, monkeypatch) -> None:
+    monkeypatch.setattr(entry_writes, "MAX_RECEIPTS", 2)
+    mine, *others = (ReplicatedPool(open_store()) for _ in range(3))
+    overtake(mine.store, lambda: [other.put("key", Encoded(b"other")) for other in others], seen=True)
+    with pytest.raises(OutcomeUnknown, match="read it before"):
+        mine.put("key", Encoded(b"mine"))
+    assert mine.get("key").head == b"other"
+
+
+def test_the_receipt_of_an_abandoned_write_is_not_mistaken_for_that_of_the_next(open_store: Open) -> None:
+    store, writer = open_store(), entry_writes.WriterId()
+    failed, following, other = (
+        entry_writes.EntryWrite("entry:key", [b"value"], None, id)
+        for id in (writer, writer, entry_writes.WriterId())
+    )
+    overtake(store, refuse, seen=False)
+    with store._call() as limit, pytest.raises(StorageError):
+        store._proposer.write("entry:key", failed, limit)
+    later = other.successor(failed.proposal.info).info
+    assert following.took_effect(following.successor(None).info, later) is False
+
+
+def test_a_read_completes_a_version_whose_writer_and_competitor_both_died(open_store: Open) -> None:
+    store = open_store()
+    copy = entry_writes.EntryWrite("entry:key", [b"value"], None, entry_writes.WriterId()).successor(None)
+    for replica in replicas(store):
+        replica.promise({"entry:key": copy.info.tag.ballot + 1}, ANY)
+        assert replica.put(copy, ANY).preempted
+    found = store.entries.read("entry:key").info.tag
+    assert found.digest == copy.info.tag.digest
+    assert found.ballot > copy.info.tag.ballot + 1
+
+
+@pytest.mark.parametrize("how", ["replaced", "rebuilt"])
+def test_promises_outlive_the_members_that_made_them(
+    open_store: Open, tmp_path: Path, how: str, monkeypatch
+) -> None:
+    monkeypatch.setattr(repair, "_PROMISE_PAGE", 2)
+    store, ballots = open_store(), {f"entry:{number}": 1 << 30 for number in range(5)}
+    for replica in replicas(store)[:2]:
+        replica.promise(ballots, ANY)
+    late = entry_writes.EntryWrite("entry:4", [b"late"], None, entry_writes.WriterId()).successor(None)
+    if how == "replaced":
+        store.replace_replica(tmp_path / "a", tmp_path / "d")
+    else:
+        store.close()
+        shutil.rmtree(tmp_path / "a")
+        (tmp_path / "a").mkdir()
+        store = open_store()
+        assert replicas(store)[0].put(late, ANY).preempted
+        assert store.repair().rebuilt
+    assert dict(replicas(store)[0].promises("", 10)) == ballots
+    assert replicas(store)[0].put(late, ANY).preempted
+
+
+# -- artifacts --
+
+
+@pytest.mark.parametrize("later", [1, 3])
+@pytest.mark.parametrize("seen", [True, False])
+def test_of_two_overlapping_saves_of_a_loaded_artifact_none_is_lost(
+    open_store: Open, seen: bool, later: int
+) -> None:
+    mine, other = open_store(), open_store()
+    mine.save("list", text("first"))
+    overtake(mine, lambda: [add(other, "other") for _ in range(later)], seen=seen)
+    with contextlib.nullcontext() if seen else pytest.raises(AlreadyPublished):
+        add(mine, "mine")
+    assert open_store().load("list").texts == ["first", *["mine"] * seen, *["other"] * later]
+
+
+def test_an_overtaken_new_artifact_gets_the_next_number(open_store: Open) -> None:
+    mine, other, artifact = open_store(), open_store(), text("mine")
+    overtake(mine, lambda: other.save("list", text("other")), seen=False)
+    assert mine.save("list", artifact).sequence == artifact.sequence == 2
+    assert other.load("list").digest == artifact.digest
+
+
+def test_a_save_whose_trace_was_replaced_has_an_unknown_outcome(open_store: Open) -> None:
+    mine, other = open_store(), open_store()
+    mine.save("list", text("first"))
+    overtake(mine, lambda: [other.save("list", text("new")) for _ in range(2)], seen=True)
+    with pytest.raises(OutcomeUnknown):
+        add(mine, "mine")
+
+
+@pytest.mark.parametrize("loaded", [True, False])
+def test_versions_that_the_store_never_got_leave_no_gap(open_store: Open, loaded: bool) -> None:
+    store = open_store()
+    store.save("list", text("first"))
+    artifact = store.load("list") if loaded else text("first")
+    artifact.add_text("failed")
+    overtake(store, refuse, seen=False)
+    with pytest.raises(StorageError):
+        store.save("list", artifact)
+    artifact.add_text("added")
+    assert store.save("list", artifact).sequence == 2
+    artifact.add_text("last")
+    store.save("list", artifact)
+    assert open_store().load("list").texts == ["first", "failed", "added", "last"]
+
+
+def test_edits_take_turns(open_store: Open) -> None:
+    def count(store: ReplicatedStore) -> None:
+        for _ in range(4):
+            with store.edit("list", create=True) as artifact:
+                artifact.add_text(str(len(artifact.texts)))
+
+    stores = [open_store(timeout=120, timeouts=Timeouts(edit_lease=120)) for _ in range(3)]
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(count, stores))
+    assert stores[0].load("list").texts == list(map(str, range(12)))
+
+
+def test_an_edit_that_raises_or_adds_nothing_saves_nothing(open_store: Open) -> None:
+    store = open_store(timeouts=Timeouts(edit_lease=3600))
+    with pytest.raises(ArtifactNotFound), store.edit("list"):
+        pass
+    store.save("list", text("first"))
+    with contextlib.suppress(KeyError), store.edit("list") as artifact:
+        artifact.add_text("dropped")
+        raise KeyError
+    with store.edit("list"):
+        pass
+    assert store.load("list").sequence == 1
+
+
+@pytest.mark.parametrize("exists", [True, False])
+def test_an_edit_that_stops_renewing_is_taken_over_and_cannot_save(open_store: Open, exists: bool) -> None:
+    paused, other = (open_store(timeouts=Timeouts(edit_lease=lease)) for lease in (3600, 0.1))
+    if exists:
+        other.save("list", text("first"))
+    editing = paused.edit("list", create=True)
+    editing.__enter__().add_text("paused")
+    with other.edit("list", create=True) as artifact:
+        artifact.add_text("other")
+    with pytest.raises(AlreadyPublished):
+        editing.__exit__(None, None, None)
+    assert other.load("list").texts == [*["first"] * exists, "other"]
+
+
+def test_the_wait_for_a_live_edit_ends_and_names_its_process(open_store: Open) -> None:
+    store = open_store(timeouts=Timeouts(edit_lease=0.2))
+    waiter = EditLock(store.entries, "list", 0.1, Timeouts(edit_lease=3600))
+    with store.edit("list", create=True), pytest.raises(LockTimeout, match=f"pid {os.getpid()}"), waiter:
+        pass
+
+
+# -- members of an older version --
+
+
+def test_conditions_are_refused_until_every_member_supports_them(open_store: Open) -> None:
+    store = open_store()
+    older = replicas(store)[2]
+    for state, advice in ((False, "runs an older version"), (None, "has not answered since")):
+        older.makes_promises = state
+        store.save("list", text("plain"))
+        with pytest.raises(ReplicaError, match=advice):
+            add(store, "conditional")
+        with pytest.raises(ReplicaError, match=advice):
+            ReplicatedPool(store)["key"] = 1
+    assert not any(replica.promises("", 1) for replica in replicas(store))
+    older.makes_promises = True
+    add(store, "upgraded")
+    later = open_store()
+    replicas(later)[2].makes_promises = None
+    add(later, "one member is down")
+    assert later.load("list").texts == ["plain", "upgraded", "one member is down"]
+
+
+def test_a_write_without_a_quorum_says_whether_it_was_sent(open_store: Open) -> None:
+    pool = ReplicatedPool(open_store())
+    for method, sent in (("put_many", True), ("promise", False)):
+        for replica in replicas(pool.store)[1:]:
+            setattr(replica, method, refuse)
+        with pytest.raises(QuorumLost) as lost:
+            pool[method] = 1
+        assert bool(lost.value.stored or lost.value.maybe) is sent
