@@ -278,21 +278,21 @@ class Replica(ABC):
 
     # -- promises (ballots.py) --
 
+    @abstractmethod
     def promise(self, ballots: Mapping[str, int], number: int) -> list[Grant]:
         """Answer a Paxos prepare request for each of up to `MAX_BATCH` names. A granted ballot is on disk."""
-        raise NotImplementedError
 
     def begin_promise(self, ballots: Mapping[str, int], number: int) -> PendingRequest[list[Grant]] | None:
         """Send a `promise` if that is possible without blocking, and return None otherwise."""
         return None
 
+    @abstractmethod
     def promises(self, after: str, limit: int) -> list[tuple[str, int]]:
         """Return up to `limit` names that sort after `after`, in order, each with its promised ballot."""
-        raise NotImplementedError
 
+    @abstractmethod
     def adopt_promises(self, ballots: Mapping[str, int]) -> None:
         """Durably take over the promises of other replicas, before this one votes in their place."""
-        raise NotImplementedError
 
     # -- repair and verification --
 

@@ -66,7 +66,7 @@ def forget(proposer: Proposer, name: str, signer: Signer, limit: TimeLimit) -> b
 class _ArtifactWrite(Write):
     """Each attempt signs its own snapshot of `artifact`, because signing fixes the version number."""
 
-    register: QuorumRegister
+    _register: QuorumRegister
     name: str
     artifact: Artifact
     signer: Signer
@@ -95,7 +95,7 @@ class _ArtifactWrite(Write):
         return self._is_new_version or artifact.sequence > current.sequence
 
     def successor(self, current: VersionInfo | None) -> VersionFile:
-        artifact, members = self.artifact.snapshot(), self.register.members
+        artifact, members = self.artifact.snapshot(), self._register.members
         sequence, root = (0, "") if current is None else (current.sequence, current.root)
         if current is not None and artifact.sequence + self._is_new_version > sequence + 1:
             artifact = self._without_gap(current)
@@ -137,10 +137,10 @@ class _ArtifactWrite(Write):
 
     def _stored(self) -> Artifact:
         """Return the newest stored version. Even if it is only proposed, its history is decided."""
-        copy = self.register.read(self.name, self.limit, write_back=False)
+        copy = self._register.read(self.name, self.limit, write_back=False)
         if copy is None:
             raise Preempted
-        return copy.artifact(self.register.members.trust)
+        return copy.artifact(self._register.members.trust)
 
 
 def _descends_from(artifact: Artifact, newest: VersionInfo) -> bool:
