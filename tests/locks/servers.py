@@ -155,7 +155,7 @@ class RedisServer(Server):
                 str(self.certificate), "--tls-key-file", str(self.key), "--tls-ca-cert-file", str(self.certificate),
             ]  # fmt: skip
         return [
-            "redis-server", "--bind", "127.0.0.1", *port, "--dir", str(self.folder),
+            str(self.program()), "--bind", "127.0.0.1", *port, "--dir", str(self.folder),
             "--unixsocket", str(self.folder / "socket"), "--save", "", "--appendonly", "no", *secret,
         ]  # fmt: skip
 

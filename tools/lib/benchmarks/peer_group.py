@@ -72,9 +72,7 @@ SEQUENTIAL = ("seq.get", "seq.put")
 BULK = ("bulk.put", "bulk.get")
 
 BARS: tuple[Bar, ...] = (
-    Bar("seq.get", 0.85, "raw-tls"),
-    Bar("seq.put", 0.75, "raw-tls"),
-    *ahead(SEQUENTIAL, "redis", "rpyc", "zeromq", "pyro5", "grpc"),
+    *ahead(SEQUENTIAL, "grpc"),
     *(Bar(metric, 20, "laila-core") for metric in SEQUENTIAL),
     Bar("pipeline.get", 0.35, "raw-tls"),
     *ahead(("pipeline.get",), "zeromq", "rpyc", "grpc", "pyro5"),

@@ -37,7 +37,7 @@ GROUP = Group(
     works=tuple(WORKS),
     tables=TABLES,
     references=(),
-    note="The ratio bars expect an --against build without group commit; see docs/reference/performance.md.",
+    note="The ratio bars expect an --against build without group commit; see docs/internals/optimization.md.",
     bars=tuple(
         bar
         for work in GROUPED
