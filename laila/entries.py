@@ -1,8 +1,14 @@
 """Entries: a payload with an id. Pools store an entry's record, and links carry it.
 
 An entry encodes its data when it is created. Later changes to the original object, or to an object that `data`
-returned, do not affect it. A record is the codec's encoding of `[kind, nickname, evolution, data]`; a variable with a
-history also has a timestamp before the data.
+returned, do not affect it. A record is the codec's encoding of one of these lists:
+
+    [kind, nickname, evolution, data]                                    written by earlier builds
+    [kind, nickname, evolution, timestamp, data]
+    [kind, nickname, evolution, timestamp, history, data]                a variable with a bounded history
+    [kind, nickname, evolution, timestamp, history, ttl, expires, data]  an entry that expires
+
+The timestamp is a string for a variable with a history, and a Unix time for all other entries.
 """
 
 from __future__ import annotations
@@ -32,6 +38,16 @@ from laila.common.ids import (
 )
 from laila.errors import BadValue, Corrupt, EntryNotFound, Immutable, UnsupportedType
 
+DEFAULT_HISTORY = 10
+"""How many versions of a variable a pool keeps by default."""
+MAX_VERSIONS = 100_000
+"""The maximum number of versions of a variable in a pool."""
+MAX_TIME = 1e11
+"""The latest Unix time in a record, so that every time is a valid date."""
+EXPIRING = b"\x98"
+"""The first byte of a record that expires: msgpack's code for a list of eight. Reads need not parse other records."""
+_MAX_TTL = 1e10
+_LENGTHS = (4, 5, 6, 8)
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes, complex})
 _MISSING: Final = object()
 _NO_RECORD = "these bytes are a value, but not an entry's record"
@@ -56,13 +72,25 @@ class EntryState(Enum):
 _KINDS = {kind.value: kind for kind in Kind}
 
 
+class Retention(NamedTuple):
+    """How many versions a pool keeps, for how many seconds, and until which Unix time. None means no limit."""
+
+    history: int | None = None
+    ttl: float | None = None
+    expires: float | None = None
+
+
+_FOREVER = Retention()
+
+
 class RecordHeader(NamedTuple):
-    """The fields of a record before the payload. Only a variable with a history has a timestamp."""
+    """The fields of a record before the payload."""
 
     kind: Kind
     nickname: str | None
     evolution: int
-    timestamp: str | None = None
+    timestamp: float | str | None = None
+    retention: Retention = _FOREVER
 
 
 class _Fields:
@@ -71,6 +99,7 @@ class _Fields:
     __slots__ = (
         "_created",
         "_data",
+        "_retention",
         "_version",
         "evolution",
         "global_id",
@@ -91,7 +120,8 @@ class _Fields:
     _data: Any
     _version: str | None
     _created: float | str | None
-    """The timestamp in the record, or else the time at which this process created the entry, or None."""
+    """The timestamp in the record."""
+    _retention: Retention
 
 
 class Entry(_Fields, Wrapper):
@@ -143,8 +173,10 @@ class Entry(_Fields, Wrapper):
         if not copy:
             _freeze(data)
         record = buffers.private(encoded) if copy and encoded.buffers else encoded
-        created = header[3] if len(header) > 3 else time.time()
-        return Entry._build(global_id, _KINDS[header[0]], nickname, header[2], created, record, data)
+        retention = Retention(*header[4:]) if len(header) > 4 else _FOREVER
+        return Entry._build(
+            global_id, _KINDS[header[0]], nickname, header[2], header[3], retention, record, data
+        )
 
     @staticmethod
     def _build(
@@ -153,6 +185,7 @@ class Entry(_Fields, Wrapper):
         nickname: str | None,
         evolution: int,
         created: float | str | None,
+        retention: Retention,
         record: Encoded,
         data: Any,
     ) -> Entry:
@@ -165,6 +198,7 @@ class Entry(_Fields, Wrapper):
         entry.record = record
         entry._created = created
         entry._version = None
+        entry._retention = retention
         entry._data = data if type(data) in _SCALARS else _MISSING
         entry.__class__ = Entry
         return entry  # type: ignore[return-value]  # it is an entry now
@@ -180,12 +214,12 @@ class Entry(_Fields, Wrapper):
 
         The record's buffers must not be modified afterwards. Raises Corrupt, and the errors of `require_content`.
         """
-        header = record_header(record)
         name, selector = split_reference(reference)
         if selector == INDEX:
             raise BadValue(
                 f"{reference} is an index of versions, not an entry; list them with pool.index.candidates(id)"
             )
+        header = record_header(record)
         if selector:
             require_content(reference, record)
         name = resolve_global_id(name) if without_scope(name) == header.nickname else _strip_scope(name)
@@ -246,7 +280,7 @@ class Entry(_Fields, Wrapper):
     def creation_timestamp(self) -> str | None:
         """When this version was created, such as "2026-01-31T12:00:00.123+00:00".
 
-        It is stored only for a variable with a history. For other remembered entries it is None.
+        It is None for an entry that an earlier build of laila stored without a time.
         """
         return _timestamp(self._created) if isinstance(self._created, float) else self._created
 
@@ -261,9 +295,10 @@ class Entry(_Fields, Wrapper):
         """Return the string by which a manifest refers to this entry: its id and the digest of its record.
 
         The id of a constant without a nickname is never reused, so the digest only verifies it. Other ids can be
-        overwritten, so a pool keeps a copy of the entry under this string.
+        overwritten or expire, so a pool keeps a copy of the entry under this string.
         """
-        return f"{self.global_id}{DIGEST if self._is_unique() else COPY}{record_digest(self.record)}"
+        selector = DIGEST if self._is_unique() and self._retention.ttl is None else COPY
+        return f"{self.global_id}{selector}{content_digest(self.record)}"
 
     def _is_unique(self) -> bool:
         return self.kind is Kind.CONSTANT and self.nickname is None and is_random_id(self.global_id)
@@ -272,16 +307,29 @@ class Entry(_Fields, Wrapper):
         """Return the entry that replaces this one in an `update`. Raises Immutable if its id is never reused."""
         if self.kind is Kind.VARIABLE or self._is_unique():
             return self.evolve(data)
-        return constant(data, nickname=self.nickname, global_id=self.global_id)
+        return constant(data, nickname=self.nickname, global_id=self.global_id, ttl=self._retention.ttl)
 
-    def evolve(self, data: Any) -> Entry:
-        """Return the next version of a variable, with the same id. Raises Immutable for a constant."""
-        return self._next(data, self.evolution + 1)
+    def evolve(self, data: Any, *, history: int | None = None) -> Entry:
+        """Return the next version of a variable, with the same id. Its `ttl`, if it has one, starts again.
 
-    def _next(self, data: Any, evolution: int) -> Entry:
+        Args:
+            data: The new value.
+            history: How many versions to keep from now on, as for `laila.variable`. By default it is unchanged.
+
+        Raises:
+            Immutable: The entry is a constant.
+        """
+        return self._next(data, self.evolution + 1, history)
+
+    def _next(self, data: Any, evolution: int, history: int | None = None) -> Entry:
         if self.kind is not Kind.VARIABLE:
             raise Immutable("a constant is immutable and does not evolve; make a laila.variable")
-        return _variable(data, self.nickname, evolution, self.global_id, type(self._created) is str)
+        if history is not None:
+            history = _checked_history(history)
+        else:
+            history = self._retention.history if type(self._created) is str else 0
+        header = _header("variable", self.nickname, evolution, history, self._retention.ttl)
+        return Entry._make(header, data, self.global_id)
 
     def _to_store(self) -> list[tuple[str, Encoded]]:
         """The keys and records for `memorize`."""
@@ -306,7 +354,9 @@ class Entry(_Fields, Wrapper):
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Entry):
             return NotImplemented
-        return self.global_id == other.global_id and buffers.same(self.record, other.record)
+        return self.global_id == other.global_id and buffers.same(
+            _content(self.record), _content(other.record)
+        )
 
     def __hash__(self) -> int:
         return hash(self.global_id)
@@ -349,7 +399,12 @@ def entry_without_payload(reference: str, head: bytes) -> Entry:
 
 
 def constant(
-    data: Any, *, nickname: str | None = None, global_id: str | None = None, copy: bool = True
+    data: Any,
+    *,
+    nickname: str | None = None,
+    global_id: str | None = None,
+    ttl: float | None = None,
+    copy: bool = True,
 ) -> Entry:
     """Create an entry whose payload never changes.
 
@@ -363,16 +418,18 @@ def constant(
         data: The value. It is encoded immediately, so later changes to it do not affect the entry.
         nickname: A name from which the id is derived, so that it is the same in every process.
         global_id: An explicit id. Without this and without a nickname, the id is random.
+        ttl: The time to live, in seconds from now. After that, pools treat the entry as absent and remove it.
         copy: If false, use a numpy array's memory instead of copying it. The array becomes read-only, and you must not
             write to it through a view that was created earlier.
 
     Raises:
         UnsupportedType: The value contains a type that cannot be encoded; see `laila.register`.
         LimitExceeded: The value is too large or too deeply nested.
-        BadValue: The nickname or the id is invalid, or `copy=False` was given for anything but an array that owns its
-            memory.
+        BadValue: An argument is invalid, or `copy=False` was given for anything but an array that owns its memory.
     """
-    return Entry._make(["constant", nickname, 0], data, global_id, copy)
+    if ttl is None:  # the most frequent case
+        return Entry._make(["constant", nickname, 0, time.time()], data, global_id, copy)
+    return Entry._make(_header("constant", nickname, 0, 0, ttl), data, global_id, copy)
 
 
 def variable(
@@ -380,7 +437,8 @@ def variable(
     *,
     nickname: str | None = None,
     global_id: str | None = None,
-    history: bool = True,
+    history: int = DEFAULT_HISTORY,
+    ttl: float | None = None,
     constitution: None = None,
     manifest: None = None,
 ) -> Entry:
@@ -401,8 +459,10 @@ def variable(
         data: The first value.
         nickname: A name from which the id is derived, so that it is the same in every process.
         global_id: An explicit id. Without this and without a nickname, the id is random.
-        history: Whether pools keep every memorized version until the variable is forgotten. Each `memorize` then sends
-            and writes the payload twice.
+        history: How many of the most recently memorized versions a pool keeps, up to 100,000; True means the default.
+            Each `memorize` sends and writes the payload twice, unless this is 0 or False.
+        ttl: The time to live of each version, in seconds from its creation. After that, pools treat the version as
+            absent and remove it.
         constitution: Not supported, because laila never runs code from a pool.
         manifest: Not supported, for the same reason.
 
@@ -415,12 +475,26 @@ def variable(
         raise BadValue(NO_CODE)
     if data is _MISSING:
         raise BadValue("a variable needs its first value: laila.variable(data)")
-    return _variable(data, nickname, 0, global_id, history)
+    return Entry._make(_header("variable", nickname, 0, _checked_history(history), ttl), data, global_id)
 
 
-def _variable(data: Any, nickname: str | None, evolution: int, global_id: str | None, history: bool) -> Entry:
-    timestamp = [_timestamp(time.time())] if history else []
-    return Entry._make(["variable", nickname, evolution, *timestamp], data, global_id)
+def _header(
+    kind: str, nickname: str | None, evolution: int, history: int | None, ttl: float | None
+) -> list[Any]:
+    """Return the header of a new record. `history` is 0 for none, and None for one without a bound."""
+    now = time.time()
+    header = [kind, nickname, evolution, now if history == 0 else _timestamp(now)]
+    if ttl is None:
+        return [*header, history] if history else header
+    if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 0 < ttl <= _MAX_TTL:
+        raise BadValue(f"ttl= takes a number of seconds above 0 and up to {_MAX_TTL:g}, or None, not {ttl!r}")
+    return [*header, history or None, float(ttl), now + float(ttl)]
+
+
+def _checked_history(history: object) -> int:
+    if not isinstance(history, int) or not 0 <= history <= MAX_VERSIONS:
+        raise BadValue(f"history= takes the number of versions to keep, 0 to {MAX_VERSIONS}, not {history!r}")
+    return DEFAULT_HISTORY if history is True else int(history)
 
 
 def _timestamp(seconds: float) -> str:
@@ -447,24 +521,82 @@ def _strip_scope(global_id: str) -> str:
 
 def record_header(record: Encoded) -> RecordHeader:
     """Read the fields before the payload, but not the payload. Raises Corrupt."""
-    size = len(record.head)
+    fields = _header_fields(record.head)[0]
+    if not fields:
+        raise Corrupt(_NO_RECORD)
+    kind, nickname, evolution = fields[:3]
+    timestamp = fields[3] if len(fields) > 3 else None
+    retention = Retention(*fields[4:]) if len(fields) > 4 else _FOREVER
+    if (
+        type(kind) is str
+        and kind in _KINDS
+        and (nickname is None or type(nickname) is str)
+        and type(evolution) is int
+        and evolution >= 0
+        and (len(fields) == 3 or _is_time(timestamp) or (type(timestamp) is str and kind == "variable"))
+        and (retention is _FOREVER or _is_valid(retention))
+    ):
+        return RecordHeader(_KINDS[kind], nickname, evolution, timestamp, retention)
+    raise Corrupt(_NO_RECORD)
+
+
+def _header_fields(head: bytes) -> tuple[list[Any], int]:
+    """Return the unchecked fields before the payload, and the payload's offset. No fields if they cannot be read."""
+    size = len(head)
     reader = msgpack.Unpacker(
-        io.BytesIO(record.head),
+        io.BytesIO(head),
         read_size=min(size + 1, 256),
         max_buffer_size=size + 1,
+        max_array_len=_LENGTHS[-1],
+        max_map_len=0,
         unicode_errors="surrogatepass",
     )
     try:
         count = reader.read_array_header()
-        fields = [reader.unpack() for _ in range(count - 1)] if count in (4, 5) else []
+        return [reader.unpack() for _ in range(count - 1)] if count in _LENGTHS else [], reader.tell()
     except (ValueError, msgpack.UnpackException):
-        fields = []
-    match fields:
-        case [str(kind), None | str() as nickname, int(evolution)] if kind in _KINDS and evolution >= 0:
-            return RecordHeader(_KINDS[kind], nickname, evolution)
-        case ["variable", None | str() as nickname, int(evolution), str(timestamp)] if evolution >= 0:
-            return RecordHeader(Kind.VARIABLE, nickname, evolution, timestamp)
-    raise Corrupt(_NO_RECORD)
+        return [], 0
+
+
+def _is_time(seconds: object) -> bool:
+    return type(seconds) is float and 0 <= seconds <= MAX_TIME
+
+
+def _is_valid(retention: Retention) -> bool:
+    history, ttl, expires = retention
+    if history is not None and (type(history) is not int or history < 1):
+        return False
+    return ttl is expires is None or (_is_time(ttl) and _is_time(expires))
+
+
+def retention_of(record: Encoded) -> Retention:
+    """Return how long a pool keeps this record: forever, if it is not an entry's."""
+    try:
+        return record_header(record).retention
+    except Corrupt:
+        return _FOREVER
+
+
+def deadline_of(record: Encoded) -> float | None:
+    """Return the Unix time at which a record expires, or None."""
+    return retention_of(record).expires if record.head[:1] == EXPIRING else None
+
+
+def _content(record: Encoded) -> Encoded:
+    """Return the record without a timestamp that only listings show, so that equal constants have equal bytes."""
+    fields, end = _header_fields(record.head)
+    if len(fields) != 4 or type(fields[3]) is not float:
+        return record
+    head, start = (
+        memoryview(record.head),
+        end - 9,
+    )  # msgpack's float has 9 bytes, and 0x94 begins a list of four
+    return Encoded(b"".join((b"\x94", head[1:start], head[end:])), record.buffers)
+
+
+def content_digest(record: Encoded) -> str:
+    """Return the digest by which a manifest names a record. It is the same for equal constants, whenever created."""
+    return record_digest(_content(record))
 
 
 def record_digest(record: Encoded) -> str:
@@ -481,7 +613,7 @@ def record_digest(record: Encoded) -> str:
 def require_content(reference: str, record: Encoded) -> None:
     """Raise EntryNotFound if the reference contains a digest that the record does not match."""
     name, selector = split_reference(reference)
-    if selector.startswith((DIGEST, COPY)) and selector.partition("=")[2] != record_digest(record):
+    if selector.startswith((DIGEST, COPY)) and selector.partition("=")[2] != content_digest(record):
         raise EntryNotFound(
             f"the entry {name} does not match the manifest's digest; look for the manifest in another pool",
             missing=(reference,),
@@ -491,7 +623,7 @@ def require_content(reference: str, record: Encoded) -> None:
 def payload(record: Encoded) -> Any:
     """Decode the payload of a record; arrays use its buffers as they are. Raises Corrupt."""
     value = codec.decode(record)
-    if type(value) is not list or len(value) not in (4, 5) or value[0] not in ("constant", "variable"):
+    if type(value) is not list or len(value) not in _LENGTHS or value[0] not in ("constant", "variable"):
         raise Corrupt(_NO_RECORD)
     return value[-1]
 

@@ -81,7 +81,7 @@ class Manifest(Entry):
                             "`remember` of that id gives only one of them; give each its own nickname, or none"
                         )
             elif isinstance(leaf, str) and leaf:
-                reference = leaf
+                reference = str(leaf)  # the codec refuses a subclass, such as a key of a listing
             else:
                 raise BadValue(
                     f"a manifest holds entries or their ids, not {type(leaf).__name__}: wrap it, laila.constant(value)"

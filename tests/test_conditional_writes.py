@@ -151,7 +151,7 @@ def test_what_cannot_be_atomic_is_refused(at: Setup) -> None:
         "not both": lambda: api.memorize(entry, if_absent=True, if_version="1"),
         "src_pool": lambda: api.memorize(entry, if_absent=True, src_pool="store"),
         "reads through": lambda: api.update("k", increment, default=0, pool=cache),
-        "override `swap`": lambda: api.memorize(entry, if_absent=True, pool=Custom()).wait(),
+        "override `_swap`": lambda: api.memorize(entry, if_absent=True, pool=Custom()).wait(),
         "255": lambda: api.memorize(laila.variable(1, global_id="x" * 256), if_absent=True).wait(),
         "versioned=True": lambda: entry.version,
         "single id": lambda: api.remember(["k"], versioned=True),

@@ -20,11 +20,13 @@ from typing import Any
 
 from laila.cli.command import command, option, timeout_option
 from laila.cli.output import address_of, print_result, show
+from laila.common.display import formatting
 from laila.common.ids import nickname_id
 from laila.common.secret import command_secret
 from laila.entries import constant
 from laila.errors import BadConfig
 from laila.peering.policy import Policy
+from laila.pools import EntryKey
 
 MAX_ARRAY = 10_000
 """The maximum number of array items to print. For a larger array, only the type and shape are printed."""
@@ -157,11 +159,12 @@ def _selection(arguments: argparse.Namespace) -> dict[str, Any]:
     option("--file FILE", "read the value from FILE; - is standard input"),
     _bytes_or_text,
     option("--nickname NAME", "give the entry a nickname; its id is derived from the nickname"),
+    option("--ttl SECONDS", "let the entry expire after this time", type=float),
     *_COMMON,
 )
 def memorize(arguments: argparse.Namespace) -> None:
     value = read_value(arguments.value, arguments.file, as_bytes=arguments.bytes, as_text=arguments.text)
-    entry = constant(value, nickname=arguments.nickname)
+    entry = constant(value, nickname=arguments.nickname, ttl=arguments.ttl)
     with _peer(arguments) as peer:
         peer.memorize(entries=entry, pool_nickname=arguments.pool).wait(arguments.timeout)
     result = {"id": entry.global_id, "nickname": arguments.nickname, "pool": arguments.pool}
@@ -217,15 +220,32 @@ def forget(arguments: argparse.Namespace) -> None:
 
 
 @command(
-    "List the ids in a pool of a node.\n" + _ADDRESS_HELP,
-    "examples:\n  laila ls\n  laila ls --pool durable --at node3 --json",
+    "List the entries in a pool of a node, with their nicknames, sizes and times.\n" + _ADDRESS_HELP,
+    "examples:\n  laila ls\n  laila ls run-7/ --pool durable --at node3 --json\n  laila ls --ids",
+    option("[PREFIX]", "list only the entries whose nicknames begin with this"),
+    option("--ids", "print only the ids; without a prefix, this is much faster for a large pool"),
     *_COMMON,
 )
 def ls(arguments: argparse.Namespace) -> None:
+    prefix = arguments.prefix or (None if arguments.ids else "")
     with _peer(arguments) as peer:
-        keys = sorted(peer.keys(pool_nickname=arguments.pool).wait(arguments.timeout))
+        keys = peer.keys(arguments.pool, prefix=prefix).wait(arguments.timeout)
     if arguments.json:
-        show({"pool": arguments.pool, "count": len(keys), "ids": keys})
-    else:
+        result = {"pool": arguments.pool, "count": len(keys), "ids": keys}
+        show(result if arguments.ids else {**result, "entries": list(map(_details, keys))})
+    elif arguments.ids:
         for key in keys:
             print(key)
+    elif keys:
+        rows = [[formatting.plain(cell or "-") for cell in key._facts().values()] for key in keys]
+        print(formatting.table([label.upper() for label in keys[0]._facts()], rows))
+
+
+def _details(key: EntryKey) -> dict[str, Any]:
+    return {
+        "id": key,
+        "nickname": key.nickname,
+        "size": key.size,
+        "created": key.created and key.created.isoformat(timespec="milliseconds"),
+        "expires": key.expires and key.expires.isoformat(timespec="milliseconds"),
+    }

@@ -41,7 +41,7 @@ COMMANDS = {
     "memorize": ("laila.cli.entries.memorize", "store a value on a node"),
     "remember": ("laila.cli.entries.remember", "print a value stored on a node"),
     "forget": ("laila.cli.entries.forget", "remove entries from a node"),
-    "ls": ("laila.cli.entries.ls", "list the ids in a pool of a node"),
+    "ls": ("laila.cli.entries.ls", "list the entries in a pool of a node"),
     "volume": ("laila.cli.volume.GROUP", "check whether locking works on a shared volume"),
     "artifact": ("laila.cli.artifact.GROUP", "show, verify and trace a signed artifact"),
     "agents": ("laila.cli.agents.agents", "list the agents of a shared directory and their status"),

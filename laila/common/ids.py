@@ -50,20 +50,35 @@ EVOLUTION, TIMESTAMP, INDEX = "@evolution=", "@creation_timestamp=", "@index"
 DIGEST, COPY = "@manifest_digest=", "@manifest_copy="
 """Select an entry by the digest of its record: see `Entry.content_reference`."""
 MEMBERS, NAMED_VERSION, LOCK = "@manifest_members", "@manifest_version=", "@manifest_lock"
+NAMED_ID = "@manifest_id"
 """The records of pools/manifest_index.py."""
+EXPIRY = "@expiry"
+"""The record of pools/expiry.py."""
+MAX_ID = 255
+"""The maximum number of characters in the id of a variable with a history."""
 MAX_NICKNAMES = 10_000
 """In a larger call, every string is taken as an id, because each nickname costs the I/O thread a few microseconds."""
 _UUID = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _OF_MANIFESTS = (
-    rf"manifest_(?:(?:digest|copy)=[0-9a-f]{{32}}|members(?:={_UUID})?|version=[0-9]{{1,18}}|lock)"
+    rf"manifest_(?:(?:digest|copy)=[0-9a-f]{{32}}|members(?:={_UUID})?|version=[0-9]{{1,18}}|id|lock)"
 )
-_SELECTOR = rf"@(?:evolution=-?[0-9]{{1,18}}|creation_timestamp=[0-9T:.+-]{{1,40}}|index|{_OF_MANIFESTS})\Z"
+_SELECTOR = (
+    rf"@(?:evolution=-?[0-9]{{1,18}}|creation_timestamp=[0-9T:.+-]{{1,40}}|index|expiry|{_OF_MANIFESTS})\Z"
+)
 
 
 def split_reference(reference: str) -> tuple[str, str]:
     """Split a reference into its name and its version selector, such as "@evolution=2" ("" if it has none)."""
     found = "@" in reference and re.search(_SELECTOR, reference)
     return (reference[: found.start()], found[0]) if found else (reference, "")
+
+
+def pin_key(key: str) -> str | None:
+    """Return the key of the record by which manifests keep this id or version; None if there can be none."""
+    name, selector = split_reference(key)
+    if selector.startswith(EVOLUTION):
+        return name + selector.replace(EVOLUTION, NAMED_VERSION)
+    return None if selector or len(name) > MAX_ID else name + NAMED_ID
 
 
 def without_scope(name: str) -> str:

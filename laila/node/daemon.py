@@ -136,6 +136,7 @@ class Daemon:
         for pool in self.config.pools:
             with _attribute_errors(self.config, "pools", f"pool {pool.name!r} cannot be opened"):
                 opened = open_pool(pool, limit)
+                opened._expiry.supervise()
                 if pool.name == ALPHA:
                     policy.memory.alpha_pool = opened
                 else:

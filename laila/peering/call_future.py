@@ -31,6 +31,7 @@ from laila.peering.wire.messages import (
     new_tuple,
     unpack,
 )
+from laila.pools.listing import is_row, listing
 
 _last_logged = ""
 _quiet = False
@@ -251,6 +252,23 @@ class CopyFuture(CallFuture):
 
     def __iter__(self) -> Iterator[str]:
         return iter(self.data if self.plural else [self.data])
+
+
+class ListingFuture(CallFuture):
+    """The future of `keys` with a prefix."""
+
+    __slots__ = ()
+
+    def read(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> Any:
+        return unpack(envelope)  # checked in the caller's thread, because a long listing takes a while
+
+    def _to_data(self, value: Any) -> Any:
+        if type(value) is not list or not all(map(is_row, value)):
+            raise ProtocolError(
+                "the other side's answer to keys has no valid details; if it runs an older laila, upgrade it, or list "
+                "only the ids: keys() without a prefix, or `laila ls --ids`"
+            )
+        return listing(value)
 
 
 def _is_valid_answer(op: Opcode, value: Any, count: int) -> bool:

@@ -16,7 +16,7 @@ from laila.common.ids import EVOLUTION, MEMBERS, nickname_id, split_reference
 from laila.entries import Entry, Kind
 from laila.errors import BadValue, DeadlineExceeded, LailaError, UnsupportedType
 from laila.futures import Future, collect
-from laila.peering.call_future import CallFuture, CopyFuture
+from laila.peering.call_future import CallFuture, CopyFuture, ListingFuture
 from laila.peering.pool_operations import copies
 from laila.peering.versioned_calls import (
     NOT_GIVEN,
@@ -40,6 +40,7 @@ from laila.peering.wire.messages import (
     REMEMBER,
     Opcode,
 )
+from laila.pools.listing import check_prefix
 from laila.pools.manifest_index import list_record
 
 if TYPE_CHECKING:
@@ -263,14 +264,30 @@ class MemoryApi(HtmlRepr, ABC):
         future = _future(EXISTS, args, entry_ids, nickname, evolution)
         return node._start(future, store, future.ids)
 
-    def keys(self, pool: Pool | str | None = None, **target: Any) -> CallFuture:
-        """List the ids in a pool. `pool` and `policy` are specified as for `remember`.
+    def keys(self, pool: Pool | str | None = None, *, prefix: str | None = None, **target: Any) -> CallFuture:
+        """List the entries in a pool: only their ids, or with `prefix` also their nicknames, sizes and times.
+
+        Example:
+            >>> import laila
+            >>> _ = laila.memorize([laila.constant(n, nickname=f"shard-{n}") for n in range(2)]).wait()
+            >>> [key.nickname for key in laila.keys(prefix="shard-").data]
+            ['shard-0', 'shard-1']
+
+        Args:
+            pool: The pool's nickname or id, or a local pool object. The default is the pool "alpha".
+            prefix: List the entries whose nicknames begin with this; "" lists all. An entry without a nickname matches
+                by its id, unless that is random. The beginning of every entry in the pool is read.
+            **target: `policy`, as for `remember`.
 
         Returns:
-            A future whose `.data` is the sorted list of ids.
+            A future whose `.data` is the sorted list of ids. With `prefix`, each id is a `laila.pools.EntryKey`, and
+            the list is sorted by nickname and prints as a table.
         """
         node, store = self._target({"pool": pool, **target})
-        return node._start(CallFuture(KEYS, (), True), store, None)
+        if prefix is None:
+            return node._start(CallFuture(KEYS, (), True), store, None)
+        check_prefix(prefix)
+        return node._start(ListingFuture(KEYS, (), True), store, str(prefix))
 
     def update(
         self,

@@ -46,6 +46,8 @@ from laila.peering.wire.frames import MAX_INLINE
 from laila.peering.wire.messages import (
     FORGET,
     INVOKE,
+    KEYS,
+    MAX_LISTED,
     MEMORIZE,
     PEERS,
     POOLS,
@@ -172,9 +174,9 @@ class RequestHandler:
                 nickname, pool = self.memory.find(name)
                 if self.access.rules:
                     self.access.check(_caller(link, route), nickname, write=op in WRITES)
-                if may_block(pool):
+                if may_block(pool) or (op is KEYS and (arguments is not None or pool._expiry.in_use)):
                     work = partial(self._answer_within_budget, op, pool, nickname, arguments, buffers)
-                    if op is REMEMBER:
+                    if op is REMEMBER or op is KEYS:
                         work = _while_awaited(link, request_id, work)
                     keys = [(link.peer_id, pool.global_id, key) for key in _keys_of(op, arguments)]
                     run = partial(self._run, link, request_id, op, started=started, reported=Exception)
@@ -284,7 +286,7 @@ class RequestHandler:
     ) -> Out:
         arguments = arguments_of(op, arguments, buffers)
         given = arguments[0] if op is MEMORIZE or op is FORGET else arguments or ()
-        if len(given) > self.limits.max_batch:
+        if op is not KEYS and len(given) > self.limits.max_batch:
             raise LimitExceeded(
                 f"{len(given)} entries in one call; this node allows max_batch={self.limits.max_batch}: "
                 "use several calls",
@@ -293,6 +295,12 @@ class RequestHandler:
                 got=len(given),
             )
         value = perform(op, pool, nickname, arguments)
+        if op is KEYS and arguments is not None and len(value) > MAX_LISTED:
+            raise LimitExceeded(
+                f"{len(value)} entries match, and a listing has at most {MAX_LISTED}; give a longer prefix, or list "
+                "only the ids",
+                limit="max_listed", allowed=MAX_LISTED, got=len(value),
+            )  # fmt: skip
         if op is not REMEMBER:
             return pack(value), ()
         heads, counts, out = split_records(value)

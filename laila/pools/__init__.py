@@ -6,6 +6,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from laila.pools.base import Pool, PoolCapabilities
+from laila.pools.listing import EntryKey
 from laila.pools.memory import DefaultPool, MemoryPool
 
 if TYPE_CHECKING:
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "DefaultPool",
+    "EntryKey",
     "FilesystemPool",
     "KeyValuePool",
     "MemoryPool",

@@ -11,6 +11,8 @@ Rules
   every pool on the way, and never overwrite a newer write there.
 - Writes, `swap`, deletes, `exists`, `keys`, `count`, `nbytes` and `empty` are local. So a deleted key comes back from
   upstream when it is there too: delete it in each pool that has it.
+- An expired record is absent for reads, conditions and `keys`. `count` and `nbytes` include it until it is reclaimed.
+  The methods that a store implements know nothing of expiry (expiry.py).
 - When such a copy fails (a full disk, a read-only or bounded pool), the read still succeeds. The failure is counted in
   `fill_failures` and kept in `last_fill_failure`.
 """
@@ -25,7 +27,7 @@ from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, overload
 
 from laila.codec import Encoded
 from laila.common.buffers import readonly
@@ -37,6 +39,8 @@ from laila.common.system.forks import unlocked_in_child
 from laila.common.system.home import expanded
 from laila.entries import Entry, constant, payload, record_digest
 from laila.errors import BadConfig, BadValue, Corrupt, EntryNotFound, LailaError, LimitExceeded, PoolClosed
+from laila.pools.expiry import NOTICE_KEY, Expiry
+from laila.pools.listing import PEEK, EntryListing, Peek, check_prefix, listing, matching
 from laila.pools.subscriptions import Feed, Subscriptions
 from laila.pools.variable_index import VariableIndex
 
@@ -46,6 +50,7 @@ MAX_KEY_BYTES = 65_536
 _FINGERPRINT_FROM = 1 << 16
 """Bytes from which reading a watched record again costs more than asking for its fingerprint."""
 _MAX_FINGERPRINTS = 1024
+_SWAP_TRIES = 10
 
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 """A name that is valid in every server and file system."""
@@ -131,6 +136,8 @@ class Pool(HtmlRepr, Closable):
     _unlisted = "commits_groups leave_to_parent put_group"
     commits_groups = False
     """Whether `put_group` is much faster than the same number of `put` calls in several threads."""
+    _peeks_cheaply = False
+    """Whether `_peek_many` costs no more than `_exists_many`."""
     _not_durable = "no"
     """What a notebook shows as "durable" when `capabilities.durable` is false."""
     _where = ""
@@ -150,6 +157,7 @@ class Pool(HtmlRepr, Closable):
         """A store notifies them after each of its writes."""
         self._fingerprints: dict[str, tuple[object, str]] = {}
         """The fingerprint and the version of large records that are watched."""
+        self._expiry = Expiry(self)
 
     # -- read-through ------------------------------------------------------------------------------------
 
@@ -165,7 +173,7 @@ class Pool(HtmlRepr, Closable):
 
     def get_many(self, keys: Sequence[str]) -> list[Encoded | None]:
         """Return the records in the order of `keys`, with None for missing ones. Each pool gets a single batch."""
-        records = self._get_many(keys)
+        records = self._expiry.hide(keys, self._get_many(keys))
         if self._upstream is None or None not in records:
             return records
         missing = list(
@@ -184,16 +192,27 @@ class Pool(HtmlRepr, Closable):
 
     def exists(self, key: str) -> bool:
         """Whether this pool itself has a record, as in the public library. `key in pool` also asks upstream."""
-        return self._exists_many((key,))[0]
+        return self._has_many((key,))[0]
 
     def contains_many(self, keys: Sequence[str]) -> list[bool]:
         """Return for each key whether `get` would find a record, with one batch per pool. Copies nothing."""
-        here = self._exists_many(keys)
+        here = self._has_many(keys)
         if self._upstream is None or all(here):
             return here
         missing = [key for key, there in zip(keys, here, strict=True) if not there]
         upstream = iter(self._upstream.contains_many(missing))
         return [there or next(upstream) for there in here]
+
+    def _has_many(self, keys: Sequence[str]) -> list[bool]:
+        """Return for each key whether this pool has a record that has not expired."""
+        if not (self._expiry.in_use or self._peeks_cheaply):
+            if not self.capabilities.blocking or not keys:
+                return self._exists_many(keys)
+            *here, may_expire = self._exists_many([*keys, NOTICE_KEY])
+            if not may_expire:
+                return here
+        live = set(self._expiry.live(keys))
+        return [key in live for key in keys]
 
     @property
     def upstream(self) -> Pool | None:
@@ -229,8 +248,10 @@ class Pool(HtmlRepr, Closable):
 
     def _fill(self, items: Sequence[tuple[str, Encoded]]) -> None:
         try:
-            self.index.add([key for key, _ in items])
-            self._put_many(items, replace=False)
+            with self.index.storing(dict(items)):
+                expiring = self._expiry.before_write(items)
+                self._put_many(items, replace=False)
+                self._expiry.after_write(expiring)
         except LailaError as error:
             self.fill_failures += 1
             self.last_fill_failure = error.with_traceback(None)
@@ -290,12 +311,37 @@ class Pool(HtmlRepr, Closable):
     def __len__(self) -> int:
         return len(self.keys())
 
-    def keys(self, *, include_index: bool = False) -> list[str]:
+    @overload
+    def keys(self, *, include_index: bool = False) -> list[str]: ...
+    @overload
+    def keys(self, *, prefix: str) -> EntryListing: ...
+    def keys(self, *, prefix: str | None = None, include_index: bool = False) -> list[str] | EntryListing:
         """Return the ids of this pool's own entries, in arbitrary order. Concurrent changes may or may not appear.
 
-        `include_index` adds the keys of the records that hold the history of variables.
+        Args:
+            prefix: List the entries whose nicknames begin with this, sorted and with details, as `laila.keys` does.
+            include_index: List every stored record instead: also those of histories and manifests, and expired ones.
+
+        Raises:
+            BadValue: The prefix is not a string, or both arguments were given.
         """
-        return [key for key in self._all_keys() if include_index or not split_reference(key)[1]]
+        if prefix is not None:
+            check_prefix(prefix)
+            if include_index:
+                raise BadValue("keys takes either prefix= or include_index=, not both")
+            return listing(matching(self, prefix))
+        keys = list(self._all_keys())
+        if include_index:
+            return keys
+        ids = [key for key in keys if not split_reference(key)[1]]
+        return self._expiry.live(ids) if self._expiry.in_use or NOTICE_KEY in keys else ids
+
+    def remove_expired(self) -> int:
+        """Reclaim the space of all expired entries now, and return the number of records removed.
+
+        A background thread normally does this. Call it if only short-lived programs open the pool.
+        """
+        return self._expiry.scan()
 
     @property
     def index(self) -> VariableIndex:
@@ -336,6 +382,7 @@ class Pool(HtmlRepr, Closable):
         if not self._closed:
             self._closed = True
             self._subscriptions.close()
+            self._expiry.close()
             self._close()
 
     def _check_open(self) -> None:
@@ -357,7 +404,9 @@ class Pool(HtmlRepr, Closable):
 
     def put_many(self, items: Sequence[tuple[str, Encoded]]) -> None:
         """Store several records, atomically unless the backend says otherwise. For duplicate keys, the last wins."""
+        expiring = self._expiry.before_write(items)
         self._put_many(items, replace=True)
+        self._expiry.after_write(expiring)
 
     def put_group(self, items: Sequence[tuple[str, Encoded]]) -> set[str]:
         """Store the records of independent calls together (group commit); return the keys of those that were stored.
@@ -367,7 +416,6 @@ class Pool(HtmlRepr, Closable):
         """
         return set()
 
-    @abstractmethod
     def swap(self, key: str, before: Encoded | None, after: Encoded) -> bool:
         """Compare and swap: store `after` if this pool's current record equals `before`, and return whether it did.
 
@@ -376,13 +424,36 @@ class Pool(HtmlRepr, Closable):
         Raises Corrupt and the errors of `put`. If a server does not answer, the StorageError says that the change may
         have been made.
         """
+        if before is not None and self._expiry.hide([key], [before])[0] is None:
+            return False
+        expiring = self._expiry.before_write([(key, after)])
+        swapped = self._replace_if(key, before, after) or (
+            before is None and self._replace_expired(key, after)
+        )
+        if swapped:
+            self._expiry.after_write(expiring)
+        return swapped
+
+    def _replace_expired(self, key: str, record: Encoded) -> bool:
+        """Store a record unless there is one that has not expired. An expired one may be reclaimed at any moment."""
+        for _ in range(_SWAP_TRIES):
+            if self.exists(key):
+                break
+            stored = self._get_many([key])
+            if self._expiry.hide([key], stored)[0] is None and self._replace_if(key, stored[0], record):
+                return True
+        return False
+
+    @abstractmethod
+    def _replace_if(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
+        """Atomically replace the stored record `before` with `after`. None stands for no record, but not in both."""
 
     def get_versioned(self, key: str) -> tuple[Encoded, str] | None:
         """Return this pool's own record and its version, or None. The version is an opaque string for `put_if`.
 
         By default it is a digest of the record, so a record that is stored again has its former version again.
         """
-        record = self._get_many((key,))[0]
+        record = self._expiry.hide((key,), self._get_many((key,)))[0]
         return None if record is None else (record, record_digest(record))
 
     def put_if(self, key: str, record: Encoded, version: str | None) -> str | None:
@@ -439,6 +510,17 @@ class Pool(HtmlRepr, Closable):
     def _exists_many(self, keys: Sequence[str]) -> list[bool]:
         return [record is not None for record in self._get_many(keys)]
 
+    def _peek_many(self, keys: Sequence[str]) -> list[Peek | None]:
+        """Return the beginning and the size of each record. By default they are read whole, one at a time."""
+        found: list[Peek | None] = []
+        for key in keys:
+            try:
+                record = self._get_many([key])[0]
+                found.append(None if record is None else (record.head[:PEEK], record.nbytes))
+            except Corrupt:
+                found.append((b"", 0))
+        return found
+
     @abstractmethod
     def _close(self) -> None: ...
 
@@ -452,8 +534,10 @@ class StoredPool(Pool):
             self._store(batch, replace=replace)
             self._subscriptions.notify(key for key, _ in items)
 
-    def swap(self, key: str, before: Encoded | None, after: Encoded) -> bool:
+    def _replace_if(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
         self._check_open()
+        if after is None:
+            return before is not None and self._remove_if(check_key(key), before)
         if swapped := self._swap(check_key(key), before, after):
             self._subscriptions.notify((key,))
         return swapped
@@ -471,6 +555,10 @@ class StoredPool(Pool):
         self._check_open()
         return self._find(list(map(check_key, keys))) if keys else []
 
+    def _peek_many(self, keys: Sequence[str]) -> list[Peek | None]:
+        self._check_open()
+        return self._peek(list(map(check_key, keys))) if keys else []
+
     def _decoded(self, keys: Iterable[bytes]) -> Iterator[str]:
         """Decode the backend's keys to strings. Raises Corrupt."""
         try:
@@ -487,6 +575,10 @@ class StoredPool(Pool):
         """Return for each key whether it is here."""
 
     @abstractmethod
+    def _peek(self, keys: list[bytes]) -> list[Peek | None]:
+        """Return the beginning and the size of each record, without verifying its checksum."""
+
+    @abstractmethod
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
         """Store the records; without `replace` only those whose key is not here yet."""
 
@@ -496,3 +588,7 @@ class StoredPool(Pool):
     @abstractmethod
     def _remove(self, keys: list[bytes]) -> int:
         """Remove the records of these keys, which are distinct; return how many there were."""
+
+    @abstractmethod
+    def _remove_if(self, key: bytes, record: Encoded) -> bool:
+        """Atomically remove the key if it has this record, and return whether it did."""

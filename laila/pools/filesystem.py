@@ -52,6 +52,7 @@ from laila.common.system.format_file import POOL, FormatFile
 from laila.common.system.mounts import Disk, remember, require_mounted
 from laila.errors import LailaError, StorageError
 from laila.pools.base import PoolCapabilities, StoredPool, check_key, pool_path
+from laila.pools.listing import Peek
 from laila.pools.record_format import (
     HASHED_SUFFIX,
     PREFIX_BYTES,
@@ -60,6 +61,7 @@ from laila.pools.record_format import (
     decode_file_name,
     file_name,
     key_of,
+    peek_many,
     unpack,
 )
 from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
@@ -210,6 +212,23 @@ class FilesystemPool(StoredPool):
             # After an unmount the path leads to another file system.
             yield directory if os.fstat(directory).st_dev == self._identity[0] else None
 
+    def _peek(self, keys: list[bytes]) -> list[Peek | None]:
+        return peek_many(self._beginnings, keys)
+
+    def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
+        return [self._beginning(self._file(key), size) for key in keys]
+
+    def _beginning(self, path: Path, size: int) -> bytes | None:
+        with reported(f"read {path}"):
+            try:
+                with inside(path.parent) as shard:
+                    descriptor = os.open(path.name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=shard)
+            except FileNotFoundError:
+                self._check_root()
+                return None
+            with closing(descriptor):
+                return os.read(descriptor, size)
+
     def _find(self, keys: list[bytes]) -> list[bool]:
         return [self._is_stored(key) for key in keys]
 
@@ -292,6 +311,7 @@ class FilesystemPool(StoredPool):
 
     def put_group(self, items: Sequence[tuple[str, Encoded]]) -> set[str]:
         placed: dict[bytes, int] = {}
+        expiring: dict[str, float] = {}
         what = f"{len(items)} entries in {self.path}"
         with contextlib.ExitStack() as stack:
             with contextlib.suppress(LailaError), self._writing(what):
@@ -299,12 +319,14 @@ class FilesystemPool(StoredPool):
                 syncfs_fd = stack.enter_context(self._file_system(len(items)))
                 # Several workers fsync faster than this one, and a subclass may check or change records in `put`.
                 if syncfs_fd is not None and type(self) is FilesystemPool:
+                    expiring = self._expiry.before_write(items)
                     self._put_files(
                         {check_key(key): record for key, record in items}, _place, placed, syncfs_fd
                     )
             if placed:
                 with self._writing(what):
                     self._commit(placed, syncfs_fd)
+        self._expiry.after_write(expiring)
         stored = {key.decode() for key in placed}
         self._subscriptions.notify(stored)
         return stored
@@ -410,15 +432,20 @@ class FilesystemPool(StoredPool):
             sync_directory(self.path)
             self._known_shards |= shards
 
+    def _remove_if(self, key: bytes, record: Encoded) -> bool:
+        return bool(self._unlink([self._file(key)], only_if=lambda: same(self._record(key), record)))
+
     def _remove(self, keys: list[bytes]) -> int:
         return self._unlink([self._file(key) for key in keys])
 
-    def _unlink(self, paths: Sequence[Path]) -> int:
+    def _unlink(self, paths: Sequence[Path], only_if: Callable[[], bool] | None = None) -> int:
         gone: list[Path] = []
         self._check_root()
         with reported(f"delete in {self.path}"):
             try:
-                with self._swap_lock(exclusive=False):
+                with self._swap_lock(exclusive=only_if is not None):
+                    if only_if is not None and not only_if():
+                        return 0
                     for path in paths:
                         with contextlib.suppress(FileNotFoundError):
                             with inside(path.parent) as directory:

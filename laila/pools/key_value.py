@@ -11,7 +11,6 @@ from copy import deepcopy
 from typing import Any, ClassVar
 
 from laila.codec import Encoded
-from laila.common.buffers import same
 from laila.common.system.forks import unlocked_in_child
 from laila.errors import BadConfig, BadValue, LailaError, StorageError
 from laila.pools.base import Pool, PoolCapabilities, check_key
@@ -22,8 +21,8 @@ class KeyValuePool(Pool):
     """A base class for a pool in any key-value store. Implement `_read`, `_write`, `_delete` and `_keys`.
 
     laila calls these methods in its worker threads, one at a time, and reports their exceptions as StorageError. `swap`
-    is atomic only within this process, so the verbs refuse conditional writes unless you override it. If the store is
-    durable, declare that in `capabilities`.
+    is atomic only within this process, so the verbs refuse conditional writes unless you override `_swap`. If the store
+    is durable, declare that in `capabilities`.
 
     Example:
         >>> from laila.pools import KeyValuePool
@@ -88,6 +87,19 @@ class KeyValuePool(Pool):
         """Whether a key exists. Override it if that is cheaper than a read."""
         return self._read(key) is not None
 
+    def _swap(self, key: str, before: bytes | None, after: bytes | None) -> bool:
+        """Replace the bytes `before` with `after`, and return whether it did. None stands for a missing key.
+
+        Override it with the store's own atomic operation if other processes use the store.
+        """
+        if self._read(key) != before:
+            return False
+        if after is None:
+            self._delete(key)
+        else:
+            self._write(key, after)
+        return True
+
     def _empty(self) -> None:
         """Remove all keys."""
         for key in list(self._keys()):
@@ -129,17 +141,20 @@ class KeyValuePool(Pool):
         self._subscriptions.notify(key for key, _ in items)
 
     def _require_atomic_swap(self) -> None:
-        if type(self).swap is KeyValuePool.swap:
+        if type(self)._swap is KeyValuePool._swap:
             raise BadValue(
                 f"{type(self).__name__} cannot make conditional writes, because laila cannot keep other processes out "
-                "of its store; override `swap` with the store's own compare-and-swap, or use another kind of pool"
+                "of its store; override `_swap` with the store's own compare-and-swap, or use another kind of pool"
             )
 
-    def swap(self, key: str, before: Encoded | None, after: Encoded) -> bool:
-        with self.__lock:
-            if unchanged := same(self._get_many([key])[0], before):
-                self.put(key, after)
-            return unchanged
+    def _replace_if(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
+        if after is None and self.capabilities.shared:
+            self._require_atomic_swap()  # or else reclaiming an expired entry could remove a newer one
+        with self._translate_errors("write to", [key]):
+            old, new = (None if one is None else b"".join(pack(key.encode(), one)) for one in (before, after))
+            swapped = self._swap(key, old, new)
+        self._subscriptions.notify([key])
+        return swapped
 
     def delete_many(self, keys: Sequence[str]) -> int:
         with self._translate_errors("delete from", keys):

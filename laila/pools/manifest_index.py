@@ -5,6 +5,7 @@ for manifests; `keys` lists none of them:
 
     ID@manifest_copy=DIGEST     an entry whose id may get other content, such as a variable; shared by all manifests
     ID@manifest_version=N       the digest of a version that a manifest names only by its number
+    ID@manifest_id              keeps an entry from expiring that a manifest names only by its id
     ID@manifest_members=TOKEN   the keys that one `memorize` of the manifest ID holds: none is removed with another one
     ID@manifest_members         the key of that list for the current blueprint
     laila@manifest_lock         exists while a program removes the entries of a manifest from a shared pool
@@ -33,15 +34,19 @@ from laila.common.ids import (
     DIGEST,
     EVOLUTION,
     LOCK,
+    MAX_ID,
     MEMBERS,
+    NAMED_ID,
     NAMED_VERSION,
+    pin_key,
     random_id,
     resolve_global_id,
     split_reference,
 )
-from laila.entries import Entry, record_digest
+from laila.entries import Entry, content_digest, deadline_of
 from laila.errors import Busy, Corrupt, EntryNotFound, Immutable, LimitExceeded, StorageError
-from laila.pools.variable_index import MAX_ID, check_id
+from laila.pools.listing import deadlines
+from laila.pools.variable_index import check_id
 
 if TYPE_CHECKING:
     from laila.pools.base import Pool
@@ -133,20 +138,19 @@ def _storage_keys(reference: str, record: Encoded) -> list[str]:
 
 
 def _put(pool: Pool, items: Mapping[str, Encoded]) -> None:
-    pool.index.add(list(items))
-    pool.put_many(list(items.items()))
+    with pool.index.storing(items):
+        pool.put_many(list(items.items()))
 
 
 def _version_marker(key: str) -> str | None:
     """Return the key that protects this version of a variable; None for other keys."""
-    name, selector = split_reference(key)
-    return name + selector.replace(EVOLUTION, NAMED_VERSION) if selector.startswith(EVOLUTION) else None
+    return pin_key(key) if split_reference(key)[1].startswith(EVOLUTION) else None
 
 
 def _refuse_other_content(pool: Pool, items: Mapping[str, Encoded]) -> None:
     markers = {marker: key for key in items if (marker := _version_marker(key))}
     for (marker, key), found in zip(markers.items(), pool._get_many(list(markers)), strict=True):
-        if found is not None and _read_list(marker, found) != [record_digest(items[key])]:
+        if found is not None and _read_list(marker, found) != [content_digest(items[key])]:
             raise Immutable(
                 f"a manifest names the version {key}, so it cannot be overwritten; forget that manifest first, or "
                 "use a variable with another nickname"
@@ -161,11 +165,7 @@ def _store_manifests(
     )
     found = dict(zip(others, pool.index.find(others, pool.contains_many(others)), strict=True))
     keys_of |= _hold_stored(pool, found)
-    for leaf in {leaf for leaves in manifests.values() for leaf in leaves}:
-        key = keys_of[leaf][0]
-        if (marker := _version_marker(key)) and (record := items.get(key) or pool.get(key)):
-            items[marker] = list_record([record_digest(record)])
-            keys_of[leaf].append(marker)
+    pins = _pins(pool, {leaf for leaves in manifests.values() for leaf in leaves}, found, items, keys_of)
     held: dict[str, set[str]] = {}
     for name, leaves in manifests.items():  # a manifest inside another one comes first
         inner = (held.get(split_reference(leaf)[0], ()) for leaf in leaves)
@@ -178,6 +178,7 @@ def _store_manifests(
             pool.put_many([(list_keys[name], list_record(sorted(keys))) for name, keys in held.items()])
         _await_unlocked(pool)
         _require_stored(pool, found)
+        _store_pins(pool, pins, items)
         _put(pool, items)
     except (Busy, EntryNotFound, LimitExceeded, StorageError):
         with contextlib.suppress(Busy, StorageError):  # then `forget` of the manifest removes what is left
@@ -188,6 +189,55 @@ def _store_manifests(
     )
     kept = set().union(*held.values())
     _release(pool, {key: set(keys) - kept for key, keys in replaced.items()})
+
+
+def _pins(
+    pool: Pool,
+    leaves: set[str],
+    found: Mapping[str, str | None],
+    items: dict[str, Encoded],
+    keys_of: dict[str, list[str]],
+) -> dict[str, Encoded]:
+    """Return the pins that keep leaves without a digest, by the key of each entry. Adds the pins' keys to `keys_of`."""
+    stored = {key for key in found.values() if key}
+    expires = dict(deadlines(pool, list(stored)))
+    pins = {}
+    for leaf in leaves:
+        key = keys_of[leaf][0]
+        if (pin := _version_marker(key)) and (record := items.get(key) or pool.get(key)):
+            pins[key] = list_record([content_digest(record)])
+        elif pin and key in stored:
+            raise _just_removed([key])
+        elif (pin := pin_key(key)) and (deadline_of(items[key]) if key in items else expires.get(key)):
+            pins[key] = list_record([])
+        else:
+            continue
+        keys_of[leaf].append(pin)
+    return pins
+
+
+def _store_pins(pool: Pool, pins: Mapping[str, Encoded], given: Collection[str]) -> None:
+    """Pin entries. Raises EntryNotFound if the removal of one that is not `given` anew may have begun before that."""
+    if not pins:
+        return
+    records = {str(pin_key(key)): record for key, record in pins.items()}
+    earlier = set(compress(pins, pool._exists_many(list(records))))
+    pool.put_many(list(records.items()))
+    keys = [key for key in pins if key not in earlier and key not in given]
+    now = pool._expiry.clock.wall()
+    late = pool.index.beyond_bound(keys)
+    late += [key for key, deadline in deadlines(pool, keys) if deadline and deadline <= now]
+    late += [key for key, is_present in zip(keys, pool.contains_many(keys), strict=True) if not is_present]
+    if late:
+        raise _just_removed(late)
+
+
+def _just_removed(keys: list[str]) -> EntryNotFound:
+    return EntryNotFound(
+        f"the manifest names {keys[0]}, which has just expired or left its variable's history; make the manifest of "
+        "entries instead of ids",
+        missing=tuple(keys[:20]),
+    )
 
 
 def _hold_stored(pool: Pool, found: Mapping[str, str | None]) -> dict[str, list[str]]:
@@ -229,7 +279,7 @@ def _release(pool: Pool, lists: Mapping[str, Collection[str]]) -> None:
 
 
 def _is_internal(key: str) -> bool:
-    return split_reference(key)[1].startswith((COPY, NAMED_VERSION))
+    return split_reference(key)[1].startswith((COPY, NAMED_VERSION, NAMED_ID))
 
 
 def _needed(lists: Iterable[list[str]]) -> set[str]:
@@ -239,9 +289,11 @@ def _needed(lists: Iterable[list[str]]) -> set[str]:
 
 
 def _delete(pool: Pool, keys: Sequence[str]) -> int:
+    unpinned = (key.replace(NAMED_VERSION, EVOLUTION) for key in keys if NAMED_VERSION in key)
     pool.index.remove(keys)
     count = pool.delete_many(keys)
     pool.index.discard(keys)
+    pool.index.release(unpinned)
     return count
 
 

@@ -19,6 +19,7 @@ from laila.common.buffers import readonly, same
 from laila.common.ids import random_id
 from laila.common.mutex import new_mutex
 from laila.common.system.forks import unlocked_in_child
+from laila.entries import EXPIRING
 from laila.errors import LimitExceeded
 from laila.pools.base import Pool, PoolCapabilities, check_key
 
@@ -81,9 +82,14 @@ class MemoryPool(Pool):
             if self._upstream is not None:
                 return super().get(key)
             check_key(key)
+        elif self._expiry.in_use and record[0][:1] == EXPIRING:
+            return super().get(key)
         return record
 
     def put(self, key: str, record: Encoded) -> None:
+        if record[0][:1] == EXPIRING:
+            super().put(key, record)
+            return
         if type(key) is not str or len(key) > _SHORT_KEY or not key.isascii():
             check_key(key)
         size = len(record[0])
@@ -113,12 +119,15 @@ class MemoryPool(Pool):
             self._place(batch)
         self._subscriptions.notify(batch)
 
-    def swap(self, key: str, before: Encoded | None, after: Encoded) -> bool:
-        batch = _checked([(key, after)])
+    def _replace_if(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
+        batch = {} if after is None else _checked([(key, after)])
         with self._writing:
             self._check_open()
             if not same(self._records.get(key), before):
                 return False
+            if after is None:
+                self._drop_versions([key])
+                self._nbytes -= self._records.pop(key).nbytes
             self._place(batch)
         self._subscriptions.notify(batch)
         return True
@@ -130,19 +139,21 @@ class MemoryPool(Pool):
 
     def put_if(self, key: str, record: Encoded, version: str | None) -> str | None:
         batch = _checked([(key, record)])
+        expiring = self._expiry.before_write(batch.items())
         with self._writing:
             _, current = self._versioned(key) or (None, None)
             if current != version:
                 return None
             self._place(batch)
             version = self._versions[key] = random_id()
+        self._expiry.after_write(expiring)
         self._subscriptions.notify(batch)
         return version
 
     def _versioned(self, key: str) -> tuple[Encoded, str] | None:
         """Return a record and its version. Called under the lock."""
         self._check_open()
-        record = self._records.get(key)
+        [record] = self._expiry.hide([key], [self._records.get(key)])
         if record is None:
             return None
         if key not in self._versions:

@@ -39,7 +39,8 @@ from laila.common.servers.server_address import (
 from laila.common.system import forks
 from laila.errors import Corrupt
 from laila.pools.base import PoolCapabilities, StoredPool
-from laila.pools.record_format import pack, unpack
+from laila.pools.listing import Peek
+from laila.pools.record_format import pack, peek_many, unpack
 from laila.pools.server import ServerNamespace, ServerOptions, system_reason
 from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 
@@ -77,6 +78,7 @@ _UPDATE_IF = (
     "UPDATE laila_records SET digest = $4, size = $5, content = $6 "
     "WHERE pool = $1 AND id = $2 AND key = $3 AND digest = $7"
 )
+_DELETE_IF = "DELETE FROM laila_records WHERE pool = $1 AND id = $2 AND digest = $3"
 _DROP_CHUNKS = "DELETE FROM laila_chunks WHERE pool = $1 AND id = $2"
 _ADD_CHUNK = "INSERT INTO laila_chunks VALUES ($1, $2, $3, $4)"
 _FIRST_CHUNK = (
@@ -192,6 +194,14 @@ class PostgresPool(StoredPool):
             session.execute(_ADD_CHUNK, pool, row.id, number, content[at : at + CHUNK])
         return True
 
+    def _remove_if(self, key: bytes, record: Encoded) -> bool:
+        row = _Row.of(key, record)
+
+        def remove(session: PostgresSession) -> bool:
+            return bool(session.execute(_DELETE_IF, self.name, row.id, row.digest).changed)
+
+        return self._change("delete", remove, repeatable=False)
+
     def _remove(self, keys: list[bytes]) -> int:
         pool = self.name
 
@@ -231,6 +241,13 @@ class PostgresPool(StoredPool):
         # Large entries are read one by one, when there is memory for them.
         rows = self._rows(keys, f"size, CASE WHEN size < {buffers.MAP_FROM} THEN content ELSE '' END")
         return [self._record(key, rows[id_]) if (id_ := _id(key)) in rows else None for key in keys]
+
+    def _peek(self, keys: list[bytes]) -> list[Peek | None]:
+        return peek_many(self._beginnings, keys)
+
+    def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
+        rows = self._rows(keys, f"substring(content FROM 1 FOR {size})")
+        return [bytes(rows[id_][0]) if (id_ := _id(key)) in rows else None for key in keys]
 
     def _find(self, keys: list[bytes]) -> list[bool]:
         rows = self._rows(keys, "size")

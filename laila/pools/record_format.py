@@ -18,7 +18,7 @@ import hashlib
 import os
 import struct
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
@@ -26,6 +26,7 @@ from laila.codec import Buffer, Encoded
 from laila.common import buffers
 from laila.common.system.durable_files import open_directory
 from laila.errors import Corrupt
+from laila.pools.listing import PEEK, Peek
 
 MAX_STEM = 128
 """Longest encoded file name; for longer keys the name is a hash."""
@@ -100,6 +101,31 @@ def packed_key(data: Buffer, path: Path | str) -> bytes:
     key = bytes(view[_FIXED.size + 8 * count :][:key_length])
     unpack(view, key, path)
     return key
+
+
+def _peek(beginning: bytes) -> Peek:
+    """Return as much of the head as a file's beginning contains, and the record's size. The head may be empty."""
+    if len(beginning) < _FIXED.size:
+        return b"", 0
+    magic, version, _, _, key_length, count, head_length = _FIXED.unpack_from(beginning)
+    start = _FIXED.size + 8 * count + key_length
+    if magic != _MAGIC or version != _FORMAT or start > len(beginning):
+        return b"", 0
+    size = head_length + sum(struct.unpack_from(f"<{count}Q", beginning, _FIXED.size))
+    return (beginning[start : start + head_length], size) if size < 1 << 63 else (b"", 0)
+
+
+def peek_many(read: Callable[[list[bytes], int], list[bytes | None]], keys: list[bytes]) -> list[Peek | None]:
+    """Return the beginning and the size of records. `read(keys, size)` returns the first bytes of their files."""
+    found: list[Peek | None] = []
+    for key, beginning in zip(keys, read(keys, PEEK), strict=True):
+        if beginning is not None and len(beginning) == PEEK:
+            # The key and the lengths of the buffers come first, and a model's weights are hundreds of buffers.
+            front = 8 * _FIXED.unpack_from(beginning)[5] + len(key)
+            if PEEK // 2 < front < buffers.MAP_FROM:
+                [beginning] = read([key], front + PEEK)
+        found.append(None if beginning is None else _peek(beginning))
+    return found
 
 
 def content(path: Path) -> tuple[bytes | memoryview, int]:

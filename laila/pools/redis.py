@@ -24,7 +24,8 @@ from laila.common.servers.redis_client import Command, RedisClient, RedisReply
 from laila.common.servers.server_address import UnsuitableServerError, client_library
 from laila.errors import LimitExceeded
 from laila.pools.base import PoolCapabilities, StoredPool
-from laila.pools.record_format import PREFIX_BYTES, pack, unpack
+from laila.pools.listing import Peek
+from laila.pools.record_format import PREFIX_BYTES, pack, peek_many, unpack
 from laila.pools.server import ServerNamespace, ServerOptions, system_reason
 from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 
@@ -39,6 +40,14 @@ redis.call('HSET', KEYS[1], ARGV[1], ARGV[3])
 return 1
 """
 _PREFIX = f"return string.sub(redis.call('HGET', KEYS[1], ARGV[1]) or '', 1, {PREFIX_BYTES})"
+_REMOVE_IF = """
+if redis.call('HGET', KEYS[1], ARGV[1]) ~= ARGV[2] then return 0 end
+return redis.call('HDEL', KEYS[1], ARGV[1])
+"""
+_BEGINNING = """
+local found = redis.call('HGET', KEYS[1], ARGV[1])
+return found and string.sub(found, 1, ARGV[2])
+"""
 _REASONS = {
     "OOM": "ENOSPC", "MISCONF": "EIO", "LOADING": "EBUSY", "BUSY": "EBUSY", "NOPERM": "EACCES", "NOAUTH": "EACCES",
     "WRONGPASS": "EACCES", "NOREPLICAS": "EROFS", "WRONGTYPE": "EEXIST",
@@ -119,6 +128,10 @@ class RedisPool(StoredPool):
         swap = ("EVAL", _SWAP, 1, self._hash, key, expected, _packed(key, after))
         return bool(self._change("swap", swap, keys=[key], repeatable=False)[0])
 
+    def _remove_if(self, key: bytes, record: Encoded) -> bool:
+        remove = ("EVAL", _REMOVE_IF, 1, self._hash, key, _packed(key, record))
+        return bool(self._execute("delete", remove, repeatable=False).results[0])
+
     def _remove(self, keys: list[bytes]) -> int:
         return sum(
             self._execute("delete", ("HDEL", self._hash, *group), repeatable=False).results[0]
@@ -162,6 +175,16 @@ class RedisPool(StoredPool):
                 buffers.fill(buffer, value)
                 found[at] = buffer
         return found
+
+    def _peek(self, keys: list[bytes]) -> list[Peek | None]:
+        return peek_many(self._beginnings, keys)
+
+    def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
+        # One script for each key, because the server serves nobody else during a script.
+        reply = self._execute("read", *(("EVAL", _BEGINNING, 1, self._hash, key, size) for key in keys))
+        if None in reply.results:
+            self._refuse_eviction("read", reply)
+        return reply.results
 
     def _find(self, keys: list[bytes]) -> list[bool]:
         return list(map(bool, self._each("read", "HEXISTS", keys)))

@@ -31,6 +31,7 @@ from laila.common.servers.server_address import ServerAddress, client_library
 from laila.common.system import forks
 from laila.errors import BadConfig, Corrupt, StorageError
 from laila.pools.base import MAX_KEY_BYTES, PoolCapabilities, StoredPool
+from laila.pools.listing import Peek
 from laila.pools.record_format import (
     HASHED_SUFFIX,
     RECORD_SUFFIX,
@@ -39,6 +40,7 @@ from laila.pools.record_format import (
     file_name,
     key_in,
     pack,
+    peek_many,
     unpack,
 )
 from laila.pools.server import ServerNamespace, ServerOptions, system_reason
@@ -122,6 +124,7 @@ class S3Pool(StoredPool):
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=True, shared=True)
     kind: ClassVar[str] = "s3"
     _not_durable = "depends on the server"
+    _peeks_cheaply = True
 
     def __init__(
         self,
@@ -163,6 +166,7 @@ class S3Pool(StoredPool):
         self._probing = threading.Lock()
         self._supported: dict[bool, _Conditions] = {}
         """By whether objects are uploaded in parts."""
+        self._conditional_deletes: bool | None = None
         scheme, _, host = options.extra.get("endpoint", "https://AWS").partition("://")
         if scheme not in ("http", "https") or "@" in host:
             raise BadConfig(
@@ -196,6 +200,21 @@ class S3Pool(StoredPool):
         return self._put(
             name, pieces, {"IfMatch": supported.form.format(found["ETag"].strip('"'))}, once=True
         )
+
+    def _remove_if(self, key: bytes, record: Encoded) -> bool:
+        form = self._conditions([]).form
+        self._require(bool(form) and self._deletes_conditionally(form), [])
+        name = self._locate(key)
+        found = self._head(name)
+        if found is None or found["Metadata"].get(_DIGEST) != _digest(pack(key, record)):
+            return False
+        return self._delete_if_match(name, form.format(found["ETag"].strip('"')))
+
+    def _delete_if_match(self, name: str, tag: str) -> bool:
+        with self._translate_errors("delete", changed_is_none=True):
+            self._client().delete_object(Bucket=self.bucket, Key=name, IfMatch=tag)
+            return True
+        return False
 
     def _remove(self, keys: list[bytes]) -> int:
         def remove(key: bytes) -> bool:
@@ -244,6 +263,13 @@ class S3Pool(StoredPool):
 
     def _read(self, keys: list[bytes]) -> list[Encoded | None]:
         return self._each(self._entry, keys)
+
+    def _peek(self, keys: list[bytes]) -> list[Peek | None]:
+        return peek_many(self._beginnings, keys)
+
+    def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
+        found = self._each(lambda key: self._read_prefix(self._locate(key), size), keys)
+        return [None if one is None else one[1] for one in found]
 
     def _find(self, keys: list[bytes]) -> list[bool]:
         return self._each(lambda key: self._head(self._locate(key)) is not None, keys)
@@ -399,6 +425,25 @@ class S3Pool(StoredPool):
             self._client().delete_object(**place)
             return _Conditions(creates, forms[0] if enforced else "")
         return _Conditions()
+
+    def _deletes_conditionally(self, form: str) -> bool:
+        """Whether the server honours `If-Match` in a DELETE. Tested once, with a temporary object."""
+        with self._probing:
+            if self._conditional_deletes is None:
+                name = f"{self._prefix}{secrets.token_hex(8)}.probe"
+                with self._translate_errors("delete"):
+                    tag = (
+                        self._client()
+                        .put_object(Bucket=self.bucket, Key=name, Body=b"probe")["ETag"]
+                        .strip('"')
+                    )
+                    try:
+                        refused = not self._delete_if_match(name, form.format("0" * 32))
+                        self._conditional_deletes = refused and self._delete_if_match(name, form.format(tag))
+                    except StorageError:  # the server, or an old boto3, does not know the header
+                        self._conditional_deletes = False
+                    self._client().delete_object(Bucket=self.bucket, Key=name)
+            return self._conditional_deletes
 
     def _require(self, supported: bool, pieces: Sequence[bytes | memoryview]) -> None:
         if not supported:

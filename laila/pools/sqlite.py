@@ -21,6 +21,7 @@ from laila.codec import Encoded
 from laila.common import buffers
 from laila.errors import Corrupt
 from laila.pools.base import PoolCapabilities, StoredPool, check_key, pool_path
+from laila.pools.listing import PEEK, Peek
 from laila.pools.record_format import chunks
 from laila.pools.sqlite_database import Database
 
@@ -32,6 +33,7 @@ _INSERT_OR_REPLACE = (
     "checksum = excluded.checksum, size = excluded.size, content = excluded.content"
 )
 _SELECT = "SELECT lengths, checksum, size, content FROM records WHERE key = ?"
+_PEEK = "SELECT CAST(substr(content, 1, ?) AS BLOB), CAST(size AS INTEGER) FROM records WHERE key = ?"
 _EXISTS = "SELECT 1 FROM records WHERE key = ?"
 
 _Result = TypeVar("_Result")
@@ -99,11 +101,15 @@ class SqlitePool(StoredPool):
         for number, chunk in enumerate(others, 1):
             connection.execute("INSERT INTO chunks VALUES (?, ?, ?)", (key, number, chunk))
 
-    def _remove(self, keys: list[bytes]) -> int:
-        batch = [(key,) for key in keys]
+    def _remove_if(self, key: bytes, record: Encoded) -> bool:
         with self._database.transaction() as connection:
-            connection.executemany("DELETE FROM chunks WHERE key = ?", batch)
-            return connection.executemany("DELETE FROM records WHERE key = ?", batch).rowcount
+            if not buffers.same(self._select(connection, key), record):
+                return False
+            return _delete(connection, [key]) == 1
+
+    def _remove(self, keys: list[bytes]) -> int:
+        with self._database.transaction() as connection:
+            return _delete(connection, keys)
 
     def empty(self) -> None:
         self._check_open()
@@ -146,6 +152,12 @@ class SqlitePool(StoredPool):
         return self._database.read(
             lambda connection: connection.execute(select, (check_key(key),)).fetchone()
         )
+
+    def _peek(self, keys: list[bytes]) -> list[Peek | None]:
+        rows = self._database.read(
+            lambda connection: [connection.execute(_PEEK, (PEEK, key)).fetchone() for key in keys]
+        )
+        return [None if row is None else (row[0] or b"", row[1] or 0) for row in rows]
 
     def _find(self, keys: list[bytes]) -> list[bool]:
         return self._database.read(
@@ -196,6 +208,12 @@ class SqlitePool(StoredPool):
 
     def _close(self) -> None:
         self._database.close()
+
+
+def _delete(connection: sqlite3.Connection, keys: list[bytes]) -> int:
+    batch = [(key,) for key in keys]
+    connection.executemany("DELETE FROM chunks WHERE key = ?", batch)
+    return connection.executemany("DELETE FROM records WHERE key = ?", batch).rowcount
 
 
 def _in_snapshot(connection: sqlite3.Connection, operation: Callable[[], _Result]) -> _Result:

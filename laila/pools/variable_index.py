@@ -3,42 +3,57 @@
 A variable is stored under its id, and each of its versions also under `ID@evolution=N`. The record `ID@index` lists the
 numbers as ranges. It is changed first, by compare-and-swap, so it lists at least the versions that exist. One
 exception: a version that is stored while another program forgets the variable may stay without being listed.
+
+The same swap bounds the history: it moves the least recently stored versions from `kept` to `surplus`. They are deleted
+once the new version is stored, and the next swap drops them from the index. So a writer that dies leaks nothing. A
+manifest pins a version before it reads the index, and a writer changes the index before it looks for pins. So either
+the version stays, or the manifest is refused.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
 from itertools import compress, islice, pairwise
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import msgpack
 
-from laila.codec import Encoded, encode
+from laila.codec import Encoded
 from laila.common.buffers import counted
 from laila.common.ids import (
     COPY,
     DIGEST,
     EVOLUTION,
     INDEX,
+    MAX_ID,
     MAX_NICKNAMES,
     TIMESTAMP,
+    pin_key,
     resolve_global_id,
     split_reference,
 )
-from laila.entries import record_header
+from laila.entries import MAX_VERSIONS, record_header, retention_of
 from laila.errors import BadValue, Busy, Corrupt, LimitExceeded
 
-MAX_VERSIONS = 100_000
-"""The maximum number of versions in an index."""
-MAX_ID = 255
-"""The maximum number of characters in the id of a variable with a history."""
 _PER_CALL = 2 * MAX_VERSIONS
 """The maximum number of versions that one call may process. For a pool in memory the I/O thread does this work."""
 _CHUNK = 16
 _TRIES = 1000
+_CATCH_UP = 1000
+"""How many more versions than it stores one call may delete, after the bound was lowered."""
 Ranges = list[list[int]]
-Change = Callable[[Ranges, list[int]], Ranges]
+
+
+class Versions(NamedTuple):
+    """The content of an index. A version that is listed, but neither kept nor surplus, is there for a manifest."""
+
+    listed: Ranges
+    kept: Ranges
+    """The versions within the bound, in the order in which they were stored."""
+    surplus: Ranges
 
 
 class RecordStore(Protocol):
@@ -50,6 +65,8 @@ class RecordStore(Protocol):
     def swap(self, key: str, before: Encoded | None, after: Encoded) -> bool: ...
     def delete_many(self, keys: Sequence[str]) -> int: ...
     def _get_many(self, keys: Sequence[str]) -> list[Encoded | None]: ...
+    def _exists_many(self, keys: Sequence[str]) -> list[bool]: ...
+    def _replace_if(self, key: str, before: Encoded | None, after: Encoded | None) -> bool: ...
 
 
 class VariableIndex:
@@ -120,7 +137,7 @@ class VariableIndex:
             yield from filter(None, pool._get_many([key]))
             pool = pool.upstream
 
-    def _timestamp(self, key: str) -> str | None:
+    def _timestamp(self, key: str) -> float | str | None:
         with counted(lambda _: None, lambda _: None):  # the record is not part of an answer
             record = next(self._records(key), None)
         return None if record is None else record_header(record).timestamp
@@ -129,7 +146,7 @@ class VariableIndex:
         """The keys of the stored versions, the highest first."""
         indexes = self._records(global_id + INDEX) if len(global_id) <= MAX_ID else ()
         listed = self._keys(
-            global_id, _merged(one for index in indexes for one in self._ranges(global_id, index))
+            global_id, _merged(one for index in indexes for one in self._parse(global_id, index).listed)
         )
         while keys := list(islice(listed, _CHUNK)):
             yield from compress(keys, self._pool.contains_many(keys))
@@ -140,61 +157,130 @@ class VariableIndex:
                 self._charge(1)
                 yield f"{global_id}{EVOLUTION}{number}"
 
-    def add(self, keys: Sequence[str]) -> None:
-        """List the versions among these keys, before they are stored. Raises Busy, and the errors of `swap`."""
-        self._change(keys, lambda listed, numbers: _merged([*listed, *([one, one] for one in numbers)]))
+    @contextmanager
+    def storing(self, items: Mapping[str, Encoded]) -> Iterator[None]:
+        """List the versions among these records, which the block stores, and then delete those beyond the bound.
+
+        Raises Busy, and the errors of `swap`.
+        """
+        additions = {}
+        for global_id, keys in self._numbers(items).items():
+            bound = retention_of(items[keys[max(keys)]]).history
+            add = partial(self._with, global_id, sorted(keys), bound)
+            self._change(global_id, add)
+            additions[global_id] = (keys, add)
+        yield
+        self._budget = _PER_CALL
+        for global_id, (keys, add) in additions.items():
+            versions = self._read(global_id)[1]
+            unlisted = [key for number, key in keys.items() if not _has(versions.listed, number)]
+            if unlisted and any(self._pool._exists_many(unlisted)):
+                versions = self._change(global_id, add)  # it was dropped from the index before it arrived
+            if surplus := self._unpinned(list(self._keys(global_id, versions.surplus))):
+                self._pool.delete_many(surplus)
+
+    def _with(self, global_id: str, numbers: list[int], bound: int | None, versions: Versions) -> Versions:
+        """Return the index after adding these versions."""
+        earlier = list(self._keys(global_id, _without(versions.surplus, numbers)))
+        present = list(compress(earlier, self._pool._exists_many(earlier))) if earlier else []
+        gone = [_number(key) for key in set(earlier).difference(present)]
+        undeleted = [[_number(key)] * 2 for key in self._unpinned(present)]
+        added = [[number, number] for number in numbers]
+        recent = _joined([*_without(versions.kept, numbers), *added])
+        excess = 0 if bound is None else min(_count(recent) - bound, len(numbers) + _CATCH_UP)
+        surplus, kept = _split(recent, excess)
+        return Versions(
+            _merged([*_without(versions.listed, gone), *added]), kept, _merged(undeleted + surplus)
+        )
+
+    def _unpinned(self, keys: list[str]) -> list[str]:
+        pinned = self._pool._exists_many([str(pin_key(key)) for key in keys]) if keys else []
+        return [key for key, is_pinned in zip(keys, pinned, strict=True) if not is_pinned]
+
+    def beyond_bound(self, keys: Iterable[str]) -> list[str]:
+        """Return the versions among these keys that are listed here, but which only a manifest can keep."""
+        found = []
+        for global_id, by_number in self._numbers(keys).items():
+            listed, kept, _ = self._read(global_id)[1]
+            kept = _merged(kept)
+            found += [key for one, key in by_number.items() if _has(listed, one) and not _has(kept, one)]
+        return found
+
+    def release(self, keys: Iterable[str]) -> None:
+        """Mark these versions as surplus if only a manifest kept them. Their variable's next write deletes them."""
+        for global_id, numbers in self._numbers(self.beyond_bound(keys)).items():
+            self._change(global_id, partial(_released, list(numbers)))
 
     def discard(self, keys: Sequence[str]) -> None:
         """Remove the versions among these keys from the index, after they were deleted.
 
-        Raises the same errors as `add`.
+        Raises the same errors as `storing`.
         """
-        self._change(keys, _without)
+        for global_id, numbers in self._numbers(keys).items():
+            self._change(global_id, partial(_discarded, list(numbers)))
 
-    def _change(self, keys: Sequence[str], change: Change) -> None:
-        found: dict[str, list[int]] = {}
+    def discard_expired(self, key: str) -> None:
+        """Remove a reclaimed version from the index, and the index itself if that was the last one."""
+        for global_id, numbers in self._numbers([key]).items():
+            self.discard([key])
+            if self._pool._exists_many([key])[0]:  # it was stored again meanwhile
+                self._change(global_id, partial(self._with, global_id, list(numbers), None))
+            index, versions = self._read(global_id)
+            if index is None or versions.kept:
+                return
+            if not any(self._pool._exists_many(list(self._keys(global_id, versions.listed)))):
+                self._pool._replace_if(global_id + INDEX, index, None)
+
+    def _numbers(self, keys: Iterable[str]) -> dict[str, dict[int, str]]:
+        """Return the keys of versions, by the id of their variable and by their number."""
+        found: dict[str, dict[int, str]] = {}
         for global_id, selector in (split_reference(key) for key in keys if "@" in key):
             if (number := selector.removeprefix(EVOLUTION)).isdecimal():
                 self._charge(1)
-                found.setdefault(global_id, []).append(int(number))
-        for global_id, numbers in found.items():
-            if not any(self._changed(global_id, numbers, change) for _ in range(_TRIES)):
-                raise Busy(f"too many processes are changing the variable {global_id} at once; try again")
+                found.setdefault(global_id, {})[int(number)] = global_id + selector
+        return found
 
-    def _changed(self, global_id: str, numbers: list[int], change: Change) -> bool:
-        before = self._pool._get_many([global_id + INDEX])[0]
-        listed = [] if before is None else self._ranges(global_id, before)
-        ranges = change(listed, numbers)
-        if ranges:
-            check_id(global_id)
-        if _count(ranges) > MAX_VERSIONS:
-            raise LimitExceeded(
-                f"the variable {global_id} has {MAX_VERSIONS} versions; forget it, or make it with history=False",
-                limit="max_versions", allowed=MAX_VERSIONS, got=_count(ranges),
-            )  # fmt: skip
-        after = encode(["constant", None, 0, ranges])
-        return ranges == listed or self._pool.swap(global_id + INDEX, before, after)
+    def _change(self, global_id: str, change: Callable[[Versions], Versions]) -> Versions:
+        for _ in range(_TRIES):
+            index, before = self._read(global_id)
+            after = change(before)
+            if after.listed:
+                check_id(global_id)
+            if (count := _count(after.listed) - _count(after.surplus)) > MAX_VERSIONS:
+                raise LimitExceeded(
+                    f"the variable {global_id} has {MAX_VERSIONS} versions; forget it, or give it a lower history=",
+                    limit="max_versions", allowed=MAX_VERSIONS, got=count,
+                )  # fmt: skip
+            record = Encoded(msgpack.packb(["constant", None, 0, *after]))
+            if after == before or self._pool.swap(global_id + INDEX, index, record):
+                return after
+        raise Busy(f"too many processes are changing the variable {global_id} at once; try again")
+
+    def _read(self, global_id: str) -> tuple[Encoded | None, Versions]:
+        index = self._pool._get_many([global_id + INDEX])[0]
+        return index, Versions([], [], []) if index is None else self._parse(global_id, index)
 
     def remove(self, global_ids: Sequence[str]) -> None:
         """Remove the histories of those entries that have one, in this pool only."""
         ids = list({one for one in global_ids if len(one) <= MAX_ID})
         indexes = zip(ids, self._pool._get_many([one + INDEX for one in ids]), strict=True)
-        found = {one: self._ranges(one, index) for one, index in indexes if index is not None}
+        found = {one: self._parse(one, index).listed for one, index in indexes if index is not None}
         if found:
             self._pool.delete_many([key for one, ranges in found.items() for key in self._keys(one, ranges)])
             self._pool.delete_many([one + INDEX for one in found])
 
-    def _ranges(self, global_id: str, index: Encoded) -> Ranges:
-        """The first and last numbers in an index. A peer may have written it, so it is checked."""
-        self._charge(len(index.head) // 8)
+    def _parse(self, global_id: str, index: Encoded) -> Versions:
+        """Read an index. A peer may have written it, so it is checked."""
+        self._charge(len(index.head) // 16)
         try:
-            ranges = [[first, last] for first, last in msgpack.unpackb(index.head)[3]]
-            valid = all(type(first) is type(last) is int and 0 <= first <= last for first, last in ranges)
+            listed, *others = map(_checked, msgpack.unpackb(index.head)[3:6])
+            kept, surplus = others or (_merged(listed), [])  # earlier builds wrote only the first list
+            valid = _count(listed) - _count(surplus) <= MAX_VERSIONS
         except (ValueError, TypeError, LookupError, msgpack.UnpackException):
             valid = False
-        if not valid or _count(ranges) > MAX_VERSIONS:
+        if not valid:
             raise Corrupt(f"the list of versions of {global_id} is damaged; forget {global_id + INDEX!r}")
-        return _merged(ranges)
+        return Versions(_merged(listed), kept, surplus)
 
     def _charge(self, versions: int) -> None:
         self._budget -= versions
@@ -210,14 +296,59 @@ def check_id(global_id: str) -> None:
         raise BadValue(f"a variable with a history has an id of at most {MAX_ID} characters")
 
 
+def _checked(pairs: Iterable[list[int]]) -> Ranges:
+    ranges = [[first, last] for first, last in pairs]
+    valid = all(type(first) is type(last) is int and 0 <= first <= last for first, last in ranges)
+    if not valid or _count(ranges) > 2 * MAX_VERSIONS:
+        raise ValueError
+    return ranges
+
+
+def _number(key: str) -> int:
+    return int(key.rpartition("=")[2])
+
+
+def _discarded(numbers: list[int], versions: Versions) -> Versions:
+    return Versions(*(_without(ranges, numbers) for ranges in versions))
+
+
+def _released(numbers: list[int], versions: Versions) -> Versions:
+    kept = _merged(versions.kept)
+    released = [[number, number] for number in numbers if not _has(kept, number)]
+    return versions._replace(surplus=_merged(versions.surplus + released))
+
+
 def _merged(ranges: Iterable[list[int]]) -> Ranges:
-    merged: Ranges = []
-    for first, last in sorted(ranges):
-        if merged and first <= merged[-1][1] + 1:
-            merged[-1][1] = max(last, merged[-1][1])
+    return _joined(sorted(ranges))
+
+
+def _joined(ranges: Ranges) -> Ranges:
+    """Join each range with the one before it if it continues that one."""
+    joined: Ranges = []
+    for first, last in ranges:
+        if joined and joined[-1][0] <= first <= joined[-1][1] + 1:
+            joined[-1][1] = max(last, joined[-1][1])
         else:
-            merged.append([first, last])
-    return merged
+            joined.append([first, last])
+    return joined
+
+
+def _split(ranges: Ranges, count: int) -> tuple[Ranges, Ranges]:
+    """Return the first `count` numbers, and the others."""
+    front, back = [], []
+    for first, last in ranges:
+        cut = min(first + max(count, 0), last + 1)
+        count -= cut - first
+        if first < cut:
+            front.append([first, cut - 1])
+        if cut <= last:
+            back.append([cut, last])
+    return front, back
+
+
+def _has(merged: Ranges, number: int) -> bool:
+    at = bisect_left(merged, [number + 1])
+    return at > 0 and number <= merged[at - 1][1]
 
 
 def _without(ranges: Ranges, numbers: list[int]) -> Ranges:

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -73,7 +74,7 @@ def shell(node: Running) -> Shell:
 def test_value_goes_there_and_back(shell: Shell) -> None:
     """memorize prints the id; ls lists it; remember prints the value; forget removes it."""
     printed = shell.run("memorize", '{"a": [1, 2.5, null, "é"]}', "--pool", "kept").decode().strip()
-    assert printed in shell.run("ls", "--pool", "kept").decode().splitlines()
+    assert printed in shell.run("ls", "--ids", "--pool", "kept").decode().splitlines()
     assert shell.run("remember", printed, "--pool", "kept").decode() == '{"a": [1, 2.5, null, "é"]}\n'
     assert shell.json("remember", printed, "--pool", "kept") == {
         "value": {"a": [1, 2.5, None, "é"]},
@@ -81,6 +82,18 @@ def test_value_goes_there_and_back(shell: Shell) -> None:
     }
     assert shell.run("forget", printed, "--pool", "kept") == b""
     assert printed not in shell.json("ls", "--pool", "kept")["ids"]
+
+
+def test_ls_shows_nicknames_sizes_and_times(shell: Shell) -> None:
+    shell.run("memorize", "x" * 2000, "--text", "--nickname", "ls/\x1b[2J", "--ttl", "3600")
+    shell.run("memorize", "1", "--nickname", "not ls/")
+    head, row = shell.run("ls", "ls/").decode().splitlines()
+    assert head.split() == ["NICKNAME", "SIZE", "CREATED", "EXPIRES", "ID"]
+    assert row.startswith("ls/\\x1b[2J  2.0 KiB  20")
+    [entry] = shell.json("ls", "ls/")["entries"]
+    assert (entry["id"], entry["size"] // 100) == (nickname_id(entry["nickname"]), 20)
+    lifetime = datetime.fromisoformat(entry["expires"]) - datetime.fromisoformat(entry["created"])
+    assert round(lifetime.total_seconds()) == 3600
 
 
 def test_nickname_gives_the_known_id(shell: Shell) -> None:

@@ -15,12 +15,12 @@ import pytest
 
 import laila
 from laila import errors
-from laila.codec import encode
+from laila.codec import decode, encode
 from laila.macros.defaults import DefaultPolicy, DefaultTCPProtocol
 from laila.peering import policy as policies
 from laila.peering.memory_api import MemoryApi
 from laila.peering.peer import Peer
-from laila.pools import FilesystemPool, MemoryPool, Pool, variable_index
+from laila.pools import FilesystemPool, MemoryPool, Pool, manifest_index, variable_index
 from tests.peering.support import FAST, SECRET, node
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
@@ -253,7 +253,7 @@ def test_a_variable_keeps_its_versions(place: tuple[MemoryApi, Pool]) -> None:
     assert len(pool.keys(include_index=True)) == 6
     assert pool.index.latest(variable.global_id) == variable.reference
     assert called.forget(variable, evolution=2).data == 1
-    assert pool[f"{variable.global_id}@index"] == [[0, 1], [3, 3]]
+    assert decode(pool.get(f"{variable.global_id}@index"))[3] == [[0, 1], [3, 3]]
     assert called.remember("v@evolution=-2").data == 10
     assert (called.forget(nickname="v").data, pool.count()) == (1, 0)
 
@@ -271,11 +271,11 @@ def test_a_version_is_found_by_its_timestamp(pair: Pair, monkeypatch: pytest.Mon
     assert not laila.exists("v@creation_timestamp=1970-01-02T00:00:00.251+00:00").data
 
 
-def test_a_variable_without_history_is_one_record_in_the_old_format(pair: Pair) -> None:
+def test_a_variable_without_history_is_one_record(pair: Pair) -> None:
     laila.memorize(laila.variable(0, nickname="v", history=False)).wait()
     later = laila.remember("v").wait().evolve(1)
     laila.memorize(later).wait()
-    assert (laila.alpha_pool.count(), later.record) == (1, encode(["variable", "v", 1, 1]))
+    assert (laila.alpha_pool.count(), later.reference) == (1, later.global_id)
 
 
 def test_an_old_version_that_is_kept_does_not_replace_the_latest(pair: Pair) -> None:
@@ -305,7 +305,8 @@ def test_a_copy_of_a_variable_has_the_versions_that_are_named(place: tuple[Memor
 def test_a_call_works_on_a_bounded_number_of_versions(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(variable_index, "_PER_CALL", 100)
     pool = pair[1].alpha_pool
-    pool["v"], pool["v@index"], pool["v@evolution=5000"] = 1, [[0, 5000]], "highest"
+    pool["v"], pool["v@evolution=5000"] = 1, "highest"
+    pool.put("v@index", encode(["constant", None, 0, [[0, 5000]]]))
     assert pair[2].remember("v@evolution=-1").data == "highest"
     for future in (pair[2].exists("v@evolution=-2"), pair[2].forget("v")):
         with pytest.raises(errors.LimitExceeded, match="name fewer variables"):
@@ -328,19 +329,20 @@ def test_no_version_of_two_writers_is_lost_from_the_index(monkeypatch: pytest.Mo
 
     def overtaken(*arguments: object) -> bool:
         monkeypatch.undo()
-        pool.index.add(["v@evolution=5"])
+        manifest_index.store(pool, ["v@evolution=5"], [laila.variable(5).record])
         return swap(*arguments)
 
     monkeypatch.setattr(pool, "swap", overtaken)
-    pool.index.add(["v@evolution=1"])
-    assert pool["v@index"] == [[1, 1], [5, 5]]
+    manifest_index.store(pool, ["v@evolution=1"], [laila.variable(1).record])
+    assert decode(pool.get("v@index"))[3] == [[1, 1], [5, 5]]
 
 
 @pytest.mark.parametrize(
     "ranges", ["text", [[1]], [[2, 1]], [[0.0, 1]], [[0, variable_index.MAX_VERSIONS]], None]
 )
 def test_a_damaged_index_says_how_to_go_on(pair: Pair, ranges: object) -> None:
-    laila.alpha_pool["v"], laila.alpha_pool["v@index"] = 1, ranges
+    laila.alpha_pool["v"] = 1
+    laila.alpha_pool.put("v@index", encode(["constant", None, 0, ranges]))
     with pytest.raises(errors.Corrupt, match="forget 'v@index'"):
         laila.forget("v").wait()
     assert [laila.forget(key).data for key in ("v@index", "v")] == [1, 1]

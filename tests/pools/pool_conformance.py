@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -15,11 +16,13 @@ from writer import count_up
 
 from laila import errors
 from laila.codec import Encoded
-from laila.entries import constant
+from laila.entries import constant, variable
 from laila.macros.defaults import DefaultPolicy
 from laila.manifests import Manifest
 from laila.pools import MemoryPool, Pool
+from tests.support.clock import ManualClock
 from tests.support.effort import amount
+from tests.support.waiting import wait_until
 
 STRANGE_KEYS = [
     "", ".", "..", "../up", "a/b", "/etc/passwd", "nul\0inside", "\0", "CON", "a=2fb", "=", "%2f", "a.rec",
@@ -77,6 +80,88 @@ class PoolConformance:
             woken.clear()
             write()
             assert woken.wait(30)
+
+    # -- listings, expiry and the bound of a history ----------------------------------------------------------
+
+    def test_a_listing_has_nicknames_sizes_and_times(self, pool: Pool) -> None:
+        entries = [
+            constant(bytes(100_000), nickname="run/a", ttl=3600),
+            variable(1, nickname="run/b"),
+            constant(2, nickname="run/" + "long" * 500),
+            constant(3, nickname="other"),
+        ]
+        with DefaultPolicy() as policy:
+            policy.memorize(entries, pool=pool).wait()
+        pool.put("run/raw", record(b"no entry"))
+        *listed, raw = pool.keys(prefix="run/")
+        assert [(key, key.nickname, key.size) for key in listed] == [
+            (entry.global_id, entry.nickname, entry.record.nbytes) for entry in entries[:3]
+        ]
+        assert listed[1].created.isoformat(timespec="milliseconds") == entries[1].creation_timestamp
+        assert round((listed[0].expires - listed[0].created).total_seconds()) == 3600
+        assert (raw, raw.nickname, raw.size, raw.created, raw.expires) == ("run/raw", None, 12, None, None)
+        assert sorted(pool.keys(prefix="")) == sorted(pool.keys())
+
+    def test_an_expired_entry_is_absent_before_it_is_reclaimed(
+        self, pool: Pool, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(pool._expiry, "_wake", lambda: None)
+        pool["j"] = pool["k"] = constant("old", ttl=3600)
+        old, version = pool.get_versioned("k")
+        assert (pool["k"], "k" in pool, len(pool)) == ("old", True, 2)
+        new = constant("new").record
+        assert not pool.put_if("k", new, None)
+        pool._expiry.clock = ManualClock(time.time() + 3601)
+        pool._expiry.in_use = not pool.capabilities.blocking  # as in a process that only reads
+        assert pool.get("k") is pool.get_many(["k"])[0] is pool.get_versioned("k") is None
+        assert (pool.exists("k"), "k" in pool, pool.keys(), pool.keys(prefix="")) == (False, False, [], [])
+        assert not pool.put_if("k", new, version)
+        assert not pool.swap("k", old, new)
+        assert pool.put_if("k", new, None)
+        assert pool.swap("j", None, new)
+        assert (pool.remove_expired(), pool["j"], pool["k"]) == (0, "new", "new")
+
+    def test_expired_entries_are_reclaimed_without_another_call(self, pool: Pool) -> None:
+        pool["kept"] = constant(1, ttl=3600)
+        others = sorted(pool.keys(include_index=True))
+        pool["put"] = constant(bytes(100_000), ttl=0.05)
+        pool.swap("swap", None, constant(1, ttl=0.05).record)
+        pool.put_if("put_if", constant(1, ttl=0.05).record, None)
+        with DefaultPolicy() as policy:
+            policy.memorize(variable(bytes(100_000), ttl=0.05), pool=pool).wait()
+        wait_until(lambda: sorted(pool.keys(include_index=True)) == others)
+        assert pool.nbytes() < 10_000
+
+    def test_reclaiming_spares_a_write_that_overtakes_it(
+        self, pool: Pool, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(pool._expiry, "_wake", lambda: None)
+        pool["k"] = constant("old", ttl=3600)
+        pool._expiry.clock = ManualClock(time.time() + 3601)
+
+        def overtaken(keys: list[str]) -> list[str]:
+            pool["k"] = "new"
+            return keys
+
+        monkeypatch.setattr(pool._expiry, "_unpinned", overtaken)
+        assert (pool.remove_expired(), pool["k"]) == (0, "new")
+
+    def test_neither_expiry_nor_the_bound_removes_what_a_manifest_names(self, pool: Pool) -> None:
+        versions = [variable(0, nickname="v", history=1, ttl=3600)]
+        versions += [versions[0].evolve(1), versions[0].evolve(1).evolve(2)]
+        by_id = constant("id", ttl=3600)
+        leaves = [versions[0].reference, by_id.global_id, constant("entry", ttl=3600), versions[1]]
+        manifest = Manifest({"leaves": leaves})
+        with DefaultPolicy() as policy:
+            for entry in (by_id, versions[0], manifest, versions[2]):
+                policy.memorize(entry, pool=pool).wait()
+            assert pool.index.candidates(versions[0].global_id) == [one.reference for one in versions[::2]]
+            pool._expiry.clock = ManualClock(time.time() + 3601)
+            pool.remove_expired()
+            assert policy.exists(["v", "v@evolution=2"], pool=pool).data == [False, False]
+            assert policy.remember(manifest, pool=pool).data == [0, "id", "entry", 1]
+            policy.forget(manifest, pool=pool).wait()
+        assert [key for key in pool.keys(include_index=True) if not key.endswith(("@expiry", "@index"))] == []
 
     # -- records --------------------------------------------------------------------------------------------
 

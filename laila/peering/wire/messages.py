@@ -29,6 +29,8 @@ MAX_ITEMS = 3_000_100
 """The maximum number of values in one envelope: the id, head and count of a million entries. It bounds the memory
 that a short envelope can need.
 """
+MAX_LISTED = MAX_ITEMS // 8
+"""The maximum number of entries in a listing with details, each of which is seven values."""
 
 
 class Opcode(IntEnum):
@@ -200,7 +202,7 @@ def arguments_of(op: Opcode, arguments: Any, buffers: Sequence[Buffer]) -> Any:
     """Return the validated arguments of a request. Raises ProtocolError.
 
     For REMEMBER and EXISTS they are the ids; for MEMORIZE, the ids and one record for each; for FORGET, the ids and
-    whether to ignore missing ones; and for INVOKE, the map for the service.
+    whether to ignore missing ones; for KEYS, the prefix or None; and for INVOKE, the map for the service.
     """
     if op is REMEMBER or op is EXISTS:
         return _ids(arguments)
@@ -218,7 +220,9 @@ def arguments_of(op: Opcode, arguments: Any, buffers: Sequence[Buffer]) -> Any:
         return _ids(arguments[0]), arguments[1]
     if op is INVOKE and (type(arguments) is not dict or not _STR_ONLY.issuperset(map(type, arguments))):
         raise ProtocolError("the other side sent a service request that is not a map with string keys")
-    return arguments if op is INVOKE else None
+    if op is KEYS and arguments is not None and type(arguments) is not str:
+        raise ProtocolError("the other side sent a prefix that is not a string")
+    return arguments if op is INVOKE or op is KEYS else None
 
 
 def _ids(arguments: Any) -> list[str]:

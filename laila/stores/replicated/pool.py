@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -17,9 +18,11 @@ from laila.codec import Encoded
 from laila.common.buffers import same
 from laila.common.concurrency import in_parallel
 from laila.common.system.forks import unlocked_in_child
+from laila.entries import deadline_of
 from laila.errors import BadConfig
 from laila.pools import record_format
 from laila.pools.base import PoolCapabilities, StoredPool, check_key
+from laila.pools.listing import Peek
 from laila.stores.replicated.members.replica_addresses import ReplicaPlace
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.model.versions import ENTRY, VersionInfo, is_version_name
@@ -34,6 +37,7 @@ K = TypeVar("K")
 T = TypeVar("T")
 
 _HASHED = f"{RESERVED}sha256="
+_WITH_DEADLINE = re.compile(r"(.*)~([0-9]+\.[0-9]+)")
 _THREADS = 32
 """The number of keys of a batch that are in progress at a time. They share their rounds."""
 
@@ -116,23 +120,43 @@ class ReplicatedPool(StoredPool):
 
     def get_versioned(self, key: str) -> tuple[Encoded, str] | None:
         """Return the record and its version, or None. A version never comes twice, even if the record does."""
-        encoded = check_key(key)
-        copy = self._entries.read(name_of(encoded))
-        return None if copy is None else (_record_in(copy, encoded), str(version_of(copy.info)))
+        record, version = self._stored(check_key(key))
+        if record is None or self._expiry.hide([key], [record])[0] is None:
+            return None
+        return record, _with_deadline(str(version), deadline_of(record))
 
     def put_if(self, key: str, record: Encoded, version: str | None) -> str | None:
-        return version_of(self._write(check_key(key), record, is_version(version)))
+        encoded = check_key(key)
+        if version is not None and (parts := _WITH_DEADLINE.fullmatch(version)):
+            if self._expiry.expired([(key, float(parts[2]))]):
+                return None
+            version = parts[1]
+        expiring = self._expiry.before_write([(key, record)])
+        written = self._write(encoded, record, is_version(version))
+        if written is None and version is None and not self.exists(key):
+            found, expired = self._stored(encoded)
+            if self._expiry.hide([key], [found])[0] is None:  # it may be reclaimed at any moment
+                written = self._write(encoded, record, lambda current: version_of(current) in (None, expired))
+        if written is None:
+            return None
+        self._expiry.after_write(expiring)
+        return _with_deadline(str(version_of(written)), expiring.get(key))
 
-    def delete_if(self, key: str, version: str) -> bool:
-        return self._entries.write(name_of(check_key(key)), None, is_version(version)) is not None
+    def _stored(self, key: bytes) -> tuple[Encoded | None, str | None]:
+        """Return the record, even an expired one, and its version."""
+        copy = self._entries.read(name_of(key))
+        return (None, None) if copy is None else (_record_in(copy, key), version_of(copy.info))
 
-    def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
+    def _swap(self, key: bytes, before: Encoded | None, after: Encoded | None) -> bool:
         while True:
-            found, version = self.get_versioned(key.decode()) or (None, None)
+            found, version = self._stored(key)
             if not same(found, before):
                 return False
             if self._write(key, after, is_version(version)):
                 return True
+
+    def _remove_if(self, key: bytes, record: Encoded) -> bool:
+        return self._swap(key, record, None)
 
     # -- batches --
 
@@ -141,6 +165,12 @@ class ReplicatedPool(StoredPool):
         return [
             None if copy is None else _record_in(copy, key) for copy, key in zip(copies, keys, strict=True)
         ]
+
+    def _peek(self, keys: list[bytes]) -> list[Peek | None]:
+        return record_format.peek_many(self._beginnings, keys)
+
+    def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
+        return _each(partial(self._entries.beginning, size=size), map(name_of, keys))
 
     def _find(self, keys: list[bytes]) -> list[bool]:
         return [info is not None for info in _each(self._entries.stat, map(name_of, keys))]
@@ -152,8 +182,9 @@ class ReplicatedPool(StoredPool):
     def _remove(self, keys: list[bytes]) -> int:
         return sum(_each(self._delete, map(name_of, keys)))
 
-    def _write(self, key: bytes, record: Encoded, condition: Condition | None) -> VersionInfo | None:
-        return self._entries.write(name_of(key), list(record_format.pack(key, record)), condition)
+    def _write(self, key: bytes, record: Encoded | None, condition: Condition | None) -> VersionInfo | None:
+        payload = None if record is None else list(record_format.pack(key, record))
+        return self._entries.write(name_of(key), payload, condition)
 
     def _delete(self, name: str) -> bool:
         if self._entries.stat(name) is None:  # a write would leave a promise for a key that never existed
@@ -202,6 +233,11 @@ def name_of(key: bytes) -> str:
     if is_version_name(name) and not name.startswith(RESERVED):
         return name
     return _HASHED + hashlib.sha256(key).hexdigest()
+
+
+def _with_deadline(version: str, deadline: float | None) -> str:
+    """Return a version as callers see it. With the deadline in it, a conditional write needs no read to check that."""
+    return version if deadline is None else f"{version}~{deadline:.6f}"
 
 
 def _record_in(copy: VersionFile, key: bytes) -> Encoded:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 
 from laila.codec import Buffer
+from laila.stores.replicated.model import entry_format
 from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.model.versions import ENTRY, VersionInfo
@@ -35,6 +36,11 @@ class Entries:
         with self._call() as limit:
             copy = self._register.read(name, limit)
         return None if copy is None or copy.info.gone else copy
+
+    def beginning(self, name: str, size: int) -> bytes | None:
+        """Return the first bytes of the current payload, or None if the entry is absent."""
+        copy = self.read(name)
+        return None if copy is None else bytes(copy.read(len(entry_format.header_of(name, copy.info)), size))
 
     def write(
         self, name: str, payload: Sequence[Buffer] | None, condition: Condition | None = None

@@ -1,0 +1,270 @@
+"""Entries that expire: hiding them from reads, and reclaiming their space.
+
+A record contains its own deadline, so a read only has to compare that with this process's clock. Space is reclaimed by
+a thread, which runs while this process knows of a deadline: from a write, a read or a scan. It deletes conditionally,
+so it never removes a newer write.
+
+A pool outside of memory gets the record `laila@expiry` before its first expiring entry. Without that notice, `exists`
+and `keys` need not read any header. The notice contains the time until which writers may go on without renewing it.
+Each renewal causes a scan, which finds the entries of processes that have ended. So an idle pool is not scanned.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import math
+import threading
+import time
+import weakref
+from collections.abc import Iterable, Sequence
+from itertools import compress
+from typing import TYPE_CHECKING
+
+import msgpack
+
+from laila.codec import Encoded
+from laila.common.clock import PAUSE_FACTOR, SYSTEM
+from laila.common.ids import COPY, EXPIRY, pin_key, split_reference
+from laila.common.system import forks
+from laila.entries import EXPIRING, deadline_of
+from laila.errors import Corrupt, LailaError, StorageError
+from laila.pools.listing import deadlines
+
+if TYPE_CHECKING:
+    from laila.pools.base import Pool
+
+NOTICE_KEY = f"laila{EXPIRY}"
+SCAN_INTERVAL = 600.0
+"""Seconds for which a notice is valid, and after which a removal that failed or was prevented is tried again."""
+MAX_SCHEDULED = 100_000
+"""The maximum number of deadlines in memory for one pool. A scan finds the other entries."""
+_MAX_SCHEDULED_KEY = 300
+_MAX_SLEEP = 10.0  # the clock may be set meanwhile
+_STUB = Encoded(msgpack.packb(["constant", None, 0, 0.0, None, 1.0, 1.0, None]))
+"""Replaces an expired record on a server that can write conditionally, but not delete conditionally."""
+
+
+class Expiry:
+    """The expiring entries of one pool."""
+
+    def __init__(self, pool: Pool) -> None:
+        self.clock = SYSTEM
+        self.in_use = False
+        """Whether this process has written an expiring record to the pool."""
+        self._pool: Pool = weakref.proxy(pool)
+        self.leave_to_parent()
+        forks.connected.add(self)
+
+    def leave_to_parent(self) -> None:
+        """Start with nothing to do. A forked child has neither the thread nor the duties of its parent."""
+        self._changed = threading.Condition()
+        self._thread: threading.Thread | None = None
+        self._queue: list[tuple[float, str]] = []
+        self._scheduled: dict[str, float] = {}
+        self._scan_at = self._check_at = math.inf
+        self._last_scan = self._no_scan_before = -math.inf
+
+    # -- reading and writing --
+
+    def hide(self, keys: Sequence[str], records: list[Encoded | None]) -> list[Encoded | None]:
+        """Return the records, with None in place of those that have expired."""
+        for record in records:
+            if record is not None and record.head[:1] == EXPIRING:
+                break
+        else:
+            return records
+        pairs = list(zip(keys, records, strict=True))
+        expired = self.expired((key, deadline_of(record)) for key, record in pairs if record)
+        return [None if key in expired else record for key, record in pairs]
+
+    def expired(self, found: Iterable[tuple[str, float | None]]) -> set[str]:
+        """Return the keys whose deadline has passed and that no manifest names, and schedule their removal."""
+        now = self.clock.wall()
+        expired = self._unpinned([key for key, deadline in found if deadline and deadline <= now])
+        for key in expired:
+            self._schedule(key, now)
+        return set(expired)
+
+    def live(self, keys: Sequence[str]) -> list[str]:
+        """Return those keys that have a record which has not expired."""
+        found = dict(deadlines(self._pool, keys))
+        expired = self.expired(found.items())
+        return [key for key in found if key not in expired]
+
+    def _unpinned(self, keys: list[str]) -> list[str]:
+        keys = [key for key in keys if not split_reference(key)[1].startswith(COPY)]
+        pins = {pin: key for key in keys if (pin := pin_key(key))}
+        pinned = set(compress(pins.values(), self._pool._exists_many(list(pins)))) if pins else ()
+        return [key for key in keys if key not in pinned]
+
+    def before_write(self, items: Iterable[tuple[str, Encoded]]) -> dict[str, float]:
+        """Store the notice if any of these records expire. Return their deadlines, for `after_write`."""
+        expiring = {key: deadline for key, record in items if (deadline := deadline_of(record))}
+        if expiring:
+            self.in_use = True
+            if self._pool.capabilities.blocking:
+                self._renew_notice()
+        return expiring
+
+    def after_write(self, expiring: dict[str, float]) -> None:
+        for key, deadline in expiring.items():
+            self._schedule(key, deadline)
+
+    def _renew_notice(self) -> None:
+        now, valid_until = self.clock.wall(), self._notice()
+        if valid_until is None or abs(valid_until - now) > 2 * SCAN_INTERVAL or valid_until <= now:
+            self._pool.put(NOTICE_KEY, Encoded(msgpack.packb(["constant", None, 0, now + SCAN_INTERVAL])))
+            if valid_until is not None:
+                self._schedule_scan(now)
+
+    def _notice(self) -> float | None:
+        """Return the time in the notice, or None if there is none. A damaged notice counts as a very old one."""
+        try:
+            record = self._pool._get_many([NOTICE_KEY])[0]
+            valid_until = None if record is None else float(msgpack.unpackb(record.head)[3])
+        except (Corrupt, ValueError, TypeError, LookupError, msgpack.UnpackException):
+            return 0.0
+        return valid_until if valid_until is None or math.isfinite(valid_until) else 0.0
+
+    # -- reclaiming --
+
+    def scan(self) -> int:
+        """Remove all expired records, schedule the other expiring ones, and return how many were removed."""
+        began, removed = self.clock.wall(), 0
+        for key, deadline in deadlines(self._pool, list(self._pool._all_keys())):
+            if deadline and deadline > began:
+                self._schedule(key, deadline)
+            elif deadline:
+                with contextlib.suppress(Corrupt):  # its deadline cannot be trusted
+                    removed += self._reclaim(key)
+        self._last_scan = began
+        return removed
+
+    def _reclaim(self, key: str) -> bool:
+        """Remove the record if it has expired, and return whether it did."""
+        if split_reference(key)[1].startswith(COPY):
+            return False
+        record = self._pool._get_many([key])[0]
+        if record is None or not (deadline := deadline_of(record)) or record.head == _STUB.head:
+            return False
+        # The clock is read before the pin, and a manifest writes its pin before it reads the clock.
+        now = self.clock.wall()
+        if deadline > now or not self._unpinned([key]):
+            self._schedule(key, deadline if deadline > now else now + SCAN_INTERVAL)
+            return False
+        try:
+            removed = self._pool._replace_if(key, record, None)
+        except StorageError as error:
+            if error.reason != "ENOTSUP":
+                raise
+            return self._pool._replace_if(key, record, _STUB)
+        if removed:
+            self._pool.index.discard_expired(key)
+        return removed
+
+    # -- the thread --
+
+    def supervise(self) -> None:
+        """Also reclaim what other processes wrote, now and until the pool is closed. A node does this."""
+        if self._pool.capabilities.blocking:
+            with self._changed:
+                self._check_at = self.clock.wall()
+                self._wake()
+
+    def close(self) -> None:
+        """Wait for the thread, which ends as soon as it sees that the pool is closed."""
+        with self._changed:
+            thread = self._thread
+            self._changed.notify()
+        if thread is not None and thread is not threading.current_thread():
+            thread.join(_MAX_SLEEP)
+
+    def _schedule(self, key: str, at: float) -> None:
+        with self._changed:
+            if self._scheduled.get(key, math.inf) <= at:
+                return  # a later deadline is found then
+            if len(self._queue) >= MAX_SCHEDULED or len(key) > _MAX_SCHEDULED_KEY:
+                self._schedule_scan(at)
+                return
+            self._scheduled[key] = at
+            heapq.heappush(self._queue, (at, key))
+            if self._queue[0] == (at, key):
+                self._wake()
+
+    def _schedule_scan(self, at: float) -> None:
+        with self._changed:
+            if at < self._scan_at:
+                self._scan_at = at
+                self._wake()
+
+    def _wake(self) -> None:
+        self._changed.notify()
+        if self._thread is None:
+            thread = threading.Thread(target=self._run, name="laila-expiry", daemon=True)
+            with contextlib.suppress(RuntimeError):  # Python is exiting; a later scan does the work
+                thread.start()
+                self._thread = thread
+
+    def _run(self) -> None:
+        failing = False
+        with contextlib.suppress(ReferenceError):  # the pool was dropped without being closed
+            while self._await_work():
+                try:
+                    self._work()
+                    failing = False
+                except LailaError as error:
+                    self._schedule_scan(self.clock.wall() + SCAN_INTERVAL)
+                    if not failing and not self._pool.closed:
+                        _warn(self._pool.place, error)
+                    failing = True
+
+    def _await_work(self) -> bool:
+        """Wait until something is due. Return False if nothing ever will be."""
+        with self._changed:
+            while True:
+                first = self._queue[0][0] if self._queue else math.inf
+                due = min(first, self._check_at, max(self._scan_at, self._no_scan_before))
+                if due == math.inf or self._pool.closed:
+                    self._thread = None
+                    return False
+                if (left := due - self.clock.wall()) <= 0:
+                    return True
+                self._changed.wait(min(left, _MAX_SLEEP))
+
+    def _work(self) -> None:
+        now = self.clock.wall()
+        if self._check_at <= now:
+            self._check_notice(now)
+        elif max(self._scan_at, self._no_scan_before) <= now:
+            self._scan_at, began = math.inf, time.monotonic()
+            self.scan()
+            self._no_scan_before = self.clock.wall() + PAUSE_FACTOR * (time.monotonic() - began)
+        elif (key := self._next_key()) is not None:
+            self._reclaim(key)
+
+    def _check_notice(self, now: float) -> None:
+        self._check_at = now + SCAN_INTERVAL
+        try:
+            valid_until = self._notice()
+        except LailaError:  # a node starts even while its server, or a quorum of its replicas, is away
+            self._check_at = now + _MAX_SLEEP
+        else:
+            if valid_until is not None and valid_until > self._last_scan:
+                self._schedule_scan(now)
+
+    def _next_key(self) -> str | None:
+        with self._changed:
+            if not self._queue:
+                return None
+            at, key = heapq.heappop(self._queue)
+            if self._scheduled.get(key) != at:  # it was scheduled again for an earlier time
+                return None
+            del self._scheduled[key]
+            return key
+
+
+def _warn(place: str, error: LailaError) -> None:
+    import logging  # imported only after a failure
+
+    logging.getLogger("laila").warning("laila: expired entries still take up space in %s: %s", place, error)

@@ -1,0 +1,311 @@
+"""Listings, expiry and bounded histories: through links, across processes and in races. See also pool_conformance."""
+
+from __future__ import annotations
+
+import pickle
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import laila
+from laila import errors
+from laila.codec import Encoded, encode
+from laila.entries import Entry
+from laila.peering.call_future import ListingFuture
+from laila.peering.peer import Peer
+from laila.peering.wire.messages import KEYS, pack
+from laila.pools import FilesystemPool, MemoryPool, Pool, SqlitePool, expiry, manifest_index
+from tests.support.clock import ManualClock
+from tests.support.waiting import wait_until
+
+HOUR = 3600
+
+
+@pytest.fixture
+def pool() -> Iterator[Pool]:
+    with laila.Policy() as policy, laila.using(policy):
+        yield policy.alpha_pool
+
+
+@pytest.fixture
+def peer(pool: Pool) -> Iterator[Peer]:
+    """A proxy for the node that has `pool`."""
+    listener = laila.listen("127.0.0.1:0")
+    with laila.Policy() as client:
+        yield client.peers[client.add_peer(listener.address, listener.secret)]
+
+
+def two_hours_later(pool: Pool) -> ManualClock:
+    clock = pool._expiry.clock = ManualClock(time.time() + 2 * HOUR)
+    return clock
+
+
+def memorize_versions(variable: Entry, count: int) -> Entry:
+    """Store this version and the following ones, and return the next."""
+    for _ in range(count):
+        laila.memorize(variable).wait()
+        variable = variable.evolve(variable.evolution + 1)
+    return variable
+
+
+def stored_versions(pool: Pool) -> list[int]:
+    return sorted(int(key.split("=")[1]) for key in pool.keys(include_index=True) if "@evolution" in key)
+
+
+# ---- records ----
+
+
+def test_the_time_of_a_constant_changes_neither_its_digest_nor_its_equality() -> None:
+    value = {"a": (1, 2), "b": bytes(100_000)}
+    new, old = (
+        laila.constant(value, nickname="n"),
+        Entry.from_record("n", encode(["constant", "n", 0, value])),
+    )
+    assert new.content_reference().endswith("=fa3a6ce4c829aea59e0623774e72d26b")  # from a build without times
+    assert (new, new.content_reference()) == (old, old.content_reference())
+    assert old.creation_timestamp is None
+    assert Entry.from_record("n", new.record).creation_timestamp == new.creation_timestamp
+
+
+@pytest.mark.parametrize("name", ["ttl", "history"])
+@pytest.mark.parametrize("value", [-1, "10", float("nan"), 10**11, 0.0])
+def test_an_invalid_limit_is_refused(name: str, value: object) -> None:
+    with pytest.raises(errors.BadValue, match=f"{name}= takes"):
+        laila.variable(1, **{name: value})
+
+
+# ---- listings ----
+
+
+def test_a_listing_through_a_link_is_a_list_of_ids_that_prints_as_a_table(peer: Peer, pool: Pool) -> None:
+    unnamed = laila.constant(0)
+    peer.memorize([laila.constant(2, nickname="x/2"), laila.variable(1, nickname="x/1"), unnamed]).wait()
+    keys = peer.keys(prefix="x/").wait()
+    assert peer.remember(keys).data == [1, 2]
+    assert peer.remember(keys[0]).data == pool[keys[0]] == 1
+    assert laila.Manifest({"all": keys}).blueprint == {"all": keys}
+    assert repr(keys) == repr(laila.keys(prefix="x/").data) == repr(pickle.loads(pickle.dumps(keys)))  # noqa: S301
+    assert [line.split()[0] for line in repr(keys).splitlines()] == ["nickname", "x/1", "x/2"]
+    assert peer.keys(prefix=unnamed.global_id[0]).data == []
+    with pytest.raises(errors.BadValue, match="prefix= takes"):
+        peer.keys(prefix=b"x/")
+
+
+def test_a_node_answers_during_a_listing(peer: Peer, pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
+    pool["k"] = 1
+    answered, all_keys = threading.Event(), pool._all_keys
+    monkeypatch.setattr(pool, "_all_keys", lambda: answered.wait(30) and all_keys())
+    listing = peer.keys(prefix="")
+    assert peer.remember("k").data == 1
+    answered.set()
+    assert listing.data == ["k"]
+
+
+@pytest.mark.parametrize("kind", [FilesystemPool, SqlitePool])
+def test_a_listing_reads_no_payload(
+    kind: type[Pool], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    weights = Encoded(laila.constant(0, nickname="weights").record.head, (bytes(1000),) * 300)
+    with kind(tmp_path / "pool") as pool:
+        pool.put("k", weights)
+        monkeypatch.setattr(pool, "_read", None)
+        assert [(key.nickname, key.size) for key in pool.keys(prefix="")] == [("weights", weights.nbytes)]
+
+
+def test_damaged_and_hostile_records_are_listed_and_stay(tmp_path: Path) -> None:
+    with FilesystemPool(tmp_path) as pool:
+        pool["torn"] = constant = laila.constant(1, ttl=HOUR)
+        next(tmp_path.glob("*/torn.rec")).write_bytes(b"LAILA")
+        pool.put("cut", Encoded(constant.record.head[:20]))
+        pool.put("date", encode(["variable", None, 0, "0001-01-01T00:00", 1]))
+        pool.put("time", encode(["constant", None, 0, 1e300, None, 1.0, float("nan"), 1]))
+        assert [key.created for key in pool.keys(prefix="")] == [None] * 4
+        assert (pool.remove_expired(), len(pool), "torn" in pool) == (0, 4, True)
+
+
+@pytest.mark.parametrize(
+    "answer", [None, ["id"], [["id", [None, 1, 1e300, None]]], [["id", [1, 1, None, None]]]]
+)
+def test_an_invalid_listing_from_a_peer_is_refused(answer: object) -> None:
+    future = ListingFuture(KEYS, (), True)
+    future.answered(pack(answer), ())
+    with pytest.raises(errors.ProtocolError, match="upgrade it"):
+        future.wait()
+
+
+# ---- expiry ----
+
+
+def test_the_clock_of_the_node_decides(peer: Peer, pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pool._expiry, "_wake", lambda: None)
+    key = peer.memorize(laila.constant(1, nickname="n", ttl=HOUR)).data
+    assert peer.remember(key).data == 1
+    two_hours_later(pool)
+    for future in (peer.remember(key), peer.remember(["n"]), peer.forget(key)):
+        assert isinstance(future.exception, errors.EntryNotFound)
+    assert (peer.exists(key).data, peer.keys().data, peer.keys(prefix="").data) == (False, [], [])
+
+
+def test_conditions_and_waits_take_an_expired_entry_for_absent(
+    peer: Peer, pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pool._expiry, "_wake", lambda: None)
+    peer.memorize(
+        [make(5, nickname=make.__name__, ttl=HOUR) for make in (laila.constant, laila.variable)]
+    ).wait()
+    version = peer.update("constant", abs).version
+    peer.update("variable", abs)
+    two_hours_later(pool)
+    with pytest.raises(errors.DeadlineExceeded):
+        peer.wait_for("constant", timeout=0.01)
+    new = laila.constant("new", nickname="constant")
+    assert isinstance(peer.memorize(new, if_version=version).exception, errors.ConditionFailed)
+    peer.memorize(new, if_absent=True).wait()
+    assert (peer.wait_for("constant").data, peer.update("variable", abs, default=0).data) == ("new", 0)
+
+
+def test_a_later_write_replaces_the_deadline(pool: Pool) -> None:
+    clock = pool._expiry.clock = ManualClock(time.time())
+    for key, ttl in (("longer", 3 * HOUR), ("never", None), ("last", HOUR)):
+        pool[key] = laila.constant(1, ttl=HOUR)
+        pool[key] = laila.constant(2, ttl=ttl)
+    for left in (["longer", "never"], ["never"]):
+        clock.advance(2 * HOUR)
+        pool._expiry._schedule("wakes the thread", 0)
+        wait_until(lambda left=left: sorted(pool.keys(include_index=True)) == left)
+
+
+def test_a_cached_copy_expires_and_does_not_hide_a_newer_entry(pool: Pool) -> None:
+    origin = pool << MemoryPool()
+    origin["k"] = laila.constant("old", ttl=HOUR)
+    assert pool["k"] == "old"
+    origin["k"] = "new"
+    two_hours_later(pool)
+    assert pool["k"] == "new"
+
+
+def test_entries_beyond_the_schedule_are_found_by_a_scan(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(expiry, "MAX_SCHEDULED", 2)
+    for number in range(10):
+        pool[str(number)] = laila.constant(1, ttl=HOUR if number < 2 else 0.05)
+        assert len(pool._expiry._queue) <= 2
+    wait_until(lambda: pool.count() == 2)
+
+
+@pytest.mark.parametrize("successor", ["node", "writer", "reader"])
+def test_the_entries_of_a_process_that_has_ended_are_reclaimed(successor: str, tmp_path: Path) -> None:
+    with SqlitePool(tmp_path / "pool") as pool:
+        pool["k"] = laila.constant(1, ttl=HOUR)
+    with SqlitePool(tmp_path / "pool") as pool:
+        two_hours_later(pool)
+        if successor == "node":
+            pool._expiry.supervise()
+        elif successor == "writer":
+            pool["other"] = laila.constant(1, ttl=3 * HOUR)
+        else:
+            assert "k" not in pool
+        wait_until(lambda: "k" not in pool.keys(include_index=True))
+
+
+@pytest.mark.parametrize(("ttl", "expected"), [(None, 0), (1000 * HOUR, 1)])
+def test_an_idle_node_does_not_scan_again(
+    ttl: float | None, expected: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with SqlitePool(tmp_path / "pool") as pool:
+        pool["k"] = laila.constant(1, ttl=ttl)
+        scans, all_keys = [], pool._all_keys
+        monkeypatch.setattr(pool, "_all_keys", lambda: scans.append(1) or all_keys())
+        clock = two_hours_later(pool)
+        for _ in range(4):
+            clock.advance(HOUR)
+            pool._expiry.supervise()
+            wait_until(lambda: pool._expiry._check_at > clock.wall() and len(scans) >= expected)
+        assert len(scans) == expected
+
+
+# ---- the bound of a history ----
+
+
+def test_a_history_is_bounded_by_default(peer: Peer, pool: Pool) -> None:
+    weights = laila.variable(b"", nickname="weights")
+    with laila.guarantee:
+        for _ in range(100):
+            weights.data = bytes(40_000)
+            peer.memorize(weights)
+    assert stored_versions(pool) == list(range(91, 101))
+    assert pool.nbytes() < 12 * 40_000
+    assert (peer.forget("weights").data, pool.count()) == (1, 0)
+
+
+def test_the_bound_stays_with_a_variable_until_it_is_changed(pool: Pool) -> None:
+    memorize_versions(laila.variable(0, nickname="v", history=12), 20)
+    memorize_versions(laila.remember("v").wait().evolve(20), 1)
+    assert stored_versions(pool) == list(range(9, 21))
+    memorize_versions(laila.remember("v").wait().evolve(21, history=2), 1)
+    assert stored_versions(pool) == [20, 21]
+
+
+def test_a_program_that_starts_again_at_zero_keeps_its_own_versions(pool: Pool) -> None:
+    for count in (8, 2):
+        memorize_versions(laila.variable(0, nickname="v", history=3), count)
+    assert stored_versions(pool) == [0, 1, 7]
+
+
+def test_a_history_from_a_build_without_bounds_stays_whole_until_it_gets_one(pool: Pool) -> None:
+    for number in range(15):
+        pool.put(
+            f"v@evolution={number}", encode(["variable", None, number, "2026-01-01T00:00:00.000+00:00", 0])
+        )
+    pool.put("v@index", encode(["constant", None, 0, [[0, 14]]]))
+    memorize_versions(laila.remember("v@evolution=-1").wait().evolve(15), 1)
+    assert len(stored_versions(pool)) == 16
+    memorize_versions(laila.remember("v").wait().evolve(16, history=2), 1)
+    assert stored_versions(pool) == [15, 16]
+
+
+def test_what_a_dead_writer_left_is_deleted_by_the_next(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(pool, "delete_many", len)
+        variable = memorize_versions(laila.variable(0, history=2), 5)
+    memorize_versions(variable, 1)
+    assert stored_versions(pool) == [4, 5]
+
+
+def test_concurrent_writers_leak_no_version(tmp_path: Path) -> None:
+    versions = [laila.variable(0, history=2)]
+    for number in range(1, 60):
+        versions.append(versions[-1].evolve(number))
+    with SqlitePool(tmp_path / "pool") as pool, ThreadPoolExecutor(6) as threads:
+        for part in (versions[:-2], versions[-2:]):
+            list(threads.map(lambda one: manifest_index.store(pool, [one.reference], [one.record]), part))
+        assert stored_versions(pool) == [58, 59]
+
+
+def test_a_version_goes_once_no_manifest_names_it(pool: Pool) -> None:
+    variable = laila.variable(0, nickname="v", history=1)
+    for number in (0, 4):
+        variable = memorize_versions(variable, 1)
+        laila.Manifest({"v": f"v@evolution={number}"}, nickname="best").memorize().wait()
+        variable = memorize_versions(variable, 3)
+        assert stored_versions(pool) == [number, number + 3]
+
+
+def test_a_manifest_that_comes_too_late_for_a_version_is_refused(
+    pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    variable = memorize_versions(laila.variable(0, nickname="v", history=1), 1)
+    outcomes = []
+
+    def overtaken(keys: list[str]) -> int:
+        monkeypatch.undo()
+        outcomes.append(laila.Manifest({"v": "v@evolution=0"}, nickname="late").memorize().exception)
+        return pool.delete_many(keys)
+
+    monkeypatch.setattr(pool, "delete_many", overtaken)
+    memorize_versions(variable, 1)
+    assert "left its variable's history" in str(outcomes[0])
+    assert not laila.exists("late").data
