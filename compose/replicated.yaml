@@ -3,7 +3,8 @@
 #   laila secret new > compose/secret.txt && chmod 644 compose/secret.txt
 #   docker compose -f compose/replicated.yaml up --wait
 #   docker compose -f compose/replicated.yaml exec node1 laila peers
-#   docker compose -f compose/replicated.yaml exec node1 laila replicas status    once a store has used them
+#   docker compose -f compose/replicated.yaml exec node1 laila memorize 42 --nickname answer --pool cluster
+#   docker compose -f compose/replicated.yaml exec node1 laila replicas status
 #   docker compose -f compose/replicated.yaml down --volumes
 #
 # The secret file is mounted with its owner and mode unchanged, and the nodes read it as uid 10001. For a stricter mode
@@ -42,7 +43,9 @@ x-environment: &environment
   LAILA_STATUS: 0.0.0.0:7480
   LAILA_STATE_DIR: /var/lib/laila
   LAILA_SECRET_FILE: /run/secrets/laila_secret
-  LAILA_POOLS: scratch=memory,durable=sqlite:/var/lib/laila/durable.sqlite,files=filesystem:/var/lib/laila/files
+  # `cluster` is the same on all nodes; the other pools belong to one node.
+  LAILA_POOLS: "scratch=memory,durable=sqlite:/var/lib/laila/durable.sqlite,files=filesystem:/var/lib/laila/files,\
+    cluster=replicated:store@node1:7400+node2:7400+node3:7400"
   LAILA_REPLICAS: store=/var/lib/laila/replica # laila://node1:7400/store and so on
   LAILA_REPLICATED: laila://node1:7400/store,laila://node2:7400/store,laila://node3:7400/store # for `laila replicas`
   LAILA_GRACE: "10"

@@ -33,8 +33,8 @@ spec:
       serviceAccountName: laila
       automountServiceAccountToken: false
       enableServiceLinks: false # variables such as LAILA_PEERS_PORT of other services look like settings
-      # Longer than LAILA_GRACE plus the time to close links and pools. There is no preStop hook: no load balancer has
-      # to be notified first, and SIGTERM starts the drain.
+      # Longer than LAILA_GRACE plus the time to close links and pools. There is no preStop hook: SIGTERM starts the
+      # drain, and a client that loses its link dials again.
       terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true

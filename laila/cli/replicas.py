@@ -31,6 +31,7 @@ from laila.errors import BadConfig, MembershipBusy, NotFound
 from laila.node.settings import size
 from laila.stores.replicated.members.bootstrap import MembershipDiffers, NoStore
 from laila.stores.replicated.members.replica_addresses import POOL, SCHEME, address_of, where_of
+from laila.stores.replicated.model.versions import is_entry
 from laila.stores.replicated.repair.reports import Progress
 from laila.stores.replicated.storage import clones
 from laila.stores.replicated.store import ReplicatedStore
@@ -61,7 +62,6 @@ examples:
   laila replicas verify important-data
   laila replicas repair --rate 10MB/s
   laila replicas members replace laila://node3:7400/store laila://node4:7400/store"""
-_NAME = option("NAME", "the artifact's name")
 
 
 def _action(
@@ -103,13 +103,13 @@ def status(arguments: argparse.Namespace) -> int:
 
 @_action(
     "check that all replicas hold the same intact, signed versions",
-    "With names or --all, every replica reads and verifies its artifacts, and the results are compared: existence,\n"
+    "With names or --all, every replica reads and verifies its versions, and the results are compared: existence,\n"
     "validity, version, digest and lag (versions behind the newest). Otherwise only digests are compared, so no\n"
     "content is read and replicas that agree exchange only a few bytes.",
     ("all agree", "a replica is out of date, damaged or unreachable"),
     "examples:\n  laila replicas verify\n  laila replicas verify important-data\n"
     "  laila replicas verify --all --json",
-    option("[NAME...]", "the names to read and verify", dest="names"),
+    option("[NAME...]", "the names to read and verify; an entry is named entry:KEY", dest="names"),
     option("--all", "read and verify every name of the store"),
 )
 def verify(arguments: argparse.Namespace) -> int:
@@ -121,7 +121,10 @@ def verify(arguments: argparse.Namespace) -> int:
         print_result(arguments, comparison.as_dict(), comparison_lines)
         return 0 if comparison.ok else 1
     with _open_store(arguments) as store, ProgressBar("verifying") as bar:
-        names = list(dict.fromkeys(arguments.names)) or store.names(settled=False)
+        names = list(dict.fromkeys(arguments.names)) or [
+            *store.names(settled=False),
+            *store.entries.names(settled=False),
+        ]
         found: dict[str, dict[str, dict[str, Any]]] = {}
         with ThreadPoolExecutor(VERIFY_THREADS) as threads:
             for name, replicas in zip(names, threads.map(store.verify_replicas, names), strict=True):
@@ -164,11 +167,12 @@ def detach(arguments: argparse.Namespace) -> None:
     "newer copies first, if there are any: an acknowledged version that no replica still has is lost.",
     ("a version is current again", "no version is left; the name is free"),
     "examples:\n  laila replicas accept important-data",
-    _NAME,
+    option("NAME", "the artifact's name, or entry:KEY"),
 )
 def accept(arguments: argparse.Namespace) -> int:
     with _open_store(arguments) as store:
-        version = store.accept(arguments.name)
+        accepted = store.accept(arguments.name)
+        version = store.entries.stat(arguments.name) if is_entry(arguments.name) else accepted
     if version is None:
         message = f"nothing is left of {plain(arguments.name)}; the name is free"
     else:
@@ -187,7 +191,7 @@ def accept(arguments: argparse.Namespace) -> int:
 )
 def restored(arguments: argparse.Namespace) -> None:
     with _open_store(arguments) as store:
-        names = store.restored()
+        names = [*store.restored(), *store.entries.names()]
     print_result(
         arguments, {"restored": names}, f"{len(names)} names are current again in their restored versions"
     )
@@ -255,9 +259,13 @@ def _progress_callback(bar: ProgressBar) -> Callable[[Progress], None]:
     "Show the versions of a name, oldest first, as its newest version lists them.",
     ("printed", "no replica knows the name"),
     "examples:\n  laila replicas history important-data",
-    _NAME,
+    option("NAME", "the artifact's name"),
 )
 def history(arguments: argparse.Namespace) -> None:
+    if is_entry(arguments.name):
+        raise BadConfig(
+            "only artifacts have a history; `laila replicas verify NAME` shows an entry's current version"
+        )
     with _open_store(arguments) as store:
         versions = store.history(arguments.name)
     rows = [

@@ -96,7 +96,14 @@ def _status_lines(node: dict[str, Any]) -> Iterator[str]:
     for reason in node["reasons"]:
         yield f"not ready: {reason}"
     rows = [
-        [p["name"], p["kind"], str(p["count"]), size(p["bytes"]), p["error"] or "ok"] for p in node["pools"]
+        [
+            p["name"],
+            p["kind"],
+            "-" if p["count"] is None else str(p["count"]),
+            size(p["bytes"]),
+            p["error"] or "ok",
+        ]
+        for p in node["pools"]
     ]
     yield "\n" + table(["POOL", "KIND", "ENTRIES", "SIZE", "STATE"], rows) + "\n"
     yield from _link_lines(node)

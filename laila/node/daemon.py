@@ -13,6 +13,7 @@ import errno
 import logging
 import os
 import threading
+import time
 from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
@@ -73,6 +74,8 @@ class Daemon:
         self.config = config
         self.state = NodeStatus(config.name, VERSION)
         self._secrets = secrets
+        self._grace = config.grace
+        """The seconds that running requests may still take when the node stops."""
         self._undo = contextlib.ExitStack()
         """Stops the parts that were started, the last one first; one that fails does not prevent the others."""
 
@@ -90,10 +93,11 @@ class Daemon:
         link_log = LinkLog(policy.communication.events)
         undo.callback(link_log.flush)
         replicas = undo.enter_context(contextlib.ExitStack())  # they serve until the policy is closed
-        undo.callback(policy.close, grace=config.grace)
+        undo.callback(lambda: policy.close(grace=self._grace))
         maintenance = undo.enter_context(contextlib.ExitStack())
         self._open_pools(policy)
         state.replicas = tuple(self._serve_replicas(policy, replicas))
+        state.replicated_pools = dict(self._serve_replicated_pools(policy))
         with _attribute_errors(config, "access"):
             policy.communication.access.add(*config.access)
         self._offer_volumes(policy)
@@ -113,6 +117,8 @@ class Daemon:
             maintenance.callback(served.end)
             survey = partial(survey_peers, served.name, served.service.trust, policy, discovery)
             served.maintain(partial(self._open_store, policy, served), self._secrets, survey)
+        if state.replicated_pools:
+            undo.callback(self._drain, policy)
         state.phase = "ready"
         log.info("ready", extra=self._log_fields(policy))
         return link_log
@@ -121,6 +127,12 @@ class Daemon:
         """Finish running requests and stop everything in order. Parts that were not started are skipped."""
         self.state.phase = "draining"
         self._undo.close()
+
+    def _drain(self, policy: Policy) -> None:
+        """Finish the calls on pools first, because those on a replicated pool need the store and the links."""
+        end = time.monotonic() + self._grace
+        policy.executor().drain(self._grace)
+        self._grace = max(0.0, end - time.monotonic())
 
     def _open_policy(self) -> Policy:
         state_dir = self.config.state_dir
@@ -134,6 +146,8 @@ class Daemon:
         limit = default_max_bytes(self.config.pools)
         policy.memory.alpha_pool = MemoryPool(max_bytes=limit)
         for pool in self.config.pools:
+            if pool.replica is not None:
+                continue
             with _attribute_errors(self.config, "pools", f"pool {pool.name!r} cannot be opened"):
                 opened = open_pool(pool, limit)
                 opened._expiry.supervise()
@@ -164,6 +178,21 @@ class Daemon:
                 opened.identity()  # an unusable replica must fail here, not at the first request of a peer
                 policy.services.offer(f"{SERVICE}{replica.name}", service)
             yield served
+
+    def _serve_replicated_pools(self, policy: Policy) -> Iterator[tuple[str, ServedReplica]]:
+        replicas = {served.name: served for served in self.state.replicas}
+        for pool in self.config.pools:
+            if pool.replica is None:
+                continue
+            from laila.node.served_pool import ServedPool, create_store  # few nodes need these
+
+            served = replicas[pool.replica]
+            if pool.initial_members:
+                served.create_store = partial(
+                    create_store, served, pool.initial_members, policy, self._secrets[0]
+                )
+            policy.memory.extend(ServedPool(served, policy.limits.request_timeout), pool.name, replace=True)
+            yield pool.name, served
 
     def _open_store(self, policy: Policy, served: ServedReplica, own: str) -> ReplicatedStore:
         from laila.stores.replicated.store import ReplicatedStore

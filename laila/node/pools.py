@@ -19,9 +19,11 @@ from laila.common.secret import exposure, read_text
 from laila.common.servers.server_address import quoted
 from laila.errors import BadConfig
 from laila.node.settings import (
+    ListenAddress,
     alternatives,
     checked_name,
     distinct,
+    items,
     kind_of,
     named,
     path,
@@ -37,8 +39,9 @@ if TYPE_CHECKING:
 log = logging.getLogger("laila.node.pools")
 
 SERVED_KINDS = ("redis", "postgres", "s3")
-POOL_KINDS = ("memory", "filesystem", "sqlite", *SERVED_KINDS)
-_POOL_KEYS = ("kind", "path", "url", "url_file", "max_entries", "max_bytes")
+REPLICATED = "replicated"
+POOL_KINDS = ("memory", "filesystem", "sqlite", REPLICATED, *SERVED_KINDS)
+_POOL_KEYS = ("kind", "path", "url", "url_file", "max_entries", "max_bytes", "replica", "initial_members")
 _EXAMPLES = {
     "redis": "redis://host:6379/0?pool=NAME",
     "postgres": "postgresql://user@host/database?pool=NAME",
@@ -60,6 +63,10 @@ class PoolConfig:
     """The file that holds the address."""
     max_entries: int | None = None
     max_bytes: int | None = None
+    replica: str | None = None
+    """The name of the node's replica whose store holds the entries."""
+    initial_members: tuple[ListenAddress, ...] = ()
+    """The nodes on which that store is created if it does not exist."""
 
     def __post_init__(self) -> None:
         checked_name(self.name, "pool name")
@@ -71,6 +78,10 @@ class PoolConfig:
             return f"has the unknown kind {self.kind!r}; use one of {alternatives(POOL_KINDS)}"
         if self.kind != "memory" and (self.max_entries is not None or self.max_bytes is not None):
             return f"is {self.kind}; only memory pools have max_entries and max_bytes"
+        if self.kind == REPLICATED:
+            return self._replica_problem()
+        if self.replica is not None or self.initial_members:
+            return f"is {self.kind}; only replicated pools have replica and initial_members"
         if self.kind in SERVED_KINDS:
             return self._address_problem()
         if self.kind == "memory" and self.path is not None:
@@ -79,6 +90,18 @@ class PoolConfig:
             return f"is {self.kind} and takes no address; remove url and url_file"
         if self.kind != "memory" and self.path is None:
             return f"of kind {self.kind!r} needs a path, such as /var/lib/laila/{self.name}"
+        return None
+
+    def _replica_problem(self) -> str | None:
+        if not self.replica or self.path or self.url or self.url_file:
+            return (
+                "needs the name of one of the node's replicas, and takes no path or address; "
+                f'write {self.name}=replicated:store, or replica = "store" in a file'
+            )
+        if len(set(self.initial_members)) < len(self.initial_members):
+            return "lists an initial member twice; list each node once"
+        if len(self.initial_members) == 1:
+            return "has only one initial member; list every node by its own address, including this one"
         return None
 
     def _address_problem(self) -> str | None:
@@ -100,7 +123,9 @@ class PoolConfig:
         return None
 
     def __str__(self) -> str:
-        place = self.url or self.url_file or self.path
+        place = self.url or self.url_file or self.path or self.replica
+        if self.initial_members:
+            place = f"{place}@{'+'.join(map(str, self.initial_members))}"
         return f"{self.name}={self.kind}" + (f":{place}" if place is not None else "")
 
 
@@ -115,6 +140,9 @@ def pools(value: Any, base: Path) -> tuple[PoolConfig, ...]:
         "two pools use the address {}; give each its own, for example with ?pool=NAME",
     )
     distinct((pool.path for pool in found if pool.path), "two pools use the path {}; give each its own")
+    distinct(
+        (pool.replica for pool in found if pool.replica), "two pools use the replica {!r}; give each its own"
+    )
     return found
 
 
@@ -134,6 +162,11 @@ def _field(name: str, key: str, value: Any, base: Path) -> Any:
         raise BadConfig(f"pool {name!r} has the unknown key {key!r}; expected {alternatives(_POOL_KEYS)}")
     if key in ("path", "url_file"):
         return path(value, base)
+    if key == "replica":
+        return text_of(value, "the name of a replica")
+    if key == "initial_members":
+        addresses = items(value, 'a list of addresses, such as ["node1:7400", "node2:7400"]', "+")
+        return tuple(ListenAddress.parse(text, example="node1:7400", any_port=False) for text in addresses)
     if key in ("kind", "url"):
         return text_of(value, "the kind of a pool" if key == "kind" else "the address of a pool")
     try:
@@ -149,7 +182,9 @@ def _table(text: str) -> dict[str, str]:
     """The table of a pool that is written as KIND[:PLACE]."""
     kind, place = (word.strip() for word in text.partition(":")[::2])
     table = {"kind": kind}
-    if "://" in place or (place.startswith("//") and kind in SERVED_KINDS):
+    if kind == REPLICATED:
+        table["replica"], _, table["initial_members"] = place.partition("@")
+    elif "://" in place or (place.startswith("//") and kind in SERVED_KINDS):
         table["url"] = place if "://" in place else f"{kind}:{place}"
     elif place:
         table["url_file" if kind in SERVED_KINDS else "path"] = place

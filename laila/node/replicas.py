@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from laila.common.clock import CachedGauge, Pace
-from laila.errors import BadConfig, LailaError, StorageError
-from laila.node.pools import PoolConfig
+from laila.errors import BadConfig, LailaError, QuorumLost, StorageError
+from laila.node.pools import REPLICATED, PoolConfig
 from laila.node.settings import checked_name, distinct, kind_of, named, path
 
 if TYPE_CHECKING:
@@ -58,6 +58,8 @@ _WAS_MEMBER = (
 )
 POLL_INTERVAL = 1.0
 """Seconds between two checks of a replica that belongs to no store."""
+WAITING_INTERVAL = 0.1
+"""The same, while a call is waiting for the store."""
 COMPARE_INTERVAL = 4.0
 """Minimum interval between comparisons, in seconds. Slow comparisons run less often (see `Pace`)."""
 PEER_TIMEOUT = 5.0
@@ -111,7 +113,13 @@ def _replica(name: str, location: Any, base: Path) -> ReplicaConfig:
 
 
 def check_pools(found: Sequence[ReplicaConfig], pools: Sequence[PoolConfig]) -> None:
-    """Check the pools of the replicas. Raises BadConfig for a pool that does not exist or is not durable."""
+    """Check the pools that replicas use, and the replicas that pools use. Raises BadConfig."""
+    for pool in pools:
+        if pool.replica is not None and all(replica.name != pool.replica for replica in found):
+            raise BadConfig(
+                f"pool {pool.name!r} uses replica {pool.replica!r}, which this node does not serve; "
+                f"add {pool.replica}=PATH"
+            )
     kinds = {pool.name: pool.kind for pool in pools}
     for replica in found:
         if replica.pool is None:
@@ -122,6 +130,11 @@ def check_pools(found: Sequence[ReplicaConfig], pools: Sequence[PoolConfig]) -> 
             raise BadConfig(
                 f"replica {replica.name!r} uses pool {replica.pool!r}, which is not in `pools` "
                 f"(defined: {known}); add it there"
+            )
+        if kind == REPLICATED:
+            raise BadConfig(
+                f"replica {replica.name!r} uses pool {replica.pool!r}, which is itself replicated; "
+                "use a pool of this node alone, or a path"
             )
         if kind == "memory":
             raise BadConfig(
@@ -213,7 +226,14 @@ class ServedReplica:
         self._renew_at = 0.0
         self._renewals, self._comparisons = Pace(), Pace()
         self._stopped = threading.Event()
-        self._lock = threading.Lock()
+        self._wake = threading.Event()
+        self._opened = threading.Condition()
+        self._waiting = 0
+        """The number of calls that are waiting for the store."""
+        self.on_open: Callable[[], None] = lambda: None
+        """Called whenever the store has been opened."""
+        self.create_store: Callable[[], None] | None = None
+        """Creates the store. It is called while a call waits for it, if this replica and all peers are blank."""
         self._store: ReplicatedStore | None = None
         self._last_error: str | None = None
         self._member_id = ""
@@ -261,6 +281,40 @@ class ServedReplica:
             return f"replica {self.name} is blank, and {reason}"
         return None
 
+    def store(self, timeout: float) -> ReplicatedStore:
+        """Return the node's store, waiting up to `timeout` seconds for it to be opened or created.
+
+        Do not keep it: it is replaced when the replica joins again. Raises QuorumLost.
+        """
+        with self._opened:
+            if self._store is None:
+                self._waiting += 1
+                self._wake.set()
+                self._opened.wait_for(lambda: self._store is not None or self._stopped.is_set(), timeout)
+                self._waiting -= 1
+            if (store := self._store) is not None:
+                return store
+        reason = self.unavailable_reason() or f"the store of replica {self.name} is not open yet; try again"
+        raise QuorumLost(f"nothing was read or written: {reason}")
+
+    def unavailable_reason(self) -> str | None:
+        """Why the store cannot be used, as far as the maintenance thread knows, or None. Never blocks."""
+        if self._store is not None:
+            found = self._last_status
+            if found is None or found["quorum"]:
+                return None
+            return f"the store of replica {self.name} has no quorum; see `laila replicas status`"
+        if error := self._last_error:
+            return f"the store of replica {self.name} cannot be opened: {error}"
+        if reason := self._blank_reason:
+            return None if reason == _WAS_MEMBER else f"replica {self.name} is blank, and {reason}"
+        if self.create_store is None:
+            return (
+                f"replica {self.name} belongs to no store; set the pool's initial_members, "
+                "or open the replicas once from a program"
+            )
+        return None
+
     def view(self) -> dict[str, Any]:
         """The state of the replica, and what is known of the others, as `/status.json` shows it (docs/operate/node.md).
 
@@ -301,8 +355,10 @@ class ServedReplica:
 
     def end(self) -> None:
         """Stop the maintenance thread, waiting up to about 10 seconds for it. Idempotent."""
-        with self._lock:
+        with self._opened:
             self._stopped.set()
+            self._opened.notify_all()
+        self._wake.set()
         if self._store is not None:
             self._store.close()  # this also ends a running comparison
         if self._thread is not None:
@@ -337,8 +393,7 @@ class ServedReplica:
                     self._open(open_store)
                     pause = 0.0
                 else:
-                    self._blank_reason = self._survey().refusal_reason
-                    pause = POLL_INTERVAL
+                    pause = self._check_blank()
                 self._last_error = None
             except Exception as error:  # the thread must survive every error
                 if self._stopped.is_set():
@@ -348,7 +403,18 @@ class ServedReplica:
                         "replica maintenance failed", extra={"replica": self.name, "reason": str(error)}
                     )
                 self._last_error, pause = str(error), min(2 * max(pause, POLL_INTERVAL), MAX_RETRY_INTERVAL)
-            self._stopped.wait(pause)
+            if self._store is None and self._waiting:
+                self._stopped.wait(min(pause, WAITING_INTERVAL))
+            else:
+                self._wake.wait(pause)
+            self._wake.clear()
+
+    def _check_blank(self) -> float:
+        """Ask the peers, and create the store if it is needed and none has it. Return the seconds to pause."""
+        self._blank_reason = self._survey().refusal_reason
+        if self._waiting and self._blank_reason is None and self.create_store is not None:
+            self.create_store()
+        return POLL_INTERVAL
 
     def _open(self, open_store: Callable[[str], ReplicatedStore]) -> None:
         from laila.stores.replicated.members.bootstrap import MembershipDiffers
@@ -359,12 +425,14 @@ class ServedReplica:
         self._member_id = self.replica.identity().replica
         store = open_store(self._member_id)
         store.anti_entropy.wake()
-        with self._lock:
+        with self._opened:
             if not self._stopped.is_set():
                 self._store = store
+                self._opened.notify_all()
         if self._store is None:
             store.close()
             return
+        self.on_open()
         members = [member.where for member in store.members]
         log.info(
             "maintaining a store",

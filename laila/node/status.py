@@ -43,13 +43,18 @@ MIN_FREE_SPACE = 1 << 20
 """In bytes. With less free space than this, storing an entry may fail."""
 
 
-def pool_usage(name: str, pool: Pool, gauge: CachedGauge) -> dict[str, Any]:
+def pool_usage(
+    name: str, pool: Pool, gauge: CachedGauge, served: ServedReplica | None = None
+) -> dict[str, Any]:
     """Return the state of one pool, as `/status.json` shows it. May block on a disk.
 
     The pool is probed on every call. If it is unusable, `error` says why, and `count` and `bytes` are None.
+    A replicated pool is neither probed nor counted, which would wait for other nodes; `served` is its replica.
     """
     usage = {"name": name, "kind": pool.kind, "durable": pool.capabilities.durable}
     usage |= dict.fromkeys(("count", "bytes", "error"))
+    if served is not None:
+        return usage | {"error": served.unavailable_reason()}
     try:
         pool.probe()
         usage["count"], usage["bytes"] = gauge.take(pool.global_id, lambda: (pool.count(), pool.nbytes()))
@@ -110,6 +115,8 @@ class NodeStatus:
     discovery: Discovery | None = None
     gauge: CachedGauge = field(default_factory=CachedGauge)
     replicas: tuple[ServedReplica, ...] = ()
+    replicated_pools: Mapping[str, ServedReplica] = field(default_factory=dict)
+    """The replica behind each replicated pool."""
     await_names: bool = False
     """Whether the node becomes ready only after every `dns:` name of its peers was found once."""
     directories: tuple[Path, ...] = ()
@@ -120,7 +127,9 @@ class NodeStatus:
         """The reasons why this node is not ready; empty when it is. May wait for the disks of its pools."""
         if self.policy is None or self.phase != "ready":
             return [f"the node is {self.phase}"]
-        found = [*pool_problems(self.policy.memory.pools), *disk_problems(self.directories)]
+        pools = self.policy.memory.pools
+        local = {name: pool for name, pool in pools.items() if name not in self.replicated_pools}
+        found = [*pool_problems(local), *disk_problems(self.directories)]
         found += filter(None, (served.not_ready_reason() for served in self.replicas))
         if self.discovery is not None:
             found += self.discovery.authentication_errors()
@@ -148,7 +157,10 @@ class NodeStatus:
             "listen": self.listen,
             "advertise": self.advertise,
             "status": self.status,
-            "pools": [pool_usage(name, pool, self.gauge) for name, pool in pools.items()],
+            "pools": [
+                pool_usage(name, pool, self.gauge, self.replicated_pools.get(name))
+                for name, pool in pools.items()
+            ],
             "replicas": [served.view() for served in self.replicas],
             "peers": [] if policy is None else [link.as_dict() for link in policy.communication.links()],
             "dialers": [] if self.discovery is None else self.discovery.view(),

@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from laila.codec import Encoded
 from laila.common.buffers import ReceiveBudget, private
 from laila.common.display.prompt import Completable
-from laila.common.host_port import split_address
+from laila.common.host_port import format_address, split_address
 from laila.common.limits import Limits
 from laila.common.mutex import new_mutex
 from laila.common.secret import check_secret
@@ -97,7 +97,7 @@ class Communication(Completable):
 
     _unlisted = (
         "abandon add_link advertised_address authenticated dialers forget_dialer forked hello_received instance keep "
-        "lost may_close opened reactor resolver"
+        "link_to lost may_close opened reactor resolver"
     )
 
     def __init__(
@@ -211,7 +211,7 @@ class Communication(Completable):
         if not self._closed and listener in self._listeners:
             self.remove_connection(listener)
 
-    def add_peer(self, uri: str, secret: str, *, timeout: float | None = None) -> str:
+    def add_peer(self, uri: str, secret: str, *, timeout: float | None = None, failover: bool = False) -> str:
         """Connect to the node at `host:port` and return its id. The arguments and errors are those of `laila.add_peer`.
 
         The schemes `tcp://`, `tls://`, `ws://` and `wss://` are equivalent: a link always uses laila's protocol over
@@ -230,7 +230,10 @@ class Communication(Completable):
             host, port = listeners[0].host, listeners[0].port
         else:
             host, port = _split_uri(uri, "tcp://host:7400")
-        return self.add_tcpip_peer(host, port, secret, timeout=timeout)
+        peer_id = self.add_tcpip_peer(host, port, secret, timeout=timeout)
+        if failover:
+            self.peers[peer_id].failover_address = format_address(host, port)
+        return peer_id
 
     def add_tcpip_peer(
         self,
@@ -292,11 +295,14 @@ class Communication(Completable):
     def remove_peer(self, peer_id: str) -> None:
         """Close the link to a peer and stop dialing it. Raises UnknownPeer."""
         peer = self.peers[peer_id]
-        for dialer in [one for one in self._dialers if one.peer_id == peer_id]:
+        address, peer.failover_address = peer.failover_address, ""
+        dialers = [one for one in self._dialers if one.peer_id == peer_id or one.address == address]
+        for dialer in dialers:
             self.forget_dialer(dialer)
-        self.peers.remove(peer_id)
-        if peer.link is not None:
-            self._close_link(peer.link)
+        substitutes = {dialer.peer_id for dialer in dialers if not self._is_dialed(dialer.peer_id)}
+        for removed in map(self.peers.remove, {peer_id, *substitutes}):
+            if removed is not None and removed.link is not None:
+                self._close_link(removed.link)
 
     def links(self) -> list[LinkInfo]:
         """Return the state of the link to every known peer."""
@@ -384,6 +390,11 @@ class Communication(Completable):
         peer = self.peers.get(peer_id)
         link = peer.link if peer is not None and peer.connected else None
         return link.peer.listen if link is not None and link.peer is not None else None
+
+    def link_to(self, address: str) -> Link | None:
+        """Return the link to the node that a dialed address leads to now, if there is one."""
+        peers = (self.peers.get(dialer.peer_id) for dialer in self.dialers if dialer.address == address)
+        return next((peer.link_for_calls for peer in peers if peer is not None and peer.connected), None)
 
     def forget_dialer(self, dialer: Dialer) -> None:
         dialer.close()
@@ -493,7 +504,9 @@ class Communication(Completable):
                     self.reactor.call_soon(dialer.peer_lost)
 
     def _is_dialed(self, peer_id: str) -> bool:
-        return any(dialer.peer_id == peer_id for dialer in self._dialers)
+        peer = self.peers.get(peer_id)
+        address = "" if peer is None else peer.failover_address
+        return any(dialer.peer_id == peer_id or dialer.address == address for dialer in self._dialers)
 
     # ---- inside ----
 

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from laila.codec import Buffer
 from laila.common.mutex import new_mutex
-from laila.errors import Busy, Closed, LailaError
+from laila.errors import Busy, Closed, LailaError, PeerLost
 
 if TYPE_CHECKING:
     from laila.peering.pool_operations import Put
@@ -136,7 +136,7 @@ class KeyedExecutor:
         self._count = workers
         self._groups: dict[Pool, deque[tuple[_Task, Put]]] = {}
         """The puts that wait for a group commit, for each pool that has one running or due."""
-        self._closed = False
+        self._closed = self._draining = False
 
     def submit(
         self, call: Callable[[], object], keys: Sequence[Hashable] = (), put: Put | None = None
@@ -147,6 +147,8 @@ class KeyedExecutor:
         """
         task = _Task(keys, call)
         with self._idle:
+            if self._draining:
+                raise PeerLost("this node is stopping; the call was not run", executed="no")
             if self._closed:
                 raise Closed("this node is closing; it accepts no more calls")
             self._running += 1
@@ -273,6 +275,12 @@ class KeyedExecutor:
         self._running -= 1
         self._idle.notify_all()
         return self._order.leave(task)
+
+    def drain(self, timeout: float) -> None:
+        """Refuse new calls as if their link had ended, and wait up to `timeout` seconds for the submitted ones."""
+        with self._idle:
+            self._draining = True
+            self._idle.wait_for(lambda: self._running == 0, timeout)
 
     def close(self, timeout: float | None = None) -> None:
         """Refuse new calls, and wait for the submitted ones, at most `timeout` seconds."""

@@ -57,6 +57,9 @@ class PeerOwner(Protocol):
     def keep(self, future: CallFuture, records: list[Encoded]) -> None:
         """Store remembered entries in this node's default pool, and then complete the future."""
 
+    def link_to(self, address: str) -> Link | None:
+        """Return the link to the node that a dialed address leads to now, if there is one."""
+
 
 @dataclass(frozen=True, slots=True)
 class LinkInfo:
@@ -252,7 +255,7 @@ class Peer(RemoteMemory):
         address: The remote address of the link.
     """
 
-    _unlisted = "communication instance last_link link link_for_calls lost_at replaced"
+    _unlisted = "communication failover_address instance last_link link link_for_calls lost_at replaced"
 
     def __init__(self, communication: PeerOwner, global_id: str) -> None:
         super().__init__(communication)
@@ -265,6 +268,8 @@ class Peer(RemoteMemory):
         """The link before this one, while it may have calls in flight."""
         self.lost_at: float | None = None
         self.last_link: Link | None = None
+        self.failover_address = ""
+        """While this node is not connected, calls go to whichever node answers at this address."""
 
     @property
     def connected(self) -> bool:
@@ -318,6 +323,8 @@ class Peer(RemoteMemory):
 
     def _route(self) -> tuple[Link, list[str] | None]:
         link = self.link if self.replaced is None else self.link_for_calls
+        if link is None and self.failover_address:
+            link = self.communication.link_to(self.failover_address)
         if link is None:
             if self.communication.forked:
                 raise Closed(FORKED)
@@ -333,7 +340,8 @@ class Peer(RemoteMemory):
             if other.connected and other.address == self.address and other is not self:
                 return (
                     f". The node at {self.address} has the new id {other.global_id}: use that, "
-                    "or let the node keep its id with Policy(identity_dir=…)"
+                    "or let the node keep its id with Policy(identity_dir=…). "
+                    "For a replicated pool behind a load balancer, use add_peer(…, failover=True)"
                 )
         return ""
 

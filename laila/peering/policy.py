@@ -202,9 +202,9 @@ class Policy(MemoryApi, Closable):
             address, secret, also_accept=also_accept, allow=allow, advertise=advertise
         )
 
-    def add_peer(self, uri: str, secret: str, *, timeout: float | None = None) -> str:
+    def add_peer(self, uri: str, secret: str, *, timeout: float | None = None, failover: bool = False) -> str:
         """Connect to the node at `host:port` and return its id, as `laila.add_peer` does for the active policy."""
-        return self.communication.add_peer(uri, secret, timeout=timeout)
+        return self.communication.add_peer(uri, secret, timeout=timeout, failover=failover)
 
     def executor(self) -> KeyedExecutor:
         """Return the worker threads for pools that block on a disk or a network. They start on first use."""
@@ -552,7 +552,7 @@ def listen(
     return local().listen(address, secret, also_accept=also_accept, allow=allow, advertise=advertise)
 
 
-def add_peer(uri: str, secret: str, *, timeout: float | None = None) -> str:
+def add_peer(uri: str, secret: str, *, timeout: float | None = None, failover: bool = False) -> str:
     """Connect the active policy to a node that is listening. If the link is lost later, it is dialed again.
 
     Example:
@@ -567,6 +567,9 @@ def add_peer(uri: str, secret: str, *, timeout: float | None = None) -> str:
         uri: The node's address: "host:port", "[::1]:port" or "tcp://host:port".
         secret: The shared secret.
         timeout: The maximum time to wait, in seconds. The default is `Limits.connect_timeout` plus 2 seconds.
+        failover: If this node is lost, send its calls to whichever node answers at the address next. Use it for a load
+            balancer, and only with pools that all nodes behind it share, such as a replicated pool. Calls still raise
+            `PeerLost` until there is a new link, and are never repeated.
 
     Returns:
         The peer's id. By then, each side lists the other in `peers`.
@@ -581,7 +584,7 @@ def add_peer(uri: str, secret: str, *, timeout: float | None = None) -> str:
         DuplicateNode: Another live node has the same identity.
         DeadlineExceeded: The timeout expired.
     """
-    return local().add_peer(uri, secret, timeout=timeout)
+    return local().add_peer(uri, secret, timeout=timeout, failover=failover)
 
 
 class Nodes(Mapping[str, Node]):

@@ -67,7 +67,7 @@ def project(request: pytest.FixtureRequest, secret: Path) -> Iterator[Project]:
         made.run("down", "--volumes", "--timeout", "5", check=False)
 
 
-@pytest.mark.thorough(but=["shared-volume"])
+@pytest.mark.thorough(but=["replicated"])
 def test_up_wait_is_all_it_takes(project: Project) -> None:
     """Healthy, peered in every direction, working on each other's memory; nothing of ours but the image is used."""
     project.run("up", "--wait", "--wait-timeout", "120", "--no-build")
@@ -98,6 +98,11 @@ def test_up_wait_is_all_it_takes(project: Project) -> None:
     if project.file.stem == "shared-volume":
         project.run("exec", "-T", "node1", "sh", "-c", "echo shared > /mnt/shared/note")
         assert project.run("exec", "-T", "node2", "cat", "/mnt/shared/note").stdout == "shared\n"
+    else:
+        entry = ("--nickname", "answer", "--pool", "cluster")
+        project.run("exec", "-T", "node1", "laila", "memorize", "42", *entry)
+        project.run("kill", "node1")
+        assert json.loads(project.run("exec", "-T", "node2", "laila", "remember", *entry).stdout) == 42
 
 
 def test_a_missing_secret_is_said(tmp_path: Path) -> None:
@@ -122,7 +127,9 @@ def test_files_and_topologies_say_the_same(name: str, secret: Path) -> None:
         environment = service["environment"]
         assert environment["LAILA_NAME"] == node.name
         assert environment["LAILA_ADVERTISE"] == f"{node.name}:7400"  # the address that a store records
-        assert set(environment["LAILA_POOLS"].split(",")) == {
+        members = "+".join(f"{member}:7400" for member in topology.names)
+        cluster = {f"cluster=replicated:store@{members}"} if name == "replicated" else set()
+        assert set(environment["LAILA_POOLS"].split(",")) == cluster | {
             pool.text(places) for pool in laila_node(topology, node.name).pools
         }
         assert {peer.split(":")[0] for peer in environment["LAILA_PEERS"].split(",")} == set(

@@ -21,7 +21,7 @@ def at(kind: str, path: str, value: Any = DROPPED) -> Break:
     """Set, or without `value` take away, what is at `a/b/0/c` of the only object of that kind."""
 
     def change(m: Manifests) -> None:
-        place: Any = m.one(kind)
+        place: Any = m.named(kind, "laila-peers") if kind == "Service" else m.one(kind)
         *above, last = [int(word) if word.isdigit() else word.replace("~", "/") for word in path.split("/")]
         for word in above:
             place = place[word]

@@ -185,7 +185,7 @@ def test_scraping_finds_the_nodes(observability: Manifests, clusters: dict[str, 
     """By the Service's labels, at the port that has that name there, for the job that the rules ask about."""
     monitor = observability.one("ServiceMonitor")["spec"]
     for m in clusters.values():
-        service = m.one("Service")
+        service = m.named("Service", "laila-peers")
         labels = service["metadata"]["labels"]
         assert matches(monitor["selector"], labels)
         assert labels[monitor["jobLabel"]] == "laila"

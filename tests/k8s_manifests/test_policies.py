@@ -26,6 +26,11 @@ def test_every_node_serves_a_replica_of_one_store(clusters: dict[str, Manifests]
     environment = m.environment("laila-1", {})
     members = environment["LAILA_REPLICATED"].split(",")
     assert members == [f"laila://{config_of(m, pod).advertise}/{replica.name}" for pod in m.pods]
+    (pool,) = (pool for pool in config_of(m).pools if pool.replica == replica.name)
+    assert list(map(str, pool.initial_members)) == [f"{pod}.laila-peers:7400" for pod in m.pods]
+    service = m.named("Service", "laila")["spec"]
+    assert service["selector"] == m.nodes["selector"]["matchLabels"]
+    assert not service.keys() & {"clusterIP", "publishNotReadyAddresses"}
 
 
 def test_all_nodes_see_one_volume(clusters: dict[str, Manifests]) -> None:

@@ -66,6 +66,8 @@ def test_clusters_have_these_objects_and_no_others(clusters: dict[str, Manifests
     less = {"external-secrets": ["Secret"]}
     for name, manifests in clusters.items():
         wanted = sorted({*OURS, *more.get(name, [])} - {*less.get(name, [])})
+        if "LAILA_REPLICAS" in manifests.settings:
+            wanted = sorted([*wanted, "Service"])  # for the clients of the replicated pool
         assert sorted(thing["kind"] for thing in manifests.things) == wanted, name
 
 

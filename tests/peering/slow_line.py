@@ -25,6 +25,9 @@ class SlowLine:
         self._sockets = [self._listener]
         threading.Thread(target=self._accept, daemon=True).start()
 
+    def next_target(self) -> int:
+        return self.target
+
     def close(self) -> None:
         for sock in self._sockets:
             with contextlib.suppress(OSError):
@@ -36,7 +39,11 @@ class SlowLine:
             while True:
                 near = self._listener.accept()[0]
                 self._sockets.append(near)
-                far = socket.create_connection(("127.0.0.1", self.target))
+                try:
+                    far = socket.create_connection(("127.0.0.1", self.next_target()))
+                except ConnectionError:
+                    near.close()
+                    continue
                 self._sockets.append(far)
                 for direction, source, sink in (("up", near, far), ("down", far, near)):
                     buffer = queue.SimpleQueue[bytes]()

@@ -2,11 +2,16 @@
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 
+resources: [service.yaml]
+
 configMapGenerator:
   - name: laila-node
     behavior: merge
     literals:
       - LAILA_REPLICAS=store=/var/lib/laila/replica
+      # The pools of the base, and `cluster`. Its list of nodes is used only to create the store.
+      - "LAILA_POOLS=scratch=memory,durable=sqlite:/var/lib/laila/durable.sqlite,files=filesystem:/var/lib/laila/files,\
+        cluster=replicated:store@laila-0.laila-peers:7400+laila-1.laila-peers:7400+laila-2.laila-peers:7400"
       # A Pending pod has no DNS record. A node with an empty volume must know that the pod exists, and wait for it.
       - "LAILA_PEERS=dns:laila-peers:7400,laila-0.laila-peers:7400,laila-1.laila-peers:7400,laila-2.laila-peers:7400"
     options:

@@ -37,7 +37,7 @@ _LIMITS: Mapping[str, tuple[float, float]] = {
     **dict.fromkeys(("keys", "most", "points", "steps", "length", "total", "amount"), (1, math.inf)),
     "accounts": (2, 10_000),
     **dict.fromkeys(("every", "seconds", "swaps", "within"), (0.001, math.inf)),
-    **dict.fromkeys(("removals", "shared"), (0, 0.999)),
+    **dict.fromkeys(("removals", "deletes", "shared"), (0, 0.999)),
     "ratio": (0.001, 0.999),
 }
 """The minimum and maximum of each option. All other options must be non-negative."""
@@ -149,6 +149,8 @@ class Swap(RegisterWorkload):
 
     writes: float = 0.1
     """The fraction of plain writes."""
+    deletes: float = 0.0
+    """The fraction of plain writes that delete the key, by writing None. Swaps may then expect None."""
     swaps: float = 0.5
     """The fraction of swaps; the rest are reads."""
     seconds: float = 20.0
@@ -173,10 +175,13 @@ class Swap(RegisterWorkload):
             pause = rng.uniform(0, self.pause)
             sequence += 1
             if roll < self.writes:
-                done = yield Invocation("write", key, unique(client_id, sequence), pause=pause)
+                value = None if roll < self.writes * self.deletes else unique(client_id, sequence)
+                done = yield Invocation("write", key, value, pause=pause)
                 if done.ok:
                     known[key] = done.value
-            elif roll < self.writes + self.swaps and known.get(key) is not None:
+            elif (
+                roll < self.writes + self.swaps and key in known and (self.deletes or known[key] is not None)
+            ):
                 done = yield Invocation("cas", key, [known[key], unique(client_id, sequence)], pause=pause)
                 if done.ok and done.result is True:
                     known[key] = done.value[1]

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from copy import copy as shallow_copy
 
 from laila.codec import Buffer
 from laila.stores.replicated.model import entry_format
@@ -24,6 +25,18 @@ class Entries:
         self._proposer, self._register = proposer, proposer.register
         self._call = call
         self._writer = WriterId()
+
+    def with_timeout(self, seconds: float) -> Entries:
+        """Return the same entries, with operations that fail after `seconds` without progress."""
+
+        @contextmanager
+        def call() -> Iterator[TimeLimit]:
+            with self._call():
+                yield TimeLimit(seconds, self._register.timeouts)
+
+        entries = shallow_copy(self)
+        entries._call = call
+        return entries
 
     def stat(self, name: str) -> VersionInfo | None:
         """Describe the current version, or return None if the entry is absent."""
@@ -49,7 +62,7 @@ class Entries:
         with self._call() as limit:
             return self._proposer.write(name, EntryWrite(name, payload, condition, self._writer), limit)
 
-    def names(self) -> list[str]:
-        """Return the names of all entries, sorted."""
+    def names(self, *, settled: bool = True) -> list[str]:
+        """Return the names of all entries, sorted. For `settled`, see `QuorumRegister.names`."""
         with self._call() as limit:
-            return self._register.names(limit, entries=True)
+            return self._register.names(limit, settled=settled, entries=True)
