@@ -92,10 +92,23 @@ class CallFuture(Future):
 
     _unlisted = (
         "abandon answered answered_in_batch entries failed ids keep named op persist plural progressed progressed_at "
-        "read stored"
+        "long_poll read stored"
     )
-    __slots__ = ("_progressed_at", "_retained", "entries", "ids", "keep", "named", "op", "persist", "plural")
+    __slots__ = (
+        "_progressed_at",
+        "_retained",
+        "entries",
+        "ids",
+        "keep",
+        "long_poll",
+        "named",
+        "op",
+        "persist",
+        "plural",
+    )
 
+    long_poll: bool
+    """Set on a call that only waits for a write. A link that is closing or full does not wait for its answer."""
     _retained: list[Encoded | bytes]
     """After `data` has handed out the answer's memory: each small record, and the head of each large one."""
 

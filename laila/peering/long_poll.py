@@ -35,6 +35,14 @@ class LongPoll(Future):
     def abandon(self) -> None:
         self.end(Closed("the request was not finished, because its caller stopped waiting"))
 
+    # For a caller in this process, the poll takes the place of the link as the driver of its future.
+
+    def drive(self, future: Future, deadline: float | None) -> None:
+        future.block(deadline)
+
+    def cancel(self, future: Future) -> None:
+        self.abandon()
+
 
 class LongPolls:
     """The long polls that a node holds, by their source, such as a link."""

@@ -63,8 +63,8 @@ NOT_GIVEN = NotGiven.NOT_GIVEN
 class VersionedFuture(CallFuture):
     """The future of a conditional `memorize`, or of a `remember` whose entry has its version."""
 
-    _unlisted = "answer_from long_poll request"
-    __slots__ = ("_operation", "_version", "long_poll", "request")
+    _unlisted = "answer_from request"
+    __slots__ = ("_operation", "_version", "request")
 
     def __init__(self, request: VersionedRequest, nickname: str | None = None) -> None:
         super().__init__(MEMORIZE if request.do == WRITE else REMEMBER, [request.key], False)

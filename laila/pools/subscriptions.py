@@ -41,6 +41,8 @@ class Subscriptions:
         self.by_key.clear()
         self._lock = new_mutex()
         self._closed = threading.Event()
+        self.feed_wakeup = threading.Event()
+        """Set for each new key, for a feed that must tell its backend about it. The feed clears it."""
         self._thread: threading.Thread | None = None
         self._used_at = 0.0
 
@@ -49,6 +51,8 @@ class Subscriptions:
         forks.connected.add(self)
         with self._lock:
             self.by_key.setdefault(key, set()).add(wake)
+            if len(self.by_key[key]) == 1:
+                self.feed_wakeup.set()
             if feed is not None and self._thread is None:
                 thread = threading.Thread(target=self._follow, args=(feed,), name="laila-feed", daemon=True)
                 with contextlib.suppress(RuntimeError):  # out of threads: the periodic reads remain
@@ -74,6 +78,7 @@ class Subscriptions:
     def close(self) -> None:
         """End the feed, and wake all subscribers, whose next read fails."""
         self._closed.set()
+        self.feed_wakeup.set()
         self.notify(self.by_key)
         thread = self._thread
         if thread is not None and thread is not threading.current_thread():

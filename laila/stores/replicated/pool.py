@@ -23,6 +23,7 @@ from laila.errors import BadConfig
 from laila.pools import record_format
 from laila.pools.base import PoolCapabilities, StoredPool, check_key
 from laila.pools.listing import Peek
+from laila.pools.subscriptions import Feed
 from laila.stores.replicated.members.replica_addresses import ReplicaPlace
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.model.versions import ENTRY, VersionInfo, is_version_name
@@ -157,6 +158,14 @@ class ReplicatedPool(StoredPool):
 
     def _remove_if(self, key: bytes, record: Encoded) -> bool:
         return self._swap(key, record, None)
+
+    # -- waiting for writes --
+
+    def _feed(self) -> Feed:
+        return lambda _: self.store._follow(self._subscriptions, lambda key: name_of(key.encode()))
+
+    def _fingerprint(self, key: str) -> object:
+        return version_of(self._entries.stat(name_of(check_key(key))))
 
     # -- batches --
 

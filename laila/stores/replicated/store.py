@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import threading
 import time
@@ -39,6 +40,7 @@ from laila.errors import (
 )
 from laila.locks.callers import in_thread
 from laila.peering.policy import policies
+from laila.pools.subscriptions import Notifications, Subscriptions
 from laila.stores.replicated.members.bootstrap import Bootstrap
 from laila.stores.replicated.members.member_connections import MemberConnections
 from laila.stores.replicated.members.reconfiguration import FINISH_OR_UNDO, Reconfiguration
@@ -53,12 +55,14 @@ from laila.stores.replicated.model.configuration import NAME, Configuration, Mem
 from laila.stores.replicated.model.replica import RESTORED, Replica
 from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
-from laila.stores.replicated.model.versions import Suspect, check_version_name, is_entry
+from laila.stores.replicated.model.version_file import VersionFile
+from laila.stores.replicated.model.versions import Suspect, Tag, VersionInfo, check_version_name, is_entry
 from laila.stores.replicated.register import artifact_writes
 from laila.stores.replicated.register.edit_lock import EditLock
 from laila.stores.replicated.register.entries import Entries
 from laila.stores.replicated.register.proposer import Proposer
 from laila.stores.replicated.register.quorum_register import QuorumRegister
+from laila.stores.replicated.register.write_feed import follow_members
 from laila.stores.replicated.repair.anti_entropy import AntiEntropyWorker, scrub
 from laila.stores.replicated.repair.hinted_handoff import Hints
 from laila.stores.replicated.repair.recovery import recover
@@ -187,6 +191,7 @@ class ReplicatedStore(Closable):
         self._anti_entropy: AntiEntropyWorker | None = None
         self._closed = False
         self._pid = os.getpid()
+        self._subscriptions = Subscriptions()
         self._locations = ReplicaAddresses(
             self._trust,
             policy=policy or next(iter(policies()), None),
@@ -386,13 +391,14 @@ class ReplicatedStore(Closable):
     def watch(self, name: str, *, timeout: float | None = None, interval: float = 0.5) -> Iterator[Artifact]:
         """Yield the current version of an artifact, and then each new one.
 
-        If several versions are saved between two polls, only the newest is yielded. The iterator keeps waiting while
-        there is no version or no quorum.
+        A save wakes the iterator. Of the versions that are saved while the caller is busy, only the newest is yielded.
+        The iterator keeps waiting while there is no version or no quorum.
 
         Args:
             name: The name of the artifact in the store.
             timeout: Stop after this many seconds without a new version. By default the iterator never stops.
-            interval: The seconds between polls.
+            interval: The seconds between checks for saves that nobody reports, such as those of another process
+                straight into a directory.
         """
         self._check(name)
         if not interval > 0:
@@ -401,27 +407,40 @@ class ReplicatedStore(Closable):
 
     def _watch(self, name: str, timeout: float | None, interval: float) -> Iterator[Artifact]:
         last = None
-        end = None if timeout is None else self._timeouts.clock.now() + timeout
-        while True:
-            self._check()
-            try:
-                newest = self._register.newest(name, wait=False)
-                if newest is not None and not newest.gone and (last is None or newest.tag > last):
-                    copy = self._register.read(name)
-                    if copy is not None:
-                        last = copy.info.tag
-                        artifact = None if copy.info.gone else copy.artifact(self._trust)
-                        del copy  # otherwise its file stays open until the caller asks for the next version
-                        if artifact is not None:
-                            yield artifact
-                            end = None if timeout is None else self._timeouts.clock.now() + timeout
-                            continue
-            except QuorumLost:
-                pass  # wait for a quorum, or for the timeout
-            left = interval if end is None else min(interval, end - self._timeouts.clock.now())
-            if left <= 0:
-                return
-            time.sleep(left)
+        while (copy := self._next_version(name, last, timeout, interval)) is not None:
+            last, artifact = copy.info.tag, copy.artifact(self._trust)
+            del copy  # otherwise its file stays open until the caller asks for the next version
+            yield artifact
+
+    def _next_version(
+        self, name: str, last: Tag | None, timeout: float | None, interval: float
+    ) -> VersionFile | None:
+        """Wait for a live version after `last`, or return None at the timeout."""
+
+        def is_new(info: VersionInfo) -> bool:  # the same version can come again under a higher ballot
+            return not info.gone and (last is None or (info.tag > last and info.tag.digest != last.digest))
+
+        end = math.inf if timeout is None else self._timeouts.clock.now() + timeout
+        saved = threading.Event()
+        self._subscriptions.add(name, saved.set, lambda _: self._follow(self._subscriptions))
+        try:
+            while True:
+                saved.clear()
+                self._check()
+                with contextlib.suppress(QuorumLost):  # wait for a quorum, or for the timeout
+                    newest = self._register.newest(name, wait=False)
+                    if newest is not None and is_new(newest):
+                        copy = self._register.read(name)
+                        if copy is not None and is_new(copy.info):
+                            return copy
+                if (left := end - self._timeouts.clock.now()) <= 0:
+                    return None
+                saved.wait(min(interval, left))
+        finally:
+            self._subscriptions.remove(name, saved.set)
+
+    def _follow(self, subscriptions: Subscriptions, name_of: Callable[[str], str] = str) -> Notifications:
+        return follow_members(self._members, self._check, subscriptions, name_of)
 
     def forget_seen(self, *names: str) -> None:
         """Accept older versions of these names, or of all names, after a deliberate restore.
@@ -717,6 +736,7 @@ class ReplicatedStore(Closable):
             worker = self._anti_entropy
         if worker is not None:
             worker.close()
+        self._subscriptions.close()
         self._members.close()
         self._locations.close()
 

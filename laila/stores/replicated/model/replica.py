@@ -29,6 +29,7 @@ from laila.artifacts.trust import CertifiedKey
 from laila.common.clock import Clock
 from laila.common.concurrency import in_parallel
 from laila.peering.call_future import CallFuture
+from laila.pools.subscriptions import Subscriptions
 from laila.stores.replicated.model.ballots import Grant
 from laila.stores.replicated.model.version_file import CHUNK, IncomingVersion, VersionFile
 from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo
@@ -274,6 +275,23 @@ class Replica(ABC):
         self, copies: Sequence[VersionFile], number: int
     ) -> PendingRequest[list[VersionInfo]] | None:
         """Send a `put_many` if that is possible without blocking, and return None otherwise."""
+        return None
+
+    # -- waiting for versions --
+
+    @property
+    def subscriptions(self) -> Subscriptions:
+        """The subscribers of names, which a replica in this process notifies after each of its puts."""
+        found: Subscriptions | None = vars(self).get("_subscriptions")
+        return found or vars(self).setdefault("_subscriptions", Subscriptions())
+
+    def begin_wait(
+        self, known: Mapping[str, Found], number: int
+    ) -> PendingRequest[list[Found] | None] | None:
+        """Send a `stat` that a node holds back while the names have these states; None if there is no node to ask.
+
+        The answer is None if the request was held. The caller then asks again.
+        """
         return None
 
     # -- promises (ballots.py) --

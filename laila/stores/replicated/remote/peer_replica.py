@@ -43,7 +43,9 @@ from laila.errors import (
     Unreachable,
     UntrustedSigner,
 )
+from laila.futures import Future
 from laila.peering.call_future import CallFuture
+from laila.peering.long_poll import LongPoll
 from laila.peering.peer import Peer
 from laila.peering.services import Caller
 from laila.peering.wire.messages import Opcode, ServiceAnswer
@@ -122,8 +124,19 @@ class OwnNode:
         except LailaError as error:
             future.reject(error)
         else:
-            future.resolve(answer if isinstance(answer, ServiceAnswer) else ServiceAnswer(answer))
+            if isinstance(answer, LongPoll):
+                future.driver = answer
+                answer.add_done_callback(partial(_pass_on, future))
+            else:
+                future.resolve(answer if isinstance(answer, ServiceAnswer) else ServiceAnswer(answer))
         return future
+
+
+def _pass_on(future: CallFuture, poll: Future) -> None:
+    if (error := poll.exception) is not None:
+        future.reject(error)
+    else:
+        future.resolve(ServiceAnswer(poll.data))
 
 
 def _request(op: str) -> Any:
@@ -229,6 +242,20 @@ class PeerReplica(Replica):
     def begin_stat(self, names: Sequence[str], number: int) -> PendingRequest[list[Found]] | None:
         pending = self._begin("stat", names, number) if len(names) <= MAX_NAMES else None
         return pending and pending.then(partial(self._one_per_name, names))
+
+    def begin_wait(
+        self, known: Mapping[str, Found], number: int
+    ) -> PendingRequest[list[Found] | None] | None:
+        names = list(known)
+        values = names, number, list(known.values())
+        pending = self._begin("wait", *values)
+        if pending is None and isinstance(self._peer, OwnNode):
+            future = self._invoke("wait", *values, peer=self._peer)
+            pending = PendingRequest(future, partial(self._wait, "wait", future, 0.0))
+        if pending is None:
+            return None
+        pending.future.long_poll = True
+        return pending.then(lambda found: None if found is None else self._one_per_name(names, found))
 
     def fetch(self, name: str, number: int) -> VersionFile | None:
         return self._again(lambda: self._fetch(name, number))

@@ -160,6 +160,11 @@ OPERATIONS = {
     "stat": Operation(
         "stat", {"names": list_of(NAME, MAX_NAMES), "number": NUMBER}, {"found": list_of(FOUND, MAX_NAMES)}
     ),
+    "wait": Operation(
+        "_wait",
+        {"names": list_of(NAME, MAX_NAMES), "number": NUMBER, "known": list_of(FOUND, MAX_NAMES)},
+        {"found": optional(list_of(FOUND, MAX_NAMES))},
+    ),
     "fetch": Operation(
         "_fetch",
         {"name": NAME, "number": NUMBER},

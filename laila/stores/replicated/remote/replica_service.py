@@ -20,6 +20,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import accumulate
 from typing import Any
 
@@ -27,6 +28,7 @@ from laila.artifacts import TrustSet
 from laila.artifacts.trust import CertifiedKey, digest_certificates
 from laila.codec import Buffer
 from laila.common.system.durable_files import storage_error
+from laila.common.timers import call_later
 from laila.errors import (
     ArtifactCorrupt,
     BadValue,
@@ -37,6 +39,7 @@ from laila.errors import (
     MixedReplicas,
     StorageError,
 )
+from laila.peering.long_poll import MAX_HOLD, LongPoll
 from laila.peering.services import Caller
 from laila.peering.wire.messages import ServiceAnswer
 from laila.stores.replicated.model.paxos import is_founding_vote
@@ -49,7 +52,7 @@ from laila.stores.replicated.model.replica import (
 )
 from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 from laila.stores.replicated.model.version_file import CHUNK, VersionFile
-from laila.stores.replicated.model.versions import VersionInfo, is_entry
+from laila.stores.replicated.model.versions import Found, Tag, VersionInfo, is_entry
 from laila.stores.replicated.remote.delegation import certificate_in, is_valid
 from laila.stores.replicated.remote.replica_messages import (
     BUFFERS,
@@ -73,6 +76,8 @@ MAX_PROBES = 4
 """The maximum number of concurrent probes of the other members. Each occupies a thread while a member hangs."""
 MAX_PER_PEER = 8
 """The maximum number of open uploads, downloads or scrubs of one peer."""
+MAX_AWAITED = 64 * MAX_NAMES
+"""The maximum number of names in all held `wait` requests."""
 MAX_TOTAL = 64
 _SWEEPS = 12
 """How many times per `Timeouts.transfer_idle` expired items are swept."""
@@ -100,6 +105,7 @@ class ReplicaService:
         self.counts = Counter[str]()
         """Counters since the start: `puts` (verified versions, newer or not), `fetches`, `bytes_in` and `bytes_out`."""
         self._certificate_digest: tuple[list[CertifiedKey] | None, str] = (None, "")
+        self._awaited = 0
         self._counting = threading.Lock()
         self._running: dict[int, float] = {}
         self._checks = threading.BoundedSemaphore(MAX_CHECKS)
@@ -112,7 +118,7 @@ class ReplicaService:
 
     def __call__(
         self, caller: Caller, request: Mapping[str, Any], buffers: Sequence[Buffer] = ()
-    ) -> ServiceAnswer:
+    ) -> ServiceAnswer | LongPoll:
         """Answer one request. Raises BadValue for an invalid one, and whatever the replica raises."""
         thread = self._enter()
         try:
@@ -124,7 +130,9 @@ class ReplicaService:
         finally:
             del self._running[thread]
 
-    def _answer(self, caller: Caller, request: Mapping[str, Any], buffers: Sequence[Buffer]) -> ServiceAnswer:
+    def _answer(
+        self, caller: Caller, request: Mapping[str, Any], buffers: Sequence[Buffer]
+    ) -> ServiceAnswer | LongPoll:
         op = request.get("do")
         operation = OPERATIONS.get(op) if type(op) is str else None
         if operation is None:
@@ -135,6 +143,8 @@ class ReplicaService:
             answer = getattr(self, operation.method)(client, *values)
         else:
             answer = getattr(self.replica, operation.method)(*values)
+        if isinstance(answer, LongPoll):
+            return answer
         if len(operation.answer) < 2:
             answer = dict.fromkeys(operation.answer, answer)
         return ServiceAnswer(*encode(operation.answer, answer))
@@ -182,6 +192,42 @@ class ReplicaService:
         return {"certificates": found[at : at + PAGE], "more": at + PAGE < len(found)}
 
     # -- versions --
+
+    def _wait(
+        self, client: ClientId, names: list[str], number: int, known: list[Found]
+    ) -> list[Found] | LongPoll:
+        """Return the states of the names if they differ from `known`. Otherwise hold the request until a put."""
+        if len(names) != len(known):
+            raise BadValue(f"{len(names)} names and {len(known)} states do not match")
+        poll, subscriptions = LongPoll(MAX_HOLD), self.replica.subscriptions
+        release = partial(poll.end, {"found": None})
+        cancel_timer = call_later(poll.seconds, release)
+
+        def unsubscribe(_: object) -> None:
+            cancel_timer()
+            self._count_awaited(-len(names))
+            for name in names:
+                subscriptions.remove(name, release)
+
+        for name in names:  # before the stat, so that no put falls between the two
+            subscriptions.add(name, release)
+        poll.add_done_callback(unsubscribe)
+        try:
+            if self._count_awaited(len(names)) > MAX_AWAITED:
+                raise Busy(f"clients are waiting for {MAX_AWAITED} names here already; try again later")
+            found = self.replica.stat(names, number)
+        except BaseException:
+            release()
+            raise
+        if list(map(_tag_or_none, found)) == list(map(_tag_or_none, known)):
+            return poll
+        release()
+        return found
+
+    def _count_awaited(self, change: int) -> int:
+        with self._counting:
+            self._awaited += change
+            return self._awaited
 
     def _fetch(self, client: ClientId, name: str, number: int) -> dict[str, Any]:
         copy = self.replica.fetch(name, number)
@@ -395,6 +441,10 @@ def _announced(copy: VersionFile, info: VersionInfo) -> VersionFile:
             f"version {info.tag} of {copy.name!r} was announced, but {copy.info.tag} arrived", path=copy.name
         )
     return copy
+
+
+def _tag_or_none(found: Found) -> Tag | None:
+    return found.tag if isinstance(found, VersionInfo) else None
 
 
 def _page(names: Sequence[str], after: str) -> tuple[Sequence[str], bool]:

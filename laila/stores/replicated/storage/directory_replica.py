@@ -152,7 +152,9 @@ class DirectoryReplica(Replica):
 
     def put_many(self, copies: Sequence[VersionFile], number: int) -> list[VersionInfo]:
         plain = [copy.under(copy.info.tag.ballot) if copy.info.preempted else copy for copy in copies]
-        return self._acceptor.judged_puts(copies, self._log.put_many(plain, number))
+        found = self._acceptor.judged_puts(copies, self._log.put_many(plain, number))
+        self.subscriptions.notify(copy.name for copy in copies)
+        return found
 
     # -- promises --
 

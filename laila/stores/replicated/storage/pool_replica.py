@@ -93,11 +93,13 @@ class PoolReplica(Replica):
 
     def put(self, copy: VersionFile, number: int) -> VersionInfo:
         try:
-            return self._acceptor.judged_puts([copy], self._versions.put_many([copy], number))[0]
+            found = self._acceptor.judged_puts([copy], self._versions.put_many([copy], number))[0]
         except LimitExceeded as error:
             raise StorageError(
                 f"cannot store {copy.name!r} in {self.where}: {error}", reason="ENOSPC"
             ) from error
+        self.subscriptions.notify([copy.name])
+        return found
 
     # -- promises --
 
