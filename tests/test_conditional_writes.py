@@ -124,6 +124,14 @@ def test_large_values_keep_the_order_of_calls_and_are_copied(at: Setup) -> None:
     assert at.api.update("k", add_in_place).data.sum() == at.api.remember("k").data.sum() == 100_000
 
 
+@only("local memory", "peer sqlite")
+def test_an_expired_entry_counts_as_absent(at: Setup) -> None:
+    at.api.memorize(laila.constant(7, nickname="k", ttl=0.01)).wait()
+    wait_until(lambda: not at.api.exists("k").data, 30, interval=0.005, what="the expiry")
+    assert list(at.api.watch("k", timeout=0)) == []
+    assert at.api.update("k", increment, default=0, timeout=0).data == 1
+
+
 @local
 def test_manifests_keep_what_they_name(at: Setup) -> None:
     step = laila.variable(1, nickname="k")
