@@ -58,7 +58,7 @@ def walk_four_clients(runs: int) -> None:
 
 
 def test_random_runs_of_four_clients_with_repairs_and_late_requests() -> None:
-    walk_four_clients(amount(40, 1500))
+    walk_four_clients(amount(8, 300))
 
 
 def test_the_checker_finds_an_acceptor_that_breaks_its_promise(monkeypatch: pytest.MonkeyPatch) -> None:

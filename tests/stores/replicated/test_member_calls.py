@@ -44,7 +44,7 @@ def test_identity_and_acknowledgements_are_checked(link: Served, monkeypatch: py
     assert calls.begin_stat(view, "ab", *node) is None
     assert calls.begin_put(view, copies, *node) is None
     assert calls.stat(view, "ab", *node) == [None, None]
-    assert result(calls.begin_put(view, copies, *node)) == [copy.info.tag for copy in copies]
+    assert result(calls.begin_put(view, copies, *node)) == [copy.info for copy in copies]
     assert result(calls.begin_stat(view, "ab", *node)) == [copy.info for copy in copies]
 
     def forgetful(caller: Any, fields: dict[str, Any], buffers: Any) -> Any:

@@ -431,10 +431,10 @@ def test_a_put_does_not_make_a_directory_that_vanished_just_before(
     """It would count as an exchanged disk, and the replica would be rebuilt below a missing mount."""
     make = DirectoryLayout.make_metadata_dirs
 
-    def late(layout: DirectoryLayout) -> None:
+    def late(layout: DirectoryLayout, **options: Any) -> None:
         if str(layout.root) == places[0] and layout.root.exists():
             remove(places[0])
-        make(layout)
+        make(layout, **options)
 
     with ReplicatedStore(places, background=False) as store:
         monkeypatch.setattr(DirectoryLayout, "make_metadata_dirs", late)

@@ -139,7 +139,7 @@ def test_a_large_save_orders_its_uploads(tmp_path: Path, monkeypatch: pytest.Mon
     copies, artifact = list[VersionFile](), create_maif("writer")
     artifact.add_binary(bytes(SMALL))
     with ReplicatedStore([tmp_path / name for name in "abc"]) as store:
-        monkeypatch.setattr(store._register, "write", lambda copy, deadline: copies.append(copy))
+        monkeypatch.setattr(store._register, "accept", lambda copy, deadline: copies.append(copy))
         store.save("a", artifact)
     assert copies[0].order._needed == 2
     with served(tmp_path / "served") as link, version("a", size=SMALL) as copy:
