@@ -586,6 +586,7 @@ class ReplicatedStore(Closable):
         """
         self._check()
         found = describe(self._members, self._label, timeout)
+        self._proposer.record_upgrade(self._maintain)
         if between_nodes:
             add_reachability(self._members, found["replicas"], timeout or self._timeout)
         return found

@@ -26,7 +26,7 @@ from laila.errors import (
     ReplicaError,
     StorageError,
 )
-from laila.pools import ReplicatedPool
+from laila.pools import MemoryPool, ReplicatedPool
 from laila.stores.replicated.model.replica import ANY, Replica
 from laila.stores.replicated.model.timeouts import Timeouts
 from laila.stores.replicated.model.version_file import VersionFile
@@ -197,6 +197,37 @@ def test_promises_outlive_the_members_that_made_them(
     assert replicas(store)[0].put(late, ANY).preempted
 
 
+def test_a_new_member_gets_small_entries_in_batches_and_large_ones_too(
+    open_store: Open, tmp_path: Path, monkeypatch
+) -> None:
+    pool, alone, repair_one = ReplicatedPool(open_store()), [], repair._Pass._repair
+    pool.put_many([(str(number), Encoded(b"small")) for number in range(70)])
+    pool.put("large", Encoded(bytes(100_000)))
+    pool.delete("0")
+    pool.store.close()
+    store = open_store()
+    assert store.repair().ok
+    monkeypatch.setattr(
+        repair._Pass, "_repair", lambda self, one: (alone.append(one.name), repair_one(self, one))
+    )
+    store.add_replica(tmp_path / "d")
+    assert alone == ["entry:large"]
+    assert len({replica.branches([""])[0].digest for replica in replicas(store)}) == 1
+
+
+def test_pools_as_replicas_keep_entries_and_are_rebuilt_after_damage_to_a_promise() -> None:
+    places = [MemoryPool() for _ in range(3)]
+    with ReplicatedPool(places, background=False) as pool:
+        pool["key"] = 1
+    places[0].put("replica/store/promise/entry:key", Encoded(b"damaged"))
+    with ReplicatedPool(places, background=False) as pool:
+        with pytest.raises(StorageError, match="being rebuilt"):
+            replicas(pool.store)[0].stat(["entry:key"], ANY)
+        assert pool["key"] == 1
+        assert pool.store.repair().rebuilt
+        assert replicas(pool.store)[0].promises("", 9) == replicas(pool.store)[1].promises("", 9) != []
+
+
 # -- artifacts --
 
 
@@ -304,12 +335,11 @@ def test_conditions_are_refused_until_every_member_supports_them(open_store: Ope
         with pytest.raises(ReplicaError, match=advice):
             ReplicatedPool(store)["key"] = 1
     assert not any(replica.promises("", 1) for replica in replicas(store))
-    older.makes_promises = True
-    add(store, "upgraded")
+    open_store(maintain=list(store.view.where)).status()  # as the nodes do
     later = open_store()
     replicas(later)[2].makes_promises = None
     add(later, "one member is down")
-    assert later.load("list").texts == ["plain", "upgraded", "one member is down"]
+    assert later.load("list").texts == ["plain", "one member is down"]
 
 
 def test_a_write_without_a_quorum_says_whether_it_was_sent(open_store: Open) -> None:

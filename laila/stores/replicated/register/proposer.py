@@ -21,10 +21,11 @@ import contextlib
 import threading
 from abc import ABC, abstractmethod
 from collections import OrderedDict
+from collections.abc import Collection
 from typing import NamedTuple
 
 from laila.errors import Busy, OutcomeUnknown, QuorumLost, ReplicaError
-from laila.stores.replicated.model.configuration import READ, Configuration
+from laila.stores.replicated.model.configuration import NAME, READ, Configuration
 from laila.stores.replicated.model.replica import Replica
 from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.model.version_file import VersionFile
@@ -78,7 +79,7 @@ class Proposer:
         self._turns = NameLocks()
         self._mutex = threading.Lock()
         self._kept: OrderedDict[str, _Kept] = OrderedDict()
-        self._upgraded = False
+        self._upgraded = self._recorded = False
 
     def write(self, name: str, write: Write, limit: TimeLimit) -> VersionInfo | None:
         """Run a write. Return its version, or None if its condition did not hold.
@@ -172,6 +173,14 @@ class Proposer:
                 lambda view: self._was_upgraded(view, limit), limit
             )
         return self._upgraded
+
+    def record_upgrade(self, ids: Collection[str]) -> None:
+        """Once all members make promises, leave one on these replicas, for processes that cannot reach all members."""
+        if ids and not self._recorded and not self._without_promises(False, None):
+            answers = self._members.replicas.ask(
+                ids, lambda id, replica: replica.adopt_promises({NAME: 1}), self._timeouts.all_members
+            )
+            self._recorded = bool(answers.got)
 
     def _was_upgraded(self, view: Configuration, limit: TimeLimit) -> bool:
         """Ask a quorum. Any promise proves an upgrade, and a store without versions has nothing to upgrade."""

@@ -26,17 +26,17 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from typing import TypeVar
 
 from laila.common.clock import RateLimit
-from laila.errors import ArtifactError, DeadlineExceeded, LailaError, QuorumLost
+from laila.errors import ArtifactError, DeadlineExceeded, LailaError, MembershipStale, QuorumLost
 from laila.stores.replicated.model.configuration import READ, WRITE, Configuration, Quorums, verify_identity
 from laila.stores.replicated.model.quorum_call import LOST_MAJORITY
-from laila.stores.replicated.model.replica import Replica, ReplicaIdentity
+from laila.stores.replicated.model.replica import MAX_BATCH, MAX_BATCHED_SIZE, Replica, ReplicaIdentity
 from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.model.version_file import VersionFile
-from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo
+from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo, is_entry
 from laila.stores.replicated.register.quorum_register import QuorumRegister
 from laila.stores.replicated.repair.reports import (
     COMPARE,
@@ -223,15 +223,18 @@ class _Pass:
     def _work(self, differences: Iterator[TreeDifference]) -> None:
         """Repair the differences, several names in parallel."""
         errors: list[BaseException] = []
+        batches = _batches(differences)
 
         def work() -> None:
             try:
                 while True:
                     with self._turn:
-                        difference = None if self._is_stopped() else next(differences, None)
-                    if difference is None:
+                        batch = None if self._is_stopped() else next(batches, None)
+                    if batch is None:
                         return
-                    self._repair(difference)
+                    if len(batch) == 1 or not self._repair_together(batch):
+                        for difference in takewhile(lambda _: not self._is_stopped(), batch):
+                            self._repair(difference)
             except BaseException as error:  # Ctrl-C, or an error in `progress`: all threads stop
                 errors.append(error)
                 self._cancel.set()
@@ -289,6 +292,49 @@ class _Pass:
             )
         self._put(view, name, copy.under(copy.info.tag.ballot), found, marks)
         return copy.info
+
+    # -- many small entries --
+
+    def _repair_together(self, batch: list[TreeDifference]) -> bool:
+        """Copy a batch with one request to each replica. Return False if its names must be repaired one by one.
+
+        The comparison takes the place of the quorum read, because none of these names is suspect.
+        """
+        view, behind, names = self._view, batch[0].behind, [difference.name for difference in batch]
+        counting = batch[0].found.keys() - self._rebuilding.keys() - self._unreachable.keys()
+        mine = {id for id in behind if self._targets is None or id in self._targets}
+        if (
+            not (mine and counting - behind and view.enough(READ, counting))
+            or mine & self._unreachable.keys()
+        ):
+            return False
+        source = min(counting - behind)
+        try:
+            answers, _ = self._ask([source], lambda id, replica: replica.look_up(names, view.number))
+            copies = [
+                copy.under(copy.info.tag.ballot)
+                for copy, difference in zip(answers.get(source, ()), batch, strict=False)
+                if isinstance(copy, VersionFile) and not _is_newer(difference.found[source], copy.info.tag)
+            ]
+            size = sum(copy.size for copy in copies) * len(mine)
+            if len(copies) < len(batch) or not self._rate.take(size, self._cancel):
+                return False
+            # Each replica verifies the copies.
+            _, failed = self._ask(mine, lambda id, replica: replica.put_many(copies, view.number), "put")
+        except MembershipStale:
+            return False
+        if failed:
+            return False
+        with self._mutex:
+            self._behind.update(dict.fromkeys(behind, len(batch)))
+            self._left.update(dict.fromkeys(behind - mine, len(batch)))
+            self._report.transferred += len(batch) * len(mine)
+            self._report.bytes += size
+        for copy, difference in zip(copies, batch, strict=True):
+            for id in sorted(mine):
+                self._note_repaired(copy.name, id, copy.info.sequence, difference.found[id])
+        self._report_progress(names[-1], REPAIR)
+        return True
 
     # -- one name --
 
@@ -414,13 +460,16 @@ class _Pass:
         unsettled = {id: there[id] for id in _marks(there).keys() - before.keys() - failed.keys()}
         for id in sorted((missing | marks.keys()) - failed.keys() - unsettled.keys()):
             version = copy.info.sequence if copy is not None and id in missing else 0
-            with self._mutex:
-                self._report.repairs += 1
-                if len(self._report.repaired) < MAX_LISTED:
-                    self._report.repaired.append(
-                        Repaired(name, self._where(id), version, _previous_state(found.get(id)))
-                    )
+            self._note_repaired(name, id, version, found.get(id))
         return failed, unsettled
+
+    def _note_repaired(self, name: str, id: str, version: int, before: Found) -> None:
+        with self._mutex:
+            self._report.repairs += 1
+            if len(self._report.repaired) < MAX_LISTED:
+                self._report.repaired.append(
+                    Repaired(name, self._where(id), version, _previous_state(before))
+                )
 
     # -- calls --
 
@@ -546,6 +595,23 @@ class _Pass:
         return self._members.get(id, id)
 
 
+def _batches(differences: Iterator[TreeDifference]) -> Iterator[list[TreeDifference]]:
+    """Group the small entries that the same replicas lack. Every other name is a batch of its own."""
+    groups: dict[tuple[frozenset[str], frozenset[str]], list[TreeDifference]] = {}
+    for difference in differences:
+        states = filter(None, difference.found.values())
+        if is_entry(difference.name) and all(
+            isinstance(state, VersionInfo) and state.size <= MAX_BATCHED_SIZE for state in states
+        ):
+            key = frozenset(difference.found), frozenset(difference.behind)
+            groups.setdefault(key, []).append(difference)
+            if len(groups[key]) == MAX_BATCH:
+                yield groups.pop(key)
+        else:
+            yield [difference]
+    yield from groups.values()
+
+
 def _mark_complete(identity: ReplicaIdentity, id: str, replica: Replica) -> bool:
     return replica.set_identity(replace(identity, rebuilding=False), identity)
 
@@ -564,6 +630,10 @@ def _newest(found: Mapping[str, Found]) -> tuple[Tag, str] | None:
 
 def _is_older(found: Found, tag: Tag) -> bool:
     return not isinstance(found, VersionInfo) or found.tag < tag
+
+
+def _is_newer(found: Found, tag: Tag) -> bool:
+    return isinstance(found, VersionInfo) and found.tag > tag
 
 
 def _previous_state(found: Found) -> str:

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import json
 import secrets
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any, Self
@@ -33,7 +33,7 @@ from laila.common.name_rules import check_name
 from laila.common.system.format_file import REPLICA, unknown_format
 from laila.errors import ArtifactCorrupt, Corrupt, StorageError
 from laila.pools import Pool
-from laila.stores.replicated.model.field_types import STRING, optional, row
+from laila.stores.replicated.model.field_types import STRING, FieldType, optional, row
 from laila.stores.replicated.model.version_file import IncomingVersion, VersionFile
 from laila.stores.replicated.model.versions import VERSION, Suspect, is_version_name
 from laila.stores.replicated.storage.known_names import Slot
@@ -45,7 +45,20 @@ _BATCH = 5000
 """The number of slots in one request."""
 UNREADABLE = Encoded(b"unreadable")
 """A placeholder for the entry of a slot that the pool cannot return."""
-_INFO = optional(VERSION)
+_RECEIPTS = 8
+"""The position of the only field of a version that is bytes, which JSON cannot hold."""
+
+
+def _convert_receipts(fields: Any, convert: Callable[[Any], Any]) -> list[Any]:
+    return [convert(field) if at == _RECEIPTS else field for at, field in enumerate(fields)]
+
+
+_INFO = optional(
+    FieldType(
+        lambda fields: VERSION.decode(_convert_receipts(fields, bytes.fromhex)),
+        lambda info: _convert_receipts(info.encode(), bytes.hex),
+    )
+)
 _MARK = optional(row(Suspect, STRING, STRING))
 
 
