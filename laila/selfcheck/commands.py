@@ -42,7 +42,7 @@ def _options(driver: Driver, node: str, kind: str, variant: str, timeout: float)
         return {
             "directory": driver.files.volume_path(node, variant) if variant else driver.files.state_path(node)
         }
-    if kind == "replicas":
+    if kind in ("replicas", "entries"):
         return _replica_options(driver, node, variant, timeout)
     shared = topology.common_volume
     if shared is None:
@@ -66,6 +66,7 @@ def _replica_options(driver: Driver, node: str, links: str, timeout: float) -> M
     return {
         "nodes": ",".join(f"{name}={address}" for name, address in addresses.items()),
         "replicas": ",".join(f"laila://{name}/{STORE}" for name in topology.names),
+        "own": f"laila://{node}/{STORE}",
         "timeout": f"{timeout:g}",
         "directory": spec.path.format(state=driver.files.state_path(node)),
         **({"links": links, "background": "no"} if links else {}),

@@ -185,6 +185,8 @@ class LailaSystem(System):
     def workload_options(self, topology: Topology, name: str) -> dict[str, Any]:
         if name == "peering":
             return {"grace": topology.dead_after + DETECTION_MARGIN}
+        if name == "cas" and serves_a_store(topology):
+            return {"writes": 0.15, "deletes": 0.3}
         if name == "lock":
             return {"shared": 0.2, "waits": MIN_LOCK_WAITS}
         if name == "registrations" and (shared := topology.common_volume) is not None and shared.networked:
@@ -207,5 +209,5 @@ def offered_workloads(topology: Topology) -> dict[str, str]:
     if topology.common_volume is not None:
         found |= {"register": "shared", "cas": "shared", "lock": "locks", "registrations": "agents"}
     if serves_a_store(topology):
-        found |= {"register": "replicas", "set": "replicas", "convergence": "replicas"}
+        found |= {"register": "replicas", "cas": "entries", "set": "replicas", "convergence": "replicas"}
     return found

@@ -35,7 +35,9 @@ def test_the_main_job_in_containers(engine: Any, tmp_path: Path) -> None:
     shape = replicated()
     trial = trials.steps(
         shape,
-        Plan(amount(("register", "set", "convergence"), ()), default_faults=("kill", "isolate", "reset")),
+        Plan(
+            amount(("register", "cas", "set", "convergence"), ()), default_faults=("kill", "isolate", "reset")
+        ),
     )
     steps = (*READY, *PEERING, *REPLICA_STEPS, *MEMBERSHIP_STEPS, *trial, *FINAL_STEPS)
     result, folder = run_check(shape, "docker", tmp_path, steps=steps, thresholds=QUICK)

@@ -78,7 +78,7 @@ def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
     volume = [step.key for step in VOLUME_STEPS]
     peering = ["memory", "stranger", "crash", "durable"]
     replicas = ["reads", "missed", "hurt", "members", "disk"]
-    tried = [f"judge-{name}" for name in ("peering", "sessions", "register", "set", "convergence")]
+    tried = [f"judge-{name}" for name in ("peering", "sessions", "register", "cas", "set", "convergence")]
     on_a_volume = [
         f"judge-{name}" for name in ("peering", "sessions", "register", "cas", "lock", "registrations")
     ]

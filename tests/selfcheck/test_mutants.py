@@ -77,6 +77,17 @@ def test_a_broken_node_is_caught_by_the_standard_check(
     assert {key for key, state in states(result).items() if state == "failed"} & set(CASES[mutant])
 
 
+@pytest.mark.parametrize("mutant", ["promise_breaker", "check_then_write", "preempted_is_lost"])
+def test_a_broken_conditional_write_is_caught(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mutant: str
+) -> None:
+    """One key makes up for the short trial. Whether writes collide is still chance, so there are several attempts."""
+    break_nodes(monkeypatch, mutant)
+    plan = Plan(("cas:keys=1",), "none")
+    results = (checked(*plan_check(replicated(), plan), tmp_path) for _ in range(5))
+    assert any(states(result)["judge-cas"] == "failed" for result in results)
+
+
 @pytest.mark.long
 @pytest.mark.skipif(
     bool(disks.unavailable_reason()) and not os.environ.get("CI"), reason=disks.unavailable_reason()
@@ -100,11 +111,11 @@ def test_the_page_names_the_mutants() -> None:
 
 
 RUNS = (
-    ("replicated", "peering", "bandwidth,clock,disk-full"),
-    ("replicated", "register", "flip+isolate,kill,restart,rollback,slow-fsync"),
+    ("replicated", "peering,cas", "bandwidth,clock,disk-full"),
+    ("replicated", "register,cas", "flip+isolate,kill,restart,rollback,slow-fsync"),
     ("shared-volume", "lock", "kill-holder,latency,nofile"),
     ("shared-volume", "cas", "kill-client,one-way+oom,partition"),
-    ("replicated", "set,convergence", "pause,pids,power-loss"),
+    ("replicated", "set,convergence,cas", "pause,pids,power-loss"),
     ("shared-volume", "registrations", "read-only+refuse,reset"),
     ("replicated", "register,sessions", "truncate+volume-gone"),
 )

@@ -4,6 +4,7 @@ acknowledges before it fsyncs is found out.
 
 from __future__ import annotations
 
+import itertools
 import os
 import random
 import subprocess
@@ -87,8 +88,8 @@ def write(driver: Driver) -> Acknowledged:
             found.entries[name, pool] = (said["ids"], said["prints"])
     client.close()
     worker = opened(driver)
-    for number in range(EACH):
-        name, value = f"name-{number}", f"value-{number}-100"
+    for kind, number in itertools.product(("", "entry:"), range(EACH)):
+        name, value = f"{kind}name-{number}", f"value-{number}-100"
         worker.must("write", key=name, value=value, timeout=60)
         found.names[name] = value
     worker.close()

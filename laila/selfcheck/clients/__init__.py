@@ -14,6 +14,7 @@ KINDS = {
     "shared": "volume.SharedClient",
     "locks": "volume.LocksClient",
     "agents": "volume.AgentsClient",
+    "entries": "replicas.EntriesClient",
     "files": "files.FilesClient",
 }
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import os
 import random
+import re
 import uuid
 import warnings
 from collections.abc import Mapping
@@ -33,7 +34,7 @@ class FilesClient(ClientBase):
     """A client for the files under the option `directory`. Paths outside it are rejected."""
 
     ops = (
-        *("stat", "names", "copy", "flip", "cut", "remove"),
+        *("stat", "names", "copy", "search", "flip", "cut", "remove"),
         *("create", "load", "find", "forget", "forge", "sections", "probe"),
     )
     parallel = 1
@@ -72,6 +73,11 @@ class FilesClient(ClientBase):
         target.parent.mkdir(parents=True, exist_ok=True)
         replace_durably(target, source.read_bytes(), mode=None)
         return _stat(target)
+
+    def search(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Return the `offsets` of all occurrences of `text` in a file."""
+        pattern = re.escape(string_field(request, "text").encode())
+        return {"offsets": [match.start() for match in re.finditer(pattern, self.path(request).read_bytes())]}
 
     def flip(self, request: Request, timeout: float) -> dict[str, Any]:
         """Flip one bit in place. `at` is a byte offset; a negative one counts from the end."""

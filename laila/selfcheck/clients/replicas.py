@@ -1,4 +1,4 @@
-"""The `replicas` client: registers and sets in a replicated store, and access to a replica's files.
+"""The `replicas` and `entries` clients: registers and sets on replicas, and access to a replica's files.
 
 The program is a peer of every node. It reaches the same nodes as its own node, and none when its node is cut off. It
 signs with the identity of its node.
@@ -15,7 +15,7 @@ import signal
 import threading
 import time
 from collections.abc import Collection, Mapping
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -23,10 +23,12 @@ from laila.artifacts import create_maif
 from laila.artifacts.trust import known_secret
 from laila.common.host_port import split_address
 from laila.common.system.durable_files import sync_directory
+from laila.entries import constant, payload
 from laila.errors import ArtifactNotFound, BadValue, DeadlineExceeded, QuorumLost
 from laila.selfcheck.clients.base import (
     ClientBase,
     Request,
+    RequestRefused,
     decode_name,
     encode_name,
     has_artifact,
@@ -34,6 +36,9 @@ from laila.selfcheck.clients.base import (
     string_field,
 )
 from laila.selfcheck.clients.node import CLIENT_NAME, own_address
+from laila.stores.replicated.model.replica import ANY
+from laila.stores.replicated.model.versions import ENTRY, VersionInfo, is_entry
+from laila.stores.replicated.pool import ReplicatedPool
 
 JOIN_TIMEOUT = 40.0
 """Seconds to wait for the links to come up."""
@@ -46,7 +51,7 @@ class _Stopped(Exception):
 
 
 class ReplicasClient(ClientBase):
-    """A client of the replicated store.
+    """A client of the replicated store. A key names an artifact, or as `entry:KEY` an entry of the replicated pool.
 
     Options:
         nodes: NAME=HOST:PORT, comma-separated. The address of the program's own node may be empty.
@@ -54,12 +59,13 @@ class ReplicasClient(ClientBase):
         replicas: The locations of the replicas, comma-separated.
         timeout: The timeout in seconds of one operation.
         directory: The directory of the node's own replica.
+        own: The location of that replica. The default is its directory.
         background: With `no`, the program delivers no hints, so that only nodes repair.
     """
 
-    ops = (
-        *("read", "write", "add", "remove", "list", "digest"),
-        *("find", "forget", "reach", "write_and_die", "repair", "change", "exchange", "rebuilt"),
+    ops: tuple[str, ...] = (
+        *("read", "write", "cas", "add", "remove", "list", "digest"),
+        *("find", "forget", "reach", "write_and_die", "repair", "verify", "change", "exchange", "rebuilt"),
     )
 
     def open(self, options: Mapping[str, str]) -> None:
@@ -70,6 +76,7 @@ class ReplicasClient(ClientBase):
         self._nodes = {name: address or own_address() for name, address in pairs}
         locations = option(options, "replicas").split(",")
         self._directory = Path(option(options, "directory"))
+        self._own_location = options.get("own", str(self._directory))
         policy = self.resources.enter_context(Policy(name=CLIENT_NAME))
         self._communication = policy.communication
         self._join(self._nodes, int(options.get("links", len(self._nodes) // 2 + 1)))
@@ -88,18 +95,37 @@ class ReplicasClient(ClientBase):
         self._store = self.resources.enter_context(store)
 
     def write(self, request: Request, timeout: float) -> dict[str, Any]:
-        self._save(string_field(request, "key"), json.dumps(request.get("value")))
+        """Write a value. None deletes an entry."""
+        name, value = string_field(request, "key"), request.get("value")
+        if value is None and is_entry(name):
+            return self.forget(request, timeout)
+        self._save(name, json.dumps(value))
         return {}
 
     def read(self, request: Request, timeout: float) -> dict[str, Any]:
+        name = string_field(request, "key")
+        if is_entry(name):
+            return {"value": json.loads(self._pool[name.removeprefix(ENTRY)] or "null")}
         try:
-            return {
-                "value": json.loads(
-                    self._store.load(string_field(request, "key")).get_content_list()[0]["text"]
-                )
-            }
+            return {"value": json.loads(self._store.load(name).get_content_list()[0]["text"])}
         except ArtifactNotFound:
             return {"value": None}
+
+    def cas(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Replace an entry whose value is `old`, on the condition that its version is still the one that was read."""
+        name, new = string_field(request, "key"), constant(json.dumps(request.get("new"))).record
+        if not is_entry(name):
+            raise RequestRefused("only entries can be swapped; use the workload cas=entries")
+        key = name.removeprefix(ENTRY)
+        while True:  # the value may be `old` again in a newer version, as after two deletes
+            try:
+                record, version = self._pool.get_versioned(key) or (None, None)
+            except QuorumLost as error:  # each unknown outcome multiplies the checker's work
+                raise RequestRefused(f"the read before the swap failed: {error}") from error
+            if (None if record is None else json.loads(payload(record))) != request.get("old"):
+                return {"swapped": False}
+            if self._pool.put_if(key, new, version) is not None:
+                return {"swapped": True}
 
     def add(self, request: Request, timeout: float) -> dict[str, Any]:
         key, value = string_field(request, "key"), string_field(request, "value")
@@ -116,8 +142,9 @@ class ReplicasClient(ClientBase):
         return {"values": [decode_name(name) for name in names]}
 
     def digest(self, request: Request, timeout: float) -> dict[str, Any]:
-        """SHA-256 of every file in the node's own replica. Reads the directory itself, without a request to a node."""
-        digests, until = {}, time.monotonic() + min(timeout / 2, _CHECKPOINT_TIMEOUT)
+        """SHA-256 of every artifact's file in the node's own replica, and the digests that it reports for entries."""
+        digests = self._entry_digests()
+        until = time.monotonic() + min(timeout / 2, _CHECKPOINT_TIMEOUT)
         logged = list(self._directory.glob(".laila/log/*"))  # versions whose files are not written yet
         while any(segment.exists() for segment in logged) and time.monotonic() < until:
             time.sleep(0.01)
@@ -134,12 +161,19 @@ class ReplicasClient(ClientBase):
         """Whether the store has the name; see `base.has_artifact`. With `value`, a load must also return that value."""
         if request.get("how") == "load" and "value" in request:
             return {"found": self.read(request, timeout)["value"] == request["value"]}
-        return {
-            "found": has_artifact(self._store, string_field(request, "how"), string_field(request, "key"))
-        }
+        how, name = string_field(request, "how"), string_field(request, "key")
+        if not is_entry(name):
+            return {"found": has_artifact(self._store, how, name)}
+        key = name.removeprefix(ENTRY)
+        if how == "names":
+            return {"found": key in set(self._pool)}
+        return {"found": self._pool.exists(key) if how == "exists" else self._pool.get(key) is not None}
 
     def forget(self, request: Request, timeout: float) -> dict[str, Any]:
-        self._store.forget(string_field(request, "key"))
+        if is_entry(name := string_field(request, "key")):
+            self._pool.delete(name.removeprefix(ENTRY))
+        else:
+            self._store.forget(name)
         return {}
 
     def reach(self, request: Request, timeout: float) -> dict[str, Any]:
@@ -178,18 +212,21 @@ class ReplicasClient(ClientBase):
         """Make every replica verify all its files, and repair all names. Returns both reports as text."""
         return {"scrub": str(self._store.scrub()), "repair": str(self._store.repair())}
 
+    def verify(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Make every replica verify all bytes of a name. Returns the `errors` of those without its newest version."""
+        found = self._store.verify_replicas(string_field(request, "key"))
+        return {"errors": [f"{where}: {row['error']}" for where, row in found.items() if row["error"]]}
+
     def change(self, request: Request, timeout: float) -> dict[str, Any]:
         """Change the members. `how` is `add` or `remove`, of the replica `at` (a location), or `resume`.
 
         The change is left incomplete at the step whose description begins with `stop`. Returns `steps`: the description
-        of each, and whether the node's own replica had the name `key` at that point.
+        of each, and which of the names `keys` the node's own replica had at that point.
         """
-        steps: list[tuple[str, bool]] = []
+        steps: list[tuple[str, list[str]]] = []
 
         def step(message: str) -> None:
-            steps.append(
-                (message, "key" in request and (self._directory / f"{request['key']}.maif").exists())
-            )
+            steps.append((message, sorted(self._own_names() & set(request.get("keys", ())))))
             if "stop" in request and message.startswith(request["stop"]):
                 raise _Stopped
 
@@ -220,11 +257,30 @@ class ReplicasClient(ClientBase):
             if time.monotonic() > until:
                 raise DeadlineExceeded(f"the replica was not rebuilt within {timeout:g} s")
             time.sleep(0.005)
-        return {"names": [path.stem for path in self._directory.glob("*.maif")]}
+        return {"names": sorted(self._own_names())}
 
     # -- helpers
 
+    @cached_property
+    def _pool(self) -> ReplicatedPool:
+        return self.resources.enter_context(ReplicatedPool(self._store))
+
+    def _entry_digests(self) -> dict[str, str]:
+        """Ask only the node's own replica, because a read through the store would repair it."""
+        with contextlib.closing(self._store._locations.open(self._own_location)) as replica:
+            names = [name for name in replica.names(ANY).live if is_entry(name)]
+            states = zip(names, replica.stat(names, ANY), strict=True)
+        return {
+            name: info.tag.digest for name, info in states if isinstance(info, VersionInfo) and not info.gone
+        }
+
+    def _own_names(self) -> set[str]:
+        return {*(path.stem for path in self._directory.glob("*.maif")), *self._entry_digests()}
+
     def _save(self, name: str, value: str) -> None:
+        if is_entry(name):
+            self._pool[name.removeprefix(ENTRY)] = value
+            return
         artifact = create_maif("lab-check")
         artifact.add_text(value)
         self._store.save(name, artifact)
@@ -241,3 +297,14 @@ class ReplicasClient(ClientBase):
             if time.monotonic() > until:
                 raise DeadlineExceeded(f"no link to {', '.join(sorted(set(nodes) - up))}")
             time.sleep(0.005)
+
+
+class EntriesClient(ReplicasClient):
+    """A client of the replicated pool: every key names an entry."""
+
+    ops = ("read", "write", "cas", "digest")
+
+    def answer(self, request: Any) -> dict[str, Any]:
+        if isinstance(request, dict) and isinstance(request.get("key"), str):
+            request = {**request, "key": ENTRY + request["key"]}
+        return super().answer(request)

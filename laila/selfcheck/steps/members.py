@@ -14,13 +14,17 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
+from typing import Any
 
 from laila.common.concurrency import wait_until
 from laila.errors import LabError
-from laila.lab.checkers import atomic
+from laila.lab.checkers import atomic, swaps
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Verdict
+from laila.lab.run.client import ProgramClient
 from laila.lab.threads import in_threads
+from laila.lab.workloads import protocol
+from laila.lab.workloads.base import Invocation
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.steps import replicas
 
@@ -31,42 +35,55 @@ _CATCH_UP = "copying every name"
 _ATTEMPTS = 20
 """The maximum number of removals of a member. Nodes repair their replicas every 4 s, and may get there first."""
 
-Steps = list[tuple[str, bool]]
-"""The messages of a change's steps, and whether the replica had a name at each."""
+Steps = list[tuple[str, list[str]]]
+"""The messages of a change's steps, and which of some names the replica had at each."""
 
 
 class _Load:
-    """A client on each node writes and reads one name of the store. These are the programs of the trial."""
+    """A client on each node writes and reads one artifact, and also swaps and deletes one entry."""
 
     def __init__(self, session: LailaSession) -> None:
         self.session, self.key = session, f"{session.context.step}-load-{session.rng.getrandbits(32):08x}"
+        self.entry = replicas.ENTRY + self.key
         self.done: list[Op] = []
         self.stop = threading.Event()
 
     def work(self, node: str) -> None:
-        session, program = self.session, self.session.programs.at(node, "replicas")
+        run = partial(self._run, self.session.programs.at(node, "replicas"))
         for turn in itertools.count():
-            op, value = ("read", None) if turn % 3 else ("write", f"{node}.{turn}")
-            response = session.op(
-                program, op, key=self.key, value=value, timeout=replicas.op_timeout(session)
-            )
-            outcome = OK if response.ok else FAIL if op == "read" else UNKNOWN
-            start, end = (moment - session.history.began for moment in (response.started, response.ended))
-            times = start, math.inf if outcome == UNKNOWN else end
-            result, error = response.result.get("value"), "" if response.ok else str(response)
-            self.done.append(Op(program.name, node, op, self.key, value, result, *times, outcome, error))
+            value = f"{node}.{turn}"
+            run(Invocation("read", self.key) if turn % 3 else Invocation("write", self.key, value))
+            if turn % 4 == 3:  # every other one is a delete
+                run(Invocation("write", self.entry, value if turn % 8 == 3 else None))
+            elif (read := run(Invocation("read", self.entry))).ok:
+                run(Invocation("cas", self.entry, [read.result, value]))
             if self.stop.wait(_PAUSE):
                 return
 
+    def _run(self, program: ProgramClient, invocation: Invocation) -> Op:
+        session, op, key = self.session, invocation.op, invocation.key
+        response = session.op(
+            program, op, timeout=replicas.op_timeout(session), **protocol.request(invocation)
+        )
+        outcome = OK if response.ok else FAIL if op == "read" else UNKNOWN
+        start, end = (moment - session.history.began for moment in (response.started, response.ended))
+        times = start, math.inf if outcome == UNKNOWN else end
+        result, error = (protocol.result(op, response.result), "") if response.ok else (None, str(response))
+        done = Op(
+            program.name, program.client.node, op, key, invocation.value, result, *times, outcome, error
+        )
+        self.done.append(done)
+        return done
+
     def wait_served(self, when: str) -> None:
-        """Wait until every client has completed a new write and a new read; the step fails if one does not."""
+        """Wait until every client has completed a new write, read and swap; the step fails if one does not."""
         since, within = self.session.history.now(), self.session.thresholds.heal_within
 
         def waiting() -> list[str]:
             ops = tuple(self.done)
             good = {(op.node, op.op) for op in ops if op.ok and op.start > since}
             errors = {op.node: f": {op.error}" for op in ops if op.error}
-            wanted = itertools.product(self.session.names, ("write", "read"))
+            wanted = itertools.product(self.session.names, ("write", "read", "cas"))
             return [
                 f"no {op} on {node}{errors.get(node, '')}" for node, op in wanted if (node, op) not in good
             ]
@@ -77,7 +94,8 @@ class _Load:
         )
 
     def judge(self) -> None:
-        judged = atomic.judge_all(self.done)
+        judged = atomic.judge_all([op for op in self.done if op.key == self.key])
+        judged += swaps.judge_all(op for op in self.done if op.key == self.entry)
         wrong = [str(one) for one in judged if one.verdict is Verdict.ILLEGAL]
         wrong += [str(op) for op in self.done if op.error.startswith("RolledBack")][:1]
         self.session.fail_on(wrong, "the answers to the load were not linearizable")
@@ -115,20 +133,23 @@ def change_under_load(session: LailaSession) -> str:
         for attempt in range(_ATTEMPTS):
             session.set_status(f"{leaving} leaves the store, and joins again")
             with replicas.reaching(session, leaving, (other, leaving)) as writer:
-                name = replicas.missed(session, writer, behind)
+                names = [replicas.missed(session, writer, behind, kind) for kind in replicas.KINDS]
                 if not attempt:  # later attempts do not stop, so that nodes have less time to repair
                     change("remove", leaving, stop=_CATCH_UP)
                     late = session.op(
-                        writer, "write", key=f"{name}-late", timeout=replicas.op_timeout(session)
+                        writer, "write", key=f"{names[0]}-late", timeout=replicas.op_timeout(session)
                     )
                     if late.error != "QuorumLost":
                         wrong.append(f"halfway, a save without {behind} gave {late} instead of QuorumLost")
                     load.wait_served("during the change")
-                before, after = _around_catch_up(change("remove" if attempt else "resume", leaving, key=name))
-            if not after:
-                wrong.append(
-                    f"the change continued although only {other} of the two remaining members had {name}"
+                before, after = _around_catch_up(
+                    change("remove" if attempt else "resume", leaving, keys=names)
                 )
+            wrong += [
+                f"the change continued although only {other} of the two remaining members had {name}"
+                for name in names
+                if name not in after
+            ]
             load.wait_served(f"without {leaving}")
             change("add", leaving)
             changes += 2
@@ -147,7 +168,7 @@ def change_under_load(session: LailaSession) -> str:
     )
 
 
-def _change(session: LailaSession, host: str, how: str, node: str, **fields: str) -> Steps:
+def _change(session: LailaSession, host: str, how: str, node: str, **fields: Any) -> Steps:
     """Change the members through the program on a node, and return the steps of the change."""
     program, timeout = replicas.store_at(session, host), session.thresholds.converge_within
     response = session.must(
@@ -158,8 +179,8 @@ def _change(session: LailaSession, host: str, how: str, node: str, **fields: str
     return steps
 
 
-def _around_catch_up(steps: Steps) -> tuple[bool, bool]:
-    """Return whether the replica had the name before the change brought it up to date, and just after."""
+def _around_catch_up(steps: Steps) -> tuple[list[str], list[str]]:
+    """Return the names that the replica had before the change brought it up to date, and just after."""
     for (message, before), (_, after) in itertools.pairwise(steps):
         if message.startswith(_CATCH_UP):
             return before, after
@@ -180,10 +201,14 @@ def replace_disk_under_load(session: LailaSession) -> str:
     program, wrong, asked, stop = replicas.store_at(session, victim), set(), [], threading.Event()
     on_all_nodes = set.intersection(*map(set, replicas.digests_of_all(session).values()))
     with _under_load(session) as load, replicas.two_quorums(session, nodes) as (writer, reader):
-        names = {how: replicas.missed(session, writer, behind) for how in reversed(replicas.LOOKUPS)}
+        names = {
+            replicas.missed(session, writer, behind, kind): how
+            for how in reversed(replicas.LOOKUPS)
+            for kind in replicas.KINDS
+        }
 
         def ask() -> None:
-            for how, name in itertools.cycle(names.items()):
+            for name, how in itertools.cycle(names.items()):
                 response = session.op(reader, "find", how=how, key=name, timeout=replicas.op_timeout(session))
                 asked.append(how)
                 if not response.result.get("found") and response.error != "QuorumLost":
@@ -202,7 +227,7 @@ def replace_disk_under_load(session: LailaSession) -> str:
                 "names"
             ]
             seconds = time.monotonic() - exchanged.ended
-        if missing := sorted({*on_all_nodes, *names.values()} - set(rebuilt_names)):
+        if missing := sorted({*on_all_nodes, *names} - set(rebuilt_names)):
             wrong.add(f"the replica counted again while it lacked {len(missing)} names, such as {missing[0]}")
         session.fail_on(sorted(wrong), f"the empty disk of {victim} counted before it was rebuilt")
     return (

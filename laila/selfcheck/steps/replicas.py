@@ -2,7 +2,8 @@
 change an answer, and damaged replicas are repaired.
 
 Programs that have the store open run on each node. A step chooses the quorum of an operation by the links of its
-program. The files of the replicas are read directly on the nodes, without the store.
+program. The files of the replicas are read directly on the nodes, without the store. Each step uses both artifacts and
+entries.
 """
 
 from __future__ import annotations
@@ -37,6 +38,9 @@ _TURNS = 2
 """How many replicas miss saves and forgets, one after another. A node's own repair may hide one case."""
 LOOKUPS = ("exists", "load", "names")
 """The methods of a store that tell whether it has a name. `names` is the last, because it repairs all names."""
+ENTRY = "entry:"
+KINDS = ("", ENTRY)
+"""The prefixes of the names of artifacts and of entries."""
 
 Digests = Mapping[str, Mapping[str, str]]
 """For each node, the digest of each name in its replica."""
@@ -100,7 +104,7 @@ def replica_at(node: str) -> str:
 
 
 def has(session: LailaSession, node: str, name: str) -> bool:
-    """Return whether the node's replica has a file of this name."""
+    """Return whether the node's replica has this name."""
     return name in session.must(store_at(session, node), "digest")["digests"]
 
 
@@ -129,7 +133,9 @@ def two_quorums(session: LailaSession, nodes: Sequence[str]) -> Iterator[tuple[P
         yield writer, reader
 
 
-def missed(session: LailaSession, writer: ProgramClient, node: str, *, forget: bool = False) -> str:
+def missed(
+    session: LailaSession, writer: ProgramClient, node: str, kind: str, *, forget: bool = False
+) -> str:
     """Return a new name whose save, or forget, the node's replica has missed. The writer has no link to that node.
 
     Nodes repair their replicas every few seconds, so it may take several attempts. Raises LabError.
@@ -137,7 +143,7 @@ def missed(session: LailaSession, writer: ProgramClient, node: str, *, forget: b
     within = session.thresholds.heal_within
     deadline = time.monotonic() + within
     while time.monotonic() < deadline:
-        name = f"{'forgotten' if forget else 'saved'}-without-{node}-{session.rng.getrandbits(32):08x}"
+        name = f"{kind}{'forgotten' if forget else 'saved'}-without-{node}-{session.rng.getrandbits(32):08x}"
         first = store_at(session, node) if forget else writer
         session.must(first, "write", key=name, value=name, timeout=op_timeout(session))
         if forget:
@@ -182,23 +188,25 @@ def reads_are_monotonic(session: LailaSession) -> str:
         session.history.event("bad", wrong[0])
         session.fail(f"{len(wrong)} reads gave an older version than an earlier read", wrong)
     return (
-        f"{len(session.names) * len(LOOKUPS)} versions that a dying writer left on one replica were read by "
-        f"{', '.join(LOOKUPS)}, and then found without that replica"
+        f"{len(session.names) * len(LOOKUPS) * len(KINDS)} versions that a dying writer left on one replica were "
+        f"read by {', '.join(LOOKUPS)}, and then found without that replica"
     )
 
 
 def _check_partial_writes(session: LailaSession, node: str, later: ProgramClient) -> list[str]:
     """Leave versions on this node only, read each there and then with the `later` program; return the violations."""
-    names, reader = {how: f"{how}-once-{node}" for how in LOOKUPS}, store_at(session, node)
+    names = {f"{kind}{how}-once-{node}": how for how in LOOKUPS for kind in KINDS}
+    reader = store_at(session, node)
     old, new = (_new_value(session.rng, which) for which in ("old", "new"))
-    session.must(reader, "write", key=names["load"], value=old, timeout=op_timeout(session))
+    for kind in KINDS:
+        session.must(reader, "write", key=f"{kind}load-once-{node}", value=old, timeout=op_timeout(session))
     writer = store_at(session, node, 1)
-    end = session.op(writer, "write_and_die", keys=[*names.values()], value=new, at=replica_at(node))
+    end = session.op(writer, "write_and_die", keys=list(names), value=new, at=replica_at(node))
     session.programs.dismiss(writer)
     if end.ok or end.error != "ClientGone":
         raise LabError(f"the writer on {node} should have died during its save, but answered: {end}")
     wrong, within = [], session.thresholds.heal_within
-    for how, name in names.items():
+    for name, how in names.items():
         if not wait_until(partial(_finds, session, reader, how, name, value=new), within, interval=0.02):
             raise LabError(f"the dead writer's version of {name} was not read within {within:g} s")
         if not _finds(session, later, how, name, value=new):
@@ -223,23 +231,24 @@ def missed_changes_count(session: LailaSession) -> str:
         behind = nodes[0]
         session.set_status(f"{behind} misses saves and forgets")
         with two_quorums(session, nodes) as (writer, reader):
-            for how, forget in itertools.product(LOOKUPS, (False, True)):
-                name = missed(session, writer, behind, forget=forget)
+            for kind, how, forget in itertools.product(KINDS, LOOKUPS, (False, True)):
+                name = missed(session, writer, behind, kind, forget=forget)
                 if _finds(session, reader, how, name) == forget:
                     wrong.append(f"{how} {'found' if forget else 'did not find'} {name}")
-            name = missed(session, writer, behind, forget=True)
+            forgotten = [missed(session, writer, behind, kind, forget=True) for kind in KINDS]
             session.must(store_at(session, nodes[1]), "repair", timeout=2 * session.thresholds.file_timeout)
         wrong += [
             f"{node} has {name} after a repair"
             for node, stored in digests_of_all(session).items()
+            for name in forgotten
             if name in stored
         ]
     session.fail_on(
         wrong, f"{len(wrong)} saves or forgets did not count, because one replica had missed them"
     )
     return (
-        f"{_TURNS} replicas missed {len(LOOKUPS)} saves and {len(LOOKUPS) + 1} forgets each: "
-        f"{', '.join(LOOKUPS)} were right "
+        f"{_TURNS} replicas missed {len(LOOKUPS)} saves and {len(LOOKUPS) + 1} forgets each, of artifacts and of "
+        f"entries: {', '.join(LOOKUPS)} were right "
         "through quorums with them, and a repair removed the forgotten files"
     )
 
@@ -254,6 +263,9 @@ _CASES: Mapping[str, str] = {
     _OLD: "an older version put back",
 }
 """The damage to the file of each name."""
+_SMALL_ENTRY = f"{ENTRY}hurt-small"
+_ENTRY_SIZES = {_SMALL_ENTRY: 100, f"{ENTRY}hurt-large": 70_000}
+"""A small entry is in the replica's table, and a large one has its own file."""
 
 
 def damage_is_repaired(session: LailaSession) -> str:
@@ -292,11 +304,41 @@ def damage_is_repaired(session: LailaSession) -> str:
         f"{len(lost)} damaged files of {victim} were discarded instead of quarantined",
     )
     facts |= {"seconds": seconds, "by": by}
+    _damage_entries(session, victim, editor, directory)
     return (
         f"{len(_CASES)} files of {victim} damaged ({', '.join(_CASES.values())}): {loads} loads through "
         f"{len(session.names)} nodes all gave the newest version, the files were good again after {seconds:.1f} s, "
-        f"{by}, and the damaged ones are in quarantine"
+        f"{by}, and the damaged ones are in quarantine; {len(_ENTRY_SIZES)} damaged entries were repaired too"
     )
+
+
+def _damage_entries(session: LailaSession, victim: str, editor: ProgramClient, directory: str) -> None:
+    """Flip a bit in entries of one replica. No read may return them, and a scrub must repair them."""
+    program, within = store_at(session, victim), session.thresholds.heal_within
+    markers = {name: f"{session.rng.getrandbits(64):016x}" for name in _ENTRY_SIZES}
+    good = {name: markers[name].ljust(size) for name, size in _ENTRY_SIZES.items()}
+    for name, value in good.items():
+        session.must(program, "write", key=name, value=value)
+
+    def damage(name: str) -> bool:
+        if (digest := session.must(program, "digest")["digests"].get(name)) is None:
+            return False
+        path = f"{directory}/.laila/{'table' if name == _SMALL_ENTRY else f'values/{digest}'}"
+        offsets = session.op(editor, "search", path=path, text=markers[name]).result.get("offsets", ())
+        for offset in offsets:
+            session.must(editor, "flip", path=path, at=offset)
+        return bool(offsets)
+
+    for name in good:
+        if not wait_until(partial(damage, name), within, interval=_POLL_INTERVAL):
+            raise LabError(
+                f"{name} was not in the files of {victim} within {within:g} s, so it was not damaged"
+            )
+        session.history.event("damage", f"{victim}: {name}: {_CASES[_FLIPPED]}", node=victim)
+    session.fail_on(_load_everywhere(session, good)[:_MAX_LINES], "reads of damaged entries were wrong")
+    session.must(program, "repair", timeout=2 * session.thresholds.file_timeout)
+    errors = [error for name in good for error in session.must(program, "verify", key=name)["errors"]]
+    session.fail_on(errors, f"a scrub did not repair the damaged entries of {victim}")
 
 
 def _save_everywhere(
