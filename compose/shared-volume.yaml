@@ -2,19 +2,25 @@
 # The comment at the top of replicated.yaml describes the secret, the image and the commands.
 name: laila-shared-volume
 
+x-environment: &environment
+  LAILA_VOLUMES: /mnt/shared
+  LAILA_POOLS: scratch=memory,durable=sqlite:/var/lib/laila/durable.sqlite,files=filesystem:/var/lib/laila/files
+  LAILA_REPLICAS: ""
+  LAILA_REPLICATED: ""
+
 services:
   node1:
     extends: {file: replicated.yaml, service: node1}
     volumes: ["shared:/mnt/shared"]
-    environment: {LAILA_VOLUMES: /mnt/shared, LAILA_REPLICAS: "", LAILA_REPLICATED: ""}
+    environment: *environment
   node2:
     extends: {file: replicated.yaml, service: node2}
     volumes: ["shared:/mnt/shared"]
-    environment: {LAILA_VOLUMES: /mnt/shared, LAILA_REPLICAS: "", LAILA_REPLICATED: ""}
+    environment: *environment
   node3:
     extends: {file: replicated.yaml, service: node3}
     volumes: ["shared:/mnt/shared"]
-    environment: {LAILA_VOLUMES: /mnt/shared, LAILA_REPLICAS: "", LAILA_REPLICATED: ""}
+    environment: *environment
 
 networks:
   peers:
