@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 ALONE = "alone"
 CONTAINER = "container "  # how the groups of such tests begin
-WAITING = ("tests/locks/", "tests/volumecheck/", "tests/codec/test_data_types.py")
+WAITING = ("tests/locks/", "tests/volumecheck/", "tests/testing/", "tests/codec/test_data_types.py")
 """These tests mostly wait. They run early, while images are built; later they left the processors idle for 80 s. The
 last is one file that imports torch and JAX, and would end after all others.
 """

@@ -293,7 +293,6 @@ def test_the_compose_files_say_the_same(name: str) -> None:
     whole = (COMPOSE / "replicated.yaml").read_text(encoding="utf-8")
     places = {"state": "/var/lib/laila"}
     pools = ",".join(pool.text(places) for pool in laila_node(made, "node1").pools)
-    assert f"LAILA_POOLS: {pools}" in whole
     for node in made.nodes:
         assert re.search(rf"LAILA_NAME: {node.name}\n", whole)
         assert f"LAILA_PEERS: {','.join(f'{peer}:7400' for peer in peers_of(made, node.name))}\n" in whole
@@ -302,6 +301,7 @@ def test_the_compose_files_say_the_same(name: str) -> None:
     assert f'cpus: "{made.resources.cpus}"' in whole
     assert made.image in whole
     own = (COMPOSE / f"{name}.yaml").read_text(encoding="utf-8")
+    assert re.search(f'LAILA_POOLS: "?{re.escape(pools)}', own)
     assert set(re.findall(r"^  (node\d+):$", own, re.MULTILINE)) == set(made.names)
     for volume in made.volumes:
         assert own.count(f'"{volume.name}:{volume.at}"') == len(made.nodes)

@@ -126,6 +126,7 @@ def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
     ]
 
 
+@pytest.mark.thorough
 def test_a_durable_pool_that_forgets_is_caught(tmp_path: Path) -> None:
     result, folder = run_check(forgetful(), "process", tmp_path, steps=only("crash", "durable"))
     assert result.verdict is RunVerdict.FAILED

@@ -135,7 +135,7 @@ def test_every_fault_and_workload_is_among_the_runs() -> None:
 @pytest.mark.long
 @pytest.mark.usefixtures("paced")
 @pytest.mark.parametrize(("topology", "names", "faults"), RUNS)
-@pytest.mark.thorough(but=["flip"])
+@pytest.mark.thorough
 def test_whole_nodes_raise_no_alarm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, topology: str, names: str, faults: str
 ) -> None:

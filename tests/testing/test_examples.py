@@ -46,6 +46,7 @@ def pytest_in(example: Path, timeout: float = 240, **variables: str) -> subproce
 
 
 @pytest.mark.container
+@pytest.mark.thorough
 def test_the_example_passes(tmp_path: Path) -> None:
     need_engine(IMAGE)
     done = run(tmp_path, "leader")

@@ -125,6 +125,7 @@ def test_a_trial_on_them(lab: Lab) -> None:
     assert facts["nodes are"] == "containers that the lab did not start"
 
 
+@pytest.mark.thorough
 def test_faults_of_every_kind_take_effect_and_heal(lab: Lab) -> None:
     """Measured by the lab's own proofs, and by what the application says."""
     east = lab.nodes["east"]

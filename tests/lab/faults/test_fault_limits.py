@@ -103,7 +103,7 @@ class TestLimitsOfContainers(LimitFaults):
 
 
 @pytest.mark.container
-@pytest.mark.thorough(but=["seen_while_it_lasts"])
+@pytest.mark.thorough
 class TestProcessLimitsOfContainers(ProcessLimits):
     driver_name = "docker"
     test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself

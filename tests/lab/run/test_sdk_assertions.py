@@ -261,7 +261,8 @@ class TestCompose:
     def _engine(self) -> None:
         need_engine()
 
-    @pytest.mark.parametrize("remote", [pytest.param("", marks=pytest.mark.thorough), "remote"])
+    @pytest.mark.parametrize("remote", ["", "remote"])
+    @pytest.mark.thorough
     def test_no_service_needs_configuration(
         self, app: Path, remote: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
