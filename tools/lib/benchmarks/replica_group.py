@@ -40,7 +40,7 @@ WORK_TIMEOUT = 1800.0  # seconds per batch of workloads; creating 100,000 names 
 SIZES = Sizes()
 # Each batch shares its processes. Those that run once take long to fill, or count the same in every repetition.
 ONCE = (("footprint",), ("idle",), ("capacity",), ("verify", "repair"))
-BATCHES = ((*SHARED_WORKS, "signed", "history"), ("verbs",), ("stream",), ("catchup",), *ONCE)
+BATCHES = (SHARED_WORKS, ("signed", "history"), ("verbs",), ("stream",), ("catchup",), *ONCE)
 PROGRAMS = {"etcd": "BENCH_ETCD", "redis": "BENCH_REDIS_SERVER"}
 
 TABLES: dict[str, tuple[Table, ...]] = {

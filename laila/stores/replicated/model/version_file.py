@@ -310,7 +310,9 @@ def _spool(artifact: Artifact, signer: Signer) -> int:
 def _load(descriptor: int, trust: TrustSet | None = None) -> Artifact:
     """Load an artifact. A large file is mapped if no other process can truncate it, which saves memory."""
     private = os.fstat(descriptor).st_nlink == 0
-    limit = SMALL if private else READ_UP_TO
+    # A reader may add to the artifact, and can send a delegation with the next version only if it is not mapped.
+    in_memory = SMALL if trust is None else READ_BACK
+    limit = in_memory if private else READ_UP_TO
     return Artifact.load(f"{_DESCRIPTORS}/{descriptor}", trust=trust, read_up_to=limit)
 
 
