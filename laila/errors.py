@@ -43,7 +43,7 @@ LailaError
 │   └── SelfPeer                        a node was asked to peer with itself
 ├── ReplicaError                        an operation on replicas failed, or is not allowed
 │   ├── QuorumLost                          too few replicas answered; says which, why, and what may have been stored
-│   ├── OutcomeUnknown                      competing writes hide whether a write took effect
+│   ├── OutcomeUnknown                      a lost answer or competing writes hide whether a write took effect
 │   ├── MixedReplicas                       a replica of another store, or one that is not a member
 │   ├── MembershipStale                     the request used an outdated membership; carries the new one
 │   └── MembershipBusy                      another membership change won, or is in progress
@@ -399,7 +399,10 @@ class QuorumLost(ReplicaError):
 
 
 class OutcomeUnknown(ReplicaError):
-    """A write competed with others, and may or may not have taken effect. Read the value before you repeat it."""
+    """A write may or may not have taken effect. Read the value before you repeat it.
+
+    It competed with others on replicas, or it had a condition and its answer was lost.
+    """
 
 
 class MixedReplicas(ReplicaError):

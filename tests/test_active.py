@@ -36,7 +36,8 @@ def test_public_names() -> None:
         "ReplicatedStore", "SharedArtifactStore", "__version__", "activate_policy", "add_peer", "args", "constant",
         "exists", "forget", "guarantee", "guarantee_async", "keys", "listen", "local_policies", "manifest", "memorize",
         "new_secret", "read_args", "register", "remember", "remote_policies", "resolve_global_id", "terminate",
-        "universe", "using", "variable",
+        "universe", "update", "update_async", "using", "variable",
+        "wait_for", "wait_for_async", "watch", "watch_async",
     ]  # fmt: skip
     for name in [*laila.__all__, "active_policy", "memory", "communication", "peers", "alpha_pool"]:
         assert hasattr(laila, name), name

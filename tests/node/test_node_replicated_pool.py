@@ -7,6 +7,7 @@ import json
 import shutil
 import signal
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any
 
@@ -74,6 +75,20 @@ def run(nodes: Nodes, *arguments: str, code: int = 0) -> str:
     done = laila(*arguments, env=settings)
     assert done.returncode == code, done
     return done.stdout.decode()
+
+
+@pytest.mark.real
+@pytest.mark.thorough
+def test_a_client_watches_the_updates_of_another_nodes_client(cluster: list[Running], client: Policy) -> None:
+    writer, reader = connect(client, cluster[0]), connect(client, cluster[1])
+    watching = reader.watch("count", timeout=60)
+    with ThreadPoolExecutor(1) as thread:
+        for count in range(1, 7):
+            waiting = thread.submit(next, watching)
+            if count == 4:
+                cluster[2].kill()
+            writer.update("count", lambda old: old + 1, default=0)
+            assert waiting.result().data == count
 
 
 @pytest.mark.real
