@@ -37,7 +37,7 @@ class Kind:
 KINDS = {
     "replica": Kind(
         ".laila/format",
-        "replica 1",
+        "replica 2",
         lambda path: ReplicatedStore([path], background=False, timeout=5),
         lambda store: store.save("a", create_maif("writer")),
         lambda store: store.load("a"),
@@ -102,7 +102,7 @@ def test_a_directory_of_an_earlier_build_is_read_and_gets_its_format_at_a_write(
 
 @pytest.mark.parametrize("damaged", [False, True])
 def test_an_unknown_format_is_refused_before_anything_changes(kind: Kind, path: Path, damaged: bool) -> None:
-    (path / kind.file).write_text("" if damaged else kind.format.replace("1", "2"))
+    (path / kind.file).write_text("" if damaged else f"{kind.format}0")
     advice = f"{kind.file} is damaged" if damaged else "upgrade laila"
     with unchanged(path), pytest.raises(LailaError, match=f"has an unknown format: .*{advice}"):
         kind.open(path)
@@ -114,7 +114,7 @@ def test_a_running_program_notices_an_upgrade(
     monkeypatch.setattr(format_file, "RECHECK", 0.0)
     with contextlib.closing(kind.open(path)) as opened:
         assert kind.read(opened) is not None
-        (path / kind.file).write_text(kind.format.replace("1", "2"))
+        (path / kind.file).write_text(f"{kind.format}0")
         for call in (kind.read, kind.write):
             with pytest.raises(LailaError, match="has an unknown format"):
                 call(opened)
@@ -129,7 +129,12 @@ def test_a_full_disk_is_used_without_the_file(
     (path / kind.file).unlink()
     monkeypatch.setattr(format_file, "replace_durably", full)
     with kind.open(path) as opened:
-        kind.write(opened)
+        if kind.format.endswith(" 1"):
+            kind.write(opened)
+        else:  # a missing file means format 1, so a later one must be written
+            assert kind.read(opened) is not None
+            with pytest.raises(LailaError, match="ENOSPC"):
+                kind.write(opened)
 
 
 def test_a_replica_adopts_a_shared_store_but_a_shared_store_would_overlook_the_log(tmp_path: Path) -> None:
@@ -158,7 +163,7 @@ def test_a_reader_writes_no_format_and_can_read_that_of_a_writer_with_a_strict_u
 
 def test_commands_refuse_an_unknown_format(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     KINDS["replica"].open(path := tmp_path / "data").close()
-    (path / ".laila/format").write_text("replica 2")
+    (path / ".laila/format").write_text("replica 3")
     with unchanged(path):
         assert main(["replicas", "detach", "--copy", str(path)]) == 2
         assert "has an unknown format" in capsys.readouterr().err

@@ -212,7 +212,7 @@ def test_a_node_cares_for_its_replica_also_where_its_group_may_write_its_state(
 
 def test_a_node_does_not_start_on_the_directory_of_a_newer_build(nodes: Nodes, tmp_path: Path) -> None:
     (tmp_path / "replica" / ".laila").mkdir(parents=True)
-    (tmp_path / "replica" / ".laila" / "format").write_text("replica 2\n")
+    (tmp_path / "replica" / ".laila" / "format").write_text("replica 3\n")
     node = nodes.node("n1", "--replicas", f"store={tmp_path}/replica").start()
     assert node.wait() == 2
-    assert "has an unknown format: it is 'replica 2'" in node.log_text()
+    assert "has an unknown format: it is 'replica 3'" in node.log_text()

@@ -1,6 +1,6 @@
 """Programs that are killed with SIGKILL at every line of a replica's code, and what they leave.
 
-    python -m tests.stores.replicated.killing put|group|logged|care|ballot PLACE KILLS
+    python -m tests.stores.replicated.killing put|group|logged|entries|logged-entries|care|ballot PLACE KILLS
 
 Runs in a process of its own, because it forks: each victim is a child that opens the replica as a new program would.
 One JSON object per kill goes to stdout.
@@ -18,10 +18,11 @@ from types import SimpleNamespace
 from typing import Any
 
 from laila.common.system.durable_files import sweep
-from laila.stores.replicated.model.versions import VersionInfo
+from laila.stores.replicated.model.versions import VersionInfo, first_ballot
 from laila.stores.replicated.storage import directory_replica, replica_log
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from laila.stores.shared import store_directory
+from tests.stores.replicated.entries import entry
 from tests.stores.replicated.versions import ANOTHER, IDENTITY, ME, Author, clear_suspect, trust_of
 from tests.stores.shared.killing import ROOT, in_child, kill_me_at, killed, read_all
 
@@ -128,6 +129,39 @@ class Logged(Groups):
         return found
 
 
+class LoggedEntries(Logged):
+    """A promise of ballot `number`, and that version of two entries and of an artifact in a contested ballot."""
+
+    NAMES = ("entry:small", "entry:large", "doc")
+
+    def prepare(self, number: int) -> Callable[[DirectoryReplica], object]:
+        contested = AUTHOR.version("doc", number).under(first_ballot(number) + 1)
+        copies = [entry("small", number), entry("large", number, size=100_000), contested]
+        for copy in copies:
+            copy.require_digest(TRUST)
+        self.acknowledged.unlink(missing_ok=True)
+
+        def work(replica: DirectoryReplica) -> None:
+            replica.promise({"entry:promised": number}, 0)
+            for copy in copies:
+                replica.put(copy, 0)
+            self.acknowledged.touch()
+            replica.checkpoint()
+
+        return work
+
+    def seen(self, replica: DirectoryReplica) -> Any:
+        (doc,) = replica.stat(["doc"], 0)
+        assert doc.tag.ballot == first_ballot(doc.sequence) + 1
+        return [replica.promises("", 1)[0][1], *super().seen(replica)]
+
+
+class Entries(LoggedEntries):
+    """The same without the log."""
+
+    open = Victims.open
+
+
 class Cares(Victims):
     """Distrust, a put and a settling, so that in the end version 1000 + `number` counts."""
 
@@ -197,7 +231,15 @@ def at_lines(victims: Victims, kills: int) -> Iterator[dict[str, Any]]:
 
 def main() -> None:
     what, place, kills = sys.argv[1], sys.argv[2], int(sys.argv[3])
-    kinds = {"put": Puts, "group": Groups, "logged": Logged, "care": Cares, "ballot": Ballots}
+    kinds = {
+        "put": Puts,
+        "group": Groups,
+        "logged": Logged,
+        "entries": Entries,
+        "logged-entries": LoggedEntries,
+        "care": Cares,
+        "ballot": Ballots,
+    }
     with contextlib.closing(DirectoryReplica(place, TRUST)):
         for outcome in at_lines(kinds[what](place), kills):
             print(json.dumps(outcome), flush=True)

@@ -46,7 +46,6 @@ from tests.stores.replicated.versions import (
     clear_suspect,
     put,
     tampered,
-    text_of,
 )
 from tests.support.effort import amount
 from tests.support.forked import Forked
@@ -693,7 +692,7 @@ class ReplicaConformance:
         copy = again.fetch("a", 1)
         assert copy is not None
         with copy:
-            assert text_of(copy) == "version 1 of a"
+            assert b"version 1 of a" in bytes_of(copy)
 
     def test_a_closed_one_says_so(self, replica, author):
         replica.close()

@@ -14,7 +14,7 @@ all of them (RMWPaxos: Skrzypczak, Schintke and Schütt, 2020). register/propose
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple, Protocol, TypeVar, cast
 
@@ -76,6 +76,16 @@ def highest_ballot(promise: Promise, found: Found) -> int:
 def adopted(before: Promise, ballot: int) -> Promise:
     """Return the promise after taking over another replica's. A vote in ignorance of that ballot is withdrawn."""
     return before if ballot <= before.voted_ballot else Promise(max(ballot, before.ballot))
+
+
+def judge(states: Sequence[F], promises: Iterable[Promise]) -> list[F]:
+    """Set `preempted` in these states, given the promises that were read after them."""
+    return [
+        cast(F, replace(found, preempted=True))
+        if isinstance(found, VersionInfo) and not promise.admits(found)
+        else found
+        for found, promise in zip(states, promises, strict=True)
+    ]
 
 
 def later_promise(first: Promise, second: Promise) -> Promise:
@@ -161,12 +171,7 @@ class NameAcceptor:
 
     def judged(self, names: Sequence[str], states: Sequence[F]) -> list[F]:
         """Set `preempted` in the answers of a `stat` that has just returned."""
-        return [
-            cast(F, replace(found, preempted=True))
-            if isinstance(found, VersionInfo) and not promise.admits(found)
-            else found
-            for found, promise in zip(states, self.storage.read(names), strict=True)
-        ]
+        return judge(states, self.storage.read(names))
 
     def judged_copy(self, copy: VersionFile | None) -> VersionFile | None:
         """Set `preempted` in the answer of a `fetch` that has just returned."""

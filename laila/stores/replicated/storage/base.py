@@ -17,7 +17,7 @@ from laila.artifacts import TrustSet
 from laila.errors import ArtifactCorrupt, ArtifactError, Corrupt, StorageError
 from laila.stores.replicated.model.timeouts import Timeouts
 from laila.stores.replicated.model.version_file import VersionFile
-from laila.stores.replicated.model.versions import Found, Suspect, VersionInfo
+from laila.stores.replicated.model.versions import Suspect, VersionInfo
 from laila.stores.replicated.storage.known_names import KnownNames, S
 
 IDENTITY, MEMBERSHIP, BALLOT, CERTIFICATES = "stamp", "membership", "ballot", "vouchers"
@@ -67,10 +67,6 @@ class VersionStorage(ABC, Generic[S]):
     def all_names(self) -> Iterable[str]:
         """Return all names, as of the last scan."""
         return sorted(self.known.slots())
-
-    def undoubted_states(self, names: Sequence[str]) -> list[Found] | None:
-        """Return the current states if the storage knows that they reveal no loss. This is faster than `slots`."""
-        return None
 
     @abstractmethod
     def slots(self, names: Iterable[str]) -> Iterator[tuple[str, S]]:

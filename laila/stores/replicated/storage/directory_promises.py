@@ -37,6 +37,10 @@ class DirectoryPromises:
         table.refresh()
         return list(map(later_promise, logged, [table.row(name).promise for name in names]))
 
+    def cached(self, name: str) -> Promise:
+        """Return the promise of a name without looking for those that other processes have made since."""
+        return later_promise(self._storage.wal.promise(name), self._storage.table.row(name).promise)
+
     def update(self, names: Sequence[str], change: Callable[[str, Promise], Promise]) -> None:
         update = _Update(list(map(check_version_name, names)), change)
         self._waiting.append(update)

@@ -7,6 +7,8 @@ entry_storage.py), its promises (directory_promises.py) and its write-ahead log 
   a version from the log to its file at any time.
 - Before and after each call, the directory must be the one that was opened. A remounted directory is recognised by its
   identity.
+
+Most requests for entries take a fast path (`_FastPath`), which verifies with three system calls that memory is current.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
+import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -22,19 +25,31 @@ from laila.artifacts.trust import CertifiedKey
 from laila.common.system.durable_files import make_directory, reported, sweep
 from laila.common.system.mounts import Disk, mount_of, remember, require_mounted
 from laila.errors import StorageError, UnsafeVolume
-from laila.stores.replicated.model.ballots import Grant, NameAcceptor
-from laila.stores.replicated.model.replica import ANY, Health, Listing, MerkleNode, Replica, ReplicaIdentity
+from laila.stores.replicated.model.ballots import Grant, NameAcceptor, judge
+from laila.stores.replicated.model.replica import (
+    ANY,
+    MAX_BATCHED_SIZE,
+    Health,
+    Listing,
+    MerkleNode,
+    Replica,
+    ReplicaIdentity,
+)
 from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 from laila.stores.replicated.model.version_file import IncomingVersion, VersionFile
-from laila.stores.replicated.model.versions import Found, Tag, VersionInfo, is_entry
+from laila.stores.replicated.model.versions import Found, Tag, VersionInfo, check_version_name, is_entry
 from laila.stores.replicated.storage.directory_layout import DirectoryLayout
 from laila.stores.replicated.storage.directory_promises import DirectoryPromises
 from laila.stores.replicated.storage.directory_storage import DirectoryStorage
 from laila.stores.replicated.storage.entry_storage import DirectoryVersions
+from laila.stores.replicated.storage.known_names import Slot
 from laila.stores.replicated.storage.name_table import GONE, LIVE, SUSPECT
 from laila.stores.replicated.storage.replica_log import ReplicaLog
 from laila.stores.replicated.storage.write_ahead_log import Logged
-from laila.stores.shared.store_directory import check_volume
+from laila.stores.shared.store_directory import Fingerprint, check_volume
+
+_RECORDS_RECHECK = 0.25
+"""Seconds after which the fast path reads the records again, because damage in place does not change `.laila`."""
 
 
 class DirectoryReplica(Replica):
@@ -70,9 +85,9 @@ class DirectoryReplica(Replica):
         self._records = self._storage.records
         self._versions = DirectoryVersions(self._storage)
         self._log = ReplicaLog(self._storage, self._records, self._versions, self._set_identity, appends=logs)
-        self._acceptor = NameAcceptor(
-            DirectoryPromises(self._storage, self._log), self._stat, self._is_complete
-        )
+        self._promises = DirectoryPromises(self._storage, self._log)
+        self._acceptor = NameAcceptor(self._promises, self._stat, self._is_complete)
+        self._fast = _FastPath(self._storage, self._log)
         self._opening = threading.Lock()
         self._inode: tuple[int, int] | None = None
         """The device and inode of the directory that was opened."""
@@ -123,12 +138,15 @@ class DirectoryReplica(Replica):
     # -- versions --
 
     def stat(self, names: Sequence[str], number: int) -> list[Found]:
-        return self._acceptor.judged(names, self._stat(names, number))
+        if (states := self._fast.stat(names, number)) is not None:
+            return judge(states, map(self._promises.cached, names))
+        return self._acceptor.judged(names, self._stat_on_disk(names, number))
 
     def _stat(self, names: Sequence[str], number: int) -> list[Found]:
+        return self._fast.stat(names, number) or self._stat_on_disk(names, number)
+
+    def _stat_on_disk(self, names: Sequence[str], number: int) -> list[Found]:
         wal = self._log.read()
-        if not wal.segments:
-            return self._versions.stat(names, number)
         if wal.foreign and any(name in segment.lost for segment in wal.foreign for name in names):
             self.checkpoint()  # a repair can clear the suspicion only once the name has a mark
         logged = list(map(wal.newest, names))
@@ -142,6 +160,24 @@ class DirectoryReplica(Replica):
             raise versions.suspect_error(name, logged.suspicion)
         return self._acceptor.judged_copy(logged.copy)
 
+    def look_up(self, names: Sequence[str], number: int) -> list[VersionFile | Found]:
+        return [
+            self._copy_of_entry(name, found) or self.fetch(name, number)
+            if isinstance(found, VersionInfo) and found.size <= MAX_BATCHED_SIZE
+            else found
+            for name, found in zip(names, self.stat(names, number), strict=True)
+        ]
+
+    def _copy_of_entry(self, name: str, info: VersionInfo) -> VersionFile | None:
+        """Return the version that `stat` has just found, or None if it is an artifact, damaged or replaced."""
+        if not is_entry(name):
+            return None
+        logged = self._storage.wal.newest(name)
+        if logged is not None and logged.suspicion is None and logged.copy.info == info:
+            return logged.copy.described_by(info)
+        copy = self._versions.entry_storage.read_verified(name, Slot(info))
+        return copy if isinstance(copy, VersionFile) else None
+
     def receive(self, name: str, size: int) -> IncomingVersion:
         self._require()
         self._storage.layout.make_metadata_dirs()
@@ -152,9 +188,22 @@ class DirectoryReplica(Replica):
 
     def put_many(self, copies: Sequence[VersionFile], number: int) -> list[VersionInfo]:
         plain = [copy.under(copy.info.tag.ballot) if copy.info.preempted else copy for copy in copies]
-        found = self._acceptor.judged_puts(copies, self._log.put_many(plain, number))
-        self.subscriptions.notify(copy.name for copy in copies)
+        names = [copy.name for copy in copies]
+        found = self._put_fast(plain, names, number)
+        if found is None:
+            found = self._acceptor.judged_puts(copies, self._log.put_many(plain, number))
+        self.subscriptions.notify(names)
         return found
+
+    def _put_fast(
+        self, copies: Sequence[VersionFile], names: Sequence[str], number: int
+    ) -> list[VersionInfo] | None:
+        """Log entries on the fast path. After None they may have been stored, and are put again."""
+        if self._fast.applies(names, number) and self._log.append_entries(copies):
+            infos = [found for found in self.stat(names, number) if isinstance(found, VersionInfo)]
+            if len(infos) == len(copies):
+                return infos
+        return None
 
     # -- promises --
 
@@ -255,6 +304,7 @@ class DirectoryReplica(Replica):
     def close(self) -> None:
         self._log.close()
         super().close()
+        self._fast.enabled = False
         self._storage.close()
 
     # -- which directory this is --
@@ -342,6 +392,62 @@ class DirectoryReplica(Replica):
         remember(root)
         self._storage.layout.is_local = mount_of(root).one_kernel
         self._log.appends = self._log.appends and self._storage.layout.is_local
+
+
+class _FastPath:
+    """The states of entries from memory, while the replica counts and no other process writes to the directory.
+
+    Records are replaced by renaming, so an unchanged `.laila` proves at once that this is the same directory, with the
+    same format, identity and membership.
+    """
+
+    def __init__(self, storage: DirectoryStorage, log: ReplicaLog) -> None:
+        self._storage, self._log = storage, log
+        self._path = str(storage.layout.metadata_dir)
+        self.enabled = True
+        self._verified = Fingerprint(()), -1, 0.0
+        """`.laila` before the records were last read, the membership number that they allowed, and until when."""
+
+    def applies(self, names: Sequence[str], number: int) -> bool:
+        """Return whether these are entries, and the replica counts. Raises MembershipStale and StorageError."""
+        return self._covers(names) and self._counts_under(number)
+
+    def stat(self, names: Sequence[str], number: int) -> list[Found] | None:
+        """Return the current states, or None. After an answer, the cached promises are at least as recent."""
+        wal, table = self._storage.wal, self._storage.table
+        segments, changes = wal.foreign, table.foreign_changes
+        if segments or not self._covers(names):
+            return None
+        states = [_newer(wal.newest(name), table.row(name).found) for name in names]
+        if not self._counts_under(number):
+            return None
+        self._log.catch_up()
+        self._storage.table.refresh()
+        if table.known.has_any(names):
+            return None
+        return states if self._storage.wal.foreign is segments and table.foreign_changes == changes else None
+
+    def _covers(self, names: Sequence[str]) -> bool:
+        return (
+            self.enabled
+            and self._storage.layout.is_local
+            and all(map(is_entry, map(check_version_name, names)))
+        )
+
+    def _counts_under(self, number: int) -> bool:
+        try:
+            status = os.lstat(self._path)
+        except OSError:
+            return False
+        (fingerprint, allowed, until), now = self._verified, time.monotonic()
+        if number == allowed and now < until and fingerprint.matches(status):
+            return True
+        fingerprint = Fingerprint.of(status)
+        self._storage.records.require_membership(number)
+        if not self._storage.records.is_complete():
+            return False
+        self._verified = fingerprint, number, now + _RECORDS_RECHECK
+        return True
 
 
 def _newer(logged: Logged | None, found: Found) -> Found:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import secrets
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
@@ -22,14 +21,13 @@ from laila.stores.replicated.model.version_file import SMALL, VersionFile
 from laila.stores.replicated.model.versions import Found, Suspect, VersionInfo, is_entry
 from laila.stores.replicated.storage.base import VersionStorage
 from laila.stores.replicated.storage.directory_layout import (
-    MAX_MARK_SIZE,
     READING,
     UNREADABLE,
     forget_cached,
 )
 from laila.stores.replicated.storage.directory_storage import DirectoryStorage
 from laila.stores.replicated.storage.known_names import Slot
-from laila.stores.replicated.storage.name_table import Change, Row
+from laila.stores.replicated.storage.name_table import Change, Row, new_mark
 from laila.stores.replicated.storage.stored_versions import StoredVersions
 
 T = TypeVar("T")
@@ -63,11 +61,6 @@ class EntryStorage(VersionStorage[Slot]):
         self._table.refresh()
         for name in names:
             yield name, _slot_of(self._table.row(name))
-
-    def undoubted_states(self, names: Sequence[str]) -> list[Found] | None:
-        self._table.refresh()
-        states = [row.suspect or row.info for row in map(self._table.row, names)]
-        return None if self.known.has_any(names) else states
 
     def open(self, name: str, slot: Slot, uncached: bool) -> VersionFile | None:
         info = slot.info
@@ -163,7 +156,7 @@ class EntryStorage(VersionStorage[Slot]):
         return self._change(name, slot, change, None if isinstance(body, AtomicWrite) else body)
 
     def mark(self, name: str, slot: Slot, reason: str, writing: bool) -> Slot | None:
-        return self._change(name, slot, lambda row: row._replace(suspect=_new_mark(reason)))
+        return self._change(name, slot, lambda row: row._replace(suspect=new_mark(reason)))
 
     def set_aside(self, name: str, slot: Slot, reason: str) -> Slot | None:
         def change(row: Row) -> Row:
@@ -172,7 +165,7 @@ class EntryStorage(VersionStorage[Slot]):
                 replace_durably(target, data, None, directory=self._layout.incoming)
             elif row.info is not None and os.path.lexists(self._file_of(row.info)):
                 self._file_of(row.info).rename(self._layout.quarantine_file_of_entry(name))
-            return Row(row.promise, suspect=_new_mark(reason))
+            return Row(row.promise, suspect=new_mark(reason))
 
         return self._change(name, slot, change)
 
@@ -276,9 +269,3 @@ class DirectoryVersions:
 
 def _slot_of(row: Row) -> Slot:
     return Slot(row.info, row.suspect) if row.info or row.suspect else _NOTHING
-
-
-def _new_mark(reason: str) -> Suspect:
-    return Suspect(
-        reason.encode(errors="replace")[:MAX_MARK_SIZE].decode(errors="ignore"), secrets.token_hex(8)
-    )

@@ -17,6 +17,7 @@ import bisect
 import heapq
 import logging
 import math
+import secrets
 import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -31,7 +32,7 @@ from laila.stores.replicated.model.ballots import NO_PROMISE, Promise, later_pro
 from laila.stores.replicated.model.timeouts import Timeouts
 from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo
 from laila.stores.replicated.storage.base import DAMAGED
-from laila.stores.replicated.storage.directory_layout import DirectoryLayout, status_of
+from laila.stores.replicated.storage.directory_layout import MAX_MARK_SIZE, DirectoryLayout, status_of
 from laila.stores.replicated.storage.known_names import KnownNames, Slot
 from laila.stores.replicated.storage.merkle_tree import NameTree, hash_of, span_of
 from laila.stores.replicated.storage.records import Records
@@ -146,6 +147,8 @@ class NameTable:
         self._heads = Heads()
         self._rows: dict[str, Row] = {}
         """Recently used rows, because one write looks its name up six times."""
+        self.foreign_changes = 0
+        """How many times the changes of other processes have been read."""
         self._fingerprint: Fingerprint | None = None
         self._current = False
         """Whether a thread holds the file's lock and has read all changes, so that no other needs to look for any."""
@@ -329,6 +332,7 @@ class NameTable:
                 self._heads.add(head)
             if rows is None:
                 self._rows = {}
+                self.foreign_changes += 1
             else:
                 self._rows.update(rows)
         self.tree.invalidate(heads)
@@ -341,6 +345,7 @@ class NameTable:
                     self._note_loss(_name_in(old), _row_in(old), _NO_ROW if new is None else _row_in(new))
         with self._mutex:
             before, self._heads, self._rows = self._heads, heads, {}
+            self.foreign_changes += 1
         self.tree.invalidate(before)
         self.tree.invalidate(heads)
 
@@ -369,7 +374,18 @@ class NameTable:
         complete = self.file.salvage(heads.add) == heads.summary
         if not complete:
             self._records.start_rebuild()
-        self.file.rewrite(list(heads), filter(None, (_row_in(head).body for head in heads)))
+        bodies = set()
+        for head in heads:
+            name, row = _name_in(head), _row_in(head)
+            if (
+                row.body and self.file.readable_body(row.body) is None
+            ):  # a repair finds it only if it is marked
+                row = Row(
+                    row.promise, suspect=new_mark(f"the bytes of {name!r} were lost in {self.file.path}")
+                )
+                heads.add(sealed(head[:_KIND] + _packed(name, row), heads.summary.last_id + 1))
+            bodies.add(row.body)
+        self.file.rewrite(list(heads), bodies - {0})
         fields = {"path": self.file.path, "reason": self._damage, "rebuilding": not complete}
         log.warning("a damaged name table was replaced", extra=fields)
 
@@ -379,6 +395,13 @@ class NameTable:
             "room for a copy of it",
             reason=DAMAGED,
         )
+
+
+def new_mark(reason: str) -> Suspect:
+    """Return a suspect mark with a new id."""
+    return Suspect(
+        reason.encode(errors="replace")[:MAX_MARK_SIZE].decode(errors="ignore"), secrets.token_hex(8)
+    )
 
 
 def _packed(name: str, row: Row) -> bytes:

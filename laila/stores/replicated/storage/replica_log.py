@@ -145,6 +145,7 @@ class ReplicaLog:
         """Append the copies to the log if the node is busy, and write their files otherwise."""
         wal = self.read()
         newest = [wal.newest(copy.name) for copy in copies]
+        self._storage.table.refresh()
         if self._idle:
             self._consecutive = 0
         try:
@@ -159,6 +160,17 @@ class ReplicaLog:
             entry.copy.info if entry is not None and entry.suspicion is None and entry.follows(info) else info
             for entry, info in zip(newest, found, strict=True)
         ]
+
+    def append_entries(self, copies: Sequence[VersionFile]) -> bool:
+        """Like `put_many` after the caller's own checks, but only into the log. Return whether they are on disk."""
+        if self._idle or self._consecutive < BUSY_THRESHOLD or not self._worth_logging(copies):
+            return False
+        try:
+            self._last_put = math.inf
+            self._storage.table.create()
+            return self._append_to(self._storage.wal, copies)
+        finally:
+            self._last_put = self._clock.now()
 
     def save_promises(self, promises: Promises) -> None:
         """Append the promises to the log if the node is busy, and write them to the name table otherwise."""
@@ -191,7 +203,6 @@ class ReplicaLog:
         self._consecutive += len(copies)
         if self._consecutive <= BUSY_THRESHOLD:
             return False
-        self._storage.table.refresh()
         return all(map(self._is_newer, copies))
 
     def _is_newer(self, copy: VersionFile) -> bool:

@@ -41,14 +41,11 @@ class StoredVersions(Generic[S]):
     def stat(self, names: Sequence[str], number: int) -> list[Found]:
         for name in names:
             check_version_name(name)
-        states = self._storage.undoubted_states(names)
-        if states is None:
-            self._storage.require()
-            found = {name: slot.found for name, slot in self.slots(dict.fromkeys(names))}
-            states = [found[name] for name in names]
+        self._storage.require()
+        found = {name: slot.found for name, slot in self.slots(dict.fromkeys(names))}
         suspect = self._why_not_counted()
         self._records.require_membership(number)
-        return states if suspect is None else [suspect] * len(names)
+        return [found[name] if suspect is None else suspect for name in names]
 
     def fetch(self, name: str, number: int) -> VersionFile | None:
         check_version_name(name)

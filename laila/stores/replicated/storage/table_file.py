@@ -110,6 +110,7 @@ class TableFile:
         self._journal = f"{self.path}-journal"
         self._lock = ShortLock(layout, "table", timeouts)
         self._connection: sqlite3.Connection | None = None
+        self._for_writing = False
         self.inode: tuple[int, int] | None = None
         """The device and inode of the file that was last opened, or None if it was missing."""
         self._closed = False
@@ -123,6 +124,9 @@ class TableFile:
             self._layout.make_metadata_dirs()
         self._lock.acquire(shared=not writing)
         try:
+            if writing and not self._for_writing:
+                self.disconnect()  # SQLite may have opened the file read-only, before its disk became writable
+                self._for_writing = True
             yield
         except BaseException as error:
             self.disconnect()  # rolls back
@@ -227,7 +231,7 @@ class TableFile:
         return Fingerprint(fingerprint.stat_fields) if status.st_mtime_ns == past else fingerprint
 
     def rewrite(self, heads: Sequence[bytes], bodies: Iterable[int]) -> None:
-        """Create the file anew, with these heads and the readable ones of these bodies. Quarantine an old file."""
+        """Create the file anew, with these heads, and these bodies of the old file, which is quarantined."""
         summary = Summary(max(map(id_of, heads), default=0), sum(map(checksum_of, heads)))
         with AtomicWrite(self._layout.incoming) as file:
             # Where flock is emulated, SQLite's locks would conflict with that of the temporary file.
@@ -237,7 +241,7 @@ class TableFile:
                     new.execute(f"CREATE TABLE {table} (id INTEGER PRIMARY KEY, data BLOB)")
                 for table in (HEADS, SPARE_HEADS):
                     _insert(new, table, _head_rows(heads, summary))
-                _insert(new, _BODIES, self._readable_bodies(bodies))
+                _insert(new, _BODIES, ((id, self.readable_body(id) or b"") for id in sorted(bodies)))
                 new.execute("COMMIT")
             file.sync()
             self.disconnect()
@@ -273,11 +277,12 @@ class TableFile:
                 return
             after, step = after + step, step + step // 4 + 1  # look for the end of the damaged pages
 
-    def _readable_bodies(self, ids: Iterable[int]) -> Iterator[tuple[int, bytes]]:
-        for id in sorted(ids):
-            with self._skipping_damage():
-                if (data := self.body(id)) is not None:
-                    yield id, data
+    def readable_body(self, id: int) -> bytes | None:
+        """Like `body`, but damaged pages count as missing."""
+        data = None
+        with self._skipping_damage():
+            data = self.body(id)
+        return data
 
     @contextlib.contextmanager
     def _skipping_damage(self) -> Iterator[None]:
@@ -305,6 +310,7 @@ class TableFile:
 
     def disconnect(self) -> None:
         connection, self._connection = self._connection, None
+        self._for_writing = False
         if connection is not None:
             connection.close()
 

@@ -52,3 +52,15 @@ def puts_into_memory(module):
 @broken.when_imported("laila.stores.replicated.storage.index")
 def trusts_what_was_put(module):
     module.sync_file = nothing
+
+
+@broken.when_imported("laila.stores.replicated.storage.table_file")
+def commits_entries_to_memory(module):
+    honest = module.TableFile._connected
+
+    def _connected(self):
+        connection = honest(self)
+        connection.execute("PRAGMA synchronous = OFF")
+        return connection
+
+    module.TableFile._connected = _connected
