@@ -426,6 +426,7 @@ def test_an_older_table_that_was_put_back(replica, path, again, on_purpose) -> N
 # --- kills, power cuts and failing disks
 
 
+@pytest.mark.thorough(but=["logged"])
 @pytest.mark.parametrize("what", ["entries", "logged-entries"])
 def test_killed_at_every_line_of_a_promise_and_a_put(path: Path, what: str) -> None:
     """The promise, a small and a large entry and a contested artifact are each old or new; new if acknowledged."""
