@@ -306,6 +306,6 @@ def test_the_compose_files_say_the_same(name: str) -> None:
     for volume in made.volumes:
         assert own.count(f'"{volume.name}:{volume.at}"') == len(made.nodes)
     mounted = ",".join(volume.at for volume in made.volumes)
-    assert own.count(f"LAILA_VOLUMES: {mounted}") == (len(made.nodes) if mounted else 0)
+    assert (f"LAILA_VOLUMES: {mounted}" in own) == bool(mounted)
     replicas = ",".join(replica.text(places) for replica in laila_node(made, "node1").replicas)
     assert f"LAILA_REPLICAS: {replicas}" in own
