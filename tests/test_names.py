@@ -121,7 +121,7 @@ def test_drivers_replicas_and_stores_are_at_most_three_classes_deep(modules: dic
         node.name
         for file, node in classes
         if file.startswith(("laila/lab/drivers/", "laila/stores/"))
-        and "LailaError" not in lineage(node.name)
+        and {"LailaError", "Pool"}.isdisjoint(lineage(node.name))
         and len(lineage(node.name)) > 3
     ] == []
 

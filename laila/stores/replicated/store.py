@@ -60,7 +60,7 @@ from laila.stores.replicated.model.versions import Suspect, Tag, VersionInfo, ch
 from laila.stores.replicated.register import artifact_writes
 from laila.stores.replicated.register.edit_lock import EditLock
 from laila.stores.replicated.register.entries import Entries
-from laila.stores.replicated.register.proposer import Proposer
+from laila.stores.replicated.register.proposer import VersionProposer
 from laila.stores.replicated.register.quorum_register import QuorumRegister
 from laila.stores.replicated.register.write_feed import follow_members
 from laila.stores.replicated.repair.anti_entropy import AntiEntropyWorker, scrub
@@ -202,7 +202,7 @@ class ReplicatedStore(Closable):
         )
         self._members = self._bootstrap(replicas, quorums, create)
         self._register = QuorumRegister(self._members, self._record_hint)
-        self._proposer = Proposer(self._register)
+        self._proposer = VersionProposer(self._register)
         self.entries = Entries(self._proposer, self._call)
         """The store's unsigned values. Use them through `laila.pools.ReplicatedPool`."""
         self._repair = Repair(self._register, rebuilt=self._renew)

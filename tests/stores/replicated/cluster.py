@@ -21,7 +21,7 @@ from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.model.versions import VersionInfo
 from laila.stores.replicated.register import artifact_writes
 from laila.stores.replicated.register.entries import Entries
-from laila.stores.replicated.register.proposer import Proposer
+from laila.stores.replicated.register.proposer import VersionProposer
 from laila.stores.replicated.register.quorum_register import QuorumRegister
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from tests.stores.replicated.faulty import Faulty
@@ -39,7 +39,7 @@ class Client:
     owed: set[tuple[str, str]]
 
     def __post_init__(self) -> None:
-        self.proposer = Proposer(self.register)
+        self.proposer = VersionProposer(self.register)
         self.entries = Entries(self.proposer, lambda: nullcontext(self.limit()))
 
     def save(self, name: str, text: str) -> Artifact:

@@ -27,7 +27,7 @@ from laila.stores.replicated.model.timeouts import Timeouts
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.model.versions import VersionInfo
 from laila.stores.replicated.register.entry_writes import EntryWrite, WriterId, payload_of
-from laila.stores.replicated.register.proposer import Proposer
+from laila.stores.replicated.register.proposer import VersionProposer
 from laila.stores.replicated.register.quorum_register import QuorumRegister
 
 NAME, IDS = "entry:key", "abc"
@@ -151,7 +151,7 @@ class Client:
             rebuilding=lambda id: False,
             verify_identity=lambda *_: None,
         )
-        proposer, limit = Proposer(QuorumRegister(members)), TimeLimit(1.0, TIMEOUTS)
+        proposer, limit = VersionProposer(QuorumRegister(members)), TimeLimit(1.0, TIMEOUTS)
         for op in self.ops:
             if op.writes:
                 condition = functools.partial(_is_number, op.over)

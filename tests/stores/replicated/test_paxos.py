@@ -21,7 +21,7 @@ from laila.stores.replicated.model.paxos import (
     Ballot,
     Chosen,
     Prepare,
-    Promise,
+    Promised,
     Proposer,
     Rejected,
     Request,
@@ -146,7 +146,7 @@ def _following(now: World, answer: Respond) -> Iterator[World]:
         after = now.deliver(message, answer)
         answers = after.messages - now.messages
         lost = replace(after, messages=after.messages - answers)
-        if any(isinstance(payload, Promise) for _, _, payload in answers):
+        if any(isinstance(payload, Promised) for _, _, payload in answers):
             yield lost
         for _, _, payload in answers:
             lost = lost.deliver((place, id, payload), answer)
@@ -235,7 +235,7 @@ def promise_to_all(state: Acceptor | None, id: str, request: Request) -> tuple[A
     assert state is not None
     state = state if state.number == request.number else Acceptor(request.number, id)
     if isinstance(request, Prepare):
-        promise = Promise(request.ballot, state.accepted, state.document)
+        promise = Promised(request.ballot, state.accepted, state.document)
         return replace(state, promised=request.ballot), promise
     return respond(state, id, request)
 
@@ -253,7 +253,7 @@ def forget_what_was_accepted(
     state: Acceptor | None, id: str, request: Request
 ) -> tuple[Acceptor | None, Answer]:
     after, reply = respond(state, id, request)
-    return after, Promise(reply.ballot) if isinstance(reply, Promise) else reply
+    return after, Promised(reply.ballot) if isinstance(reply, Promised) else reply
 
 
 @pytest.mark.parametrize(
@@ -321,15 +321,15 @@ LOW, HIGH = Ballot(1, "p"), Ballot(2, "p")
 
 def test_the_steps_of_an_acceptor() -> None:
     state, reply = respond(Acceptor(1, "a"), "a", Prepare(2, HIGH))
-    assert reply == Promise(HIGH)
-    assert respond(state, "a", Prepare(2, HIGH)) == (state, Promise(HIGH))
+    assert reply == Promised(HIGH)
+    assert respond(state, "a", Prepare(2, HIGH)) == (state, Promised(HIGH))
     assert respond(state, "a", Prepare(2, LOW)) == (state, Rejected(HIGH))
     assert respond(state, "a", Accept(2, LOW, b"low")) == (state, Rejected(HIGH))
     state, reply = respond(state, "a", Accept(2, HIGH, b"high"))
     assert reply == Accepted(HIGH)
     above = Ballot(3, "o")
     state, reply = respond(state, "a", Prepare(2, above))
-    assert reply == Promise(above, HIGH, b"high")
+    assert reply == Promised(above, HIGH, b"high")
     assert state == Acceptor(2, "a", promised=above, accepted=HIGH, document=b"high")
 
 
@@ -337,7 +337,7 @@ def test_a_number_that_is_over_is_not_voted_on() -> None:
     """The next number begins anew; the one before is answered with the number that is being decided."""
     state: Acceptor | None = Acceptor(2, "a", promised=HIGH, accepted=HIGH, document=b"two")
     state, reply = respond(state, "a", Prepare(3, LOW))
-    assert (state, reply) == (Acceptor(3, "a", promised=LOW), Promise(LOW))
+    assert (state, reply) == (Acceptor(3, "a", promised=LOW), Promised(LOW))
     assert respond(state, "a", Accept(2, HIGH, b"late")) == (state, Superseded(3))
 
 
@@ -347,12 +347,12 @@ def test_who_has_no_vote_abstains() -> None:
         assert after == state
         assert isinstance(reply, Abstains)
     state, reply = respond(Acceptor(2, "a", silent=True), "a", Prepare(3, LOW))
-    assert (state, reply) == (Acceptor(3, "a", promised=LOW), Promise(LOW))
+    assert (state, reply) == (Acceptor(3, "a", promised=LOW), Promised(LOW))
 
 
 def test_only_number_one_is_voted_on_without_an_identity() -> None:
     state, reply = respond(None, "listed first", Prepare(1, LOW))
-    assert (state, reply) == (Acceptor(1, promised=LOW), Promise(LOW))
+    assert (state, reply) == (Acceptor(1, promised=LOW), Promised(LOW))
     assert isinstance(respond(Acceptor(0, "added"), "listed first", Prepare(1, LOW))[1], Abstains)
 
 

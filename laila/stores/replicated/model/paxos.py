@@ -79,7 +79,7 @@ class Accept:
 
 
 @dataclass(frozen=True, slots=True)
-class Promise:
+class Promised:
     """The acceptor joins the ballot. It has accepted `document` in ballot `accepted`, or nothing if that is None."""
 
     ballot: Ballot
@@ -123,7 +123,7 @@ class Chosen:
 
 
 Request = Prepare | Accept
-Answer = Promise | Accepted | Rejected | Superseded | Abstains
+Answer = Promised | Accepted | Rejected | Superseded | Abstains
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,7 +190,7 @@ def respond(state: Acceptor | None, id: str, request: Request) -> tuple[Acceptor
     if state.promised is not None and ballot < state.promised:
         return state, Rejected(state.promised)
     if isinstance(request, Prepare):
-        return replace(state, promised=ballot), Promise(ballot, state.accepted, state.document)
+        return replace(state, promised=ballot), Promised(ballot, state.accepted, state.document)
     return replace(state, promised=ballot, accepted=ballot, document=request.document), Accepted(ballot)
 
 
@@ -231,7 +231,7 @@ class Proposer:
         """Process an answer, and return the new state and the next step. Earlier ballots and phases are ignored."""
         if isinstance(answer, Rejected):
             return replace(self, highest=max(self.highest, answer.promised.round)), None
-        if isinstance(answer, Promise) and answer.ballot == self.ballot and self.value is None:
+        if isinstance(answer, Promised) and answer.ballot == self.ballot and self.value is None:
             promises = self.promises | {(id, answer.accepted, answer.document)}
             if not majority(self.groups, {acceptor for acceptor, _, _ in promises}):
                 return replace(self, promises=promises), None
@@ -320,7 +320,7 @@ def _phase(
     The deadline leaves time for another ballot, which may succeed without a replica that hangs.
     """
     ids = sorted({id for group in proposer.groups for id in group})
-    wanted = Promise if isinstance(request, Prepare) else Accepted
+    wanted = Promised if isinstance(request, Prepare) else Accepted
 
     def enough(answers: Responses[Answer]) -> bool:
         useful = {id for id, answer in answers.got.items() if isinstance(answer, wanted)}

@@ -18,12 +18,12 @@ from laila.stores.replicated.model.upload_order import UploadOrder
 from laila.stores.replicated.model.version_file import SMALL, VersionFile
 from laila.stores.replicated.model.versions import VersionInfo
 from laila.stores.replicated.register.contention import Preempted
-from laila.stores.replicated.register.proposer import Proposer, Write
+from laila.stores.replicated.register.proposer import VersionProposer, Write
 from laila.stores.replicated.register.quorum_register import QuorumRegister
 
 
 def save(
-    proposer: Proposer,
+    proposer: VersionProposer,
     name: str,
     artifact: Artifact,
     signer: Signer,
@@ -50,7 +50,7 @@ def save(
             artifact.continue_from(write.signed, before)
 
 
-def forget(proposer: Proposer, name: str, signer: Signer, limit: TimeLimit) -> bool:
+def forget(proposer: VersionProposer, name: str, signer: Signer, limit: TimeLimit) -> bool:
     """Write a tombstone, and return whether the artifact existed."""
     write = _ArtifactWrite(
         proposer.register, name, create_maif(agent_id_of(name)), signer, limit, tombstone=True

@@ -12,7 +12,7 @@ from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.model.versions import ENTRY, VersionInfo
 from laila.stores.replicated.register.entry_writes import Condition, EntryWrite, WriterId
-from laila.stores.replicated.register.proposer import Proposer
+from laila.stores.replicated.register.proposer import VersionProposer
 
 RESERVED = f"{ENTRY}#"
 """The prefix of the names that do not spell a pool's key."""
@@ -21,7 +21,9 @@ RESERVED = f"{ENTRY}#"
 class Entries:
     """Linearizable reads and writes of entries. Thread-safe. `call()` yields the time limit of one operation."""
 
-    def __init__(self, proposer: Proposer, call: Callable[[], AbstractContextManager[TimeLimit]]) -> None:
+    def __init__(
+        self, proposer: VersionProposer, call: Callable[[], AbstractContextManager[TimeLimit]]
+    ) -> None:
         self._proposer, self._register = proposer, proposer.register
         self._call = call
         self._writer = WriterId()
@@ -58,7 +60,7 @@ class Entries:
     def write(
         self, name: str, payload: Sequence[Buffer] | None, condition: Condition | None = None
     ) -> VersionInfo | None:
-        """Write the pieces of a payload, or delete the entry. Returns and raises like `Proposer.write`."""
+        """Write the pieces of a payload, or delete the entry. Returns and raises like `VersionProposer.write`."""
         with self._call() as limit:
             return self._proposer.write(name, EntryWrite(name, payload, condition, self._writer), limit)
 

@@ -70,7 +70,7 @@ class _Kept(NamedTuple):
     at: float
 
 
-class Proposer:
+class VersionProposer:
     """Runs the writes of one store. Thread-safe."""
 
     def __init__(self, register: QuorumRegister) -> None:
@@ -208,7 +208,7 @@ class Proposer:
             return
         self._members.ask(lambda id, replica: replica.identity(), self._timeouts.all_members)
         if older := self._without_promises(False):
-            problem = f"{', '.join(older)} runs an older version of laila; upgrade it"
+            problem = f"an older version of laila runs on {', '.join(older)}; upgrade it"
         elif not upgraded and (silent := self._without_promises(None)):
             problem = f"{', '.join(silent)} has not answered since the upgrade; bring it back, or remove it"
         else:

@@ -327,7 +327,7 @@ def test_the_wait_for_a_live_edit_ends_and_names_its_process(open_store: Open) -
 def test_conditions_are_refused_until_every_member_supports_them(open_store: Open) -> None:
     store = open_store()
     older = replicas(store)[2]
-    for state, advice in ((False, "runs an older version"), (None, "has not answered since")):
+    for state, advice in ((False, "an older version of laila runs"), (None, "has not answered since")):
         older.makes_promises = state
         store.save("list", text("plain"))
         with pytest.raises(ReplicaError, match=advice):
