@@ -69,6 +69,7 @@ def history(contender: Laila, settings: Settings) -> Numbers:
     begin = time.perf_counter()
     store.load(NAME)
     first = time.perf_counter() - begin
+    store.verify_replicas(NAME)  # or a node's first verification of the planted file would overlap the cycles
     times = in_turns({"cycle": cycle}, 3 * settings.seconds, fewest=3)["cycle"]
     return {
         "history.cycle": middle(times) * 1000,
