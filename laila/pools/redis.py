@@ -39,7 +39,6 @@ if (found or '') ~= ARGV[2] then return 0 end
 redis.call('HSET', KEYS[1], ARGV[1], ARGV[3])
 return 1
 """
-_PREFIX = f"return string.sub(redis.call('HGET', KEYS[1], ARGV[1]) or '', 1, {PREFIX_BYTES})"
 _REMOVE_IF = """
 if redis.call('HGET', KEYS[1], ARGV[1]) ~= ARGV[2] then return 0 end
 return redis.call('HDEL', KEYS[1], ARGV[1])
@@ -208,7 +207,7 @@ class RedisPool(StoredPool):
     # -- waiting for writes ------------------------------------------------------------------------------
 
     def _fingerprint(self, key: str) -> object:
-        return self._execute("read", ("EVAL", _PREFIX, 1, self._hash, key)).results[0]
+        return self._beginnings([key.encode()], PREFIX_BYTES)[0]
 
     def _feed(self) -> Feed:
         return self._notifications

@@ -2,10 +2,14 @@
 
 The payload of a version is the record in the format of the other pools (record_format.py), which contains its key. The
 version's name is `entry:KEY`, or a hash of the key if that is long or not printable.
+
+Replicas send only whole versions. So that a listing need not fetch a large entry, its writer also stores a *preview*:
+its version and its first bytes, under a reserved name. A preview that is missing or stale only costs the whole read.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import re
@@ -19,10 +23,10 @@ from laila.common.buffers import same
 from laila.common.concurrency import in_parallel
 from laila.common.system.forks import unlocked_in_child
 from laila.entries import deadline_of
-from laila.errors import BadConfig
+from laila.errors import BadConfig, LailaError
 from laila.pools import record_format
 from laila.pools.base import PoolCapabilities, StoredPool, check_key
-from laila.pools.listing import Peek
+from laila.pools.listing import PEEK, Peek
 from laila.pools.subscriptions import Feed
 from laila.stores.replicated.members.replica_addresses import ReplicaPlace
 from laila.stores.replicated.model.version_file import VersionFile
@@ -39,6 +43,8 @@ T = TypeVar("T")
 
 _HASHED = f"{RESERVED}sha256="
 _WITH_DEADLINE = re.compile(r"(.*)~([0-9]+\.[0-9]+)")
+_PREVIEW_FROM = 1 << 20
+"""The size from which an entry has a preview, in bytes."""
 _THREADS = 32
 """The number of keys of a batch that are in progress at a time. They share their rounds."""
 
@@ -148,7 +154,7 @@ class ReplicatedPool(StoredPool):
         copy = self._entries.read(name_of(key))
         return (None, None) if copy is None else (_record_in(copy, key), version_of(copy.info))
 
-    def _swap(self, key: bytes, before: Encoded | None, after: Encoded | None) -> bool:
+    def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
         while True:
             found, version = self._stored(key)
             if not same(found, before):
@@ -157,7 +163,8 @@ class ReplicatedPool(StoredPool):
                 return True
 
     def _remove_if(self, key: bytes, record: Encoded) -> bool:
-        return self._swap(key, record, None)
+        found, version = self._stored(key)
+        return same(found, record) and self._delete(name_of(key), is_version(version))
 
     # -- waiting for writes --
 
@@ -179,7 +186,17 @@ class ReplicatedPool(StoredPool):
         return record_format.peek_many(self._beginnings, keys)
 
     def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
-        return _each(partial(self._entries.beginning, size=size), map(name_of, keys))
+        return _each(partial(self._beginning, size=size), map(name_of, keys))
+
+    def _beginning(self, name: str, size: int) -> bytes | None:
+        info = self._entries.stat(name)
+        if info is None:
+            return None
+        if info.size >= _PREVIEW_FROM and (preview := self._entries.read(_preview_of(name))):
+            version, _, beginning = bytes(payload_of(preview)).partition(b" ")
+            if version == str(version_of(info)).encode():
+                return beginning[:size]
+        return self._entries.beginning(name, size)
 
     def _find(self, keys: list[bytes]) -> list[bool]:
         return [info is not None for info in _each(self._entries.stat, map(name_of, keys))]
@@ -191,14 +208,26 @@ class ReplicatedPool(StoredPool):
     def _remove(self, keys: list[bytes]) -> int:
         return sum(_each(self._delete, map(name_of, keys)))
 
-    def _write(self, key: bytes, record: Encoded | None, condition: Condition | None) -> VersionInfo | None:
-        payload = None if record is None else list(record_format.pack(key, record))
-        return self._entries.write(name_of(key), payload, condition)
+    def _write(self, key: bytes, record: Encoded, condition: Condition | None) -> VersionInfo | None:
+        name, payload = name_of(key), list(record_format.pack(key, record))
+        info = self._entries.write(name, payload, condition)
+        if info is not None and info.size >= _PREVIEW_FROM:
+            beginning = next(record_format.chunks(payload, 8 * len(record.buffers) + len(key) + PEEK))
+            with contextlib.suppress(LailaError):  # the write itself has succeeded
+                self._entries.write(_preview_of(name), [f"{version_of(info)} ".encode(), beginning])
+        return info
 
-    def _delete(self, name: str) -> bool:
-        if self._entries.stat(name) is None:  # a write would leave a promise for a key that never existed
+    def _delete(
+        self, name: str, condition: Condition = lambda current: version_of(current) is not None
+    ) -> bool:
+        info = self._entries.stat(name)
+        if info is None:  # a write would leave a promise for a key that never existed
             return False
-        return self._entries.write(name, None, lambda current: version_of(current) is not None) is not None
+        deleted = self._entries.write(name, None, condition) is not None
+        if deleted and info.size >= _PREVIEW_FROM:
+            with contextlib.suppress(LailaError):
+                self._delete(_preview_of(name))
+        return deleted
 
     # -- all keys --
 
@@ -242,6 +271,10 @@ def name_of(key: bytes) -> str:
     if is_version_name(name) and not name.startswith(RESERVED):
         return name
     return _HASHED + hashlib.sha256(key).hexdigest()
+
+
+def _preview_of(name: str) -> str:
+    return f"{RESERVED}preview={hashlib.sha256(name.encode()).hexdigest()}"
 
 
 def _with_deadline(version: str, deadline: float | None) -> str:
