@@ -92,7 +92,7 @@ def test_dask_tasks_read_and_write(start: Start) -> None:
     assert output(start("squares.py")) == [str(sum(n * n for n in range(32)))]
 
 
-@pytest.mark.thorough(but=["preload"])
+@pytest.mark.thorough(but=["node-preload"])
 @pytest.mark.parametrize("options", [[], ["--preload"]], ids=["plain", "preload"])
 def test_gunicorn_counts_every_visit_while_its_workers_are_replaced(start: Start, options: list[str]) -> None:
     need("gunicorn")

@@ -8,7 +8,8 @@ import shutil
 import signal
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -112,6 +113,24 @@ def test_a_client_of_a_load_balancer_outlives_its_node(
         assert [peer.name for peer in client.peers.values()] == [cluster[2].name]
         with pytest.raises(PeerLost):
             peer.keys().wait()
+
+
+@pytest.mark.real
+@pytest.mark.thorough
+def test_an_entry_expires_and_is_reclaimed_although_its_node_restarts(
+    cluster: list[Running], client: Policy
+) -> None:
+    def is_large(path: Path) -> bool:
+        with suppress(FileNotFoundError):
+            return path.stat().st_size >= 5 << 20
+        return False
+
+    entries = [constant(1, nickname="run/kept"), constant(bytes(5 << 20), nickname="run/brief", ttl=3)]
+    connect(client, cluster[0]).memorize(entries).wait()
+    cluster[0].kill()
+    cluster[0].start().ready()
+    wait_until(lambda: not any(is_large(path) for node in cluster for path in node.state.rglob("*")))
+    assert [key.nickname for key in connect(client, cluster[1]).keys(prefix="run/").data] == ["run/kept"]
 
 
 @pytest.mark.real

@@ -11,12 +11,13 @@ from pool_conformance import content, record
 from s3_server import BUCKET, S3Server
 from served_conformance import ServedPoolConformance
 
-from laila import errors
+from laila import constant, errors
 from laila.pools import S3Pool
 from laila.pools import s3 as s3_module
 from laila.pools.record_format import file_name, pack
 from tests.locks.servers import PASSWORD, running, started
 from tests.support.effort import amount
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -66,6 +67,16 @@ class TestS3Pool(ServedPoolConformance):
 
     def refused(self, wrong: str) -> list[str]:
         return []  # moto's server asks nobody who he is
+
+    def test_where_deletes_ignore_conditions_a_stub_replaces_an_expired_entry(self, pool: Any) -> None:
+        def drop_condition(params: dict[str, Any], **_: Any) -> None:
+            params.pop("IfMatch", None)
+
+        pool._client().meta.events.register("before-parameter-build.s3.DeleteObject", drop_condition)
+        pool["k"] = constant(bytes(100_000), ttl=0.05)
+        wait_until(lambda: pool.nbytes() < 1000)
+        assert ("k" in pool.keys(include_index=True), "k" in pool, pool.remove_expired()) == (True, False, 0)
+        assert pool.put_if("k", record(), None)
 
     def damage(self, pool: Any) -> None:
         name = pool._name(b"k")

@@ -24,7 +24,7 @@ MARKS = {  # a mark, what follows it, and the languages that may have it
     "thorough": ("", PROGRAMS),
     "load": (r" (node|topology|pod|history)", ("toml", "yaml", "json")),
     "copy of": (r" (\S+, run by \S+)", ("python", "toml", "yaml")),
-    "run by": (r" (\S+)", ("sh", "yaml")),
+    "run by": (r" (\S+)", ("python", "sh", "yaml")),
     "cannot run": (r": (\S+ \S+ .+)", PROGRAMS),
     "no code": ("", ("text",)),
 }
