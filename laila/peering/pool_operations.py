@@ -10,7 +10,7 @@ from laila.common.ids import COPY, DIGEST, MEMBERS, split_reference
 from laila.entries import Entry
 from laila.errors import EntryNotFound
 from laila.peering.wire.messages import EXISTS, FORGET, MEMORIZE, REMEMBER, Opcode
-from laila.pools import listing, manifest_index
+from laila.pools import manifest_index
 
 if TYPE_CHECKING:
     from laila.pools.base import Pool
@@ -61,7 +61,7 @@ def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any
         return manifest_index.remove(pool, [key for key in keys if key is not None], manifests)
     if op is EXISTS:
         return [key is not None for key in pool.index.find(arguments, pool.contains_many(arguments))]
-    return sorted(pool.keys()) if arguments is None else listing.matching(pool, arguments)
+    return sorted(pool.keys()) if arguments is None else pool._expiry.live_matching(arguments)
 
 
 def persist(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> None:

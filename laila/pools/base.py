@@ -40,7 +40,7 @@ from laila.common.system.home import expanded
 from laila.entries import Entry, constant, payload, record_digest
 from laila.errors import BadConfig, BadValue, Corrupt, EntryNotFound, LailaError, LimitExceeded, PoolClosed
 from laila.pools.expiry import NOTICE_KEY, Expiry
-from laila.pools.listing import PEEK, EntryListing, Peek, check_prefix, listing, matching
+from laila.pools.listing import PEEK, EntryListing, Peek, check_prefix, listing
 from laila.pools.subscriptions import Feed, Subscriptions
 from laila.pools.variable_index import VariableIndex
 
@@ -157,7 +157,7 @@ class Pool(HtmlRepr, Closable):
         """A store notifies them after each of its writes."""
         self._fingerprints: dict[str, tuple[object, str]] = {}
         """The fingerprint and the version of large records that are watched."""
-        self._expiry = Expiry(self)
+        self._expiry = Expiry(self, in_memory=not self.capabilities.blocking)
 
     # -- read-through ------------------------------------------------------------------------------------
 
@@ -329,7 +329,7 @@ class Pool(HtmlRepr, Closable):
             check_prefix(prefix)
             if include_index:
                 raise BadValue("keys takes either prefix= or include_index=, not both")
-            return listing(matching(self, prefix))
+            return listing(self._expiry.live_matching(prefix))
         keys = list(self._all_keys())
         if include_index:
             return keys

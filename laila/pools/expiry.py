@@ -19,7 +19,7 @@ import time
 import weakref
 from collections.abc import Iterable, Sequence
 from itertools import compress
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgpack
 
@@ -29,10 +29,8 @@ from laila.common.ids import COPY, EXPIRY, pin_key, split_reference
 from laila.common.system import forks
 from laila.entries import EXPIRING, deadline_of
 from laila.errors import Corrupt, LailaError, StorageError
-from laila.pools.listing import deadlines
-
-if TYPE_CHECKING:
-    from laila.pools.base import Pool
+from laila.pools.listing import EntrySummary, ListedStore, deadlines, matching
+from laila.pools.variable_index import RecordStore, VariableIndex
 
 NOTICE_KEY = f"laila{EXPIRY}"
 SCAN_INTERVAL = 600.0
@@ -45,14 +43,25 @@ _STUB = Encoded(msgpack.packb(["constant", None, 0, 0.0, None, 1.0, 1.0, None]))
 """Replaces an expired record on a server that can write conditionally, but not delete conditionally."""
 
 
+class ExpiringStore(RecordStore, ListedStore, Protocol):
+    """The operations of a pool that expiry uses."""
+
+    @property
+    def closed(self) -> bool: ...
+    @property
+    def place(self) -> str: ...
+    def put(self, key: str, record: Encoded) -> None: ...
+
+
 class Expiry:
     """The expiring entries of one pool."""
 
-    def __init__(self, pool: Pool) -> None:
+    def __init__(self, pool: ExpiringStore, *, in_memory: bool) -> None:
+        self._needs_notice = not in_memory
         self.clock = SYSTEM
         self.in_use = False
         """Whether this process has written an expiring record to the pool."""
-        self._pool: Pool = weakref.proxy(pool)
+        self._pool: ExpiringStore = weakref.proxy(pool)
         self.leave_to_parent()
         forks.connected.add(self)
 
@@ -92,6 +101,12 @@ class Expiry:
         expired = self.expired(found.items())
         return [key for key in found if key not in expired]
 
+    def live_matching(self, prefix: str) -> list[tuple[str, EntrySummary]]:
+        """Return the rows of a listing, without the expired entries."""
+        rows = matching(self._pool, prefix)
+        expired = self.expired((key, summary.expires) for key, summary in rows)
+        return [row for row in rows if row[0] not in expired]
+
     def _unpinned(self, keys: list[str]) -> list[str]:
         keys = [key for key in keys if not split_reference(key)[1].startswith(COPY)]
         pins = {pin: key for key in keys if (pin := pin_key(key))}
@@ -103,7 +118,7 @@ class Expiry:
         expiring = {key: deadline for key, record in items if (deadline := deadline_of(record))}
         if expiring:
             self.in_use = True
-            if self._pool.capabilities.blocking:
+            if self._needs_notice:
                 self._renew_notice()
         return expiring
 
@@ -160,14 +175,14 @@ class Expiry:
                 raise
             return self._pool._replace_if(key, record, _STUB)
         if removed:
-            self._pool.index.discard_expired(key)
+            VariableIndex(self._pool).discard_expired(key)
         return removed
 
     # -- the thread --
 
     def supervise(self) -> None:
         """Also reclaim what other processes wrote, now and until the pool is closed. A node does this."""
-        if self._pool.capabilities.blocking:
+        if self._needs_notice:
             with self._changed:
                 self._check_at = self.clock.wall()
                 self._wake()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, NamedTuple, Self
+from typing import NamedTuple, Protocol, Self
 
 from laila.codec import Encoded
 from laila.common.activity import checkpoint
@@ -16,15 +16,20 @@ from laila.common.ids import is_random_id, split_reference
 from laila.entries import EXPIRING, MAX_TIME, record_header
 from laila.errors import BadValue, Corrupt
 
-if TYPE_CHECKING:
-    from laila.pools.base import Pool
-
 PEEK = 1024
 """How many bytes of a record a backend reads for a listing. If the header is longer, the whole record is read."""
 _BATCH = 200
 
 Peek = tuple[bytes, int]
 """The beginning of a record's head, which may be empty, and the size of the record."""
+
+
+class ListedStore(Protocol):
+    """The operations of a pool that a listing uses."""
+
+    def _all_keys(self) -> Iterator[str]: ...
+    def _peek_many(self, keys: Sequence[str]) -> list[Peek | None]: ...
+    def _get_many(self, keys: Sequence[str]) -> list[Encoded | None]: ...
 
 
 class EntrySummary(NamedTuple):
@@ -104,16 +109,15 @@ def check_prefix(prefix: object) -> None:
         raise BadValue(f'prefix= takes the beginning of a nickname, or "" for all entries, not {prefix!r}')
 
 
-def matching(pool: Pool, prefix: str) -> list[tuple[str, EntrySummary]]:
-    """Return the pool's own entries whose names begin with `prefix`, sorted by name."""
+def matching(pool: ListedStore, prefix: str) -> list[tuple[str, EntrySummary]]:
+    """Return the pool's own entries whose names begin with `prefix`, sorted by name, even expired ones."""
     keys = [key for key in pool._all_keys() if not split_reference(key)[1]]
     found = ((key, _summary(pool, key, peek)) for key, peek in _peeks(pool, keys))
     rows = [(key, summary) for key, summary in found if summary and _name(key, summary).startswith(prefix)]
-    expired = pool._expiry.expired((key, summary.expires) for key, summary in rows)
-    return sorted((row for row in rows if row[0] not in expired), key=lambda row: (_name(*row), row[0]))
+    return sorted(rows, key=lambda row: (_name(*row), row[0]))
 
 
-def deadlines(pool: Pool, keys: Sequence[str]) -> Iterator[tuple[str, float | None]]:
+def deadlines(pool: ListedStore, keys: Sequence[str]) -> Iterator[tuple[str, float | None]]:
     """Yield each key that has a record, and the time at which that expires, if it does."""
     for key, peek in _peeks(pool, keys):
         if peek[0][:1] not in (EXPIRING, b""):
@@ -122,7 +126,7 @@ def deadlines(pool: Pool, keys: Sequence[str]) -> Iterator[tuple[str, float | No
             yield key, summary.expires
 
 
-def _peeks(pool: Pool, keys: Sequence[str]) -> Iterator[tuple[str, Peek]]:
+def _peeks(pool: ListedStore, keys: Sequence[str]) -> Iterator[tuple[str, Peek]]:
     for start in range(0, len(keys), _BATCH):
         checkpoint()
         batch = keys[start : start + _BATCH]
@@ -136,7 +140,7 @@ def _outside_of_answers() -> contextlib.AbstractContextManager[None]:
     return counted(lambda _: None, lambda _: None) if counting() else contextlib.nullcontext()
 
 
-def _summary(pool: Pool, key: str, peek: Peek) -> EntrySummary | None:
+def _summary(pool: ListedStore, key: str, peek: Peek) -> EntrySummary | None:
     """Describe a record, even a damaged one or one that is no entry. Return None if it was just removed."""
     with contextlib.suppress(Corrupt):
         return _parse(*peek)
