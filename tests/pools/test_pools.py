@@ -15,7 +15,7 @@ from laila.pools.pool_registry import PoolRegistry
 def test_the_public_names_are_these() -> None:
     assert pools.__all__ == [
         "DefaultPool", "EntryKey", "FilesystemPool", "KeyValuePool", "MemoryPool", "Pool", "PoolCapabilities",
-        "PostgresPool", "RedisPool", "S3Pool", "SqlitePool",
+        "PostgresPool", "RedisPool", "ReplicatedPool", "S3Pool", "SqlitePool",
     ]  # fmt: skip
     assert {getattr(pools, name).__name__ for name in pools.__all__} == set(pools.__all__) - {"DefaultPool"}
     with pytest.raises(AttributeError):
