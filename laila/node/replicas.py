@@ -62,6 +62,8 @@ WAITING_INTERVAL = 0.1
 """The same, while a call is waiting for the store."""
 COMPARE_INTERVAL = 4.0
 """Minimum interval between comparisons, in seconds. Slow comparisons run less often (see `Pace`)."""
+BUSY_PUTS = 1000
+"""With more versions than this in one interval, the next comparison waits for up to `MAX_RETRY_INTERVAL`."""
 PEER_TIMEOUT = 5.0
 """Seconds after which a replica without an answer counts as unreachable."""
 RENEW_INTERVAL = 10.0
@@ -223,7 +225,8 @@ class ServedReplica:
         self.service = service
         self._gauge = CachedGauge()
         self._secrets: Sequence[str] = ()
-        self._renew_at = 0.0
+        self._renew_at = self._compared_at = 0.0
+        self._puts = 0
         self._renewals, self._comparisons = Pace(), Pace()
         self._stopped = threading.Event()
         self._wake = threading.Event()
@@ -439,11 +442,25 @@ class ServedReplica:
             extra={"replica": self.name, "store": store.view.store, "members": members},
         )
 
+    def _too_busy_to_compare(self, now: float) -> bool:
+        """Return whether to skip a comparison, which in a busy, healthy store finds only the writes in flight."""
+        before, self._puts = self._puts, self.service.counts["puts"]
+        found = self._last_status
+        return (
+            self._puts - before > BUSY_PUTS
+            and now - self._compared_at < MAX_RETRY_INTERVAL
+            and found is not None
+            and all(entry["state"] in COUNTING for entry in found["replicas"])
+        )
+
     def _compare(self, store: ReplicatedStore) -> float:
         """Compare all replicas; return the seconds until the next comparison."""
         from laila.stores.replicated.members.member_connections import renew
 
         started = time.monotonic()
+        if self._too_busy_to_compare(started):
+            return COMPARE_INTERVAL
+        self._compared_at = started
         if len(self._secrets) > 1 and started >= self._renew_at:
             try:
                 if keys := renew(self.replica, self.service.trust, self._secrets, store.view.number):

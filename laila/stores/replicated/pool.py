@@ -45,7 +45,7 @@ _HASHED = f"{RESERVED}sha256="
 _WITH_DEADLINE = re.compile(r"(.*)~([0-9]+\.[0-9]+)")
 _PREVIEW_FROM = 1 << 20
 """The size from which an entry has a preview, in bytes."""
-_THREADS = 32
+_THREADS = 64
 """The number of keys of a batch that are in progress at a time. They share their rounds."""
 
 
@@ -59,7 +59,7 @@ class ReplicatedPool(StoredPool):
     A forked child opens its own connections on first use.
 
     Example:
-        Keep a value in three directories. For nodes, list addresses such as `laila://node1:7400/store`::
+        Keep a value in three directories::
 
             import laila
             from laila.pools import ReplicatedPool
@@ -69,7 +69,8 @@ class ReplicatedPool(StoredPool):
                 assert laila.remember("settings", pool=pool).data == {"rate": 0.01}
 
     Args:
-        replicas: The replicas, in any form that `ReplicatedStore` accepts; or an open store, which the caller closes.
+        replicas: The replicas, in any form that `ReplicatedStore` accepts, such as `laila://node1:7400/store`; or an
+            open store, which the caller closes.
         secret: The cluster's secret. Defaults to the content of `LAILA_SECRET_FILE`.
         nickname: The name under which `laila.memory.extend` registers the pool by default.
         timeout: The deadline of an operation on one key, in seconds. By default it fails after 30 seconds without

@@ -775,12 +775,12 @@ def test_a_name_that_cannot_be_stored_fails_no_other_name_of_its_round(three: Cl
         replica.faults = {"put": put}
     client = three.client(timeout=600)
     monkeypatch.setattr(client.register, "with_retries", lambda work, *_, **__: work(three.view))  # no retry
-    puts = client.register.rounds._puts
+    rounds = client.register.rounds._promises  # those who share it also share the put
     with ThreadPoolExecutor(4) as pool:
         pool.submit(client.save, "first", "text")
         wait_until(lambda: calls(three, "put") == 3, "the first round runs")
         saves = {name: pool.submit(client.save, name, name) for name in ("a", "bad", "z")}
-        wait_until(lambda: puts._next is not None and len(puts._next.requests) == 3, "the others wait")
+        wait_until(lambda: rounds._next is not None and len(rounds._next.requests) == 3, "the others wait")
         go.set()
     assert isinstance(saves["bad"].exception(), QuorumLost)
     assert [saves[name].exception() or three.client().text(name) for name in "az"] == ["a", "z"]

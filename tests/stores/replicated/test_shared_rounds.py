@@ -126,3 +126,14 @@ def test_the_others_ask_again_when_the_leading_thread_is_interrupted(asking: Ask
 def test_a_request_ends_at_its_own_deadline(asking: Asking) -> None:
     asking.wait("x")
     assert asking.ask("y", seconds=0.01).result(60) == (Responses(silent={"a"}), False)
+
+
+def test_partners_take_turns(asking: Asking) -> None:
+    """Otherwise the threads of a busy process stay spread over the rounds of both phases."""
+    second = SharedRounds(asking.run, DEFAULT_TIMEOUTS, asking.rounds)
+    own = asking.wait("own")
+    other = asking.pool.submit(second.ask, VIEW, "other", TimeLimit(600, DEFAULT_TIMEOUTS))
+    wait_until(lambda: second._next is not None, timeout=60)
+    asking.go.set()
+    assert (own.exception(60), other.exception(60)) == (None, None)
+    assert [asking.pending.get(timeout=60)[1] for _ in range(2)] == [["other"], ["own"]]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
-from operator import attrgetter
+from operator import attrgetter, call
 from typing import Any
 
 
@@ -54,11 +54,10 @@ def row(make: Any, *kinds: FieldType, parts: Callable[[Any], Sequence[Any]] | No
     """
     values_of = parts or attrgetter(*(field.name for field in fields(make)[: len(kinds)]))
     whole = exact(list, f"a list of {len(kinds)} values", lambda value: len(value) == len(kinds))
+    decoders, encoders = [kind.decode for kind in kinds], [kind.encode for kind in kinds]
     return FieldType(
-        lambda values: make(
-            *(kind.decode(item) for kind, item in zip(kinds, whole.decode(values), strict=True))
-        ),
-        lambda instance: [kind.encode(item) for kind, item in zip(kinds, values_of(instance), strict=True)],
+        lambda values: make(*map(call, decoders, whole.decode(values))),
+        lambda instance: list(map(call, encoders, values_of(instance))),
     )
 
 

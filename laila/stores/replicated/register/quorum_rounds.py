@@ -41,7 +41,7 @@ class QuorumRounds:
         self._stats = SharedRounds(self._stat_round, self._timeouts)
         self._lookups = SharedRounds(self._lookup_round, self._timeouts)
         self._promises = SharedRounds(self._promise_round, self._timeouts)
-        self._puts = SharedRounds(self._put_round, self._timeouts)
+        self._puts = SharedRounds(self._put_round, self._timeouts, self._promises)
         self._last_quorum: _LastQuorum | None = None
         self._mutex = threading.Lock()
         self._running_puts = WeakKeyDictionary[object, list[str]]()

@@ -7,6 +7,8 @@ the load, as in PostgreSQL's group commit.
 - A request joins only a round that has not begun. Otherwise a read might miss a write that ended before it began.
 - A shared round is only an attempt. A caller whose answers are not a quorum asks again, alone. A name with a problem,
   such as a damaged file or a held lock, therefore fails no other name, and delays them by at most `Timeouts.batch`.
+- The threads of a round wake each other in turn, and the next round begins after the last one. They then neither
+  compete for the GIL nor miss that round with their next request.
 - Sharing saves processor time, not latency. After `Timeouts.batch_linger` a round counts as slow: the requests that are
   waiting for it are sent alone, and later ones do not wait. That also ends a round whose leader was interrupted.
 """
@@ -16,7 +18,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from laila.stores.replicated.model.configuration import Configuration
 from laila.stores.replicated.model.quorum_call import Responses
@@ -41,17 +43,27 @@ class _Shared(Generic[Q, A]):
     turn: threading.Lock | None = None
     """Held until the round may begin."""
     answers: Responses[list[A]] | None = None
+    ended: bool = False
 
 
 class SharedRounds(Generic[Q, A]):
-    """Rounds of one kind. `run(view, requests, limit)` asks the replicas; each answers with a list, in order."""
+    """Rounds of one kind. `run(view, requests, limit)` asks the replicas; each answers with a list, in order.
+
+    The `partner` has the rounds with which these alternate, as the two phases of a write do. Busy threads then fall
+    into step, and share one round of each kind instead of three.
+    """
 
     def __init__(
-        self, run: Callable[[Configuration, Sequence[Q], TimeLimit], Responses[list[A]]], timeouts: Timeouts
+        self,
+        run: Callable[[Configuration, Sequence[Q], TimeLimit], Responses[list[A]]],
+        timeouts: Timeouts,
+        partner: SharedRounds[Any, Any] | None = None,
     ) -> None:
         self._timeouts = timeouts
         self._run = run
-        self._mutex = threading.Lock()
+        self._mutex: threading.Lock = threading.Lock() if partner is None else partner._mutex
+        self._partner: SharedRounds[Any, Any] = partner or self
+        self._partner._partner = self
         self._running: _Shared[Q, A] | None = None
         """The round that began last, until it ends."""
         self._next: _Shared[Q, A] | None = None
@@ -72,11 +84,14 @@ class SharedRounds(Generic[Q, A]):
             if joins:
                 round.limit = limit if limit.end < round.limit.end else round.limit
                 round.waiting.append(answered)
-        if joins:
-            longest = self._timeouts.batch_linger + self._timeouts.batch
-            answered.acquire(timeout=max(0.0, min(longest, 0.75 * (limit.end - now))))
-        else:
-            self._lead(round)
+        try:
+            if joins:
+                longest = self._timeouts.batch_linger + self._timeouts.batch
+                answered.acquire(timeout=max(0.0, min(longest, 0.75 * (limit.end - now))))
+            else:
+                self._lead(round)
+        finally:
+            self._leave(round, answered)
         if round.answers is None:  # the leading thread was interrupted, or its call failed
             return Responses(silent=set(view.where)), False
         return round.answers.at(position), len(round.requests) == 1
@@ -84,7 +99,8 @@ class SharedRounds(Generic[Q, A]):
     def _open(self, view: Configuration, limit: TimeLimit, now: float) -> _Shared[Q, A]:
         """Create a round. It accepts further requests while it has to wait. The caller holds the mutex."""
         round: _Shared[Q, A] = _Shared(view, limit, now)
-        if self._is_recent(self._running, now) or self._is_recent(self._next, now):
+        ahead = self._running, self._next, self._partner._running, self._partner._next
+        if any(ahead) and any(self._is_recent(other, now) for other in ahead):
             self._release_next()
             self._next, round.turn = round, _held()
         else:
@@ -112,13 +128,20 @@ class SharedRounds(Generic[Q, A]):
             round.answers = self._run(round.view, round.requests, limit)
         finally:
             with self._mutex:
+                round.ended = True
                 if self._next is round:
                     self._next = None
-                for answered in round.waiting:  # first, so that their next requests can join the next round
-                    answered.release()
-                if self._running is round:
-                    self._running = None
-                    self._release_next()
+
+    def _leave(self, round: _Shared[Q, A], answered: threading.Lock) -> None:
+        """Wake the next thread of a round that has ended. The last one lets the following round begin."""
+        with self._mutex:
+            if answered in round.waiting:  # it has timed out, or was interrupted
+                round.waiting.remove(answered)
+            if round.ended and round.waiting:
+                round.waiting.pop(0).release()
+            elif round.ended and self._running is round:
+                self._running = None
+                (self if self._partner._next is None else self._partner)._release_next()
 
     def _release_next(self) -> None:
         """Let the waiting round begin. The caller holds the mutex."""
