@@ -262,6 +262,7 @@ def test_waiting_does_not_stop_the_comparisons_for_long(monkeypatch: pytest.Monk
     clock = ManualClock()
     monkeypatch.setattr("laila.node.replicas.time", SimpleNamespace(monotonic=clock.now, time=clock.wall))
     served = ServedReplica("store", Mock(**{"replica.identity.return_value": ReplicaIdentity()}))
+    served.service.counts = {"puts": 0}
 
     def pause_after(seconds: float, state: str = OK) -> float:
         def status(timeout: float, between_nodes: bool) -> dict[str, Any]:
@@ -272,6 +273,14 @@ def test_waiting_does_not_stop_the_comparisons_for_long(monkeypatch: pytest.Monk
 
     assert [pause_after(seconds) for seconds in (3, 0, 3, 3, 0)] == [4, 4, 4, 60, 4]
     assert [pause_after(5, UNREACHABLE) for _ in range(3)] == [4, 30, 30]
+
+    compared = []
+    for _ in range(10):  # under heavy writes: until all members count again, and then every half minute
+        served.service.counts["puts"] += 5000
+        before = served._last_status
+        clock.advance(pause_after(0))
+        compared.append(served._last_status is not before)
+    assert compared == [True, *[False] * 7, True, False]
 
 
 def found(*members: dict[str, Any], quorum: bool = True) -> dict[str, Any]:

@@ -112,9 +112,8 @@ class RequestRule:
     def wants_more(self, source: str) -> bool:
         """Whether another request from this source should be affected."""
         if self.action.name == "hold" and source in self.hits:
-            return (
-                True  # a kill can take longer than the client's timeout, and its retry must not get through
-            )
+            # A kill can take longer than the client's timeout, and its retry must not get through.
+            return True
         return not self.count or sum(self.hits.values()) < self.count
 
     def status(self) -> dict[str, Any]:

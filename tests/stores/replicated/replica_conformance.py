@@ -31,10 +31,10 @@ from laila.errors import (
     UntrustedSigner,
 )
 from laila.peering.transport.identity import Identity
+from laila.stores.replicated.model.merkle_tree import NameTree
 from laila.stores.replicated.model.replica import RESTORED, Health, Listing, Replica, ReplicaIdentity
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.model.versions import Suspect, Tag
-from laila.stores.replicated.storage.merkle_tree import NameTree
 from tests.stores.replicated.hammer import cast_counts, put_versions
 from tests.stores.replicated.versions import (
     ANOTHER,

@@ -11,11 +11,11 @@ from contextlib import contextmanager
 import pytest
 
 from laila.errors import StorageError
+from laila.stores.replicated.model import merkle_tree
+from laila.stores.replicated.model.merkle_tree import BATCH, NameTree, TreeDifference, TreeWalk
 from laila.stores.replicated.model.quorum_call import ReplicaGroup
 from laila.stores.replicated.model.replica import MerkleNode
 from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo, first_ballot
-from laila.stores.replicated.storage import merkle_tree
-from laila.stores.replicated.storage.merkle_tree import BATCH, NameTree, TreeDifference, TreeWalk
 from tests.stores.replicated.memory_replica import MemoryReplica
 from tests.support.effort import amount
 

@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from laila.errors import BadValue
+from laila.stores.replicated.model.merkle_tree import DIGEST, NOTHING, SMALL_PART, NameTree, hash_of
 from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo, first_ballot
-from laila.stores.replicated.storage.merkle_tree import DIGEST, NOTHING, SMALL_PART, NameTree, hash_of
 
 
 def info(number: int, gone: bool = False) -> VersionInfo:

@@ -22,12 +22,12 @@ from laila.artifacts import TrustSet
 from laila.errors import ArtifactError, MembershipStale, StorageError
 from laila.lab.drivers.linux import disks
 from laila.stores.replicated.model.ballots import NEXT
+from laila.stores.replicated.model.merkle_tree import NameTree
 from laila.stores.replicated.model.replica import RESTORED, Replica
 from laila.stores.replicated.model.versions import Suspect, first_ballot
 from laila.stores.replicated.storage import entry_storage, name_table, replica_log
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from laila.stores.replicated.storage.entry_storage import MAX_INLINE_SIZE
-from laila.stores.replicated.storage.merkle_tree import NameTree
 from laila.stores.replicated.storage.write_ahead_log import DATA
 from tests.stores.replicated import test_directory_replica
 from tests.stores.replicated.entries import ByKey, EntryAuthor, entry
@@ -129,7 +129,7 @@ class TestEntries(ReplicaConformance):
         self.replicas.append(self.kind(place, trust))
         return ByKey(self.replicas[-1])
 
-    def row(self, name: str) -> name_table.Row:
+    def row(self, name: str) -> name_table.NameRow:
         self.replicas[0].checkpoint()
         return self.replicas[0]._storage.table.row(f"entry:{name}")
 

@@ -41,13 +41,13 @@ from laila.stores.replicated.members.replica_addresses import (
     close_quietly,
 )
 from laila.stores.replicated.model.configuration import Configuration, SignedMembership, verify_identity
+from laila.stores.replicated.model.merkle_tree import every_name
 from laila.stores.replicated.model.paxos import Acceptor, claim, failure_reasons, majority, read_vote, reset
 from laila.stores.replicated.model.quorum_call import LOST_MAJORITY, ReplicaGroup, Responses, no_quorum
 from laila.stores.replicated.model.replica import RESTORED, Replica, ReplicaIdentity
 from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 from laila.stores.replicated.model.versions import VersionInfo
-from laila.stores.replicated.storage.merkle_tree import every_name
 
 T = TypeVar("T")
 

@@ -135,6 +135,8 @@ class Timeouts:
     """If the first fsync of a group takes this long, the others run in parallel, which helps on network volumes."""
     checkpoint_interval: float = 0.5
     """The longest delay before a log segment is checkpointed; also the delay after a failed checkpoint."""
+    entry_checkpoint_interval: float = 5.0
+    """The same delay for a segment that has only entries."""
     log_idle: float = 0.05
     """How long without a put before a replica counts as idle, and checkpoints its log early."""
     orphan_age: float = 3600.0

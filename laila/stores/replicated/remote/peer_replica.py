@@ -50,6 +50,7 @@ from laila.peering.peer import Peer
 from laila.peering.services import Caller
 from laila.peering.wire.messages import Opcode, ServiceAnswer
 from laila.stores.replicated.model.ballots import Grant
+from laila.stores.replicated.model.merkle_tree import wrong_parts
 from laila.stores.replicated.model.replica import (
     MAX_BATCHED_SIZE,
     Health,
@@ -74,7 +75,6 @@ from laila.stores.replicated.remote.replica_messages import (
     encode,
     same_file,
 )
-from laila.stores.replicated.storage.merkle_tree import wrong_parts
 
 if TYPE_CHECKING:
     from laila.peering.policy import Policy

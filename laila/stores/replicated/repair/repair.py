@@ -32,6 +32,7 @@ from typing import TypeVar
 from laila.common.clock import RateLimit
 from laila.errors import ArtifactError, DeadlineExceeded, LailaError, MembershipStale, QuorumLost
 from laila.stores.replicated.model.configuration import READ, WRITE, Configuration, Quorums, verify_identity
+from laila.stores.replicated.model.merkle_tree import TreeDifference, TreeWalk
 from laila.stores.replicated.model.quorum_call import LOST_MAJORITY
 from laila.stores.replicated.model.replica import MAX_BATCH, MAX_BATCHED_SIZE, Replica, ReplicaIdentity
 from laila.stores.replicated.model.time_limit import TimeLimit
@@ -47,7 +48,6 @@ from laila.stores.replicated.repair.reports import (
     Repaired,
     RepairReport,
 )
-from laila.stores.replicated.storage.merkle_tree import TreeDifference, TreeWalk
 
 T = TypeVar("T")
 

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 from laila.errors import LailaError, MixedReplicas
 from laila.stores.replicated.members.reachability import ask_nodes
 from laila.stores.replicated.model.configuration import READ, WRITE, Configuration, Member, SignedMembership
+from laila.stores.replicated.model.merkle_tree import TreeDifference, TreeWalk
 from laila.stores.replicated.model.quorum_call import Responses
 from laila.stores.replicated.model.replica import Health, Replica
 from laila.stores.replicated.model.versions import Found, Suspect, VersionInfo, suspect_marks
 from laila.stores.replicated.storage.clones import is_probe
-from laila.stores.replicated.storage.merkle_tree import TreeDifference, TreeWalk
 
 if TYPE_CHECKING:
     from laila.stores.replicated.members.member_connections import MemberConnections

@@ -27,7 +27,7 @@ from laila.stores.replicated.storage.directory_layout import (
 )
 from laila.stores.replicated.storage.directory_storage import DirectoryStorage
 from laila.stores.replicated.storage.known_names import Slot
-from laila.stores.replicated.storage.name_table import Change, Row, new_mark
+from laila.stores.replicated.storage.name_table import Change, NameRow, new_mark
 from laila.stores.replicated.storage.stored_versions import StoredVersions
 
 T = TypeVar("T")
@@ -132,7 +132,7 @@ class EntryStorage(VersionStorage[Slot]):
             for copy in plain:
                 # With its logged promise, so that a checkpoint writes each row only once.
                 promise = later_promise(self._table.row(copy.name).promise, logged(copy.name))
-                changes.append((copy.name, Row(promise, copy.info), copy.read(0, copy.size)))
+                changes.append((copy.name, NameRow(promise, copy.info), copy.read(0, copy.size)))
             self._write(changes)
             return set(plain)
 
@@ -148,7 +148,7 @@ class EntryStorage(VersionStorage[Slot]):
                 yield file
 
     def place(self, name: str, slot: Slot, info: VersionInfo, body: Buffer | AtomicWrite) -> Slot | None:
-        def change(row: Row) -> Row:
+        def change(row: NameRow) -> NameRow:
             if isinstance(body, AtomicWrite) and body.path.exists():  # this runs again after a salvage
                 body.publish(self._file_of(info))
             return row._replace(info=info, body=0)
@@ -159,13 +159,13 @@ class EntryStorage(VersionStorage[Slot]):
         return self._change(name, slot, lambda row: row._replace(suspect=new_mark(reason)))
 
     def set_aside(self, name: str, slot: Slot, reason: str) -> Slot | None:
-        def change(row: Row) -> Row:
+        def change(row: NameRow) -> NameRow:
             if row.body and (data := self._table.file.body(row.body)) is not None:
                 target = self._layout.quarantine_file_of_entry(name)
                 replace_durably(target, data, None, directory=self._layout.incoming)
             elif row.info is not None and os.path.lexists(self._file_of(row.info)):
                 self._file_of(row.info).rename(self._layout.quarantine_file_of_entry(name))
-            return Row(row.promise, suspect=new_mark(reason))
+            return NameRow(row.promise, suspect=new_mark(reason))
 
         return self._change(name, slot, change)
 
@@ -173,7 +173,7 @@ class EntryStorage(VersionStorage[Slot]):
         return self._change(name, slot, lambda row: row._replace(suspect=None))
 
     def _change(
-        self, name: str, slot: Slot, change: Callable[[Row], Row], data: Buffer | None = None
+        self, name: str, slot: Slot, change: Callable[[NameRow], NameRow], data: Buffer | None = None
     ) -> Slot | None:
         """Replace the row of a name if it is still in this state. Return the new state, or None after a conflict."""
 
@@ -267,5 +267,5 @@ class DirectoryVersions:
         return [next(entries if entry else artifacts) for entry in kinds]
 
 
-def _slot_of(row: Row) -> Slot:
+def _slot_of(row: NameRow) -> Slot:
     return Slot(row.info, row.suspect) if row.info or row.suspect else _NOTHING

@@ -7,9 +7,9 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Generic, TypeVar
 
+from laila.stores.replicated.model.merkle_tree import NameTree
 from laila.stores.replicated.model.replica import MerkleNode
 from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo
-from laila.stores.replicated.storage.merkle_tree import NameTree
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
 """The name table of a directory replica: its entries, its promises, and the ballots of contested artifact files.
 
-Each name has one `Row`, which is stored as a head in the table's file (table_file.py). Every process keeps all heads in
+Each name has one `NameRow`, which is stored as a head in the table's file (table_file.py). Every process keeps all heads in
 memory, packed and sorted by the hash of the name. So a lookup reads no disk, a name is absent only if it is absent from
 a complete and verified set, and the Merkle tree needs no list of names of its own.
 
@@ -29,17 +29,17 @@ from laila.codec import Buffer
 from laila.common.system.durable_files import storage_error
 from laila.errors import Corrupt, StorageError
 from laila.stores.replicated.model.ballots import NO_PROMISE, Promise, later_promise
+from laila.stores.replicated.model.merkle_tree import NameTree, hash_of, span_of
 from laila.stores.replicated.model.timeouts import Timeouts
 from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo
 from laila.stores.replicated.storage.base import DAMAGED
 from laila.stores.replicated.storage.directory_layout import MAX_MARK_SIZE, DirectoryLayout, status_of
 from laila.stores.replicated.storage.known_names import KnownNames, Slot
-from laila.stores.replicated.storage.merkle_tree import NameTree, hash_of, span_of
 from laila.stores.replicated.storage.records import Records
 from laila.stores.replicated.storage.table_file import (
     TRAILER,
-    Summary,
     TableFile,
+    TableSummary,
     Transaction,
     checksum_of,
     id_of,
@@ -63,7 +63,7 @@ Ballots = tuple[tuple[str, int], ...]
 """The ballots of an artifact's files, each after its digest."""
 
 
-class Row(NamedTuple):
+class NameRow(NamedTuple):
     """Everything that the table has about one name."""
 
     promise: Promise = NO_PROMISE
@@ -78,8 +78,8 @@ class Row(NamedTuple):
         return self.suspect or self.info
 
 
-_NO_ROW = Row()
-Change = tuple[str, Row, Buffer | None]
+_NO_ROW = NameRow()
+Change = tuple[str, NameRow, Buffer | None]
 """A name, its new row, and the bytes of a new body."""
 
 
@@ -96,8 +96,8 @@ class Heads:
             self.add(head)
 
     @property
-    def summary(self) -> Summary:
-        return Summary(self._last_id, self._checksum)
+    def summary(self) -> TableSummary:
+        return TableSummary(self._last_id, self._checksum)
 
     def __iter__(self) -> Iterator[bytes]:
         for bucket in self.buckets:
@@ -126,11 +126,11 @@ class Heads:
         if head[_KIND] == _CONTESTED:
             self.ballots[_name_in(head)] = _row_in(head).ballots
 
-    def summary_with(self, heads: Collection[bytes]) -> Summary:
+    def summary_with(self, heads: Collection[bytes]) -> TableSummary:
         """Return what the summary would be after adding these newer heads."""
         replaced = filter(None, [self.get(head[:_KIND]) for head in heads])
         checksum = self._checksum + sum(map(checksum_of, heads)) - sum(map(checksum_of, replaced))
-        return Summary(max(map(id_of, heads), default=self._last_id), checksum)
+        return TableSummary(max(map(id_of, heads), default=self._last_id), checksum)
 
 
 class NameTable:
@@ -145,7 +145,7 @@ class NameTable:
         self.known = KnownNames[Slot](str(layout.root), only_doubts=True)
         self._mutex = threading.Lock()
         self._heads = Heads()
-        self._rows: dict[str, Row] = {}
+        self._rows: dict[str, NameRow] = {}
         """Recently used rows, because one write looks its name up six times."""
         self.foreign_changes = 0
         """How many times the changes of other processes have been read."""
@@ -159,7 +159,7 @@ class NameTable:
 
     # -- the rows as of the last `refresh` --
 
-    def row(self, name: str) -> Row:
+    def row(self, name: str) -> NameRow:
         row = self._rows.get(name)
         if row is None:
             with self._mutex:
@@ -243,7 +243,7 @@ class NameTable:
             id += 1
             hash = hash_of(name)
             if data is not None:
-                row = Row(row.promise, row.info, id, row.suspect)
+                row = NameRow(row.promise, row.info, id, row.suspect)
                 transaction.bodies.append((id, data))
             if (old := self._heads.get(hash)) is not None:
                 transaction.old_heads.append(id_of(old))
@@ -253,7 +253,7 @@ class NameTable:
             transaction.heads.append(sealed(hash + _packed(name, row), id))
             rows[name] = row
         self._fingerprint = None  # after an error, the outcome is unknown
-        summary = Summary(id, checksum + sum(map(checksum_of, transaction.heads)))
+        summary = TableSummary(id, checksum + sum(map(checksum_of, transaction.heads)))
         fingerprint = self.file.commit(transaction, summary)
         self._add(transaction.heads, rows)
         self._fingerprint = fingerprint
@@ -326,7 +326,7 @@ class NameTable:
                 raise Corrupt("rows are missing")
         self._fingerprint, self._restored = fingerprint, False
 
-    def _add(self, heads: Collection[bytes], rows: Mapping[str, Row] | None = None) -> None:
+    def _add(self, heads: Collection[bytes], rows: Mapping[str, NameRow] | None = None) -> None:
         with self._mutex:
             for head in heads:
                 self._heads.add(head)
@@ -349,7 +349,7 @@ class NameTable:
         self.tree.invalidate(before)
         self.tree.invalidate(heads)
 
-    def _note_loss(self, name: str, before: Row, now: Row) -> None:
+    def _note_loss(self, name: str, before: NameRow, now: NameRow) -> None:
         if later_promise(now.promise, before.promise) != now.promise:
             self._lost_promises[name] = before.promise
         if before.info is not None and (now.info is None or now.info.tag < before.info.tag):
@@ -380,7 +380,7 @@ class NameTable:
             if (
                 row.body and self.file.readable_body(row.body) is None
             ):  # a repair finds it only if it is marked
-                row = Row(
+                row = NameRow(
                     row.promise, suspect=new_mark(f"the bytes of {name!r} were lost in {self.file.path}")
                 )
                 heads.add(sealed(head[:_KIND] + _packed(name, row), heads.summary.last_id + 1))
@@ -404,7 +404,7 @@ def new_mark(reason: str) -> Suspect:
     )
 
 
-def _packed(name: str, row: Row) -> bytes:
+def _packed(name: str, row: NameRow) -> bytes:
     promise, info, body, suspect, ballots = row
     kind, version, mark = _CONTESTED if ballots else _OTHER, None, None
     if info is not None:
@@ -428,11 +428,11 @@ def _name_in(head: bytes) -> str:
     return head[_NAME : head.index(0, _NAME)].decode()
 
 
-def _row_in(head: bytes) -> Row:
+def _row_in(head: bytes) -> NameRow:
     fields = head[head.index(0, _NAME) + 1 : -TRAILER]
     promise, version, body, mark, ballots = msgpack.unpackb(fields, use_list=False)
     info = None
     if version is not None:
         sequence, ballot, digest, gone, size, at, receipts = version
         info = VersionInfo(Tag(sequence, ballot, "", digest.hex()), "", gone, size, at, receipts)
-    return Row(Promise(*promise), info, body, mark and Suspect(*mark), ballots)
+    return NameRow(Promise(*promise), info, body, mark and Suspect(*mark), ballots)

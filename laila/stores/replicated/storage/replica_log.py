@@ -3,7 +3,8 @@
 Writing a version to its own file costs two fsyncs and ten system calls. A busy node therefore appends small versions to
 the log, with one fsync for all waiting puts, and acknowledges them. A moment later a checkpoint writes the files, only
 the newest of each name, and removes the segment. Idle nodes, repairs, and processes that open the directory themselves
-write the files immediately. Entries and promises take the same way, and end up in the name table.
+write the files immediately. Entries and promises end up in the name table. No other program reads that, so even an
+idle node logs entries, and checkpoints them later: a transaction takes several times as long as an append.
 
 - Every process that opens the directory reads the log. The state of a name is the newer of its file and its log entry.
 - The next process that finds the segment of a dead writer checkpoints it.
@@ -163,7 +164,7 @@ class ReplicaLog:
 
     def append_entries(self, copies: Sequence[VersionFile]) -> bool:
         """Like `put_many` after the caller's own checks, but only into the log. Return whether they are on disk."""
-        if self._idle or self._consecutive < BUSY_THRESHOLD or not self._worth_logging(copies):
+        if not self._worth_logging(copies):
             return False
         try:
             self._last_put = math.inf
@@ -173,13 +174,14 @@ class ReplicaLog:
             self._last_put = self._clock.now()
 
     def save_promises(self, promises: Promises) -> None:
-        """Append the promises to the log if the node is busy, and write them to the name table otherwise."""
+        """Append the promises to the log if their versions will be, and write them to the name table otherwise."""
         wal, table = self._storage.wal, self._storage.table
         if self._idle:
             self._consecutive = 0
         try:
             self._last_put = math.inf
-            if self.appends and self._consecutive >= BUSY_THRESHOLD and not self._stopped.is_set():
+            worth_logging = self._consecutive >= BUSY_THRESHOLD or all(map(is_entry, promises))
+            if self.appends and worth_logging and not self._stopped.is_set():
                 table.create()
                 if self._append_to(wal, [promises]):
                     return
@@ -193,16 +195,17 @@ class ReplicaLog:
         return self._clock.now() - self._last_put >= self._timeouts.log_idle
 
     def _worth_logging(self, copies: Sequence[VersionFile]) -> bool:
-        """Return whether the node is busy, and the copies are small new versions that come from their writer."""
+        """Return whether the copies are small new versions from their writer: entries, or those of a busy node."""
         if not self.appends or self._stopped.is_set():
             return False
         if not all(
             copy.intact_for is self._storage.trust and copy.size <= MAX_BATCHED_SIZE for copy in copies
         ):
             return False
-        self._consecutive += len(copies)
-        if self._consecutive <= BUSY_THRESHOLD:
-            return False
+        if artifacts := sum(not is_entry(copy.name) for copy in copies):
+            self._consecutive += artifacts
+            if self._consecutive <= BUSY_THRESHOLD:
+                return False
         return all(map(self._is_newer, copies))
 
     def _is_newer(self, copy: VersionFile) -> bool:
@@ -286,15 +289,26 @@ class ReplicaLog:
     def _has_full_segment(self) -> bool:
         return any(segment.own and segment.ended for segment in self._storage.wal.segments.values())
 
+    @property
+    def _has_only_entries(self) -> bool:
+        """Whether the log is open for more, and delays no artifact's file."""
+        segments = self._storage.wal.segments.values()
+        return bool(segments) and all(
+            not segment.ended and all(map(is_entry, list(segment.versions))) for segment in segments
+        )
+
     def _wait_for_checkpoint(self) -> bool:
         """Wait for the interval, a full segment or an idle replica. Return whether the log was closed.
 
         Right after a failed checkpoint, only the interval ends the wait.
         """
         interval = self._timeouts.checkpoint_interval
-        end, failed = self._clock.now() + interval, self._since_failure < interval
+        began, failed = self._clock.now(), self._since_failure < interval
         while not self._stopped.wait(self._timeouts.log_idle):
-            if self._clock.now() >= end or ((self._idle or self._has_full_segment) and not failed):
+            waited = self._clock.now() - began
+            if self._has_only_entries and waited < self._timeouts.entry_checkpoint_interval:
+                continue
+            if waited >= interval or ((self._idle or self._has_full_segment) and not failed):
                 return False
         return True
 

@@ -5,7 +5,7 @@ other pages, and `bodies` has the bytes of small entries. A changed head gets a 
 sequential, and a process finds the changes of others by reading the ids above the last one that it knows.
 
 - SQLite has no checksums, and a damaged B-tree may simply omit rows. So each head ends with a CRC-32, and row 0 has the
-  `Summary` of all heads.
+  `TableSummary` of all heads.
 - The file uses a rollback journal. SQLite's own write-ahead log needs shared memory, which network volumes lack, and
   drops committed transactions without an error when it is damaged.
 - Every access holds a flock, which is the kind of lock that `laila volume check` verifies.
@@ -70,7 +70,7 @@ _ERRORS = (sqlite3.Error, UnicodeDecodeError)
 """UnicodeDecodeError: SQLite's message quotes a damaged schema."""
 
 
-class Summary(NamedTuple):
+class TableSummary(NamedTuple):
     """The highest id, and the sum of the checksums of all heads."""
 
     last_id: int = 0
@@ -163,11 +163,11 @@ class TableFile:
         self.drop_pages()
         return Fingerprint.of(status)
 
-    def summary(self, table: str = HEADS) -> Summary:
+    def summary(self, table: str = HEADS) -> TableSummary:
         data = self._data(table, 0)
         if data is None or not _is_intact(0, data):
             raise Corrupt("its summary is damaged")
-        return Summary(*_SUMMARY.unpack_from(data))
+        return TableSummary(*_SUMMARY.unpack_from(data))
 
     def heads(self, after: int, table: str = HEADS) -> Iterator[bytes]:
         """Yield the heads whose id is greater than `after`."""
@@ -209,7 +209,7 @@ class TableFile:
 
     # -- writing --
 
-    def commit(self, changes: Transaction, summary: Summary) -> Fingerprint:
+    def commit(self, changes: Transaction, summary: TableSummary) -> Fingerprint:
         """Write the changes atomically and durably. Return the fingerprint of the file."""
         connection, heads = self._connected(), _head_rows(changes.heads, summary)
         connection.execute("BEGIN IMMEDIATE")
@@ -232,7 +232,7 @@ class TableFile:
 
     def rewrite(self, heads: Sequence[bytes], bodies: Iterable[int]) -> None:
         """Create the file anew, with these heads, and these bodies of the old file, which is quarantined."""
-        summary = Summary(max(map(id_of, heads), default=0), sum(map(checksum_of, heads)))
+        summary = TableSummary(max(map(id_of, heads), default=0), sum(map(checksum_of, heads)))
         with AtomicWrite(self._layout.incoming) as file:
             # Where flock is emulated, SQLite's locks would conflict with that of the temporary file.
             with contextlib.closing(self._connect(file.path, "nolock=1")) as new:
@@ -250,7 +250,7 @@ class TableFile:
 
     # -- damage --
 
-    def salvage(self, take: Callable[[bytes], object]) -> Summary | None:
+    def salvage(self, take: Callable[[bytes], object]) -> TableSummary | None:
         """Pass each intact head of a damaged file to `take`. Return the summary, if it is intact."""
         status, summaries = status_of(self.path), []
         if status is None or not stat.S_ISREG(status.st_mode):
@@ -363,7 +363,7 @@ def _is_intact(id: int, data: object) -> bool:
     )
 
 
-def _head_rows(heads: Iterable[bytes], summary: Summary) -> list[tuple[int, bytes]]:
+def _head_rows(heads: Iterable[bytes], summary: TableSummary) -> list[tuple[int, bytes]]:
     return [(0, sealed(_SUMMARY.pack(*summary), 0)), *sorted((id_of(head), head) for head in heads)]
 
 
