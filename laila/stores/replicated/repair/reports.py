@@ -294,7 +294,9 @@ def _survey(
     def call(id: str, replica: Replica) -> tuple[bool, int, int]:
         raw, number = replica.membership(), 0
         if raw is not None:
-            document = SignedMembership.read(raw, members.trust)
+            document = members.document
+            if raw != document.data:  # its signatures would be a large part of an idle node's work
+                document = SignedMembership.read(raw, members.trust)
             number = document.view.number
             documents[number] = document
         return replica.identity().rebuilding, len(replica.quarantined()), number

@@ -1,6 +1,6 @@
 """The name table of a directory replica: its entries, its promises, and the ballots of contested artifact files.
 
-Each name has one `NameRow`, which is stored as a head in the table's file (table_file.py). Every process keeps all heads in
+Each name has one `NameRow`, stored as a head in the table's file (table_file.py). Every process keeps all heads in
 memory, packed and sorted by the hash of the name. So a lookup reads no disk, a name is absent only if it is absent from
 a complete and verified set, and the Merkle tree needs no list of names of its own.
 
