@@ -1,4 +1,4 @@
-"""Garbage collection tuning for the `laila` command.
+"""Garbage collection and allocator tuning for the `laila` command.
 
 Imports create many long-lived objects. Scanning them, at startup and at exit, took a quarter of the processor time of a
 node's imports.
@@ -7,10 +7,13 @@ node's imports.
 from __future__ import annotations
 
 import gc
+import os
+import sys
 
 _DEFAULT_THRESHOLDS = gc.get_threshold()
 _STARTUP_THRESHOLD = 100_000
 """New objects between two collections. The imports of `laila replicas` create 52,000."""
+_M_ARENA_MAX = -8
 
 
 def begin() -> None:
@@ -23,3 +26,20 @@ def end() -> None:
     if gc.get_threshold()[0] == _STARTUP_THRESHOLD:
         gc.freeze()
         gc.set_threshold(*_DEFAULT_THRESHOLDS)
+
+
+def share_malloc_arenas() -> None:
+    """Make new threads use the existing arenas of glibc's malloc, unless `MALLOC_ARENA_MAX` is set.
+
+    By default there are eight per core, and each keeps the memory that its threads have freed: 24 MB in a busy node on
+    two cores. Under the GIL, threads gain little from them. This has an effect only between `begin` and `end`.
+    """
+    if (
+        gc.get_threshold()[0] == _STARTUP_THRESHOLD
+        and sys.platform == "linux"
+        and "MALLOC_ARENA_MAX" not in os.environ
+    ):
+        import ctypes  # other commands do not need it
+
+        if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
+            mallopt(_M_ARENA_MAX, 1)

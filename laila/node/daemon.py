@@ -163,6 +163,7 @@ class Daemon:
         from laila.stores.replicated.members.replica_addresses import ReplicaAddresses
         from laila.stores.replicated.remote.replica_service import ReplicaService
 
+        startup.share_malloc_arenas()
         trust = trust_of(policy.identity, self._secrets)
         addresses = partial(ReplicaAddresses, trust, policy, self._secrets[0])
         cache = None if self.config.state_dir is None else self.config.state_dir / "cache"

@@ -55,7 +55,7 @@ LIVE, GONE, SUSPECT, _CONTESTED, _OTHER = b"lgscp"
 _ENTRIES = LIVE, GONE, SUSPECT
 _KIND, _HAS_PROMISE, _NAME = 32, 33, 34
 """Offsets in a head: the name's hash, the kind, a flag, the name, a NUL, the fields in msgpack, and the trailer."""
-_CACHED_ROWS = 4096
+_CACHED_ROWS = 2048
 _SALVAGE_PAUSE = 10
 """After a failed salvage, the next one waits this many times as long as it took."""
 

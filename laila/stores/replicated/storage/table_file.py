@@ -318,7 +318,8 @@ class TableFile:
         if self._connection is None:
             self._connection = self._connect(self._layout.table, "mode=rw")
             self._connection.executescript(
-                "PRAGMA journal_mode = TRUNCATE; PRAGMA synchronous = FULL; PRAGMA fullfsync = ON"
+                "PRAGMA journal_mode = TRUNCATE; PRAGMA synchronous = FULL; PRAGMA fullfsync = ON;"
+                "PRAGMA cache_size = 64; PRAGMA cache_spill = 4096"  # pages; spilling early would cost fsyncs
             )
         return self._connection
 
@@ -329,7 +330,7 @@ class TableFile:
             timeout=self._timeouts.lock,
             isolation_level=None,
             check_same_thread=False,
-            cached_statements=32,  # each keeps the bytes that were last bound to it
+            cached_statements=16,  # each keeps the bytes that were last bound to it
         )
         connection.text_factory = bytes
         connection.executescript(
