@@ -15,12 +15,15 @@ import pytest
 
 from laila.artifacts import Artifact, create_maif
 from laila.codec import Encoded
+from laila.common.clock import Clock
 from laila.errors import (
     AlreadyPublished,
     ArtifactNotFound,
     BadConfig,
     BadName,
+    Busy,
     LockTimeout,
+    MembershipStale,
     OutcomeUnknown,
     QuorumLost,
     ReplicaError,
@@ -30,7 +33,7 @@ from laila.pools import MemoryPool, ReplicatedPool
 from laila.stores.replicated.model.replica import ANY, Replica
 from laila.stores.replicated.model.timeouts import Timeouts
 from laila.stores.replicated.model.version_file import VersionFile
-from laila.stores.replicated.register import entry_writes
+from laila.stores.replicated.register import contention, entry_writes
 from laila.stores.replicated.register.edit_lock import EditLock
 from laila.stores.replicated.repair import repair
 from laila.stores.replicated.store import ReplicatedStore
@@ -257,6 +260,94 @@ def test_a_save_whose_trace_was_replaced_has_an_unknown_outcome(open_store: Open
     overtake(mine, lambda: [other.save("list", text("new")) for _ in range(2)], seen=True)
     with pytest.raises(OutcomeUnknown):
         add(mine, "mine")
+
+
+def test_a_plain_save_does_not_count_as_replaced_by_a_version_that_is_only_proposed(open_store: Open) -> None:
+    mine, other = open_store(), open_store()
+    mine.save("list", text("first"))
+    mine._register.rounds.wait_for_puts("list", 60)
+    overtake(mine, lambda: [add(other, "other") for _ in range(2)], seen=False)
+    a, b, _ = replicas(mine)
+
+    def read(*arguments: Any, **options: Any) -> VersionFile | None:
+        del mine._register.read
+        unfinished = text("unfinished")
+        unfinished.name_as("list", sequence=4, parent=other.load("list").root)
+        a.put(VersionFile.encode("list", unfinished, other._signer, other._trust), ANY)
+        b.stat = b.fetch = refuse
+        return mine._register.read(*arguments, **options)
+
+    mine._register.read = read
+    mine.save("list", text("mine"))
+    replicas(other)[0].stat = replicas(other)[0].fetch = refuse
+    assert other.load("list").texts in (["mine"], ["unfinished"])
+
+
+@pytest.mark.parametrize("seen", [True, False])
+def test_a_save_that_is_repeated_after_an_error_learns_whether_it_took_effect(
+    open_store: Open, seen: bool
+) -> None:
+    mine, other = open_store(), open_store()
+    mine.save("list", text("first"))
+    artifact = mine.load("list")
+    artifact.add_text("mine")
+    overtake(mine, refuse, seen=seen)
+    with pytest.raises(StorageError):
+        mine.save("list", artifact)
+    for _ in range(2):
+        add(other, "other")
+    try:
+        mine.save("list", artifact)
+    except AlreadyPublished:
+        add(mine, "mine")
+    assert other.load("list").texts.count("mine") == 1
+    with pytest.raises(AlreadyPublished):
+        mine.save("list", artifact)
+
+
+def test_an_error_that_invites_a_retry_is_not_raised_once_a_version_was_sent(open_store: Open) -> None:
+    def change_members() -> None:
+        raise MembershipStale("the time ran out while the members changed")
+
+    pool = ReplicatedPool(open_store())
+    overtake(pool.store, change_members, seen=True)
+    with pytest.raises(OutcomeUnknown):
+        pool["key"] = 1
+    assert pool["key"] == 1
+
+
+def test_a_slow_save_that_is_always_overtaken_gives_up(open_store: Open, monkeypatch) -> None:
+    class Skipping(Clock):
+        skipped = 0
+
+        def now(self) -> float:
+            return super().now() + self.skipped
+
+    def compete() -> None:
+        other.save("list", text("other"))
+        assert clock.skipped < 3000
+
+    def prepare(*arguments: Any) -> Any:
+        clock.skipped += 250
+        overtake(mine, compete, seen=False)
+        return real_prepare(*arguments)
+
+    clock = Skipping()
+    mine, other = open_store(timeouts=Timeouts(clock=clock, no_progress=600)), open_store()
+    real_prepare, mine._register.prepare = mine._register.prepare, prepare
+    monkeypatch.setattr(contention._random, "uniform", min)
+    with pytest.raises(Busy, match="nothing was written"):
+        mine.save("list", text("mine"))
+    assert other.load("list").texts == ["other"]
+
+
+def test_an_edit_may_save_the_artifact_that_it_creates(open_store: Open) -> None:
+    store = open_store()
+    with store.edit("list", create=True) as artifact:
+        artifact.add_text("first")
+        store.save("list", artifact)
+        artifact.add_text("second")
+    assert store.load("list").texts == ["first", "second"]
 
 
 @pytest.mark.parametrize("loaded", [True, False])

@@ -8,10 +8,11 @@ its history, from which a preempted write learns whether it took effect.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from weakref import WeakKeyDictionary
 
 from laila.artifacts import Artifact, Signer, create_maif
 from laila.artifacts.signing import agent_id_of
-from laila.errors import AlreadyPublished, BadValue
+from laila.errors import AlreadyPublished, BadValue, OutcomeUnknown
 from laila.stores.replicated.model.configuration import WRITE
 from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.model.upload_order import UploadOrder
@@ -20,6 +21,9 @@ from laila.stores.replicated.model.versions import VersionInfo
 from laila.stores.replicated.register.contention import Preempted
 from laila.stores.replicated.register.proposer import VersionProposer, Write
 from laila.stores.replicated.register.quorum_register import QuorumRegister
+
+_unconfirmed = WeakKeyDictionary[Artifact, VersionInfo]()
+"""The proposals of conditional saves that ended with an unknown outcome, which the next save finds out."""
 
 
 def save(
@@ -41,10 +45,17 @@ def save(
     if version is not None and version.tombstone:
         raise BadValue(f"this is the tombstone of {name!r}; create a new artifact, or use forget()")
     before = artifact.snapshot()
-    write = _ArtifactWrite(proposer.register, name, before, signer, limit, if_absent)
+    write = _ArtifactWrite(
+        proposer.register, name, before, signer, limit, if_absent, earlier=_unconfirmed.get(artifact)
+    )
     write.needs_ballots = if_absent or version is not None
     try:
         proposer.write(name, write, limit)
+        _unconfirmed.pop(artifact, None)
+    except BaseException:
+        if write.proposal is not None and write.needs_ballots:
+            _unconfirmed[artifact] = write.proposal.info
+        raise
     finally:
         if write.proposal is not None:
             artifact.continue_from(write.signed, before)
@@ -73,6 +84,7 @@ class _ArtifactWrite(Write):
     limit: TimeLimit
     if_absent: bool = False
     tombstone: bool = False
+    earlier: VersionInfo | None = None
 
     def __post_init__(self) -> None:
         self.signed = self.artifact
@@ -82,11 +94,13 @@ class _ArtifactWrite(Write):
         artifact, exists = self.artifact, current is not None and not current.gone
         if self.tombstone:
             return exists
-        if self.if_absent and exists:
+        if self.if_absent and exists and artifact.version is None:
             raise AlreadyPublished(f"another process has created {self.name!r} meanwhile: edit it again")
         if current is None or artifact.version is None:
             return True
         if not _descends_from(artifact, current):
+            if self._was_saved_earlier(current):
+                return False
             what = "it was forgotten" if current.gone else f"version {current.sequence} was saved"
             raise AlreadyPublished(
                 f"this artifact is version {artifact.sequence} of {self.name!r}, and {what} since: load it again and "
@@ -114,12 +128,30 @@ class _ArtifactWrite(Write):
         return copy
 
     def took_effect(self, proposal: VersionInfo, later: VersionInfo) -> bool | None:
-        for version in self._stored().history:
+        history = self._stored().history
+        if (
+            history[0].sequence > later.sequence
+        ):  # a plain write that is only proposed may never replace anything
+            history = self._stored(chosen=True).history
+        for version in history:
             if version.sequence == proposal.sequence + 1:
                 return version.parent == proposal.root
         # A plain write has begun a new history since. Whether or not this one got its number, it can count as having
         # happened just before that write, unless it has a condition.
         return None if self.needs_ballots else True
+
+    def _was_saved_earlier(self, current: VersionInfo) -> bool:
+        """Return whether this repeats a save that took effect. Its caller must not add the items again."""
+        earlier = self.earlier
+        if earlier is None or self._is_new_version or earlier.root != self.artifact.root:
+            return False
+        won = current.sequence > earlier.sequence and self.took_effect(earlier, current)
+        if won is None:
+            raise OutcomeUnknown(
+                f"the outcome of the earlier save of this artifact is unknown, because {self.name!r} has been replaced "
+                "since; load it before you save again"
+            )
+        return won
 
     @property
     def _is_new_version(self) -> bool:
@@ -135,9 +167,9 @@ class _ArtifactWrite(Write):
             raise Preempted
         return self.artifact.squashed_onto(base)
 
-    def _stored(self) -> Artifact:
+    def _stored(self, *, chosen: bool = False) -> Artifact:
         """Return the newest stored version. Even if it is only proposed, its history is decided."""
-        copy = self._register.read(self.name, self.limit, write_back=False)
+        copy = self._register.read(self.name, self.limit, write_back=chosen)
         if copy is None:
             raise Preempted
         return copy.artifact(self._register.members.trust)

@@ -11,6 +11,8 @@ from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.model.timeouts import Timeouts
 
 _MAX_DOUBLINGS = 6
+_MIN_ATTEMPTS = 8
+"""The number of attempts that a write gets however long each takes, provided that they make progress."""
 _random = random.SystemRandom()
 
 
@@ -25,13 +27,18 @@ class Backoff:
     that is a millisecond or the upload of a gigabyte.
     """
 
-    __slots__ = ("_began", "_limit", "_timeouts", "count")
+    __slots__ = ("_began", "_limit", "_since", "_timeouts", "count")
 
     def __init__(self, limit: TimeLimit, timeouts: Timeouts) -> None:
         self._limit, self._timeouts = limit, timeouts
-        self._began = timeouts.clock.now()
+        self._since = self._began = timeouts.clock.now()
         self.count = 0
         """How many attempts have been preempted."""
+
+    @property
+    def starved(self) -> bool:
+        """Whether to give up. The time limit alone would never end a large write, because each attempt extends it."""
+        return self.count >= _MIN_ATTEMPTS and self._timeouts.clock.now() - self._since >= self._limit.seconds
 
     def pause(self) -> bool:
         """Wait before the next attempt. Return False if the time is up."""

@@ -24,7 +24,7 @@ from collections import OrderedDict
 from collections.abc import Collection
 from typing import NamedTuple
 
-from laila.errors import Busy, OutcomeUnknown, QuorumLost, ReplicaError
+from laila.errors import Busy, MembershipStale, OutcomeUnknown, QuorumLost, ReplicaError
 from laila.stores.replicated.model.configuration import NAME, READ, Configuration
 from laila.stores.replicated.model.replica import Replica
 from laila.stores.replicated.model.time_limit import TimeLimit
@@ -109,6 +109,10 @@ class VersionProposer:
                 write.abandon()
                 if isinstance(error, QuorumLost) and not error.stored and not error.maybe:
                     error.maybe = sorted(self._members.view.where.values())
+                if isinstance(error, Busy | MembershipStale):  # these would invite the caller to write again
+                    raise _unknown(
+                        name, f"it was proposed, and then interrupted by {type(error).__name__}"
+                    ) from error
             raise
         finally:
             turn.release()
@@ -125,6 +129,8 @@ class VersionProposer:
                 if current is None or not _is_over(name, write, current):
                     ballot, current = self.register.prepare(name, limit, write.proposal)
                     if not _is_over(name, write, current):
+                        if write.proposal is None and backoff.starved:
+                            raise _busy(name, limit)
                         return self._propose(name, write, ballot, current, limit)
                 return None if write.proposal is None else write.proposal.info
             except Preempted:
@@ -132,9 +138,7 @@ class VersionProposer:
             if not backoff.pause():
                 if write.proposal is not None:
                     raise _unknown(name, f"other writers preempted it for {limit.seconds:g} s")
-                raise Busy(
-                    f"other writers of {name!r} came first for {limit.seconds:g} s; nothing was written, try again"
-                )
+                raise _busy(name, limit)
 
     def _propose(
         self, name: str, write: Write, ballot: int, current: VersionInfo | None, limit: TimeLimit
@@ -249,6 +253,12 @@ def _is_over(name: str, write: Write, current: VersionInfo | None) -> bool:
             return True
         write.proposal = None
     return not write.applies(current)
+
+
+def _busy(name: str, limit: TimeLimit) -> Busy:
+    return Busy(
+        f"other writers of {name!r} came first for {limit.seconds:g} s; nothing was written, try again"
+    )
 
 
 def _unknown(name: str, reason: str) -> OutcomeUnknown:
