@@ -611,6 +611,16 @@ def test_one_replica_under_two_names_is_refused(world: World) -> None:
                 pass
 
 
+@pytest.mark.parametrize("address", ["node1:7400", "127.0.0.1:7400/store", "[::1]:7400"])
+def test_an_address_without_its_scheme_does_not_become_a_directory(
+    address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(BadConfig, match="looks like a node's address; write laila://"):
+        ReplicatedStore([address])
+    assert not Path(address).exists()
+
+
 def test_the_list_must_be_one(world: World) -> None:
     with pytest.raises(BadConfig, match="listed twice"):
         with world.program(["/a", "/x/../a"]):

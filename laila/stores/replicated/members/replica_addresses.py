@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 import os
+import re
 import threading
 import time
 from collections.abc import Iterable, Sequence
@@ -49,6 +50,7 @@ SCHEME = "laila://"
 POOL = "pool:"
 STORE = "store"
 """The default name of a store in a pool or on a node."""
+_HOST_PORT = re.compile(r"[^/]+:[0-9]{2,5}(/[^/]*)?")
 
 
 def where_of(place: ReplicaPlace) -> str:
@@ -69,6 +71,11 @@ def where_of(place: ReplicaPlace) -> str:
         raise BadConfig(
             f"replicas do not support {scheme}://; use a directory, {SCHEME}NODE/STORE, or {POOL}NICKNAME for one of "
             "this process's pools (Redis, PostgreSQL and S3 are pools)"
+        )
+    if isinstance(place, str) and _HOST_PORT.fullmatch(text) and not Path(text).is_dir():
+        # As directories, all "replicas" would silently be on this machine.
+        raise BadConfig(
+            f"{text!r} looks like a node's address; write {SCHEME}{text} for its replica, or ./{text} for a directory"
         )
     return str(expanded(text).absolute())
 
