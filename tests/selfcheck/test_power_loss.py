@@ -11,6 +11,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -63,8 +64,8 @@ def three_nodes(shape: Topology | None = None) -> Iterator[FaultContext]:
         assert driver.remove() == []
 
 
-def healthy(driver: Driver, node: str) -> None:
-    wait_until(lambda: is_ready(driver, node), f"{node} to be healthy", 90)
+def healthy(driver: Driver, node: str, path: str = "/readyz") -> None:
+    wait_until(lambda: is_ready(driver, node, path), f"{node} to be healthy", 90)
 
 
 @dataclass
@@ -180,7 +181,8 @@ def test_nodes_that_acknowledge_before_they_fsync_lose_what_they_acknowledged(
     for _ in range(3):
         with three_nodes() as context:
             acknowledged = write(context.driver)
-            lose_power(context)
+            # Replicas that all find their unsynced log destroyed wait for an operator, and are not ready.
+            lose_power(replace(context, wait_ready=partial(healthy, context.driver, path="/healthz")))
             missing += lost(context.driver, acknowledged)
         intact = [place for place in (*POOLS, "replicas") if not any(place in one for one in missing)]
         if not intact:

@@ -43,7 +43,7 @@ def _works(driver: Driver, node: str) -> bool:
     return driver.state(node) is NodeState.RUNNING if driver.topology.client else is_ready(driver, node)
 
 
-def is_ready(driver: Driver, node: str) -> bool:
+def is_ready(driver: Driver, node: str, path: str = "/readyz") -> bool:
     """Whether the node's status port says so. Each look by `laila health` costs 0.2 s of processor time.
 
     A blank replica is enough: these labs save nothing, and it is not ready while another fault keeps a peer down.
@@ -54,7 +54,7 @@ def is_ready(driver: Driver, node: str) -> bool:
     require_state(driver, node, NodeState.RUNNING, "wait for")
     address = driver.address(node)
     try:
-        answer = get(ListenAddress(address.host, address.ports["status"]), "/readyz", timeout=5)
+        answer = get(ListenAddress(address.host, address.ports["status"]), path, timeout=5)
     except LailaError:
         time.sleep(0.1)
         return False

@@ -129,9 +129,8 @@ class _ArtifactWrite(Write):
 
     def took_effect(self, proposal: VersionInfo, later: VersionInfo) -> bool | None:
         history = self._stored().history
-        if (
-            history[0].sequence > later.sequence
-        ):  # a plain write that is only proposed may never replace anything
+        if history and history[0].sequence > later.sequence:
+            # A plain write that is only proposed may never replace anything.
             history = self._stored(chosen=True).history
         for version in history:
             if version.sequence == proposal.sequence + 1:
