@@ -19,6 +19,7 @@ from typing import Any
 from unittest import mock
 
 from laila.artifacts import Signer, TrustSet, default_identity
+from laila.errors import DeadlineExceeded
 
 from . import memory
 from .laila_replicas import Artifacts, Laila, artifact_of
@@ -138,7 +139,10 @@ def fill(contender: Laila, alone: Alone, names: int) -> float:
     begin = time.perf_counter()
     with ThreadPoolExecutor(SERVERS) as threads:
         while True:  # a node may answer from a scan that began before the last file was written
-            trees = list(threads.map(lambda replica: replica.branches([""])[0], alone.replicas))
+            try:
+                trees = list(threads.map(lambda replica: replica.branches([""])[0], alone.replicas))
+            except DeadlineExceeded:  # the scan outlasts the link's timeout, and continues
+                trees = []
             if len({tree.digest for tree in trees}) == 1 and trees[0].count >= names:
                 return time.perf_counter() - begin
             check(time.perf_counter() - begin < FIRST_LOOK, "the replicas do not agree")
