@@ -1,0 +1,62 @@
+{{- $policy := .Values.networkPolicy -}}
+{{- if $policy.enabled -}}
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ include "laila.fullname" . }}
+  {{- include "laila.metadata" . | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "laila.selectorLabels" . | nindent 6 }}
+  policyTypes: [Ingress, Egress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels:
+              {{- include "laila.selectorLabels" . | nindent 14 }}
+        - podSelector:
+            matchLabels:
+              {{- include "laila.clientLabel" . | nindent 14 }}
+        {{- with $policy.clients }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      ports:
+        - {port: 7400, protocol: TCP}
+    - from:
+        {{- with $policy.scrapers }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+        - podSelector:
+            matchLabels:
+              {{ include "laila.fullname" . }}.metrics: allowed
+      ports:
+        - {port: 7480, protocol: TCP}
+  egress:
+    - to:
+        - podSelector:
+            matchLabels:
+              {{- include "laila.selectorLabels" . | nindent 14 }}
+      ports:
+        - {port: 7400, protocol: TCP}
+    - to:
+        {{- toYaml $policy.dns.to | nindent 8 }}
+      ports:
+        - {port: {{ $policy.dns.port }}, protocol: UDP}
+        - {port: {{ $policy.dns.port }}, protocol: TCP}
+    {{- if eq .Values.topology "replicated" }}
+    - ports: # the API server
+        {{- range $policy.apiServer.ports }}
+        - {port: {{ . }}, protocol: TCP}
+        {{- end }}
+      {{- with $policy.apiServer.cidrs }}
+      to:
+        {{- range . }}
+        - ipBlock: {cidr: {{ quote . }}}
+        {{- end }}
+      {{- end }}
+    {{- end }}
+    {{- with $policy.extraEgress }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+{{- end }}

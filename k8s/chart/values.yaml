@@ -1,0 +1,139 @@
+# replicated: every node keeps a replica of one store, and serves it as the pool `cluster`.
+# shared-volume: all nodes mount one ReadWriteMany volume at /mnt/shared.
+# An installed release cannot change its topology.
+topology: replicated
+
+# The number of nodes. Three tolerate one failure, five tolerate two. Members join and leave by themselves, and each
+# change must keep a majority of the old members.
+replicaCount: 3
+
+image:
+  # The published chart names the published image here.
+  repository: laila-node
+  tag: dev
+  digest: "" # sha256:…; takes precedence over the tag
+  pullPolicy: IfNotPresent
+imagePullSecrets: [] # [{name: my-registry}]
+
+# The name of the StatefulSet, and the prefix of all other names. The default is RELEASE-laila, or RELEASE if that
+# contains "laila".
+fullnameOverride: ""
+
+secret:
+  # A Secret of your own, with the keys `secret` and `also-accept` (empty except during a rotation). By default,
+  # `helm install` generates NAME-secret, which no upgrade, rollback or uninstall touches.
+  # `helm template` and Argo CD never generate one.
+  existingSecret: ""
+
+# The nodes' environment (docs/operate/node.md). These variables take precedence over those that the chart sets.
+# Each value is a scalar or {valueFrom: …}.
+env:
+  LAILA_GRACE: 20
+  # Bodies are received into memory, so this must be well below the memory limit.
+  LAILA_LIMITS: max_body=128MiB,body_budget=128MiB
+
+resources:
+  requests: {cpu: 100m, memory: 256Mi, ephemeral-storage: 64Mi}
+  limits: {cpu: "1", memory: 512Mi, ephemeral-storage: 1Gi} # memory includes /tmp, and storage includes the log
+
+# Each node's own volume. Kubernetes does not let an upgrade change these values. Claims are never deleted.
+persistence:
+  size: 10Gi
+  storageClass: "" # the cluster's default; the class must honour fsync
+
+# For the topology shared-volume. The claim remains after an uninstall.
+sharedVolume:
+  size: 10Gi
+  storageClass: "" # must support ReadWriteMany
+  existingClaim: ""
+
+# How long an updated pod must be ready before the next one is updated.
+minReadySeconds: 15
+# For the topology replicated: the longest time that a terminating pod keeps serving because the majority needs it.
+terminationGracePeriodSeconds: 86400
+
+# Whether nodes are spread over machines and zones if possible (preferred), or else stay Pending (required).
+spread:
+  machines: preferred
+  zones: preferred
+affinity: {} # a podAntiAffinity here replaces that of spread.machines
+nodeSelector:
+  kubernetes.io/os: linux
+tolerations: []
+priorityClassName: ""
+
+commonLabels: {} # for all objects and pods
+podLabels: {}
+podAnnotations: {}
+extraVolumes: []
+extraVolumeMounts: []
+
+# These satisfy the restricted Pod Security level. On OpenShift, set runAsUser, runAsGroup and fsGroup to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001 # lets the node write to the volumes and read the secret
+  fsGroupChangePolicy: OnRootMismatch # only once, or it would restore group permissions that nodes removed
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  privileged: false
+  readOnlyRootFilesystem: true
+  runAsNonRoot: true
+  capabilities: {drop: [ALL]}
+
+serviceAccount:
+  create: true
+  name: "" # the default is the name of the StatefulSet
+  annotations: {}
+rbac:
+  # A Role that lets the nodes read the size of their own StatefulSet. Members join and leave only with this right.
+  create: true
+
+# For the topology replicated: the Service that leads to any ready node.
+service:
+  type: ClusterIP
+  annotations: {}
+
+podDisruptionBudget:
+  enabled: true # drains and evictions stop one node at a time
+
+networkPolicy:
+  enabled: true
+  # Who may connect, besides pods in this namespace with the label `NAME.peer: allowed`. Items of a policy's `from`.
+  clients: []
+  # Who may read the status port, besides pods in this namespace with the label `NAME.metrics: allowed`.
+  scrapers:
+    - namespaceSelector:
+        matchLabels: {kubernetes.io/metadata.name: monitoring}
+      podSelector:
+        matchLabels: {app.kubernetes.io/name: prometheus}
+  dns:
+    port: 53
+    to:
+      - namespaceSelector:
+          matchLabels: {kubernetes.io/metadata.name: kube-system}
+        podSelector:
+          matchLabels: {k8s-app: kube-dns}
+      - ipBlock: {cidr: 169.254.20.10/32} # NodeLocal DNSCache
+  # A policy cannot select the API server by name, so by default its usual ports are open to every address.
+  # To narrow this, see: kubectl get endpointslice kubernetes --namespace default
+  apiServer:
+    cidrs: []
+    ports: [443, 6443, 8443]
+  extraEgress: [] # egress rules, such as one for a pool's database
+
+monitoring:
+  # These two need the Prometheus operator, which often selects them by a label such as `release`.
+  serviceMonitor:
+    enabled: false
+    interval: 15s
+    labels: {}
+  prometheusRule:
+    enabled: false
+    labels: {}
+  # A ConfigMap for Grafana's sidecar. One dashboard shows all releases, so enable it for only one of them.
+  dashboard:
+    enabled: false
+    labels: {grafana_dashboard: "1"}
