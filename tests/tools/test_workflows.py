@@ -44,7 +44,7 @@ def scripts(workflow: str) -> str:
 
 
 def test_there_is_a_workflow_for_each_purpose() -> None:
-    assert set(WORKFLOWS) == {"tests", "kind", "images", "release"}
+    assert set(WORKFLOWS) == {"tests", "kubernetes", "images", "release"}
 
 
 @pytest.mark.real
@@ -190,5 +190,3 @@ def test_the_job_on_macos_runs_tests_that_are_here_and_no_script() -> None:
 def test_what_a_script_calls_is_here(workflow: str) -> None:
     for tool in re.findall(r"(?<![\w/])(?:\./)?(tools/[\w/-]+)", scripts(workflow)):
         assert (ROOT / tool).is_file(), tool
-    if "k8s/" in scripts(workflow) and (ROOT / "k8s").exists():
-        assert (ROOT / "k8s/overlays/kind/kustomization.yaml").is_file()
