@@ -38,6 +38,7 @@ COMMANDS = {
     "status": ("laila.cli.status.status", "show the state of a node"),
     "peers": ("laila.cli.status.peers", "show a node's links to its peers"),
     "health": ("laila.cli.status.health", "exit 0 if a node is ready, 1 if not"),
+    "may-stop": ("laila.cli.may_stop.may_stop", "exit 0 if the stores keep their quorum without a node"),
     "memorize": ("laila.cli.entries.memorize", "store a value on a node"),
     "remember": ("laila.cli.entries.remember", "print a value stored on a node"),
     "forget": ("laila.cli.entries.forget", "remove entries from a node"),

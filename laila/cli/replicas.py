@@ -282,6 +282,7 @@ def history(arguments: argparse.Namespace) -> None:
     "If two changes run concurrently, one fails.",
     ("done", "another change is in progress, or has won"),
     "examples:\n  laila replicas members\n  laila replicas members add /mnt/disk4\n"
+    "  laila replicas members set laila://node{1..5}:7400/store      exactly these, in one change\n"
     "  laila replicas members remove laila://node3:7400/store\n"
     "  laila replicas members replace laila://node3:7400/store laila://node4:7400/store --lost\n"
     "  laila replicas members update        record the addresses that the nodes advertise now\n"
@@ -291,7 +292,7 @@ def history(arguments: argparse.Namespace) -> None:
     option(
         "[CHANGE...]",
         "the change to make; without one, the members are shown",
-        metavar="add WHERE | remove WHERE | replace OLD NEW | update | resume | cancel | renew",
+        metavar="set WHERE... | add WHERE | remove WHERE | replace OLD NEW | update | resume | cancel | renew",
     ),
     option(
         "--lost",
@@ -318,6 +319,8 @@ def _change(args: list[str], lost: bool) -> Callable[[ReplicatedStore], Any] | N
     match verb, locations:
         case "", []:
             return None
+        case "set", [_, *_]:
+            return lambda store: store.set_replicas(locations, lost=lost, progress=_progress)
         case "add", [where]:
             return lambda store: store.add_replica(where, progress=_progress)
         case "remove", [where]:
@@ -334,7 +337,7 @@ def _change(args: list[str], lost: bool) -> Callable[[ReplicatedStore], Any] | N
             return lambda store: store.cancel_change(progress=_progress)
     raise BadConfig(
         f"members {' '.join(args)!r} is not a valid change; expected add WHERE, remove WHERE, replace OLD NEW, "
-        "update, resume, cancel or renew"
+        "set WHERE..., update, resume, cancel or renew"
     )
 
 

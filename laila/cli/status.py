@@ -19,19 +19,19 @@ from laila.node.settings import ListenAddress
 
 MAX_RESPONSE = 16 << 20
 """Largest answer in bytes; a larger one raises ProtocolError."""
-_ADDRESS_HELP = """
+ADDRESS_HELP = """
 The node's status address comes from --status or LAILA_STATUS, and defaults to 127.0.0.1:7480.
 """
-_STATUS = option("--status HOST:PORT", "the node's status port")
+STATUS_OPTION = option("--status HOST:PORT", "the node's status port")
 
 
-def _request(arguments: argparse.Namespace, path: str) -> HttpResponse:
+def request(arguments: argparse.Namespace, path: str, method: str = "GET") -> HttpResponse:
     address = address_of("status", arguments.status, ["LAILA_STATUS"], "127.0.0.1:7480")
-    return get(address, path, timeout=arguments.timeout)
+    return get(address, path, timeout=arguments.timeout, method=method)
 
 
 def _snapshot(arguments: argparse.Namespace) -> dict[str, Any]:
-    response = _request(arguments, "/status.json")
+    response = request(arguments, "/status.json")
     if response.status != 200:
         body = response.body[:200].decode("utf-8", "replace").strip()
         raise ProtocolError(f"the status port answered {response.status}: {body}")
@@ -43,16 +43,16 @@ def _snapshot(arguments: argparse.Namespace) -> dict[str, Any]:
 
 @command(
     "Health check: exit with 0 if the node is listening, its pools are usable and its replicas count\n"
-    "towards a quorum, and with 1 otherwise." + _ADDRESS_HELP,
+    "towards a quorum, and with 1 otherwise." + ADDRESS_HELP,
     "examples:\n  laila health\n  laila health --live    check only that the process responds\n"
     '  HEALTHCHECK CMD ["laila", "health"]    in a Dockerfile',
-    _STATUS,
+    STATUS_OPTION,
     timeout_option(3.0),
     option("--live", "check only that the process responds (/healthz)"),
 )
 def health(arguments: argparse.Namespace) -> int:
     try:
-        response = _request(arguments, "/healthz" if arguments.live else "/readyz")
+        response = request(arguments, "/healthz" if arguments.live else "/readyz")
         healthy, reasons = response.status == 200, response.body.decode("utf-8", "replace").strip()
         if not arguments.live and response.status in (200, 503) and response.body.startswith(b"{"):
             reasons = "; ".join(map(str, response.json().get("reasons", [reasons])))
@@ -68,9 +68,9 @@ def health(arguments: argparse.Namespace) -> int:
 
 
 @command(
-    "Show the state of a node: readiness, pools, links.\n" + _ADDRESS_HELP,
+    "Show the state of a node: readiness, pools, links.\n" + ADDRESS_HELP,
     "examples:\n  laila status\n  laila status --status node2:7480 --json",
-    _STATUS,
+    STATUS_OPTION,
     timeout_option(5.0),
 )
 def status(arguments: argparse.Namespace) -> None:
@@ -78,9 +78,9 @@ def status(arguments: argparse.Namespace) -> None:
 
 
 @command(
-    "Show a node's links to its peers, and the peers that it is still trying to reach." + _ADDRESS_HELP,
+    "Show a node's links to its peers, and the peers that it is still trying to reach." + ADDRESS_HELP,
     "examples:\n  laila peers\n  laila peers --status node2:7480 --json",
-    _STATUS,
+    STATUS_OPTION,
     timeout_option(5.0),
 )
 def peers(arguments: argparse.Namespace) -> None:
@@ -150,8 +150,8 @@ class HttpResponse:
             raise ProtocolError("the status port's answer is not JSON; is it a laila node?") from error
 
 
-def get(address: ListenAddress, path: str, *, timeout: float) -> HttpResponse:
-    """GET `path` within `timeout` seconds in total. Raises Unreachable, DeadlineExceeded or ProtocolError.
+def get(address: ListenAddress, path: str, *, timeout: float, method: str = "GET") -> HttpResponse:
+    """Request `path` within `timeout` seconds in total. Raises Unreachable, DeadlineExceeded or ProtocolError.
 
     It uses a plain socket, because `http.client` would import ssl and email, and `laila health` runs every few seconds.
     """
@@ -161,7 +161,7 @@ def get(address: ListenAddress, path: str, *, timeout: float) -> HttpResponse:
     host = target.host.encode() if target.host.isascii() else target.host
     try:
         with socket.create_connection((host, target.port), timeout) as sock:  # type: ignore[arg-type]
-            sock.sendall(f"GET {path} HTTP/1.1\r\nHost: {target}\r\nConnection: close\r\n\r\n".encode())
+            sock.sendall(f"{method} {path} HTTP/1.1\r\nHost: {target}\r\nConnection: close\r\n\r\n".encode())
             return _receive(sock, deadline)
     except TimeoutError as error:
         raise DeadlineExceeded(f"{target} did not answer {path} within {timeout:g} s") from error

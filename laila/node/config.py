@@ -213,6 +213,12 @@ class NodeConfig:
         "replicas that this node serves to peers, as laila://THIS-NODE/NAME: NAME=PATH for a directory, or "
         "NAME=pool:NICKNAME for one of its pools; in a file, the table [replicas]",
     )
+    statefulset: str | None = _key(
+        None,
+        settings.name,
+        "NAME",
+        "the Kubernetes StatefulSet of this pod; the members of its stores then follow its number of replicas",
+    )
     resolve_every: float = _key(
         3.0,
         settings.seconds(0.1, 3600.0),

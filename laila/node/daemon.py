@@ -14,7 +14,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from secrets import token_hex
@@ -28,10 +28,11 @@ from laila.node.config import NodeConfig, misspelled_variables
 from laila.node.discovery import Discovery
 from laila.node.http import HttpServer
 from laila.node.logs import LinkLog
-from laila.node.pools import default_max_bytes, open_pool
+from laila.node.pools import PoolConfig, default_max_bytes, open_pool
 from laila.node.replicas import SERVICE, ServedReplica, open_replica, survey_peers, trust_of
 from laila.node.settings import ListenAddress
 from laila.node.status import NodeStatus, routes
+from laila.node.stopping import StopGuard
 from laila.peering.policy import Policy
 from laila.peering.transport.tcp import Listener
 from laila.pools.memory import MemoryPool
@@ -74,6 +75,7 @@ class Daemon:
         self.config = config
         self.state = NodeStatus(config.name, VERSION)
         self._secrets = secrets
+        self._stop_guard = StopGuard(self.state)
         self._grace = config.grace
         """The seconds that running requests may still take when the node stops."""
         self._undo = contextlib.ExitStack()
@@ -86,7 +88,8 @@ class Daemon:
         """
         config, state, undo, secrets = self.config, self.state, self._undo, self._secrets
         with _attribute_errors(config, "status"):
-            server = HttpServer(config.status.host, config.status.port, routes(state))
+            pages = routes(state) | {"/may-stop": self._stop_guard.route()}
+            server = HttpServer(config.status.host, config.status.port, pages)
         undo.callback(server.close)
         state.status = str(ListenAddress(*server.address))
         policy = self._open_policy()
@@ -117,6 +120,7 @@ class Daemon:
             maintenance.callback(served.end)
             survey = partial(survey_peers, served.name, served.service.trust, policy, discovery)
             served.maintain(partial(self._open_store, policy, served), self._secrets, survey)
+        self._follow_statefulset()
         if state.replicated_pools:
             undo.callback(self._drain, policy)
         state.phase = "ready"
@@ -174,7 +178,8 @@ class Daemon:
                 service = ReplicaService(
                     opened, trust, alive=policy.communication.is_connected, probe_members=probe
                 )
-                served = ServedReplica(replica.name, service)
+                service.node_report = self._stop_guard.report
+                served = ServedReplica(replica.name, service, replica.path)
                 undo.callback(served.close)
                 opened.identity()  # an unusable replica must fail here, not at the first request of a peer
                 policy.services.offer(f"{SERVICE}{replica.name}", service)
@@ -190,10 +195,26 @@ class Daemon:
             served = replicas[pool.replica]
             if pool.initial_members:
                 served.create_store = partial(
-                    create_store, served, pool.initial_members, policy, self._secrets[0]
+                    create_store, served, partial(self._initial_members, pool), policy, self._secrets[0]
                 )
             policy.memory.extend(ServedPool(served, policy.limits.request_timeout), pool.name, replace=True)
             yield pool.name, served
+
+    def _initial_members(self, pool: PoolConfig) -> Sequence[ListenAddress]:
+        scaler = self.state.scaler
+        return (scaler and scaler.initial_members()) or pool.initial_members
+
+    def _follow_statefulset(self) -> None:
+        name, state = self.config.statefulset, self.state
+        if name is None or not state.replicas:
+            return
+        from laila.node.scaling import PodAddresses, Scaler, ScaleReader  # few nodes need these
+
+        with _attribute_errors(self.config, "statefulset"):
+            pods = PodAddresses(name, self.config.advertise)
+            state.scaler = Scaler(pods, ScaleReader(name, os.environ), state.replicas)
+        self._undo.callback(state.scaler.close)
+        state.scaler.start()
 
     def _open_store(self, policy: Policy, served: ServedReplica, own: str) -> ReplicatedStore:
         from laila.stores.replicated.store import ReplicatedStore

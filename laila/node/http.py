@@ -1,4 +1,4 @@
-"""A small HTTP server for status pages: GET and HEAD, one answer per connection, with limits for everything.
+"""A small HTTP server for status pages: one answer per connection, with limits for everything.
 
 One thread with an event loop serves all connections, so a slow client occupies a connection and never a thread. There
 are limits for connections (when all are in use, the oldest one without a complete request is closed), for the bytes of
@@ -54,6 +54,8 @@ class Route:
 
     answer: Callable[[], Response]
     slow: bool = False
+    post: Callable[[], Response] | None = None
+    """Answers a POST. The port has no authentication, so only clients on the node's own host may send one."""
 
 
 @dataclass(slots=True)
@@ -62,6 +64,7 @@ class _Client:
 
     state: str = "reading"
     head_only: bool = False
+    local: bool = False
 
 
 class HttpServer:
@@ -131,6 +134,7 @@ class HttpServer:
     async def _connected(self, client: _Client, sock: socket.socket) -> None:
         reader, writer = await asyncio.open_connection(sock=sock, limit=self._limits.request_bytes)
         try:
+            client.local = _is_local(sock)
             response = await self._response(client, reader)
             client.state = "writing"
             writer.transport.set_write_buffer_limits(0)  # `drain` waits until all is sent
@@ -161,7 +165,11 @@ class HttpServer:
         method, path = found[1].decode(), found[2].decode().partition("?")[0]
         client.head_only = method == "HEAD"
         route = self._routes.get(path)
-        if method not in ("GET", "HEAD"):
+        if method == "POST" and route is not None and route.post is not None:
+            if not client.local:
+                return _text(403, f"POST {path} is allowed only on the node's own host, or in its container")
+            path, route = f"{path} (POST)", Route(route.post, route.slow)
+        elif method not in ("GET", "HEAD"):
             return _text(405, "only GET and HEAD are allowed", {"Allow": "GET, HEAD"})
         if route is None:
             return _text(404, f"available paths: {' '.join(sorted(self._routes))}")
@@ -191,6 +199,11 @@ class HttpServer:
         response = _safe_response(path, route)
         with contextlib.suppress(RuntimeError):  # the server was closed in the meantime
             self._loop.call_soon_threadsafe(lambda: self._running.pop(path)[1].set_result(response))
+
+
+def _is_local(sock: socket.socket) -> bool:
+    """Return whether the client has the address that it connected to, which only this host's own programs do."""
+    return bool(sock.getpeername()[0] == sock.getsockname()[0])
 
 
 def _safe_response(path: str, route: Route) -> Response:

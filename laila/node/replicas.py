@@ -183,7 +183,8 @@ class PeerSurvey:
         if self.holder is not None:
             return (
                 f"{self.holder} has the store: a member is rebuilt while a majority counts, a new node needs "
-                "`laila replicas members add`, and a lost majority `laila replicas recover`"
+                "`laila replicas members add` unless its StatefulSet is followed, and "
+                "a lost majority `laila replicas recover`"
             )
         return f"a peer may have the store: {'; '.join(self.unanswered)}" if self.unanswered else None
 
@@ -218,8 +219,10 @@ def survey_peers(name: str, trust: TrustSet, policy: Policy, discovery: Discover
 class ServedReplica:
     """One served replica: its state and, once `maintain` has been called, its maintenance thread."""
 
-    def __init__(self, name: str, service: ReplicaService) -> None:
+    def __init__(self, name: str, service: ReplicaService, path: Path | None = None) -> None:
         self.name = name
+        self.path = path
+        """The replica's directory, if it has one."""
         self.replica = service.replica
         self.where = self.replica.where
         self.service = service
@@ -299,6 +302,34 @@ class ServedReplica:
                 return store
         reason = self.unavailable_reason() or f"the store of replica {self.name} is not open yet; try again"
         raise QuorumLost(f"nothing was read or written: {reason}")
+
+    @property
+    def current_store(self) -> ReplicatedStore | None:
+        """The node's store if it is open. Unlike `store`, this never waits or creates one."""
+        return self._store
+
+    def is_member(self) -> bool | None:
+        """Whether the replica has joined its store and not left it; None if it is blank or cannot be read."""
+        from laila.stores.replicated.model.configuration import SignedMembership
+
+        try:
+            own, document = self.replica.identity().replica, self.replica.membership()
+            if not own or document is None:
+                return False if own else None
+            view = SignedMembership.read(document, None).view
+        except (LailaError, OSError):
+            return None
+        if (store := self._store) is not None and store.view.number > view.number:
+            view = store.view
+        member = any(member.id == own for member in view.members)
+        if member and store is None:
+            self._wake.set()  # a former member that has joined again is still in its backoff
+        return member
+
+    def counting_members(self) -> set[str]:
+        """The locations of the other members that counted at the last comparison."""
+        found = self._last_status or {"replicas": []}
+        return {entry["where"] for entry in found["replicas"] if entry["state"] in COUNTING}
 
     def unavailable_reason(self) -> str | None:
         """Why the store cannot be used, as far as the maintenance thread knows, or None. Never blocks."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from urllib.parse import quote
 
 from laila.node.replicas import PEER_TIMEOUT, ServedReplica
@@ -47,14 +47,14 @@ class ServedPool(ReplicatedPool):
 
 
 def create_store(
-    served: ServedReplica, members: Sequence[ListenAddress], policy: Policy, secret: str
+    served: ServedReplica, members: Callable[[], Sequence[ListenAddress]], policy: Policy, secret: str
 ) -> None:
     """Create the store on these nodes, unless one of them has it. All must answer. Raises a LailaError.
 
     Nodes that do this concurrently get one store, because the replicas decide on the first membership by Paxos.
     """
     with ReplicatedStore(
-        [f"{SCHEME}{quote(str(member), safe=':[]')}/{served.name}" for member in members],
+        [f"{SCHEME}{quote(str(member), safe=':[]')}/{served.name}" for member in members()],
         identity=policy.identity,
         trust=served.service.trust,
         secret=secret,

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
     from laila.node.discovery import Discovery
     from laila.node.replicas import ServedReplica
+    from laila.node.scaling import Scaler
     from laila.peering.policy import Policy
 
 log = logging.getLogger("laila.node")
@@ -113,6 +114,7 @@ class NodeStatus:
     status: str = ""
     policy: Policy | None = None
     discovery: Discovery | None = None
+    scaler: Scaler | None = None
     gauge: CachedGauge = field(default_factory=CachedGauge)
     replicas: tuple[ServedReplica, ...] = ()
     replicated_pools: Mapping[str, ServedReplica] = field(default_factory=dict)
@@ -131,6 +133,8 @@ class NodeStatus:
         local = {name: pool for name, pool in pools.items() if name not in self.replicated_pools}
         found = [*pool_problems(local), *disk_problems(self.directories)]
         found += filter(None, (served.not_ready_reason() for served in self.replicas))
+        if self.scaler is not None:
+            found += filter(None, map(self.scaler.not_ready_reason, self.replicas))
         if self.discovery is not None:
             found += self.discovery.authentication_errors()
             found += self.discovery.unresolved_reasons() if self.await_names else []
@@ -174,17 +178,17 @@ def routes(state: NodeStatus) -> dict[str, Route]:
         "/": Route(lambda: Response(page, "text/html; charset=utf-8", headers=_PAGE_HEADERS)),
         "/healthz": Route(lambda: Response(b"ok\n")),
         "/readyz": Route(lambda: _readyz(state), slow=True),
-        "/status.json": Route(lambda: _json(state.document()), slow=True),
+        "/status.json": Route(lambda: json_response(state.document()), slow=True),
         "/metrics": Route(lambda: Response(metrics.exposition(), _CONTENT_TYPE), slow=True),
     }
 
 
 def _readyz(state: NodeStatus) -> Response:
     reasons = state.reasons()
-    return _json({"ready": not reasons, "reasons": reasons}, 503 if reasons else 200)
+    return json_response({"ready": not reasons, "reasons": reasons}, 503 if reasons else 200)
 
 
-def _json(value: dict[str, Any], status: int = 200) -> Response:
+def json_response(value: dict[str, Any], status: int = 200) -> Response:
     return Response(json.dumps(value).encode() + b"\n", "application/json", status)
 
 

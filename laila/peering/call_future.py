@@ -186,7 +186,9 @@ class CallFuture(Future):
         return self._run_callbacks if self._callbacks else None
 
     def failed(self, error: LailaError) -> None:
-        self.reject(error)
+        retry = getattr(self.driver, "retry", None)  # see failover.py
+        if retry is None or not retry(self, error):
+            self.reject(error)
 
     def progressed(self, now: float) -> None:
         self._progressed_at = now

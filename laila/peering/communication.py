@@ -36,6 +36,7 @@ from laila.errors import (
 from laila.futures import Future
 from laila.peering.call_future import CallFuture
 from laila.peering.dialer import Dialer
+from laila.peering.failover import Failover
 from laila.peering.keyed_executor import KeyedExecutor
 from laila.peering.memory_api import FORKED
 from laila.peering.peer import Events, LinkInfo, Peer, PeerTable
@@ -232,7 +233,7 @@ class Communication(Completable):
             host, port = _split_uri(uri, "tcp://host:7400")
         peer_id = self.add_tcpip_peer(host, port, secret, timeout=timeout)
         if failover:
-            self.peers[peer_id].failover_address = format_address(host, port)
+            self._enable_failover(self.peers[peer_id], format_address(host, port))
         return peer_id
 
     def add_tcpip_peer(
@@ -295,7 +296,9 @@ class Communication(Completable):
     def remove_peer(self, peer_id: str) -> None:
         """Close the link to a peer and stop dialing it. Raises UnknownPeer."""
         peer = self.peers[peer_id]
-        address, peer.failover_address = peer.failover_address, ""
+        address, failover, peer._failover = peer.failover_address, peer._failover, None
+        if failover is not None:
+            failover.close()
         dialers = [one for one in self._dialers if one.peer_id == peer_id or one.address == address]
         for dialer in dialers:
             self.forget_dialer(dialer)
@@ -319,6 +322,8 @@ class Communication(Completable):
         """
         if not self.forked:
             self._server.long_polls.close()
+            for failover in self._failovers():
+                failover.close(_DRAIN_TIMEOUT if grace is None else grace)
         for link in list(self._links):
             link.end_long_polls()
         if grace is None:
@@ -363,6 +368,8 @@ class Communication(Completable):
         self._reactor = None
         for listener in self._listeners.values():
             listener.abandon()
+        for failover in self._failovers():
+            failover.leave_to_parent()
         for link in list(self._links):
             link.abandon()
 
@@ -509,6 +516,15 @@ class Communication(Completable):
         return any(dialer.peer_id == peer_id or dialer.address == address for dialer in self._dialers)
 
     # ---- inside ----
+
+    def _enable_failover(self, peer: Peer, address: str) -> None:
+        reactor = self.reactor
+        if peer._failover is None:
+            peer._failover = Failover(address, lambda: peer._route()[0], self.limits, lambda: reactor.inside)
+        peer._failover.address = address
+
+    def _failovers(self) -> list[Failover]:
+        return [peer._failover for peer in self.peers.values() if peer._failover is not None]
 
     def _has_room(self) -> bool:
         """Return whether another connection may be accepted.

@@ -28,6 +28,7 @@ from laila.errors import (
     VersionMismatch,
 )
 from laila.peering.call_future import CallFuture
+from laila.peering.failover import Failover
 from laila.peering.memory_api import FORKED, MemoryApi
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.link import Link
@@ -86,6 +87,8 @@ class LinkInfo:
 
 
 _DUPLICATE_GRACE = 5.0
+_NODE_OPS = (Opcode.INVOKE, Opcode.POOLS, Opcode.PEERS)
+"""Calls that concern one node rather than a pool. They never wait for a failover."""
 Subscriber = Callable[[str, dict[str, Any]], object]
 
 
@@ -124,6 +127,7 @@ class RemoteMemory(MemoryApi):
 
     def __init__(self, communication: PeerOwner) -> None:
         self.communication = communication
+        self._failover: Failover | None = None
 
     @abstractmethod
     def _route(self) -> tuple[Link, list[str] | None]:
@@ -146,10 +150,11 @@ class RemoteMemory(MemoryApi):
     ) -> None:
         if future.persist:
             future.keep = self.communication.keep
-        link, route = self._route()
-        future.driver = link
-        if route is None and len(future.ids) == 1 and link.collect(future, pool, arguments):
-            return
+        if self._failover is None:
+            link, route = self._route()
+            future.driver = link
+            if route is None and len(future.ids) == 1 and link.collect(future, pool, arguments):
+                return
         if self.communication.forked:
             raise Closed(FORKED)
         if future.op is MEMORIZE:
@@ -165,9 +170,13 @@ class RemoteMemory(MemoryApi):
     def _submit(
         self, future: CallFuture, op: Opcode, pool: str | None, arguments: Any, buffers: Sequence[Buffer]
     ) -> None:
-        link, route = self._route()
         ids = resolve_ids(future.ids, nicknames=future.op is not MEMORIZE)
         timeout = self.communication.limits.request_timeout
+        if (failover := self._failover) is not None and future.op not in _NODE_OPS:
+            envelope = pack_call(op, pool, arguments, None)
+            failover.submit(future, lambda link: link.submit(envelope, buffers, future, timeout, ids))
+            return
+        link, route = self._route()
         while True:
             future.driver = link
             try:
@@ -268,8 +277,11 @@ class Peer(RemoteMemory):
         """The link before this one, while it may have calls in flight."""
         self.lost_at: float | None = None
         self.last_link: Link | None = None
-        self.failover_address = ""
-        """While this node is not connected, calls go to whichever node answers at this address."""
+
+    @property
+    def failover_address(self) -> str:
+        """While this node is not connected, calls go to whichever node answers at this address; or ""."""
+        return "" if self._failover is None else self._failover.address
 
     @property
     def connected(self) -> bool:

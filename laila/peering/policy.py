@@ -568,8 +568,8 @@ def add_peer(uri: str, secret: str, *, timeout: float | None = None, failover: b
         secret: The shared secret.
         timeout: The maximum time to wait, in seconds. The default is `Limits.connect_timeout` plus 2 seconds.
         failover: If this node is lost, send its calls to whichever node answers at the address next. Use it for a load
-            balancer, and only with pools that all nodes behind it share, such as a replicated pool. Calls still raise
-            `PeerLost` until there is a new link, and are never repeated.
+            balancer, and only with pools that all nodes behind it share, such as a replicated pool. Calls wait up to
+            `Limits.request_timeout` for the new link. A write that may have run is never repeated.
 
     Returns:
         The peer's id. By then, each side lists the other in `peers`.

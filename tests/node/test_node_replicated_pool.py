@@ -116,6 +116,31 @@ def test_a_client_of_a_load_balancer_outlives_its_node(
 
 
 @pytest.mark.real
+def test_a_rolling_restart_fails_no_call_of_a_load_balancers_client(
+    nodes: Nodes, cluster: list[Running]
+) -> None:
+    def restart_in_turn() -> None:
+        for node in cluster:
+            assert node.stop() == 0
+            node.start().ready()
+
+    with ThreadPoolExecutor() as threads, closing(Balancer(cluster)) as balancer, Policy() as client:
+        peer = client.peers[client.add_peer(balancer.address, nodes.secret, failover=True)]
+        count = peer.update("count", lambda old: old, default=0).data
+        waiting = threads.submit(peer.wait_for, "end", timeout=120)
+        restarts = threads.submit(restart_in_turn)
+        while not restarts.done():
+            count += 1
+            writes = [peer.memorize(constant([count, step], nickname="last")) for step in range(5)]
+            assert peer.remember(nickname="last").data == [count, 4]
+            assert [write.exception for write in writes] == [None] * 5
+            assert peer.update("count", lambda old: old + 1).data == count
+        restarts.result()
+        peer.memorize(constant(True, nickname="end")).wait()
+        assert waiting.result().data
+
+
+@pytest.mark.real
 @pytest.mark.thorough
 def test_an_entry_expires_and_is_reclaimed_although_its_node_restarts(
     cluster: list[Running], client: Policy

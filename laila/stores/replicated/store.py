@@ -683,6 +683,23 @@ class ReplicatedStore(Closable):
         """
         return self._changes(progress).replace(where, place, lost=lost)
 
+    def set_replicas(
+        self, places: Sequence[ReplicaPlace], *, lost: bool = False, progress: Steps = None
+    ) -> Configuration:
+        """Make exactly these replicas the members, in one change, and return the new membership.
+
+        Nothing is changed if they are the members already. All new replicas must answer, and enough of the others for a
+        quorum. Raises like `add_replica`.
+
+        Args:
+            places: The members that stay, and blank replicas or former members.
+            lost: The members that leave are gone permanently, and need not learn of the change.
+            progress: Called with a description of each step.
+        """
+        if len(_labels(places)) < len(places):
+            raise BadConfig("a replica is listed twice; each replica needs its own location")
+        return self._changes(progress).set(places, lost=lost)
+
     def update_addresses(self, *, progress: Steps = None) -> Configuration:
         """Record the addresses that the nodes advertise after they have moved. No data is copied.
 

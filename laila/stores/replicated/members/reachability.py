@@ -7,14 +7,16 @@ tell.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
 from functools import partial
 
+from laila.errors import LailaError
 from laila.stores.replicated.members.member_connections import MemberConnections
 from laila.stores.replicated.members.replica_addresses import SCHEME, ReplicaAddresses
-from laila.stores.replicated.model.configuration import SignedMembership, verify_identity
+from laila.stores.replicated.model.configuration import Configuration, SignedMembership, verify_identity
 from laila.stores.replicated.model.quorum_call import ReplicaGroup, Responses
-from laila.stores.replicated.model.replica import Replica
+from laila.stores.replicated.model.replica import NodeReport, Replica
 
 
 def probe_members(
@@ -51,3 +53,39 @@ def ask_nodes(members: MemberConnections, ids: Collection[str], timeout: float) 
         return {other: reason for other, reason in failed.items() if other in ids}
 
     return members.replicas.ask(ids, call, timeout)
+
+
+@dataclass(frozen=True, slots=True)
+class MemberSurvey:
+    """The state of a store's members at one moment. All keys are member ids."""
+
+    view: Configuration
+    counting: Mapping[str, NodeReport]
+    absent: Mapping[str, str]
+    """Why each of the other members does not count in quorums."""
+    unreachable: Mapping[str, Collection[str]]
+    """The counting members that each one cannot reach."""
+
+
+def survey_members(members: MemberConnections, timeout: float) -> MemberSurvey:
+    """Ask the members of the newest membership whether they count and stay. Each round takes up to `timeout` seconds.
+
+    Unlike `ReplicatedStore.status`, this compares no names, so it is quick for a store of any size.
+    """
+
+    def call(view: Configuration, id: str, replica: Replica) -> NodeReport | None:
+        identity = verify_identity(view, id, replica, blank=True)
+        document = replica.membership()
+        if document is not None and document != members.document.data:
+            with contextlib.suppress(LailaError):  # a new member that cannot be opened is reported as absent
+                members.take(SignedMembership.read(document, members.trust))
+        return replica.node_report() if identity.store and not identity.rebuilding else None
+
+    while True:
+        view = members.view
+        answers = members.replicas.ask(view.where, partial(call, view), timeout)
+        if members.view is view:
+            break
+    counting = {id: report for id, report in answers.got.items() if report is not None}
+    absent = answers.reasons({}) | dict.fromkeys(answers.got.keys() - counting, "it is being rebuilt")
+    return MemberSurvey(view, counting, absent, ask_nodes(members, counting, timeout).got)

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import contextlib
 import uuid
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -115,6 +115,25 @@ class Reconfiguration:
             following = tuple(member if one == gone else one for one in view.members)
             return self._run_change(view, following, f"replace {gone.where} by {text}", opened, lost)
 
+    def set(self, places: Sequence[ReplicaPlace], *, lost: bool = False) -> Configuration:
+        view = self._stable()
+        found = [self._listed(view, where_of(one)) for one in places]
+        kept = tuple(member for member in view.members if member in found)
+        new = [one for one, member in zip(places, found, strict=True) if member is None]
+        if not new and kept == view.members:
+            return view
+        with contextlib.ExitStack() as stack:
+            added: list[Member] = []
+            opened: dict[str, Replica] = {}
+            for one in new:
+                member, replica = stack.enter_context(self._new_member(replace(view, next=tuple(added)), one))
+                added.append(member)
+                opened |= replica or {}
+            following = (*kept, *added)
+            change = f"set the members to {names(following)}"[:_MAX_DESCRIPTION]
+            self._require_quorum(view, following, change)
+            return self._run_change(view, following, change, opened, lost)
+
     def update_addresses(self) -> Configuration:
         view = self._stable()
 
@@ -184,12 +203,33 @@ class Reconfiguration:
 
     def _find(self, view: Configuration, given: ReplicaPlace) -> Member:
         """Return the member that this process reaches at this address, or else the one with this location or id."""
+        return (self._listed(view, given) if isinstance(given, str) else None) or _find(view, given)
+
+    def _listed(self, view: Configuration, where: str) -> Member | None:
+        """Return the member that this process reaches at this address, or that has this location."""
         replicas = self.members.replicas.by_id
-        if isinstance(given, str) and given.startswith(SCHEME):
+        if where.startswith(SCHEME):
             for member in view:
-                if member.id in replicas and place(replicas[member.id].where) == place(given):
+                if member.id in replicas and place(replicas[member.id].where) == place(where):
                     return member
-        return _find(view, given)
+        return _at(view, where)
+
+    def _require_quorum(self, view: Configuration, following: tuple[Member, ...], change: str) -> None:
+        """Raise QuorumLost if the change would stop the store, because too few of the next members count."""
+        view.quorums.check(len(following))
+        kept = [member.id for member in following if member in view.members]
+        answers = self.members.replicas.ask(
+            kept, partial(verify_identity, view), self.members.timeouts.reachability
+        )
+        rebuilding = {id for id, identity in answers.got.items() if identity.rebuilding}
+        after = replace(view, members=following)
+        if not after.has_quorum(after.where.keys() - rebuilding - answers.failed.keys() - answers.silent):
+            raise no_quorum(
+                f"cannot {change}: they would have no quorum",
+                answers.reasons(view.where) | {view.where[id]: "it is being rebuilt" for id in rebuilding},
+                after.needed(WRITE),
+                "; nothing was changed. Try again when they count",
+            )
 
     def _votes(self, view: Configuration) -> Responses[Acceptor | None]:
         """Return the votes of the members that answer within `Timeouts.all_members`."""

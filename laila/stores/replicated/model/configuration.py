@@ -120,6 +120,10 @@ class Configuration:
                 return False
         return True
 
+    def has_quorum(self, ids: Collection[str]) -> bool:
+        """Return whether these replicas suffice for both reads and writes."""
+        return self.enough(PROMISE, ids)
+
     def beyond_repair(self, lost: Collection[str]) -> bool:
         """Return whether the other replicas cannot determine what these have lost, even if all of them answer.
 

@@ -109,6 +109,15 @@ class Health:
     error: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class NodeReport:
+    """What a node tells a peer that wants to stop (laila/node/stopping.py)."""
+
+    intent: str = "staying"
+    problem: str = ""
+    """Why it cannot cover for that peer."""
+
+
 @dataclass(slots=True)
 class PendingRequest(Generic[T]):
     """A call that has been sent to a node. Once `future` is done, `result` returns or raises without blocking.
@@ -203,6 +212,10 @@ class Replica(ABC):
         for a replica that no node serves.
         """
         return {}
+
+    def node_report(self) -> NodeReport:
+        """Ask its node whether it is going to stay. A replica that no node serves always is."""
+        return NodeReport()
 
     # -- key certificates --
 

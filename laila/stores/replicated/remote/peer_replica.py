@@ -28,6 +28,7 @@ from laila.common.activity import checkpoint, report_progress, stop_if_abandoned
 from laila.common.system.durable_files import reported_unless_missing
 from laila.errors import (
     ArtifactError,
+    BadValue,
     Busy,
     Closed,
     DeadlineExceeded,
@@ -56,6 +57,7 @@ from laila.stores.replicated.model.replica import (
     Health,
     Listing,
     MerkleNode,
+    NodeReport,
     PendingRequest,
     Replica,
     ReplicaIdentity,
@@ -198,6 +200,12 @@ class PeerReplica(Replica):
 
     def unreachable_members(self, timeout: float) -> dict[str, str]:
         return dict(self._ask("reach", round(timeout * 1000)))
+
+    def node_report(self) -> NodeReport:
+        try:
+            return NodeReport(**self._ask("report"))
+        except BadValue:  # during an upgrade: the node does not know the operation
+            return NodeReport()
 
     # -- key certificates --
 

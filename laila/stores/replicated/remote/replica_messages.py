@@ -154,6 +154,7 @@ OPERATIONS = {
         {"milliseconds": NUMBER},
         {"unreachable": list_of(row(lambda *pair: pair, TEXT, REASON, parts=tuple), 2 * MAX_MEMBERS)},
     ),
+    "report": Operation("_report", {}, {"intent": TEXT, "problem": REASON}),
     "certificates": Operation("_certificates", {"at": NUMBER}, {"certificates": CERTIFICATES, "more": FLAG}),
     "certify": Operation("certify", {"certificates": CERTIFICATES}, {}),
     # versions

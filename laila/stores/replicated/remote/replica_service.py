@@ -19,7 +19,7 @@ import secrets
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import partial
 from itertools import accumulate
 from typing import Any
@@ -47,6 +47,7 @@ from laila.stores.replicated.model.replica import (
     MAX_BATCHED_SIZE,
     Health,
     MerkleNode,
+    NodeReport,
     Replica,
     next_scrub_results,
 )
@@ -115,6 +116,8 @@ class ReplicaService:
         """Called with the name of each version that was stored."""
         self.peer_with_store: Callable[[], str | None] = lambda: None
         """Returns the address of a peer whose replica of the same name belongs to a store, if there is one."""
+        self.node_report: Callable[[], Mapping[str, str]] = lambda: asdict(NodeReport())
+        """Returns the fields of the node's `NodeReport`."""
 
     def __call__(
         self, caller: Caller, request: Mapping[str, Any], buffers: Sequence[Buffer] = ()
@@ -178,6 +181,9 @@ class ReplicaService:
             return list(self.probe_members(milliseconds / 1000).items())
         finally:
             self._probing.release()
+
+    def _report(self, client: ClientId) -> Mapping[str, str]:
+        return self.node_report()
 
     def _swap_ballot(self, client: ClientId, before: bytes | None, after: bytes) -> bool:
         if before is None and is_founding_vote(after) and (peer := self.peer_with_store()):

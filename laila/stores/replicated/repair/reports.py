@@ -275,7 +275,7 @@ def describe(
         "fit": len(counting),
         "count": len(rows),
         "needed": max(view.needed(READ), view.needed(WRITE)),
-        "quorum": view.enough(READ, counting) and view.enough(WRITE, counting),
+        "quorum": view.has_quorum(counting),
         "lost": {"count": len(lost), "names": sorted(lost)[:MAX_LISTED]},
         "replicas": rows,
     }

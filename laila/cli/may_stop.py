@@ -1,0 +1,81 @@
+"""`laila may-stop`: ask a node whether its stores keep their quorum without it."""
+
+from __future__ import annotations
+
+import argparse
+import math
+import random
+import sys
+import time
+from typing import Any
+
+from laila.cli.command import command, option, timeout_option
+from laila.cli.output import print_result
+from laila.cli.status import ADDRESS_HELP, STATUS_OPTION, request
+from laila.errors import BadConfig, DeadlineExceeded, ProtocolError, Unreachable
+
+HOOK_PATIENCE = {"no-spare": 0.0, "shutdown": 0.0, "not-running": 0.0, "no-quorum": 10.0, "no-answer": 60.0}
+"""Seconds for which a refusal must persist before a stop hook lets the node stop anyway."""
+_FINAL = ("ok", "no-spare", "not-running")
+_REQUEST_TIMEOUT = 10.0
+
+
+@command(
+    "Exit with 0 if the node's stores keep their quorum without it, and with 1 if they do not.\n"
+    "With --wait or --hook, a yes also reserves the turn: for a minute, the other nodes treat this one\n"
+    "as stopped. Both options work only on the node's own host, or in its container.\n" + ADDRESS_HELP,
+    "examples:\n  laila may-stop --status node2:7480\n"
+    "  laila may-stop --wait --timeout 600 && systemctl restart laila\n"
+    "  laila may-stop --hook    as the preStop hook of a pod, or the ExecStop of a service",
+    STATUS_OPTION,
+    option("--wait", "wait until the node may stop"),
+    option(
+        "--hook",
+        "like --wait, but also exit with 0 if waiting cannot help: all nodes are stopping, there is no quorum "
+        "anyway, or a quorum needs every member",
+    ),
+    timeout_option(None, "give up waiting after this time (default: never)"),
+    name="may-stop",
+)
+def may_stop(arguments: argparse.Namespace) -> int:
+    answer = _wait(arguments) if arguments.wait or arguments.hook else _ask(arguments, "GET")
+    print_result(arguments, answer, f"{'yes' if answer['may_stop'] else 'no'}: {answer['reason']}")
+    return 0 if answer["may_stop"] else 1
+
+
+def _wait(arguments: argparse.Namespace) -> dict[str, Any]:
+    code, since = "", time.monotonic()
+    deadline = since + (arguments.timeout or math.inf)
+    while True:
+        answer, now = _ask(arguments, "POST"), time.monotonic()
+        if changed := answer["code"] != code:
+            code, since = answer["code"], now
+        if arguments.hook and now - since >= HOOK_PATIENCE.get(code, math.inf):
+            return answer | {"may_stop": True}
+        if code in _FINAL or now >= deadline:
+            return answer
+        if changed and not arguments.json:
+            print(f"waiting: {answer['reason']}", file=sys.stderr, flush=True)
+        # Nodes that ask at the same moment refuse each other, so they must not stay in step.
+        time.sleep(random.SystemRandom().uniform(0.3, 1.5))
+
+
+def _ask(arguments: argparse.Namespace, method: str) -> dict[str, Any]:
+    timeout = min(arguments.timeout or math.inf, _REQUEST_TIMEOUT)
+    try:
+        response = request(argparse.Namespace(status=arguments.status, timeout=timeout), "/may-stop", method)
+    except Unreachable as error:
+        return _refusal("not-running", str(error))
+    except (DeadlineExceeded, ProtocolError) as error:
+        return _refusal("no-answer", str(error))
+    text = response.body[:200].decode("utf-8", "replace").strip()
+    if response.status == 403:
+        raise BadConfig(f"{text}; run the command there, or without --wait and --hook")
+    if response.status in (404, 405):
+        raise ProtocolError("this node is too old to tell whether it may stop; check `laila replicas status`")
+    answer = response.json() if text.startswith("{") else {}
+    return answer if answer.keys() >= {"may_stop", "code", "reason"} else _refusal("no-answer", text)
+
+
+def _refusal(code: str, reason: str) -> dict[str, Any]:
+    return {"may_stop": False, "code": code, "reason": reason}

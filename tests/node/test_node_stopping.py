@@ -1,0 +1,129 @@
+"""Whether a node may stop: the decision, the endpoint and the command."""
+
+from __future__ import annotations
+
+import json
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from laila.node.stopping import judge
+from laila.stores.replicated.members.reachability import MemberSurvey
+from laila.stores.replicated.model.configuration import Configuration, Member
+from laila.stores.replicated.model.replica import NodeReport
+from tests.node.test_node_replicated_pool import configure, run
+from tests.support.running_nodes import Nodes, Running, laila
+from tests.support.waiting import wait_until
+
+REPORTS = {
+    "up": NodeReport(),
+    "waiting": NodeReport("waiting"),
+    "stopping": NodeReport("stopping"),
+    "full": NodeReport(problem="No space left"),
+}
+
+
+def survey(others: str, unreachable: dict[str, str] | None = None) -> MemberSurvey:
+    """Return a survey in which member "0" is up, and "1", "2", … are in these states."""
+    states = {str(id): state for id, state in enumerate(["up", *others.split()])}
+    return MemberSurvey(
+        Configuration("store", 1, tuple(Member(id, f"node{id}") for id in states)),
+        {id: REPORTS[state] for id, state in states.items() if state != "down"},
+        {id: "it does not answer" for id, state in states.items() if state == "down"},
+        unreachable or {},
+    )
+
+
+@pytest.mark.parametrize(
+    ("others", "leaving", "code"),
+    [
+        ("up up", "", "ok"),
+        ("up waiting", "", "ok"),
+        ("up down", "", "needed"),
+        ("up stopping", "", "needed"),
+        ("up full", "", "needed"),
+        ("up up up down", "", "ok"),
+        ("up up down stopping", "", "needed"),
+        ("waiting stopping", "", "shutdown"),
+        ("waiting down", "", "shutdown"),
+        ("down down", "", "no-quorum"),
+        ("", "", "no-spare"),
+        ("up", "", "no-spare"),
+        ("full", "", "needed"),
+        ("up up up up", "04", "leaving"),
+        ("up up waiting waiting", "34", "ok"),
+        ("up down waiting waiting", "34", "needed"),
+    ],
+)
+def test_the_decision(others: str, leaving: str, code: str) -> None:
+    assert judge(survey(others), "0", frozenset(leaving)).code == code
+
+
+def test_the_bridge_between_two_members_may_not_stop() -> None:
+    verdict = judge(survey("up up", {"1": "2", "2": "1"}), "0")
+    assert verdict.code == "needed"
+    assert "cannot reach node2" in verdict.reason
+
+
+def may_stop(node: Running, *flags: str) -> dict[str, Any]:
+    done = laila("may-stop", "--status", f"127.0.0.1:{node.status_port}", "--json", *flags, timeout=120)
+    answer: dict[str, Any] = json.loads(done.stdout)
+    assert done.returncode == (not answer["may_stop"]), done
+    return answer
+
+
+@pytest.fixture
+def cluster(nodes: Nodes) -> list[Running]:
+    started = [node.start() for node in configure(nodes)]
+    for node in started:
+        node.ready()
+    run(nodes, "memorize", "1", "--node", started[0].address)
+    wait_until(lambda: all(node.get("/may-stop").status == 200 for node in started), "a settled cluster")
+    return started
+
+
+@pytest.mark.real
+def test_one_node_of_three_may_stop_unless_all_are_stopping(cluster: list[Running]) -> None:
+    first, second, third = cluster
+    assert may_stop(first, "--wait")["code"] == "ok"
+    assert not may_stop(second, "--wait", "--timeout", "1")["may_stop"]
+    wait_until(lambda: "it is stopping" in may_stop(second)["reason"], "the reason")
+    first.stop()
+    assert second.get("/may-stop").status == 503
+    assert may_stop(first, "--hook")["may_stop"]
+
+    def stop_with_hook(node: Running) -> str:
+        code: str = may_stop(node, "--hook")["code"]
+        node.stop()
+        return code
+
+    with ThreadPoolExecutor() as threads:
+        assert "shutdown" in set(threads.map(stop_with_hook, [second, third]))
+
+
+@pytest.mark.real
+@pytest.mark.thorough
+def test_nodes_that_ask_at_once_restart_in_turn(cluster: list[Running]) -> None:
+    down: set[str] = set()
+
+    def restart(node: Running) -> None:
+        assert may_stop(node, "--wait")["may_stop"]
+        down.add(node.name)
+        node.stop()
+        node.start().ready()
+        assert down == {node.name}
+        down.clear()
+
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(restart, cluster))
+
+
+@pytest.mark.real
+def test_only_the_nodes_own_host_can_reserve(nodes: Nodes) -> None:
+    node = nodes.node("alone").start().ready()
+    assert may_stop(node, "--wait")["reason"] == "this node serves no replica"
+    with socket.create_connection(("127.0.0.1", node.status_port), 30, ("127.0.0.2", 0)) as other:
+        other.sendall(b"POST /may-stop HTTP/1.1\r\n\r\n")
+        assert other.recv(100).startswith(b"HTTP/1.1 403")
