@@ -1,5 +1,5 @@
 # Builds amd64 and arm64 images with an SBOM and provenance, using the commit's timestamp. Pull requests build the
-# images but do not push them.
+# images but do not push them. For a tag, the Helm chart is published beside them.
 name: images
 
 on:
@@ -97,6 +97,31 @@ jobs:
           subject-name: ${{ steps.name.outputs.name }}
           subject-digest: ${{ steps.build.outputs.digest }}
           push-to-registry: true
+
+  chart:
+    needs: node
+    if: github.ref_type == 'tag'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: read
+      packages: write # push beside the image
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: docker/login-action@v3 # Helm uses Docker's credentials
+        with:
+          registry: ${{ env.REGISTRY }}
+          username: ${{ github.actor }}
+          password: ${{ github.token }}
+      - name: Publish the Helm chart
+        run: |
+          PATH=$(tools/lib/conda-forge helm4 kubernetes-helm=4):$PATH
+          tools/release/chart "$IMAGE" dist
+          helm push dist/laila-*.tgz "oci://${IMAGE%/*}/charts"
+        env:
+          IMAGE: ${{ needs.node.outputs.name }}
 
   scan:
     needs: node

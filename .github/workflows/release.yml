@@ -53,7 +53,7 @@ jobs:
           path: dist/
           if-no-files-found: error
 
-  images:
+  images: # and the Helm chart
     needs: build
     uses: $/.github/workflows/images.yml
     permissions: # the permissions that its jobs need

@@ -1,4 +1,4 @@
-# Nodes do not use the API server, so no token is mounted.
+# Pods that need the token ask for it.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -13,6 +13,7 @@ spec:
   podManagementPolicy: Parallel # nodes start in any order; after an outage none waits for another
   updateStrategy:
     type: RollingUpdate # one node at a time; the next only after this one has been ready for minReadySeconds
+    rollingUpdate: {partition: 0}
   minReadySeconds: 15 # time to connect to its peers and catch up
   revisionHistoryLimit: 5
   persistentVolumeClaimRetentionPolicy: # never delete data automatically
@@ -33,8 +34,7 @@ spec:
       serviceAccountName: laila
       automountServiceAccountToken: false
       enableServiceLinks: false # variables such as LAILA_PEERS_PORT of other services look like settings
-      # Longer than LAILA_GRACE plus the time to close links and pools. There is no preStop hook: SIGTERM starts the
-      # drain, and a client that loses its link dials again.
+      # Longer than LAILA_GRACE plus the time to close links and pools.
       terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
@@ -105,6 +105,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 60
+            terminationGracePeriodSeconds: 60
           livenessProbe:
             httpGet:
               path: /healthz
@@ -112,6 +113,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6 # a node on a busy machine is slow, not dead
+            terminationGracePeriodSeconds: 60 # a hung node is not held like a healthy one
           # /readyz checks the pools, and reports a hung disk after 5 seconds. A node whose replica is
           # empty or being rebuilt is not ready, so that the PodDisruptionBudget keeps the other nodes running.
           readinessProbe:

@@ -1,4 +1,4 @@
-# For the pods that take locks (`serviceAccountName: laila-locks`). They need its token, unlike laila's nodes.
+# For the pods that take locks (`serviceAccountName: laila-locks`). They need its token.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

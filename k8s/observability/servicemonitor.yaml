@@ -4,7 +4,6 @@ kind: ServiceMonitor
 metadata:
   name: laila
 spec:
-  jobLabel: app.kubernetes.io/name # job="laila"
   selector:
     matchLabels:
       app.kubernetes.io/name: laila
@@ -12,4 +11,5 @@ spec:
     - port: status
       path: /metrics
       interval: 15s
-      scrapeTimeout: 10s
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: laila}

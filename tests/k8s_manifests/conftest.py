@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
-from rendering import CLUSTERS, OBSERVABILITY, Manifests, others, render, tree
+from rendering import CLUSTERS, OBSERVABILITY, ROOT, Manifests, others, render
 
 
 @pytest.fixture(scope="session")
 def k8s(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A copy of k8s/ with a secret of its own."""
-    return tree(tmp_path_factory.mktemp("manifests") / "k8s")
+    """A copy of k8s/, to which tests may add overlays."""
+    return shutil.copytree(ROOT / "k8s", tmp_path_factory.mktemp("manifests") / "k8s")
 
 
 @pytest.fixture(scope="session")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import re
 from collections.abc import Callable
 
@@ -10,7 +9,6 @@ import image
 from policy_network import admits
 from rendering import NAMESPACE, Manifests, matches, quantity
 
-from laila.common.secret import check_secret
 from laila.node.config import NodeConfig, load, misspelled_variables
 from laila.node.http import HttpLimits
 
@@ -104,10 +102,28 @@ def updates_lose_nothing(m: Manifests) -> None:
 
 
 @policy
-def no_token(m: Manifests) -> None:
+def nodes_may_read_only_their_scale(m: Manifests) -> None:
     account = m.named("ServiceAccount", m.pod["serviceAccountName"])
     assert account["automountServiceAccountToken"] is False
-    assert m.pod["automountServiceAccountToken"] is False
+    replicated = bool(config_of(m).replicas)
+    assert m.pod["automountServiceAccountToken"] is replicated
+    assert m.settings.get("LAILA_STATEFULSET") == ("laila" if replicated else None)
+    rule = {
+        "apiGroups": ["apps"],
+        "resources": ["statefulsets/scale"],
+        "resourceNames": ["laila"],
+        "verbs": ["get"],
+    }
+    assert [role["rules"] for role in m.all("Role")] == ([[rule]] if replicated else [])
+
+
+@policy
+def a_needed_member_is_held_unless_it_hangs(m: Manifests) -> None:
+    if config_of(m).replicas:
+        assert m.node["lifecycle"]["preStop"]["exec"]["command"] == ["laila", "may-stop", "--hook"]
+        assert m.pod["terminationGracePeriodSeconds"] >= 3600
+    for probe in ("startupProbe", "livenessProbe"):
+        assert m.node[probe]["terminationGracePeriodSeconds"] <= 120
 
 
 @policy
@@ -125,22 +141,18 @@ def the_secret_is_a_file(m: Manifests) -> None:
     (also,) = config.also_accept
     assert also.parent == config.secret_file.parent
     wanted = {config.secret_file.name, also.name}
-    for secret in m.all("Secret"):
-        assert re.fullmatch(r"laila-secret-[a-z0-9]{10}", secret["metadata"]["name"])
-        assert secret["immutable"] is True
-        assert set(secret["data"]) == wanted
-        check_secret(base64.b64decode(secret["data"][config.secret_file.name]).decode())
-        assert base64.b64decode(secret["data"][also.name]) == b""
+    assert wanted == {"secret", "also-accept"}
+    assert not m.all("Secret"), "applying it again would undo a rotation"
     for secret in m.all("ExternalSecret"):
         assert {one["secretKey"] for one in secret["spec"]["data"]} == wanted
 
 
 @policy
 def what_is_named_is_there(m: Manifests) -> None:
-    """ConfigMap, Secret, claims and account that the pod names are among the objects, by the name they have there."""
-    made = [secret["metadata"]["name"] for secret in m.all("Secret")]
-    made += [secret["spec"]["target"]["name"] for secret in m.all("ExternalSecret")]
-    assert [volume["secret"]["secretName"] for volume in m.pod["volumes"] if "secret" in volume] == made
+    """The pod's ConfigMap and claims are among the objects, and its Secret has the documented name."""
+    names = {volume["secret"]["secretName"] for volume in m.pod["volumes"] if "secret" in volume}
+    names |= {secret["spec"]["target"]["name"] for secret in m.all("ExternalSecret")}
+    assert names == {"laila-secret"}
     claims = [v["persistentVolumeClaim"] for v in m.pod["volumes"] if "persistentVolumeClaim" in v]
     assert all(m.named("PersistentVolumeClaim", claim["claimName"]) for claim in claims)
     assert len(claims) == len(m.all("PersistentVolumeClaim"))
@@ -206,7 +218,8 @@ def probes_ask_the_node_about_itself(m: Manifests) -> None:
 @policy
 def there_is_time_to_drain(m: Manifests) -> None:
     """After `grace` links say goodbye, caretakers end (10 s) and pools close before the kubelet kills."""
-    assert m.pod["terminationGracePeriodSeconds"] >= config_of(m).grace + 30
+    for spec in (m.pod, m.node["livenessProbe"]):
+        assert spec["terminationGracePeriodSeconds"] >= config_of(m).grace + 30
     assert m.node["terminationMessagePolicy"] == "FallbackToLogsOnError"
     assert m.pod.get("restartPolicy", "Always") == "Always"
 
@@ -301,7 +314,7 @@ def the_network_is_closed_but_for_peers_metrics_and_dns(m: Manifests) -> None:
         (SYSTEM, stranger, 53, False),
         (None, "169.254.20.10", 53, True),
         (None, "203.0.113.7", 53, False),
-        (None, "203.0.113.7", 443, False),
+        (None, "203.0.113.7", 443, bool(config_of(m).replicas)),  # may be the API server
         (None, "169.254.169.254", 80, False),  # where clouds give out keys
     ]
     for direction, cases in (("ingress", ingress), ("egress", egress)):

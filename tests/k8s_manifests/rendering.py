@@ -1,11 +1,11 @@
-"""What `kubectl apply -k` would send, as plain objects, and how to find one's way in them."""
+"""What `kubectl apply -k` and Helm would send, as plain objects, and how to find one's way in them."""
 
 from __future__ import annotations
 
 import copy
+import functools
 import os
 import re
-import shutil
 import subprocess
 from collections.abc import Mapping
 from pathlib import Path
@@ -15,6 +15,7 @@ import pytest
 import yaml
 
 ROOT = Path(__file__).parents[2]
+CHART = ROOT / "k8s/chart"
 CLUSTERS = {
     "replicated": "overlays/replicated",
     "shared-volume": "overlays/shared-volume",
@@ -32,7 +33,7 @@ def others() -> list[str]:
     for file in sorted((ROOT / "k8s").rglob("kustomization.yaml")):
         place = str(file.parent.relative_to(ROOT / "k8s"))
         whole = yaml.safe_load(file.read_text())["kind"] == "Kustomization"
-        if whole and place not in {"base", *CLUSTERS.values()}:
+        if whole and place not in {"base", "chart/monitoring", *CLUSTERS.values()}:
             found.append(place)
     return found
 
@@ -43,23 +44,46 @@ NAMESPACE = "somewhere"
 Thing = dict[str, Any]
 
 
-def tree(to: Path) -> Path:
-    """A copy of k8s/ with a new secret: tests never write into the checkout."""
-    ignored = shutil.ignore_patterns("*.txt", ".*.new")
-    shutil.copytree(ROOT / "k8s", to, ignore=ignored)
-    subprocess.run([to / "new-secret"], check=True, capture_output=True)
-    return to
+def conda_program(environment: str, package: str, program: str) -> Path:
+    """A program from conda-forge. In CI a missing one is a failure, elsewhere a skip."""
+    return Path(tool("conda-forge", environment, package).strip()) / program
 
 
-def render(directory: Path) -> list[Thing]:
-    """By a real kustomize. In CI a missing one is a failure, elsewhere a skip."""
+def tool(name: str, *arguments: str | Path) -> str:
     done = subprocess.run(
-        [ROOT / "tools/lib/kustomize", directory], capture_output=True, text=True, timeout=300
+        [ROOT / "tools/lib" / name, *arguments], capture_output=True, text=True, timeout=300
     )
     if done.returncode == 3 and not os.environ.get("CI"):
         pytest.skip(done.stderr.strip())
     assert done.returncode == 0, done.stderr
-    return [thing for thing in yaml.safe_load_all(done.stdout) if thing]
+    return done.stdout
+
+
+@functools.cache
+def helm(major: int = 4) -> Path:
+    return conda_program(f"helm{major}", f"kubernetes-helm={major}", "helm")
+
+
+def template(values: Thing, release: str = "laila", major: int = 4, chart: Path = CHART) -> Manifests:
+    """What `helm template` renders. Raises ValueError with Helm's message if the chart refuses."""
+    argv = [
+        helm(major),
+        "template",
+        release,
+        chart,
+        f"--namespace={NAMESPACE}",
+        "--kube-version=1.27.0",
+        "--values=-",
+    ]
+    done = subprocess.run(argv, input=yaml.safe_dump(values), capture_output=True, text=True, timeout=60)
+    if done.returncode:
+        raise ValueError(done.stderr)
+    return Manifests([thing for thing in yaml.safe_load_all(done.stdout) if thing])
+
+
+def render(directory: Path) -> list[Thing]:
+    """By a real kustomize. In CI a missing one is a failure, elsewhere a skip."""
+    return [thing for thing in yaml.safe_load_all(tool("kustomize", directory)) if thing]
 
 
 class Manifests:
@@ -108,6 +132,8 @@ class Manifests:
     @property
     def settings(self) -> Thing:
         """The data of the ConfigMap that the container has in its environment."""
+        if "envFrom" not in self.node:
+            return {}
         (source,) = self.node["envFrom"]
         return self.named("ConfigMap", source["configMapRef"]["name"])["data"]
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 import yaml
-from rendering import Manifests
+from rendering import Manifests, conda_program
 
 pytestmark = [pytest.mark.real, pytest.mark.thorough]
 
@@ -29,6 +28,8 @@ ERASED = HEALTHY | {"laila_replica_names": TO_ZERO, "laila_replica_membership": 
 WAITING = ERASED | {"laila_ready": TO_ZERO}
 UNUSED = {"up": ALWAYS, "laila_ready": ALWAYS, "laila_replica_names": "0x40"}
 SEES_A_REBUILD = HEALTHY | {"laila_replica_members": "0x10 1x30"}
+HELD = HEALTHY | {"kube_pod_deletion_timestamp": ALWAYS}
+REPLACED = HEALTHY | {"kube_pod_deletion_timestamp": "_x14 1x5"}
 
 Pod = dict[str, str]
 OUTAGES: dict[str, tuple[list[Pod], list[Pod], set[str]]] = {
@@ -36,6 +37,8 @@ OUTAGES: dict[str, tuple[list[Pod], list[Pod], set[str]]] = {
     "all is well": ([HEALTHY] * 3, [], set()),
     "a new cluster": ([UNUSED] * 3, [], set()),
     "one pod is down": ([DOWN, HEALTHY, HEALTHY], [], set()),
+    "a pod is being replaced": ([REPLACED, HEALTHY, HEALTHY], [], set()),
+    "a pod is held": ([DOWN, HEALTHY, HELD], [], {"LailaPodHeld"}),
     "two pods are down": ([DOWN, DOWN, HEALTHY], [], {"LailaMajorityDown"}),
     "all pods are down": ([DOWN] * 3, [HEALTHY] * 3, {"LailaMajorityDown"}),
     "two pods lost their volumes": ([WAITING, WAITING, HEALTHY], [], {"LailaMajorityDown"}),
@@ -49,8 +52,7 @@ def assert_firing(
     observability: Manifests, folder: Path, namespaces: list[list[Pod]], selector: str, expected: set[str]
 ) -> None:
     """Assert which of the selected alerts fire five minutes after the outage began."""
-    if shutil.which("promtool") is None:
-        pytest.skip("there is no promtool on PATH; Debian's package prometheus has it")
+    promtool = conda_program("prometheus", "prometheus", "promtool")
     series = []
     for namespace, pods in enumerate(namespaces):
         for number, pod in enumerate(pods):
@@ -68,7 +70,7 @@ def assert_firing(
     (folder / "rules.yaml").write_text(yaml.safe_dump(observability.one("PrometheusRule")["spec"]))
     (folder / "test.yaml").write_text(yaml.safe_dump({"rule_files": ["rules.yaml"], "tests": [test]}))
     done = subprocess.run(
-        ["promtool", "test", "rules", "test.yaml"], cwd=folder, capture_output=True, text=True, timeout=120
+        [promtool, "test", "rules", "test.yaml"], cwd=folder, capture_output=True, text=True, timeout=120
     )
     assert done.returncode == 0, done.stdout + done.stderr
 

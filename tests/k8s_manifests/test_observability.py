@@ -22,6 +22,7 @@ SCRAPED = {"job", "namespace", "pod", "instance", "service", "endpoint"}
 """Labels that Prometheus gives to every sample of a target."""
 OTHERS = {
     "up": set(),
+    "kube_pod_deletion_timestamp": set(),
     "kubelet_volume_stats_available_bytes": {"persistentvolumeclaim"},
     "kubelet_volume_stats_capacity_bytes": {"persistentvolumeclaim"},
 }
@@ -176,7 +177,7 @@ def test_the_dashboard_can_be_laid_out(observability: Manifests) -> None:
         assert not own & cells, panel["title"]
         cells |= own
     variables = {one["name"] for one in document["templating"]["list"]}
-    assert variables == {"datasource", "namespace", "pod"}
+    assert variables == {"datasource", "namespace", "job", "pod"}
     used = set(re.findall(r"\$\{?([a-z]+)", json.dumps(panels)))
     assert used == variables
 
@@ -188,8 +189,10 @@ def test_scraping_finds_the_nodes(observability: Manifests, clusters: dict[str, 
         service = m.named("Service", "laila-peers")
         labels = service["metadata"]["labels"]
         assert matches(monitor["selector"], labels)
-        assert labels[monitor["jobLabel"]] == "laila"
         (endpoint,) = monitor["endpoints"]
+        assert endpoint["relabelings"] == [
+            {"action": "replace", "targetLabel": "job", "replacement": "laila"}
+        ]
         assert endpoint["port"] in {port["name"] for port in service["spec"]["ports"]}
         assert endpoint["path"] == m.nodes["template"]["metadata"]["annotations"]["prometheus.io/path"]
     jobs = {job for rule in rules(observability) for job in re.findall(r'job="([^"]*)"', rule["expr"])}
@@ -217,4 +220,4 @@ def test_the_dashboard_is_found_by_grafana(observability: Manifests, k8s: Path) 
     found = observability.one("ConfigMap")["metadata"]
     assert (found["name"], found["labels"]["grafana_dashboard"]) == ("laila-dashboard", "1")
     assert len(yaml.safe_dump(observability.one("ConfigMap"))) < 200_000  # what kubectl apply can remember
-    assert json.loads((k8s / "observability/dashboard.json").read_text()) == dashboard(observability)
+    assert json.loads((k8s / "chart/monitoring/dashboard.json").read_text()) == dashboard(observability)

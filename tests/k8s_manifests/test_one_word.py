@@ -63,7 +63,6 @@ def test_the_guide_names_files_that_are_there() -> None:
 
     text = (ROOT / "docs/operate/kubernetes.md").read_text()
     named = set(re.findall(r"\bk8s/[\w./-]*[\w-]", text))
-    assert {"k8s/new-secret", "k8s/overlays/replicated"} <= named
-    made = {"k8s/secret/secret.txt", "k8s/secret/also-accept.txt"}
-    for place in named - made:
+    assert {"k8s/chart", "k8s/overlays"} <= named
+    for place in named:
         assert (ROOT / place).exists() or place.startswith("k8s/overlays/mine"), place

@@ -79,15 +79,10 @@ def room(m: Manifests) -> float:
     return quantity(claim["spec"]["resources"]["requests"]["storage"])
 
 
-def test_a_secret_store_takes_the_place_of_the_files(clusters: dict[str, Manifests]) -> None:
+def test_a_secret_store_provides_the_secret(clusters: dict[str, Manifests]) -> None:
     """Nothing secret is in what is applied, and the rest is production as it is."""
     ours, theirs = clusters["external-secrets"], clusters["production"]
     assert ours.all("Secret") == []
     (external,) = ours.all("ExternalSecret")
     assert external["spec"]["target"]["deletionPolicy"] == "Retain"
-    left = ours.copy()
-    for volume in left.pod["volumes"]:
-        if "secret" in volume:
-            assert volume["secret"]["secretName"] == "laila-secret"
-            volume["secret"]["secretName"] = theirs.one("Secret")["metadata"]["name"]
-    assert left.one("StatefulSet") == theirs.one("StatefulSet")
+    assert ours.one("StatefulSet") == theirs.one("StatefulSet")

@@ -8,7 +8,7 @@ from pathlib import Path
 import kubernetes_validate
 import pytest
 import yaml
-from rendering import CLUSTERS, OBSERVABILITY, ROOT, Manifests, Thing, others, render
+from rendering import CHART, CLUSTERS, OBSERVABILITY, ROOT, Manifests, Thing, others, render, template
 
 pytestmark = pytest.mark.real
 
@@ -22,7 +22,6 @@ OURS = [
     "ConfigMap",
     "NetworkPolicy",
     "PodDisruptionBudget",
-    "Secret",
     "Service",
     "ServiceAccount",
     "StatefulSet",
@@ -46,6 +45,14 @@ def test_every_object_is_valid(everything: dict[str, Manifests], name: str, vers
     assert set(foreign) == FOREIGN.get(name, set())
 
 
+@pytest.mark.parametrize("version", [VERSIONS[0], VERSIONS[-1]])
+@pytest.mark.parametrize("file", ["all-options", "shared-volume"])
+def test_every_object_of_the_chart_is_valid(file: str, version: str) -> None:
+    for thing in template(yaml.safe_load((CHART / f"ci/{file}-values.yaml").read_text())).things:
+        if thing["kind"] not in FOREIGN[OBSERVABILITY]:
+            validate(thing, version)
+
+
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_misspelt_field_is_found(clusters: dict[str, Manifests], version: str) -> None:
     """The schemas are strict, or the test above says nothing."""
@@ -63,11 +70,10 @@ def test_a_misspelt_field_is_found(clusters: dict[str, Manifests], version: str)
 
 def test_clusters_have_these_objects_and_no_others(clusters: dict[str, Manifests]) -> None:
     more = {"shared-volume": ["PersistentVolumeClaim"], "external-secrets": ["ExternalSecret"]}
-    less = {"external-secrets": ["Secret"]}
     for name, manifests in clusters.items():
-        wanted = sorted({*OURS, *more.get(name, [])} - {*less.get(name, [])})
+        wanted = sorted({*OURS, *more.get(name, [])})
         if "LAILA_REPLICAS" in manifests.settings:
-            wanted = sorted([*wanted, "Service"])  # for the clients of the replicated pool
+            wanted = sorted([*wanted, "Service", "Role", "RoleBinding"])
         assert sorted(thing["kind"] for thing in manifests.things) == wanted, name
 
 

@@ -21,6 +21,7 @@ WORKFLOWS: dict[str, dict[Any, Any]] = {file.stem: yaml.safe_load(file.read_text
 #: What a job may have beside reading the repository, and why it needs it is said in its file.
 GRANTED = {
     ("images", "node"): {"packages": "write", "id-token": "write", "attestations": "write"},
+    ("images", "chart"): {"packages": "write"},
     ("images", "scan"): {"packages": "read"},
     ("release", "images"): {"packages": "write", "id-token": "write", "attestations": "write"},
     ("release", "publish"): {"id-token": "write", "attestations": "write"},

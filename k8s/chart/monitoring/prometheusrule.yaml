@@ -1,4 +1,5 @@
 # Critical alerts should page someone; warnings can wait until morning. Metrics: docs/operate/node.md, Status port.
+# Every selector starts with the job, the pod or the claim, which the chart replaces with those of its release.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
@@ -17,8 +18,8 @@ spec:
         - alert: LailaMajorityDown
           # A pod that does not respond has no laila_ready, and its `up` is 0.
           expr: |
-            (sum by (namespace) (laila_ready) or 0 * count by (namespace) (up{job="laila"}))
-              <= count by (namespace) (up{job="laila"}) / 2
+            (sum by (namespace, job) (laila_ready{job="laila"}) or 0 * count by (namespace, job) (up{job="laila"}))
+              <= count by (namespace, job) (up{job="laila"}) / 2
           for: 2m
           labels: {severity: critical}
           annotations:
@@ -27,7 +28,8 @@ spec:
         - alert: LailaNoTargets
           # The first clause fires for a day when one of several clusters disappears, the second while none exists.
           expr: |
-            (count by (namespace) (max_over_time(up{job="laila"}[1d])) unless count by (namespace) (up{job="laila"}))
+            (count by (namespace, job) (max_over_time(up{job="laila"}[1d]))
+              unless count by (namespace, job) (up{job="laila"}))
               or absent(up{job="laila"})
           for: 2m
           labels: {severity: critical}
@@ -35,14 +37,22 @@ spec:
             summary: "no node is scraped, so no other alert can fire (namespace: {{ $labels.namespace }})"
             action: "run kubectl get pods; they are gone, Pending, or not selected by the Service or ServiceMonitor"
         - alert: LailaNodeNotReady
-          expr: laila_ready == 0
+          expr: laila_ready{job="laila"} == 0
           for: 5m
           labels: {severity: warning}
           annotations:
             summary: "{{ $labels.pod }} is not ready"
             action: "run kubectl exec POD -- laila status for the reasons"
+        - alert: LailaPodHeld
+          # From kube-state-metrics. Critical, because the pod is killed when its grace period ends.
+          expr: count by (namespace, pod) (kube_pod_deletion_timestamp{pod=~"laila-[0-9]+"})
+          for: 15m
+          labels: {severity: critical}
+          annotations:
+            summary: "{{ $labels.pod }} has been terminating for 15 minutes; the majority may need it"
+            action: "run kubectl exec POD -- laila may-stop, and repair the member that it names; do not force it"
         - alert: LailaPoolUnusable
-          expr: laila_pool_usable == 0
+          expr: laila_pool_usable{job="laila"} == 0
           for: 2m
           labels: {severity: critical}
           annotations:
@@ -50,16 +60,16 @@ spec:
             action: "the disk is full, read-only or missing, or the pool's server is unreachable"
         - alert: LailaLinksMissing
           expr: |
-            sum by (namespace, pod) (laila_links{state="up"})
-              < on (namespace) group_left ()
-            (count by (namespace) (laila_ready) - 1)
+            sum by (namespace, job, pod) (laila_links{job="laila", state="up"})
+              < on (namespace, job) group_left ()
+            (count by (namespace, job) (laila_ready{job="laila"}) - 1)
           for: 5m
           labels: {severity: warning}
           annotations:
             summary: "{{ $labels.pod }} has fewer links than there are other nodes"
             action: "run kubectl exec POD -- laila peers to see which peers are missing, and why"
         - alert: LailaHandshakesRefused
-          expr: sum by (namespace, pod, reason) (increase(laila_refused_handshakes_total[10m])) > 0
+          expr: sum by (namespace, job, pod, reason) (increase(laila_refused_handshakes_total{job="laila"}[10m])) > 0
           for: 10m
           labels: {severity: warning}
           annotations:
@@ -67,8 +77,8 @@ spec:
             action: "a node or a client has a different secret, or someone is probing the port"
         - alert: LailaRequestsFail
           expr: |
-            sum by (namespace, pod) (rate(laila_requests_total{direction="in", outcome="error"}[5m]))
-              / sum by (namespace, pod) (rate(laila_requests_total{direction="in"}[5m])) > 0.05
+            sum by (namespace, job, pod) (rate(laila_requests_total{job="laila", direction="in", outcome="error"}[5m]))
+              / sum by (namespace, job, pod) (rate(laila_requests_total{job="laila", direction="in"}[5m])) > 0.05
           for: 10m
           labels: {severity: warning}
           annotations:
@@ -76,8 +86,8 @@ spec:
             action: "see laila_errors_total for the kinds of errors"
         - alert: LailaVolumeFillsUp
           expr: |
-            kubelet_volume_stats_available_bytes{persistentvolumeclaim=~"(state-)?laila-.*"}
-              / kubelet_volume_stats_capacity_bytes{persistentvolumeclaim=~"(state-)?laila-.*"} < 0.1
+            kubelet_volume_stats_available_bytes{persistentvolumeclaim=~"(state-)?laila-([0-9]+|shared)"}
+              / kubelet_volume_stats_capacity_bytes{persistentvolumeclaim=~"(state-)?laila-([0-9]+|shared)"} < 0.1
           for: 10m
           labels: {severity: warning}
           annotations:
@@ -86,7 +96,7 @@ spec:
     - name: laila-replicas
       rules:
         - alert: LailaNoQuorum
-          expr: laila_replica_quorum == 0
+          expr: laila_replica_quorum{job="laila"} == 0
           for: 1m
           labels: {severity: critical}
           annotations:
@@ -95,51 +105,51 @@ spec:
         - alert: LailaStoreErased
           # If all nodes are blank, they are ready, as in a new cluster. Only past metrics show the difference.
           expr: |
-            (count by (namespace, store) (max_over_time(laila_replica_membership[1d]))
-              unless count by (namespace, store) (laila_replica_membership))
-              and count by (namespace, store) (laila_replica_names)
+            (count by (namespace, job, store) (max_over_time(laila_replica_membership{job="laila"}[1d]))
+              unless count by (namespace, job, store) (laila_replica_membership{job="laila"}))
+              and count by (namespace, job, store) (laila_replica_names{job="laila"})
           for: 1m
           labels: {severity: critical}
           annotations:
             summary: "no running node has the store {{ $labels.store }} any more"
             action: "the volumes were deleted or replaced; reattach them, or restore the backup"
         - alert: LailaReplicaRebuilding
-          expr: max by (namespace, store) (laila_replica_members{state=~"blank|rebuilding"}) > 0
+          expr: max by (namespace, job, store) (laila_replica_members{job="laila", state=~"blank|rebuilding"}) > 0
           for: 1m
           labels: {severity: warning}
           annotations:
             summary: "a replica of {{ $labels.store }} lost its data and is not yet part of the quorum"
             action: "do not stop another node until it is ready; laila replicas status shows the progress"
         - alert: LailaQuorumFailures
-          expr: sum by (namespace, store) (increase(laila_replica_quorum_failures_total[10m])) > 0
+          expr: sum by (namespace, job, store) (increase(laila_replica_quorum_failures_total{job="laila"}[10m])) > 0
           for: 5m
           labels: {severity: warning}
           annotations:
             summary: "operations on {{ $labels.store }} sometimes fail to reach a quorum"
             action: "run laila replicas status"
         - alert: LailaReplicaUnreachable
-          expr: max by (namespace, store) (laila_replica_members{state="unreachable"}) > 0
+          expr: max by (namespace, job, store) (laila_replica_members{job="laila", state="unreachable"}) > 0
           for: 10m
           labels: {severity: warning}
           annotations:
             summary: "a replica of {{ $labels.store }} has not responded for ten minutes"
-            action: "run laila replicas status; if it is gone for good: laila replicas members replace OLD NEW --lost"
+            action: "run laila replicas status; if its volume is gone for good, delete its claim and its pod"
         - alert: LailaReplicaBehind
-          expr: laila_replica_lag > 0
+          expr: laila_replica_lag{job="laila"} > 0
           for: 15m
           labels: {severity: warning}
           annotations:
             summary: "{{ $labels.pod }} is missing the latest version of {{ $value }} names in {{ $labels.store }}"
             action: "run laila replicas repair"
         - alert: LailaReplicaNotCompared
-          expr: time() - laila_replica_compared_timestamp_seconds > 900
+          expr: time() - laila_replica_compared_timestamp_seconds{job="laila"} > 900
           for: 5m
           labels: {severity: warning}
           annotations:
             summary: "{{ $labels.pod }} has not compared the replicas of {{ $labels.store }} for over 15 minutes"
             action: "check the node's log for the cause"
         - alert: LailaReplicaDamaged
-          expr: laila_replica_suspect > 0 or laila_replica_quarantined > 0
+          expr: laila_replica_suspect{job="laila"} > 0 or laila_replica_quarantined{job="laila"} > 0
           for: 5m
           labels: {severity: warning}
           annotations:

@@ -1,5 +1,4 @@
-# Set this before the first apply: a StatefulSet's claim templates are immutable (docs/operate/kubernetes.md, Grow a
-# volume).
+# Set this before the first apply: a StatefulSet's claim templates are immutable.
 - op: replace
   path: /spec/volumeClaimTemplates/0/spec/resources/requests/storage
   value: 100Gi

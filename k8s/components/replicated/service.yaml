@@ -7,6 +7,7 @@ metadata:
     app.kubernetes.io/name: laila
     app.kubernetes.io/part-of: laila
 spec:
+  type: ClusterIP
   selector:
     app.kubernetes.io/name: laila
     app.kubernetes.io/component: node

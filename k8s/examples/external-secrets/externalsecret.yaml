@@ -1,6 +1,5 @@
 # Store the output of `laila secret new` under the key laila/cluster, property `secret`. The property `also-accept` is
-# empty except during a rotation. This Secret's name does not change, so after updating it, run:
-#   kubectl rollout restart statefulset laila
+# empty except during a rotation.
 apiVersion: external-secrets.io/v1 # v1beta1 before External Secrets 0.14
 kind: ExternalSecret
 metadata:

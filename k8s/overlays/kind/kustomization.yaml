@@ -1,6 +1,7 @@
 # For a laptop or CI: runs on one machine, with a locally built image.
 #   tools/image node && kind load docker-image laila-node:dev
-#   k8s/new-secret && kubectl apply -k k8s/overlays/kind
+# Create the Secret first (docs/operate/kubernetes.md, Kustomize), then:
+#   kubectl apply -k k8s/overlays/kind
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 

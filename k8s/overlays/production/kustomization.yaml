@@ -6,8 +6,6 @@ resources: [../../base]
 components:
   - ../../components/replicated
   - ../../components/production
-  # Reads the secret from files in this checkout. Remove it if you use a secret store (examples/external-secrets).
-  - ../../secret
   # - ../../components/openshift
 
 # Pinned by digest, so that the image you tested is the one that runs. Replace this placeholder with your digest

@@ -1,14 +1,14 @@
 # Three nodes that keep replicas of one store.
-#   k8s/new-secret && kubectl apply -k k8s/overlays/replicated
+# Create the Secret first (docs/operate/kubernetes.md, Kustomize), then:
+#   kubectl apply -k k8s/overlays/replicated
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 
 resources: [../../base]
 components:
   - ../../components/replicated
-  - ../../secret
 
-# Set your image here; see docs/operate/kubernetes.md, Image.
+# Set your image here; see docs/operate/kubernetes.md, Kustomize.
 images:
   - name: laila-node
     newName: laila-node

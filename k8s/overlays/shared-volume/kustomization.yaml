@@ -1,5 +1,6 @@
 # Three nodes that share one volume, in addition to their own.
-#   k8s/new-secret && kubectl apply -k k8s/overlays/shared-volume
+# Create the Secret first (docs/operate/kubernetes.md, Kustomize), then:
+#   kubectl apply -k k8s/overlays/shared-volume
 # Needs a storage class with ReadWriteMany, see claim.yaml.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
@@ -7,8 +8,6 @@ kind: Kustomization
 resources:
   - ../../base
   - claim.yaml
-components:
-  - ../../secret
 
 configMapGenerator:
   - name: laila-node

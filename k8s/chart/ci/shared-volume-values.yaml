@@ -1,0 +1,2 @@
+topology: shared-volume
+sharedVolume: {size: 7Gi, storageClass: my-shared-class}

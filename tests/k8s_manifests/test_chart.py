@@ -1,0 +1,198 @@
+"""The Helm chart without a cluster. It equals the overlays, so their policies hold for it too."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from policies import HERE, PEERS, config_of
+from policy_network import admits
+from rendering import CHART, NAMESPACE, ROOT, Manifests, Thing, helm, matches, template
+
+from tests.support.pages import blocks
+
+pytestmark = pytest.mark.real
+
+MONITORING = {
+    "monitoring": {name: {"enabled": True} for name in ("serviceMonitor", "prometheusRule", "dashboard")}
+}
+HELM_ONLY = {
+    "app.kubernetes.io/instance",
+    "app.kubernetes.io/managed-by",
+    "app.kubernetes.io/version",
+    "helm.sh/chart",
+    "helm.sh/resource-policy",
+    "laila.topology",
+    "namespace",
+}
+
+
+def without_helm(value: Any) -> Any:
+    if isinstance(value, list):
+        return [without_helm(item) for item in value]
+    if isinstance(value, dict):
+        kept = {key: without_helm(item) for key, item in value.items() if key not in HELM_ONLY}
+        return {key: item for key, item in kept.items() if (key, item) != ("annotations", {})}
+    return value
+
+
+def comparable(manifests: Manifests) -> dict[tuple[str, str], Thing]:
+    """The objects without the test pod, and with the nodes' environment as the kubelet computes it."""
+    m = manifests.copy()
+    m.node["env"] = m.environment("laila-0", {})
+    m.node.pop("envFrom", None)
+    return {
+        (thing["kind"], thing["metadata"]["name"]): without_helm(thing)
+        for thing in m.things
+        if thing["kind"] not in ("ConfigMap", "Pod")
+    }
+
+
+def leaves(value: Any) -> list[Any]:
+    if isinstance(value, dict):
+        value = list(value.values())
+    return [leaf for item in value for leaf in leaves(item)] if isinstance(value, list) else [value]
+
+
+@pytest.mark.parametrize("major", [3, 4])
+@pytest.mark.parametrize("topology", ["replicated", "shared-volume"])
+def test_the_overlays_equal_the_chart(clusters: dict[str, Manifests], topology: str, major: int) -> None:
+    assert comparable(template({"topology": topology}, major=major)) == comparable(clusters[topology])
+
+
+def test_the_production_overlay_equals_the_documented_values(clusters: dict[str, Manifests]) -> None:
+    (block,) = (block for block in blocks("docs/operate/kubernetes.md") if block.section == "Configure")
+    repository, digest = clusters["production"].node["image"].split("@")
+    values = yaml.safe_load(block.text) | {"image": {"repository": repository, "digest": digest}}
+    assert comparable(template(values)) == comparable(clusters["production"])
+
+
+def test_monitoring_is_the_same_in_both_forms(observability: Manifests) -> None:
+    chart = template(MONITORING)
+    for rule in (rule for group in chart.one("PrometheusRule")["spec"]["groups"] for rule in group["rules"]):
+        rule["expr"] = rule["expr"].replace(f'namespace="{NAMESPACE}", ', "")
+    for thing in observability.things:
+        assert without_helm(chart.one(thing["kind"])) == thing
+
+
+@pytest.mark.parametrize("file", sorted((CHART / "ci").iterdir()), ids=lambda file: file.stem)
+def test_no_value_is_ignored(file: Path) -> None:
+    values = yaml.safe_load(file.read_text())
+    things = template(values).things
+    assert template(values, major=3).things == things
+    rendered = json.dumps(things)
+    assert [leaf for leaf in leaves(values) if json.dumps(leaf).strip('"') not in rendered] == []
+
+
+def test_optional_objects_can_be_left_out() -> None:
+    values = {name: {"enabled": False} for name in ("networkPolicy", "podDisruptionBudget")}
+    values |= {name: {"create": False} for name in ("rbac", "serviceAccount")}
+    assert {thing["kind"] for thing in template(values).things} == {"StatefulSet", "Service", "Pod"}
+    shared = template({"topology": "shared-volume", "sharedVolume": {"existingClaim": "mine"}})
+    assert not shared.all("PersistentVolumeClaim")
+    assert shared.volume_of("/mnt/shared")["persistentVolumeClaim"] == {"claimName": "mine"}
+
+
+@pytest.mark.parametrize("major", [3, 4])
+def test_openshift_may_choose_the_ids(major: int) -> None:
+    ids = dict.fromkeys(["runAsUser", "runAsGroup", "fsGroup"])
+    assert not ids.keys() & template({"podSecurityContext": ids}, major=major).pod["securityContext"]
+
+
+def test_scaling_restarts_no_pod() -> None:
+    assert template({"replicaCount": 7}).nodes["template"] == template({}).nodes["template"]
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_small_cluster_names_only_its_own_pods(count: int) -> None:
+    m = template({"replicaCount": count})
+    (pool,) = (pool for pool in config_of(m).pools if pool.replica)
+    assert list(map(str, pool.initial_members)) == [f"{pod}.laila-peers:7400" for pod in m.pods]
+    assert f"laila-{count}." not in json.dumps(m.things)
+
+
+def test_two_releases_stay_apart() -> None:
+    shop, other = template(MONITORING, "shop"), template(MONITORING)
+    assert all(thing["metadata"]["name"].startswith("shop-laila") for thing in shop.things)
+    assert not re.search(r"(?<!shop-)laila-(peers|secret|\d\.laila)", json.dumps(shop.things))
+
+    policy = shop.one("NetworkPolicy")["spec"]
+    selectors = [{"matchLabels": service["spec"]["selector"]} for service in shop.all("Service")]
+    selectors += [
+        shop.nodes["selector"],
+        shop.one("PodDisruptionBudget")["spec"]["selector"],
+        policy["podSelector"],
+    ]
+    for selector in selectors:
+        assert matches(selector, shop.pod_labels)
+        assert not matches(selector, other.pod_labels)
+        assert not matches(selector, shop.one("Pod")["metadata"]["labels"])
+    for release in (shop, other):
+        for labels in (release.pod_labels, release.one("Pod")["metadata"]["labels"]):
+            assert admits(policy, "ingress", HERE, labels, PEERS, HERE) is (release is shop)
+
+
+def test_alerts_see_only_their_release() -> None:
+    groups = template(MONITORING, "shop").one("PrometheusRule")["spec"]["groups"]
+    for rule in (rule for group in groups for rule in group["rules"]):
+        selectors = re.findall(r"\b(?:up|laila_\w+|kube\w+)\b(\{.*?\})?", rule["expr"])
+        assert selectors
+        assert all(NAMESPACE in selector and "shop-laila" in selector for selector in selectors), rule
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"replicas": 5}, "replicas"),
+        ({"replicaCount": 0}, "replicaCount"),
+        ({"topology": "shared"}, "shared-volume"),
+        ({"image": {"repository": "laila-node:dev"}}, "repository"),
+        ({"persistence": {"size": "10GB"}}, "size"),
+        ({"networkPolicy": {"apiServer": {"ports": []}}}, "ports"),  # would open every port
+        ({"fullnameOverride": "x" * 46}, "at most 45"),
+    ],
+)
+def test_bad_values_are_refused(values: Thing, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        template(values)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "advice"),
+    [
+        *((old, new, "") for old, new in [(0, 1), (1, 1), (1, 3), (3, 9), (3, 2), (5, 3)]),
+        (4, 2, "steps: replicaCount=3, then replicaCount=2."),
+        (9, 2, "steps: replicaCount=5, then replicaCount=3, then replicaCount=2."),
+        (9, 4, "steps: replicaCount=5, then replicaCount=4."),
+        (2, 1, "restore it into a new release"),
+    ],
+)
+def test_scaling_must_keep_a_majority(tmp_path: Path, old: int, new: int, advice: str) -> None:
+    """Calls the check directly; tests/k8s shows that it gets the cluster's numbers."""
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    call = f'include "laila.checkScale" (dict "old" {old} "new" {new})'
+    (chart / "templates/call.yaml").write_text("{{ " + call + " }}")
+    if advice:
+        with pytest.raises(ValueError, match=re.escape(advice)):
+            template({}, chart=chart)
+    else:
+        template({}, chart=chart)
+
+
+def test_the_published_chart_names_the_published_image(tmp_path: Path) -> None:
+    """If this fails after a new version in pyproject.toml, change Chart.yaml too."""
+    helm()  # skips where there is none
+    version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    subprocess.run(
+        [ROOT / "tools/release/chart", "registry.example.org/node", tmp_path], check=True, timeout=60
+    )
+    published = template(MONITORING, chart=tmp_path / f"laila-{version}.tgz")
+    assert published.node["image"] == f"registry.example.org/node:{version}"
+    assert published.one("PrometheusRule")["spec"]["groups"]
