@@ -18,7 +18,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
-import yaml
 
 import laila
 from laila import topologies
@@ -206,12 +205,6 @@ def load_topology(text: str, folder: Path) -> None:
             place.mkdir(exist_ok=True)
             (place / "compose.yaml").write_text("services: {my_db: {image: db, volumes: [/var/lib/db]}}")
     topologies.from_toml(text, source=str(folder / "lab" / "topology.toml"))
-
-
-def load_pod(text: str, folder: Path) -> None:
-    import kubernetes_validate
-
-    kubernetes_validate.validate(yaml.safe_load(text), kubernetes_validate.latest_version(), strict=True)
 
 
 def load_history(text: str, folder: Path) -> None:

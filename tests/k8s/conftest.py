@@ -19,8 +19,6 @@ import pytest
 
 sys.path.append(str(Path(__file__).parents[1] / "k8s_manifests"))
 
-from deployment import Deployment
-
 from laila.lab.drivers.kubernetes.cluster import Cluster
 
 HERE = Path(__file__).parent
@@ -57,10 +55,3 @@ def cluster(kubeconfig: str) -> Iterator[Cluster]:
     found = Cluster(kubeconfig=kubeconfig)
     yield found
     found.close()
-
-
-@pytest.fixture
-def deployment(cluster: Cluster, tmp_path: Path) -> Iterator[Deployment]:
-    """The overlay `kind` in a namespace of its own, nothing applied yet."""
-    with Deployment(cluster, tmp_path / "k8s", "overlays/kind") as made:
-        yield made

@@ -1,115 +1,99 @@
-"""docs/operate/kubernetes.md as a new user would follow it, with the commands as written, by kubectl."""
+"""docs/operate/kubernetes.md as a new user follows it, with the commands as written."""
 
 from __future__ import annotations
 
-import os
-import shutil
-import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import yaml
-from deployment import IMAGE
-from shelf import shelf
+from deployment import INSTALL, UPGRADE, UserShell, user_shell
 
-from laila import ReplicatedStore
-from laila.lab.drivers.kubernetes.cluster import Cluster
-from tests.support.pages import blocks, commands
-
-ROOT = Path(__file__).parents[2]
-NAMESPACE = "laila"
-MEMBERS = '["laila://laila-%d.laila-peers.laila.svc:7400/store" % n for n in range(3)]'
-SAVE = f"""
-from laila import ReplicatedStore
-from laila.maif import create_maif
-with ReplicatedStore({MEMBERS}, background=False) as store:
-    artifact = create_maif("walk")
-    artifact.add_text("kept")
-    store.save("kept", artifact)
-"""
-LOAD = f"""
-from laila import ReplicatedStore
-with ReplicatedStore({MEMBERS}, background=False) as store:
-    print("content:", store.load("kept").get_content_list()[0]["text"])
-"""
-PROGRAM = f"image: {IMAGE}\n          command: [sleep, infinity]"
-"""The user's image in the example of a program."""
-Walk = Callable[..., str]
+SECRET = "kubectl get secret laila-secret -o jsonpath='{.data}'"  # noqa: S105  a command
+MEMBERS = "kubectl exec laila-0 -- laila replicas members"
+WRITE = "kubectl exec laila-0 -- laila memorize --pool cluster --nickname greeting '\"hello\"'"
+READ = "kubectl exec laila-0 -- laila remember --pool cluster --nickname greeting"
 
 
-def run(words: str, place: Path, environ: dict[str, str], timeout: float) -> str:
-    done = subprocess.run(
-        ["bash", "-c", f"set -eu\n{words}"],
-        cwd=place,
-        env=environ,
-        capture_output=True,
-        text=True,
-        timeout=timeout,
-        stdin=subprocess.DEVNULL,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+@pytest.fixture(scope="class", params=[4, pytest.param(3, marks=pytest.mark.thorough)], ids="helm{}".format)
+def shell(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[UserShell]:
+    """An installed and tested release, in which the documented application has saved an entry."""
+    with user_shell(tmp_path_factory.mktemp("checkout"), request.param) as shell:
+        assert "Succeeded" in shell.follow("First start")
+        assert shell.follow("Connect").splitlines()[-1] == "hello"
+        yield shell
 
 
-@pytest.fixture
-def walk(request: pytest.FixtureRequest, cluster: Cluster, kubeconfig: str, tmp_path: Path) -> Iterator[Walk]:
-    """Walks in a checkout of its own, on a cluster with a default storage class; the namespace is gone afterwards."""
-    if shutil.which("kubectl") is None:
-        pytest.skip("there is no kubectl on PATH")
-    if cluster.find("look", cluster.core.read_namespace, NAMESPACE) is not None:
-        pytest.skip(f"there is a namespace {NAMESPACE} on this cluster already")
-    shutil.copytree(ROOT / "k8s", tmp_path / "k8s", ignore=shutil.ignore_patterns("*.txt", "mine"))
-    own = tmp_path / "kubeconfig"
-    shutil.copy(kubeconfig, own)
-    environ = os.environ | {"KUBECONFIG": str(own), "SAVE": SAVE, "LOAD": LOAD}
-    shared = request.node.name == test_a_shared_volume_is_asked_whether_its_locks_exclude.__name__
-    with shelf(cluster, 8, default=True, shared=shared):
-        try:
-            yield lambda *steps: run("\n".join(steps), tmp_path, environ, 900)
-        finally:
-            remove = f"kubectl delete namespace {NAMESPACE} --ignore-not-found --wait --timeout=180s"
-            run(remove, tmp_path, environ, 200)
+class TestOneRelease:
+    def test_scale(self, shell: UserShell) -> None:
+        assert "laila://laila-4." in shell.follow("Scale")
+        assert shell.run(MEMBERS).count("laila://") == 3
+
+    def test_dangerous_upgrades_are_refused(self, shell: UserShell) -> None:
+        for value, message in {
+            "replicaCount=1": "does not keep a majority of the 3 current members",
+            "topology=shared-volume": "topology cannot change",
+        }.items():
+            assert message in shell.run(f"{UPGRADE} --set {value}", fails=True)
+
+    def test_a_rotated_secret_survives_upgrade_rollback_and_reinstall(self, shell: UserShell) -> None:
+        first = shell.run(SECRET)
+        shell.follow("Rotate the secret")
+        rotated = shell.run(SECRET)
+        assert rotated != first
+        shell.follow("Upgrade")
+        shell.run("helm rollback laila 1 --wait")
+        assert shell.run(SECRET) == rotated
+
+        shell.follow("Uninstall")
+        shell.run("kubectl get secret laila-secret -o yaml >kept.yaml; kubectl delete secret laila-secret")
+        assert "Restore the Secret" in shell.run(INSTALL, fails=True)
+        shell.run(f"kubectl create -f kept.yaml; {INSTALL} --wait")
+        assert shell.run(SECRET) == rotated
+        shell.wait_for("hello", READ)
+
+    def test_back_up_and_restore(self, shell: UserShell) -> None:
+        shell.follow("Back up")
+        shell.follow("Restore")
+        assert "hello" in shell.run(READ)
+
+    def test_a_shared_volume_release_in_the_same_namespace(self, shell: UserShell) -> None:
+        assert "Succeeded" in shell.follow("Shared volume")
+        assert "files-laila" not in shell.run("kubectl exec laila-0 -- laila peers")
+        shell.run("helm uninstall files; kubectl get pvc files-laila-shared")
+
+    @pytest.mark.thorough
+    def test_a_lost_volume(self, shell: UserShell) -> None:
+        shell.follow("Lost volumes")
+        shell.wait_for("3 of 3", "kubectl exec laila-2 -- laila replicas status")
+
+    @pytest.mark.thorough
+    def test_helm_after_kubectl_scale(self, shell: UserShell) -> None:
+        shell.run("kubectl scale statefulset laila --replicas=4; kubectl rollout status statefulset laila")
+        assert "of the 4 current members" in shell.run(f"{UPGRADE} --set replicaCount=2", fails=True)
+        shell.run(f"{UPGRADE} --set replicaCount=4")
+        back = f"{UPGRADE} --set replicaCount=3"
+        if shell.run("helm version --short").startswith("v4"):
+            assert ".spec.replicas" in shell.run(back, fails=True)
+            back += " --force-conflicts"
+        shell.run(f"{back}; kubectl wait --for=delete pod/laila-3 --timeout=240s")
+        assert shell.run(MEMBERS).count("laila://") == 3
 
 
-def page(stage: str) -> str:
-    return commands("kubernetes.md", stage)
+@pytest.mark.thorough
+def test_one_node_grows_to_three(tmp_path: Path) -> None:
+    with user_shell(tmp_path) as shell:
+        shell.run(f"{INSTALL} --set replicaCount=1 --wait; helm test laila; {WRITE}")
+        shell.run(f"{UPGRADE} --set replicaCount=3 --wait")
+        shell.wait_for("3 of 3", "kubectl exec laila-0 -- laila replicas status")
+        assert "hello" in shell.run(READ)
 
 
-def test_a_clusters_life(walk: Walk, tmp_path: Path) -> None:
-    python = 'kubectl exec laila-1 -- python3 -c "${}"'
-    said = walk(page("First start"))
-    assert "laila-1" in said
-    assert "laila-2" in said
-    walk(python.format("{SAVE}"))
-    (program,) = (block.text for block in blocks("docs/operate/kubernetes.md") if block.language == "yaml")
-    (tmp_path / "k8s/overlays/mine/my-program.yaml").write_text(program.replace("image: my-program", PROGRAM))
-    walk(page("Your programs"))
-    in_program = 'kubectl exec deployment/my-program -- python3 -c "${}"'
-    walk(in_program.format("{SAVE}"))
-    walk(page("Upgrade"))
-    mine = yaml.safe_load((tmp_path / "k8s/overlays/mine/kustomization.yaml").read_text())
-    assert mine["configMapGenerator"][0]["literals"] == ["LAILA_LOG_LEVEL=debug"]
-    said = walk(page("Scale"))
-    assert "laila-4.laila-peers" in said
-    before = (tmp_path / "k8s/secret/secret.txt").read_text()
-    walk(page("Rotate the secret"))
-    after = (tmp_path / "k8s/secret/secret.txt").read_text()
-    assert before != after
-    walk("kubectl rollout status deployment my-program")
-    assert "content: kept" in walk(in_program.format("{LOAD}"))
-    assert "content: kept" in walk(python.format("{LOAD}"))
-    walk(page("Back up"))
-    walk("mkdir restore", "tar -C restore -xf laila-backup.tar")
-    with ReplicatedStore([tmp_path / "restore"], secret=after) as store:
-        assert store.load("kept").get_content_list()[0]["text"] == "kept"
-    walk(page("Restore"))
-    assert "content: kept" in walk(python.format("{LOAD}"))
-
-
-def test_a_shared_volume_is_asked_whether_its_locks_exclude(walk: Walk) -> None:
-    first = page("First start").split("mkdir -p k8s/overlays/mine")[0]
-    walk(first.replace("overlays/replicated", "overlays/shared-volume"))
-    said = walk(page("Shared volume"))
-    assert "SAFE" in said
+def test_kustomize(tmp_path: Path) -> None:
+    with user_shell(tmp_path) as shell:
+        shell.follow("Kustomize")
+        assert shell.follow("Connect").splitlines()[-1] == "hello"
+        shell.run("""
+            sed -i 's/count: 3/count: 4/' k8s/overlays/mine/kustomization.yaml
+            kubectl apply -k k8s/overlays/mine
+            kubectl rollout status statefulset laila""")
+        assert "laila://laila-3." in shell.run(MEMBERS)

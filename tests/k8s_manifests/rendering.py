@@ -44,12 +44,8 @@ NAMESPACE = "somewhere"
 Thing = dict[str, Any]
 
 
-def conda_program(environment: str, package: str, program: str) -> Path:
-    """A program from conda-forge. In CI a missing one is a failure, elsewhere a skip."""
-    return Path(tool("conda-forge", environment, package).strip()) / program
-
-
 def tool(name: str, *arguments: str | Path) -> str:
+    """The output of a script in tools/lib. In CI a missing program is a failure, elsewhere a skip."""
     done = subprocess.run(
         [ROOT / "tools/lib" / name, *arguments], capture_output=True, text=True, timeout=300
     )
@@ -61,7 +57,7 @@ def tool(name: str, *arguments: str | Path) -> str:
 
 @functools.cache
 def helm(major: int = 4) -> Path:
-    return conda_program(f"helm{major}", f"kubernetes-helm={major}", "helm")
+    return Path(tool("conda-forge", f"helm{major}", f"kubernetes-helm={major}").strip()) / "helm"
 
 
 def template(values: Thing, release: str = "laila", major: int = 4, chart: Path = CHART) -> Manifests:
@@ -82,7 +78,7 @@ def template(values: Thing, release: str = "laila", major: int = 4, chart: Path 
 
 
 def render(directory: Path) -> list[Thing]:
-    """By a real kustomize. In CI a missing one is a failure, elsewhere a skip."""
+    """By a real kustomize."""
     return [thing for thing in yaml.safe_load_all(tool("kustomize", directory)) if thing]
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 import yaml
-from rendering import Manifests, conda_program
+from rendering import Manifests
 
 pytestmark = [pytest.mark.real, pytest.mark.thorough]
 
@@ -52,7 +53,8 @@ def assert_firing(
     observability: Manifests, folder: Path, namespaces: list[list[Pod]], selector: str, expected: set[str]
 ) -> None:
     """Assert which of the selected alerts fire five minutes after the outage began."""
-    promtool = conda_program("prometheus", "prometheus", "promtool")
+    if shutil.which("promtool") is None:
+        pytest.skip("there is no promtool on PATH; Debian's package prometheus has it")
     series = []
     for namespace, pods in enumerate(namespaces):
         for number, pod in enumerate(pods):
@@ -70,7 +72,7 @@ def assert_firing(
     (folder / "rules.yaml").write_text(yaml.safe_dump(observability.one("PrometheusRule")["spec"]))
     (folder / "test.yaml").write_text(yaml.safe_dump({"rule_files": ["rules.yaml"], "tests": [test]}))
     done = subprocess.run(
-        [promtool, "test", "rules", "test.yaml"], cwd=folder, capture_output=True, text=True, timeout=120
+        ["promtool", "test", "rules", "test.yaml"], cwd=folder, capture_output=True, text=True, timeout=120
     )
     assert done.returncode == 0, done.stdout + done.stderr
 

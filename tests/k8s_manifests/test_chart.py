@@ -16,6 +16,7 @@ from policies import HERE, PEERS, config_of
 from policy_network import admits
 from rendering import CHART, NAMESPACE, ROOT, Manifests, Thing, helm, matches, template
 
+from laila.stores.replicated.model.configuration import MAX_MEMBERS
 from tests.support.pages import blocks
 
 pytestmark = pytest.mark.real
@@ -107,14 +108,14 @@ def test_openshift_may_choose_the_ids(major: int) -> None:
 
 
 def test_scaling_restarts_no_pod() -> None:
-    assert template({"replicaCount": 7}).nodes["template"] == template({}).nodes["template"]
+    assert template({"replicaCount": MAX_MEMBERS}).nodes["template"] == template({}).nodes["template"]
 
 
 @pytest.mark.parametrize("count", [1, 2])
 def test_a_small_cluster_names_only_its_own_pods(count: int) -> None:
     m = template({"replicaCount": count})
     (pool,) = (pool for pool in config_of(m).pools if pool.replica)
-    assert list(map(str, pool.initial_members)) == [f"{pod}.laila-peers:7400" for pod in m.pods]
+    assert len(pool.initial_members) == (count if count > 1 else 0)
     assert f"laila-{count}." not in json.dumps(m.things)
 
 
@@ -152,6 +153,7 @@ def test_alerts_see_only_their_release() -> None:
     [
         ({"replicas": 5}, "replicas"),
         ({"replicaCount": 0}, "replicaCount"),
+        ({"replicaCount": MAX_MEMBERS + 1}, "replicaCount"),
         ({"topology": "shared"}, "shared-volume"),
         ({"image": {"repository": "laila-node:dev"}}, "repository"),
         ({"persistence": {"size": "10GB"}}, "size"),

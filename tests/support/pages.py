@@ -22,7 +22,7 @@ MARKS = {  # a mark, what follows it, and the languages that may have it
     "file": (r" (\S+)", ("python", "toml", "clojure")),
     "output": ("", ("text",)),
     "thorough": ("", PROGRAMS),
-    "load": (r" (node|topology|pod|history)", ("toml", "yaml", "json")),
+    "load": (r" (node|topology|history)", ("toml", "yaml", "json")),
     "copy of": (r" (\S+, run by \S+)", ("python", "toml", "yaml")),
     "run by": (r" (\S+)", ("python", "sh", "yaml")),
     "cannot run": (r": (\S+ \S+ .+)", PROGRAMS),

@@ -94,7 +94,9 @@ LAILA_ALSO_ACCEPT: /run/secrets/laila/also-accept
 {{- if eq .Values.topology "replicated" }}
 # A Pending pod has no DNS record. A node with an empty volume must know that the pod exists, and wait for it.
 LAILA_PEERS: dns:{{ $name }}-peers:7400,{{ include "laila.seeds" . }}
-LAILA_POOLS: {{ $pools }},cluster=replicated:store@{{ include "laila.seeds" . | replace "," "+" }}
+# A node rejects a list of one initial member. A single node learns from the StatefulSet that it is alone.
+LAILA_POOLS: {{ $pools }},cluster=replicated:store
+{{- if gt (int .Values.replicaCount) 1 }}@{{ include "laila.seeds" . | replace "," "+" }}{{ end }}
 LAILA_REPLICAS: store=/var/lib/laila/replica
 LAILA_REPLICATED: {{ include "laila.replicated" . }}
 LAILA_STATEFULSET: {{ $name }}
