@@ -22,7 +22,8 @@ for top in sys.argv[1:] for d, ds, fs in os.walk(top) for n in ['', *ds, *fs]]"
 FROM ${BASE_IMAGE} AS wanted
 COPY pyproject.toml /
 RUN python3 -c "import tomllib; t = tomllib.load(open('/pyproject.toml', 'rb')); p = t['project']; \
-    open('/requirements.txt', 'w').write('\n'.join(p['dependencies'] + p['optional-dependencies']['numpy'])); \
+    extras = p['optional-dependencies']; \
+    open('/requirements.txt', 'w').write('\n'.join(p['dependencies'] + extras['numpy'] + extras['s3'])); \
     open('/build.txt', 'w').write('\n'.join(t['build-system']['requires']))"
 
 FROM ${BASE_IMAGE} AS packages
@@ -33,15 +34,19 @@ RUN --mount=type=secret,id=pip_conf,target=/etc/pip.conf --mount=type=secret,id=
     /pip/bin/pip install --disable-pip-version-check --no-cache-dir -r /build.txt && \
     /pip/bin/pip wheel --disable-pip-version-check --no-cache-dir -w /wheels -r /requirements.txt
 # numpy is included for lab clients that check arrays next to the node; its tests, headers and type stubs are removed.
+# boto3 is included for backups; of its 400 services, only S3 and those that issue credentials are kept.
 # Compile bytecode now: a read-only root cannot cache it, so every start and health check would compile it again.
 RUN /pip/bin/pip --python /opt/laila/bin/python install --no-index --no-compile --find-links /wheels -r /requirements.txt && \
     for numpy in /opt/laila/lib/python3*/site-packages/numpy; do \
       rm -rf "$numpy"/tests "$numpy"/*/tests "$numpy"/*/*/tests "$numpy"/f2py "$numpy"/_core/include "$numpy"/_core/lib \
              "$numpy"/random/lib "$numpy"/*.pyi "$numpy"/*/*.pyi "$numpy"/*/*/*.pyi; \
     done && \
-    rm -f /opt/laila/bin/f2py /opt/laila/bin/numpy-config && \
+    for service in /opt/laila/lib/python3*/site-packages/boto*/data/*/; do \
+      case "$service" in */s3/ | */sts/ | */sso/ | */sso-oidc/ | */signin/) ;; *) rm -rf "$service" ;; esac; \
+    done && \
+    rm -f /opt/laila/bin/jp.py /opt/laila/bin/f2py /opt/laila/bin/numpy-config && \
     /opt/laila/bin/python -m compileall -q -j 0 --invalidation-mode unchecked-hash /opt/laila/lib && \
-    /opt/laila/bin/python -c "import cryptography.x509, msgpack, numpy, prometheus_client" && \
+    /opt/laila/bin/python -c "import boto3, cryptography.x509, msgpack, numpy, prometheus_client" && \
     python3 -c "$SETTLE" /opt/laila
 
 FROM packages AS laila

@@ -9,9 +9,11 @@ import sys
 import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 from laila.artifacts import TrustSet
+from laila.cli import backups
 from laila.cli.command import Command, Option, Run, command, group, option, timeout_option, trust_options
 from laila.cli.output import ProgressBar, print_result, trust_set
 from laila.cli.replica_table import (
@@ -27,7 +29,7 @@ from laila.cli.replica_table import (
 )
 from laila.common.display.formatting import plain
 from laila.common.secret import command_secret, is_known
-from laila.errors import BadConfig, MembershipBusy, NotFound
+from laila.errors import BadConfig, ConditionFailed, Corrupt, MembershipBusy, NotFound
 from laila.node.settings import size
 from laila.stores.replicated.members.bootstrap import MembershipDiffers, NoStore
 from laila.stores.replicated.members.replica_addresses import POOL, SCHEME, address_of, where_of
@@ -61,6 +63,7 @@ examples:
   export LAILA_REPLICATED=/data/primary,laila://node2:7400/store,laila://node3:7400/store
   laila replicas verify important-data
   laila replicas repair --rate 10MB/s
+  laila replicas backup /backups/
   laila replicas members replace laila://node3:7400/store laila://node4:7400/store"""
 
 
@@ -76,7 +79,7 @@ def _action(
         timeout_option(None, "timeout of one request to a quorum (default: 30 s without progress)"),
         *own,
         summary=summary,
-        failures=(NotFound, MembershipBusy),
+        failures=(NotFound, MembershipBusy, ConditionFailed, Corrupt),
     )
 
 
@@ -136,6 +139,50 @@ def verify(arguments: argparse.Namespace) -> int:
     return 0 if len(agreeing) == len(found) else 1
 
 
+@_action(
+    "write all artifacts and entries of a running store to a file or to S3",
+    "Write a signed backup while the store is in use. It needs only a quorum. Each name is saved as it was at some\n"
+    "moment during the backup, so no write that was acknowledged earlier is missed. A file or S3 object appears only\n"
+    "when it is complete, and is read back and verified. The backup is not encrypted.",
+    ("the backup is complete", "there is no store, verification failed, or a manifest kept changing"),
+    "examples:\n  laila replicas backup laila.backup\n  laila replicas backup /backups/ --keep 14\n"
+    "  laila replicas backup 's3://bucket/laila/?endpoint=https://s3.example.org&region=us-east-1'\n"
+    "  kubectl exec laila-0 -- laila replicas backup - >laila.backup",
+    option(
+        "TARGET",
+        "a file, s3://BUCKET/KEY, or - for standard output; in a directory, or after a final /, the backup is named "
+        "laila-TIME-STORE.backup",
+    ),
+    option("--keep N", "afterwards delete all but this store's N newest backups in that directory"),
+)
+def backup(arguments: argparse.Namespace) -> int:
+    return backups.back_up(arguments, partial(_open_store, arguments))
+
+
+@_action(
+    "write a backup into a new or existing store",
+    "Verify a backup, and then write its artifacts and entries, with their signatures and version numbers. If the\n"
+    "listed replicas are blank, they become the members of a new store; there may be any number of them. If the\n"
+    "store has changed or forgotten any of the backup's names, nothing is written until you choose what happens to\n"
+    "those. Names that are not in the backup stay as they are. After an interruption, run the command again.",
+    ("done", "the backup is damaged, or the store has other versions of its names"),
+    "examples:\n  laila replicas restore laila.backup\n  laila replicas restore laila.backup --verify-only\n"
+    "  laila replicas restore s3://bucket/laila.backup --also-accept old-secret\n"
+    "  kubectl exec -i laila-0 -- laila replicas restore - <laila.backup",
+    option("SOURCE", "a file, s3://BUCKET/KEY, or - for standard input"),
+    option(
+        "--also-accept FILE", "the secret at the time of the backup, if it has changed; or --trust its signer"
+    ),
+    option("--keep-existing", "leave the names that the store has changed or forgotten as they are"),
+    option("--overwrite", "save the backup's content as the next version of those names"),
+    option("--verify-only", "only verify the backup; this needs no replicas"),
+)
+def restore(arguments: argparse.Namespace) -> int:
+    if not arguments.verify_only:
+        _locations(arguments)  # report a mistake before the whole backup is read
+    return backups.restore(arguments, partial(_open_store, arguments, create=True))
+
+
 @command(
     "A directory that was copied from a replica (cp -a, a snapshot) has the same identity, so it is\n"
     "rejected while the original exists. This command removes the identity and keeps the artifacts: the next\n"
@@ -150,7 +197,7 @@ def verify(arguments: argparse.Namespace) -> int:
         "confirm that this is a copy even though it looks like the original, such as a snapshot of a whole disk "
         "or a copy at the same path on another machine",
     ),
-    summary="turn a copy of a replica, such as a backup, into an independent store",
+    summary="turn a copy of a replica, such as a disk snapshot, into an independent store",
     failures=(),
 )
 def detach(arguments: argparse.Namespace) -> None:
@@ -182,10 +229,10 @@ def accept(arguments: argparse.Namespace) -> int:
 
 
 @_action(
-    "record that a backup of all replicas was restored",
-    "Programs and nodes refuse versions that are older than those they have seen. After a backup of all replicas\n"
-    "has been restored, this command makes the restored versions current for every program, including those\n"
-    "that are already running. Run it once.",
+    "record that the disks of all replicas were rolled back to snapshots",
+    "Programs and nodes refuse versions that are older than those they have seen. After the disks of all replicas\n"
+    "have been rolled back, this command makes the older versions current for every program, including those\n"
+    "that are already running. Run it once. It is not needed after `laila replicas restore`.",
     ("done", "there is no store"),
     "examples:\n  laila replicas restored",
 )
@@ -345,13 +392,15 @@ def _change(args: list[str], lost: bool) -> Callable[[ReplicatedStore], Any] | N
 
 
 @contextlib.contextmanager
-def _open_store(arguments: argparse.Namespace) -> Iterator[ReplicatedStore]:
-    """Open the store of the given replicas for the block. It creates no store and no directory."""
+def _open_store(arguments: argparse.Namespace, *, create: bool = False) -> Iterator[ReplicatedStore]:
+    """Open the store of the given replicas for the block. Only with `create` do blank replicas get a store."""
     locations = _locations(arguments)
     named = arguments.secret_file
     remote = any(where.startswith(SCHEME) for where in locations)
     secret = command_secret(named) if remote or is_known(named) else None
     trust = (trust_set(arguments, secret) if arguments.trust else None) or TrustSet.default(secret=secret)
+    if create:  # this process may sign the membership, and the cluster may be rotating its secret
+        trust = TrustSet.default(secret=secret).with_keys(*arguments.trust)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", MembershipDiffers)  # some members are enough to find the others
         try:
@@ -361,7 +410,7 @@ def _open_store(arguments: argparse.Namespace) -> Iterator[ReplicatedStore]:
                 secret=secret,
                 timeout=arguments.timeout,
                 background=False,
-                create=False,
+                create=create,
             )
         except NoStore as error:
             raise NotFound(str(error)) from error
@@ -416,5 +465,5 @@ GROUP = group(
     "replicas",
     "Manage the replicas of a ReplicatedStore.\n" + _REPLICA_HELP,
     _EXAMPLES + "\n\nEvery action has its own --help.",
-    [status, verify, repair, scrub, accept, restored, recover, history, members, detach],
+    [status, verify, repair, scrub, backup, restore, accept, restored, recover, history, members, detach],
 )

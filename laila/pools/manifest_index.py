@@ -80,7 +80,7 @@ def store(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> 
     manifests: dict[str, list[str]] = {}
     for reference, record in zip(references, records, strict=True):
         if reference.endswith(MEMBERS):
-            manifests[reference.removesuffix(MEMBERS)] = _read_list(reference, record)
+            manifests[reference.removesuffix(MEMBERS)] = read_list(reference, record)
         else:
             keys_of[reference] = _storage_keys(reference, record)
             items.update(dict.fromkeys(keys_of[reference], record))
@@ -150,7 +150,7 @@ def _version_marker(key: str) -> str | None:
 def _refuse_other_content(pool: Pool, items: Mapping[str, Encoded]) -> None:
     markers = {marker: key for key in items if (marker := _version_marker(key))}
     for (marker, key), found in zip(markers.items(), pool._get_many(list(markers)), strict=True):
-        if found is not None and _read_list(marker, found) != [content_digest(items[key])]:
+        if found is not None and read_list(marker, found) != [content_digest(items[key])]:
             raise Immutable(
                 f"a manifest names the version {key}, so it cannot be overwritten; forget that manifest first, or "
                 "use a variable with another nickname"
@@ -327,11 +327,11 @@ def _lists(pool: Pool) -> dict[str, list[str]]:
 
 def _read_lists(pool: Pool, keys: Sequence[str]) -> dict[str, list[str]]:
     return {
-        key: _read_list(key, found) for key, found in zip(keys, pool._get_many(keys), strict=True) if found
+        key: read_list(key, found) for key, found in zip(keys, pool._get_many(keys), strict=True) if found
     }
 
 
-def _read_list(key: str, record: Encoded) -> list[str]:
+def read_list(key: str, record: Encoded) -> list[str]:
     """Read a `list_record`. A peer may have written it, so it is checked."""
     try:
         strings = msgpack.unpackb(record.head)[3]

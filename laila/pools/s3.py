@@ -56,8 +56,9 @@ MAX_STORED_NAME = 800
 MAX_PARALLEL = 8
 """Maximum number of parallel requests of a batch."""
 EXAMPLE = "s3://bucket/prefix?endpoint=https://s3.example.org&region=us-east-1"
+OPTIONS = ("endpoint", "region", "profile")
+TRIES = 3
 
-_TRIES = 3
 _ACCESS_ADVICE = "check the bucket, the credentials and their permissions"
 _DIGEST = "laila-digest"
 _CHANGED = ("PreconditionFailed", "ConditionalRequestConflict", "412", "409")
@@ -157,24 +158,21 @@ class S3Pool(StoredPool):
             url = f"s3://{bucket_name}?{urlencode(query)}"
         super().__init__(nickname)
         client_library("an s3 pool", "boto3", "s3")
-        options = ServerOptions.parse(url, login, pool, timeout, ("endpoint", "region", "profile"))
+        options = ServerOptions.parse(url, login, pool, timeout, OPTIONS)
         self.name, self.timeout, self._options = options.name, options.timeout, options.extra
-        self._login, self.bucket, prefix = _parts_of(options.url)
-        self._prefix = f"{prefix}{self.name}/"
+        self._login, self.bucket, path = parse_address(options.url)
+        prefix = path.rstrip("/")
+        if len(prefix.encode()) > 128:
+            raise BadConfig("the prefix in an S3 address may have at most 128 bytes; shorten it")
+        self._prefix = f"{prefix}/{self.name}/".lstrip("/")
         self._client_lock = threading.Lock()
         self._clients: dict[bool, Any] = {}
         self._probing = threading.Lock()
         self._supported: dict[bool, _Conditions] = {}
         """By whether objects are uploaded in parts."""
         self._conditional_deletes: bool | None = None
-        scheme, _, host = options.extra.get("endpoint", "https://AWS").partition("://")
-        if scheme not in ("http", "https") or "@" in host:
-            raise BadConfig(
-                "an S3 endpoint must look like https://s3.example.org:9000; the key goes before the bucket"
-            )
+        self.server = server_of(self._options, self._login, self.bucket)
         forks.connected.add(self)
-        where = f"{host.rstrip('/')}, bucket {self.bucket}"
-        self.server = ServerAddress("S3", where, self._login[1] if self._login else "")
         self._namespace = ServerNamespace(self.server, self.name)
         self._where = self._namespace.where
 
@@ -280,7 +278,7 @@ class S3Pool(StoredPool):
 
         name, whole = self._locate(key), memoryview(b"")
         with self._translate_errors("read", absent_is_none=True):
-            for again in range(_TRIES - 1, -1, -1):
+            for again in range(TRIES - 1, -1, -1):
                 found = self._client().get_object(Bucket=self.bucket, Key=name)
                 with contextlib.closing(found["Body"]) as body:
                     if _is_directory(found):
@@ -474,37 +472,14 @@ class S3Pool(StoredPool):
         with self._client_lock:
             self._check_open()
             if once not in self._clients:
-                self._clients[once] = self._new_client(1 if once else _TRIES)
+                self._clients[once] = self._new_client(1 if once else TRIES)
             return self._clients[once]
 
     def _new_client(self, tries: int) -> Any:
-        import boto3
-        from botocore.config import Config
         from botocore.exceptions import BotoCoreError
 
-        timeout, options = self.timeout, self._options
-        login = dict(zip(("aws_access_key_id", "aws_secret_access_key"), self._login or (), strict=False))
         try:
-            session = boto3.session.Session(
-                **login, region_name=options.get("region"), profile_name=options.get("profile")
-            )
-            if session.region_name is None and options.get("endpoint"):
-                login["region_name"] = "us-east-1"  # the usual region of servers other than AWS
-            return session.client(
-                "s3",
-                endpoint_url=options.get("endpoint"),
-                region_name=login.get("region_name"),
-                config=Config(
-                    connect_timeout=timeout,
-                    read_timeout=timeout,
-                    retries={"total_max_attempts": tries, "mode": "standard"},
-                    max_pool_connections=MAX_PARALLEL * 4,
-                    s3={"addressing_style": "path"} if options.get("endpoint") else {},
-                    tcp_keepalive=True,
-                    # entries have a checksum of their own; rclone sends that of the whole object with a part
-                    response_checksum_validation="when_required",
-                ),
-            )
+            return new_client(self._options, self._login, self.timeout, tries)
         except (BotoCoreError, ValueError) as error:
             raise self._namespace.error("use", error, "EINVAL", f"write {EXAMPLE}") from None
 
@@ -562,8 +537,46 @@ class S3Pool(StoredPool):
         self._clients = {}
 
 
-def _parts_of(url: str) -> tuple[tuple[str, str] | None, str, str]:
-    """Return key and secret, bucket, and prefix with its slash. Raises BadConfig, whose message contains no secret."""
+def new_client(options: Mapping[str, str], login: tuple[str, str] | None, timeout: float, tries: int) -> Any:
+    """Return a boto3 client for the `OPTIONS` of an address. Raises BotoCoreError and ValueError."""
+    import boto3
+    from botocore.config import Config
+
+    keys = dict(zip(("aws_access_key_id", "aws_secret_access_key"), login or (), strict=False))
+    session = boto3.session.Session(
+        **keys, region_name=options.get("region"), profile_name=options.get("profile")
+    )
+    endpoint = options.get("endpoint")
+    return session.client(
+        "s3",
+        endpoint_url=endpoint,
+        # the usual region of servers other than AWS
+        region_name="us-east-1" if endpoint and session.region_name is None else None,
+        config=Config(
+            connect_timeout=timeout,
+            read_timeout=timeout,
+            retries={"total_max_attempts": tries, "mode": "standard"},
+            max_pool_connections=MAX_PARALLEL * 4,
+            s3={"addressing_style": "path"} if endpoint else {},
+            tcp_keepalive=True,
+            # entries have a checksum of their own; rclone sends that of the whole object with a part
+            response_checksum_validation="when_required",
+        ),
+    )
+
+
+def server_of(options: Mapping[str, str], login: tuple[str, str] | None, bucket: str) -> ServerAddress:
+    """Return the server of an address, for messages. Raises BadConfig for an invalid endpoint."""
+    scheme, _, host = options.get("endpoint", "https://AWS").partition("://")
+    if scheme not in ("http", "https") or "@" in host:
+        raise BadConfig(
+            "an S3 endpoint must look like https://s3.example.org:9000; the key goes before the bucket"
+        )
+    return ServerAddress("S3", f"{host.rstrip('/')}, bucket {bucket}", login[1] if login else "")
+
+
+def parse_address(url: str) -> tuple[tuple[str, str] | None, str, str]:
+    """Return key and secret, bucket, and the path in it. Raises BadConfig, whose message contains no secret."""
     try:
         parts = urlsplit(url)
         login = (unquote(parts.username or ""), unquote(parts.password or "")) if parts.username else None
@@ -572,10 +585,7 @@ def _parts_of(url: str) -> tuple[tuple[str, str] | None, str, str]:
         raise BadConfig(f"this is not a valid S3 address; write it as {EXAMPLE}") from None
     if parts.scheme != "s3" or not bucket or parts.query or (login and not all(login)):
         raise BadConfig(f"this is not a valid S3 address; write it as {EXAMPLE}")
-    prefix = unquote(parts.path).strip("/")
-    if len(prefix.encode()) > 128:
-        raise BadConfig("the prefix in an S3 address may have at most 128 bytes; shorten it")
-    return login, bucket, prefix + "/" if prefix else ""
+    return login, bucket, unquote(parts.path).lstrip("/")
 
 
 def _is_directory(answer: Mapping[str, Any]) -> bool:

@@ -153,7 +153,7 @@ class ReplicatedPool(StoredPool):
     def _stored(self, key: bytes) -> tuple[Encoded | None, str | None]:
         """Return the record, even an expired one, and its version."""
         copy = self._entries.read(name_of(key))
-        return (None, None) if copy is None else (_record_in(copy, key), version_of(copy.info))
+        return (None, None) if copy is None else (record_in(copy, key), version_of(copy.info))
 
     def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
         while True:
@@ -180,7 +180,7 @@ class ReplicatedPool(StoredPool):
     def _read(self, keys: list[bytes]) -> list[Encoded | None]:
         copies = _each(self._entries.read, map(name_of, keys))
         return [
-            None if copy is None else _record_in(copy, key) for copy, key in zip(copies, keys, strict=True)
+            None if copy is None else record_in(copy, key) for copy, key in zip(copies, keys, strict=True)
         ]
 
     def _peek(self, keys: list[bytes]) -> list[Peek | None]:
@@ -283,7 +283,8 @@ def _with_deadline(version: str, deadline: float | None) -> str:
     return version if deadline is None else f"{version}~{deadline:.6f}"
 
 
-def _record_in(copy: VersionFile, key: bytes) -> Encoded:
+def record_in(copy: VersionFile, key: bytes) -> Encoded:
+    """Return the record in a verified version of this key. Raises Corrupt."""
     return record_format.unpack(payload_of(copy), key, copy.name)
 
 

@@ -331,6 +331,7 @@ def test_a_replica_that_another_process_just_enrolled_is_not_rebuilt(world: Worl
     )
     replica, same = world.replica("/a"), world.replica("/a")
     replica.swap_ballot(None, Acceptor(1).encode())
+    replica.learn(document.data)
 
     def confirm() -> SignedMembership:
         raise AssertionError("nothing was lost")

@@ -321,6 +321,8 @@ def enrol(
             message = f"{replica.where} is no longer a member under membership {number}"
             raise MembershipStale(message, number=number, document=document.data)
         reset(replica, raw, Acceptor(number + 1, id, silent=True))
+    elif not identity.store and not state.replica and not _knows_store(replica, state, view.store):
+        confirm()  # after a total loss, the unused vote belongs to a new store that is being created here
     if not identity.store:
         incarnation = "" if unused else uuid.uuid4().hex[:16]
         fresh = ReplicaIdentity(view.store, id, rebuilding=not unused, incarnation=incarnation)
@@ -336,6 +338,12 @@ def enrol(
     if replica.membership() != document.data:
         replica.learn(document.data)
     return identity
+
+
+def _knows_store(replica: Replica, vote: Acceptor, store: str) -> bool:
+    """Return whether a blank replica has learned, or voted for, a membership of this store."""
+    document = replica.membership() or vote.document
+    return bool(document) and SignedMembership.read(document, None).view.store == store
 
 
 def share_certificates(replica: Replica, trust: TrustSet) -> None:

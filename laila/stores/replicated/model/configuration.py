@@ -239,7 +239,7 @@ def verify_identity(
             f"{replica.where} is replica {identity.replica[:8]}… of store {identity.store[:8]}…, but replica "
             f"{id[:8]}… of store {view.store[:8]}… was expected: disks or addresses were mixed up; nothing was read "
             "from it or written to it. Put the right replica there, or call replace_replica() for the one that is "
-            "gone"
+            "gone. If the cluster was restored from a backup, open the store again"
         )
     return identity
 

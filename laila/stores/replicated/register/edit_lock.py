@@ -20,6 +20,8 @@ from laila.stores.replicated.model.timeouts import Timeouts
 from laila.stores.replicated.register.entries import RESERVED, Entries
 from laila.stores.replicated.register.entry_writes import is_version, payload_of, version_of
 
+EDIT_LOCK = f"{RESERVED}edit="
+"""The prefix of the names of these locks."""
 _RENEWALS_PER_LEASE = 4
 _random = random.SystemRandom()
 
@@ -28,7 +30,7 @@ class EditLock:
     """A context manager for one edit. Entering raises LockTimeout if one holder keeps the lock for `timeout` s."""
 
     def __init__(self, entries: Entries, artifact: str, timeout: float, timeouts: Timeouts) -> None:
-        self._entries, self._artifact, self._name = entries, artifact, f"{RESERVED}edit={artifact}"
+        self._entries, self._artifact, self._name = entries, artifact, EDIT_LOCK + artifact
         self._timeout, self._timeouts = timeout, timeouts
         self._holder = f"pid {os.getpid()} on {gethostname()}, edit {secrets.token_hex(4)}".encode()
         self._released = threading.Event()

@@ -44,6 +44,8 @@ class Write(ABC):
     """Whether it must be refused while some member cannot make promises."""
     proposal: VersionFile | None = None
     """The version that was proposed and has not lost. After an error, it may or may not take effect."""
+    preempted = False
+    """Whether a competitor got a higher ballot while a proposal was under way."""
 
     @abstractmethod
     def applies(self, current: VersionInfo | None) -> bool:
@@ -135,6 +137,7 @@ class VersionProposer:
                 return None if write.proposal is None else write.proposal.info
             except Preempted:
                 kept = None
+                write.preempted |= write.proposal is not None
             if not backoff.pause():
                 if write.proposal is not None:
                     raise _unknown(name, f"other writers preempted it for {limit.seconds:g} s")

@@ -1,0 +1,180 @@
+"""The streams, files and output of `laila replicas backup` and `laila replicas restore`."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import shutil
+import signal
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import IO, Any
+
+from laila.artifacts import TrustSet, default_identity
+from laila.artifacts.trust import additional_secrets
+from laila.cli.output import ProgressBar, print_result, when
+from laila.common.display.formatting import plain, size
+from laila.common.secret import command_secret, is_known, read_secret
+from laila.common.system.durable_files import reported
+from laila.errors import BadConfig, BadValue
+from laila.stores.replicated.backup.archive import BackupSummary, VerifiedBackup
+from laila.stores.replicated.backup.dump import dump
+from laila.stores.replicated.backup.locations import backups_in, generated_name, open_folder, prune
+from laila.stores.replicated.backup.restore import OnConflict, restore_backup
+from laila.stores.replicated.store import ReplicatedStore
+
+OpenStore = Callable[[], contextlib.AbstractContextManager[ReplicatedStore]]
+
+_PIPE = "-"
+_KEEP_USAGE = (
+    "--keep needs a number of at least 1, and a directory or an S3 address with a final / as the target"
+)
+_MAX_LISTED = 20
+
+
+def back_up(arguments: argparse.Namespace, open_store: OpenStore) -> int:
+    """Run `laila replicas backup`, and return its exit code."""
+    _prepare_process()
+    to_pipe = arguments.target == _PIPE
+    if arguments.keep is not None and (to_pipe or arguments.keep < 1):
+        raise BadConfig(_KEEP_USAGE)
+    result = _to_pipe(open_store) if to_pipe else _to_folder(open_store, arguments.target, arguments.keep)
+    lines = _summary_lines("wrote" if to_pipe else "wrote and verified", result)
+    lines += [f"deleted {name}" for name in result["deleted"]]
+    with contextlib.redirect_stdout(sys.stderr if to_pipe else sys.stdout):
+        print_result(arguments, result, "\n".join(lines))
+    return 1 if result["incomplete_manifests"] else 0
+
+
+def _to_pipe(open_store: OpenStore) -> dict[str, Any]:
+    if sys.stdout.isatty():
+        raise BadConfig(
+            "standard output is a terminal; redirect it to a file, and use `kubectl exec` without -t, or "
+            "`docker compose exec -T`"
+        )
+    with (
+        open_store() as store,
+        ProgressBar("backing up") as bar,
+        reported("write to standard output"),
+        # With PYTHONUNBUFFERED, `sys.stdout.buffer` may write only a part of its argument.
+        open(sys.stdout.fileno(), "wb", closefd=False) as output,
+    ):
+        return _described(dump(store, output.write, bar.update), "standard output") | {"deleted": []}
+
+
+def _to_folder(open_store: OpenStore, target: str, keep: int | None) -> dict[str, Any]:
+    with open_folder(target) as (folder, name):
+        if name and keep:
+            raise BadConfig(_KEEP_USAGE)
+        with open_store() as store:
+            name = name or generated_name(store.view.store)
+            verify = partial(_verified, location=folder.location(name), trust=TrustSet([default_identity()]))
+            with folder.create(name, verify) as write, ProgressBar("backing up") as bar:
+                summary = dump(store, write, bar.update)
+        deleted = (
+            prune(folder, summary.store, name, keep) if keep and not summary.incomplete_manifests else []
+        )
+        return _described(summary, folder.location(name)) | {"deleted": deleted}
+
+
+def restore(arguments: argparse.Namespace, open_store: OpenStore) -> int:
+    """Run `laila replicas restore`, and return its exit code."""
+    if arguments.keep_existing + arguments.overwrite + arguments.verify_only > 1:
+        raise BadConfig("specify only one of --keep-existing, --overwrite and --verify-only")
+    on_conflict: OnConflict = (
+        "keep" if arguments.keep_existing else "overwrite" if arguments.overwrite else "fail"
+    )
+    _prepare_process()
+    secret = command_secret(arguments.secret_file) if is_known(arguments.secret_file) else None
+    trust = _backup_signers(arguments, secret)
+    with _open_source(arguments.source, seekable=not arguments.verify_only) as (file, location):
+        backup = _verified(file, location, trust)
+        result = _described(backup.summary, location)
+        lines = _summary_lines("verified", result)
+        if not arguments.verify_only:
+            with open_store() as store, ProgressBar("restoring") as bar:
+                report = restore_backup(store, backup, secret, on_conflict, bar.update)
+            counts = {outcome: len(names) for outcome, names in asdict(report).items()}
+            result |= counts | {"contested": sorted(report.contested)}
+            lines.append("names: " + ", ".join(f"{count:,} {outcome}" for outcome, count in counts.items()))
+            lines += [
+                f"{plain(name)} was written during the restore, and either version may have won; check it"
+                for name in result["contested"]
+            ]
+    print_result(arguments, result, "\n".join(lines))
+    return 1 if result.get("contested") else 0
+
+
+def _backup_signers(arguments: argparse.Namespace, secret: str | None) -> TrustSet:
+    old = [read_secret(Path(arguments.also_accept))] if arguments.also_accept else []
+    trust = TrustSet([default_identity()], secret=secret, also_accept=[*old, *additional_secrets()])
+    try:
+        return trust.with_keys(*arguments.trust)
+    except BadValue as error:
+        raise BadConfig(f"--trust: {error}") from error
+
+
+@contextlib.contextmanager
+def _open_source(source: str, *, seekable: bool) -> Iterator[tuple[IO[bytes], str]]:
+    """Yield the file of a backup, and its location for messages."""
+    if source != _PIPE:
+        with open_folder(source) as (folder, name):
+            if not name:  # the newest one may be a backup of the empty store that followed a loss
+                newest = ", ".join(backups_in(folder)[:_MAX_LISTED]) or "none"
+                raise BadConfig(f"name one backup in {folder.location('')}; the newest are: {newest}")
+            with folder.open(name) as file:
+                yield file, folder.location(name)
+        return
+    with open(sys.stdin.fileno(), "rb", closefd=False) as pipe:
+        if pipe.isatty() or not pipe.peek(1):
+            raise BadConfig(
+                "standard input is empty or a terminal; redirect a backup to it, and use `kubectl exec -i` or "
+                "`docker compose exec -T`"
+            )
+        if not seekable:
+            yield pipe, "standard input"
+            return
+        with (
+            reported(f"buffer the backup in {tempfile.gettempdir()} (TMPDIR)"),
+            tempfile.TemporaryFile() as file,
+        ):
+            shutil.copyfileobj(pipe, file)
+            file.seek(0)
+            yield file, "standard input"
+
+
+def _verified(file: IO[bytes], location: str, trust: TrustSet) -> VerifiedBackup:
+    with ProgressBar("verifying") as bar:
+        return VerifiedBackup(file, location, trust, bar.update)
+
+
+def _prepare_process() -> None:
+    # A Job is stopped with SIGTERM, and should remove its unfinished file or upload.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    # In a node's container, /tmp is small and counts as memory.
+    state = os.environ.get("LAILA_STATE_DIR")
+    if state and "TMPDIR" not in os.environ and os.access(state, os.W_OK):
+        tempfile.tempdir = state
+
+
+def _described(summary: BackupSummary, location: str) -> dict[str, Any]:
+    fields = ("store", "started", "artifacts", "entries", "bytes", "signer", "incomplete_manifests")
+    return {"location": location} | {name: getattr(summary, name) for name in fields}
+
+
+def _summary_lines(verb: str, found: dict[str, Any]) -> list[str]:
+    return [
+        f"{verb} {plain(found['location'])}",
+        f"artifacts: {found['artifacts']:,}, entries: {found['entries']:,}, size: {size(found['bytes'])}",
+        f"store: {found['store'][:8]}, backup started: {when(found['started'])}",
+        f"signer: {found['signer']}",
+        *(
+            f"manifest {plain(id)} was replaced faster than it could be read, and may lack entries in this backup"
+            for id in found["incomplete_manifests"]
+        ),
+    ]

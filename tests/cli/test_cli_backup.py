@@ -1,0 +1,143 @@
+"""`laila replicas backup` and `restore`: files, pipes, S3, and a cluster of nodes that is lost and restored."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from laila.common.secret import new_secret
+from laila.errors import Corrupt, QuorumLost
+from laila.maif import create_maif
+from laila.peering.transport.identity import Identity
+from laila.pools.s3_files import PART
+from laila.stores.replicated.backup.locations import open_folder
+from laila.stores.replicated.store import ReplicatedStore
+from tests.locks.servers import PASSWORD, running
+from tests.pools.s3_server import S3Server
+from tests.support.running_nodes import Nodes, laila
+
+pytestmark = pytest.mark.real
+
+
+@pytest.fixture
+def nodes(tmp_path: Path) -> Iterator[Nodes]:
+    with contextlib.closing(Nodes(tmp_path)) as nodes:
+        with open_store(nodes, str(tmp_path / "old")) as store:
+            store.save("plan", create_maif("planner"))
+        yield nodes
+
+
+@pytest.fixture(scope="module")
+def s3() -> Iterator[S3Server]:
+    yield from running(S3Server)
+
+
+@pytest.fixture(params=["directory", "s3"])
+def folder(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    """A location with {} in the place of a file's name."""
+    if request.param == "directory":
+        return f"{tmp_path}/backups/{{}}"
+    return str(request.getfixturevalue("s3").url.replace("some/prefix", f"{tmp_path.name}/{{}}"))
+
+
+def open_store(nodes: Nodes, replicas: str) -> ReplicatedStore:
+    secret = nodes.secret_file.read_text()
+    return ReplicatedStore(
+        replicas.split(","), identity=Identity.ephemeral(), secret=secret, background=False
+    )
+
+
+def run(nodes: Nodes, replicas: str, *words: str, code: int = 0, stdin: bytes = b"") -> Any:
+    """Run an action with a new key, as a Job does. `replicas` are nodes, or the name of a directory."""
+    env = {
+        "LAILA_REPLICATED": replicas if "://" in replicas else str(nodes.folder / replicas),
+        "LAILA_SECRET_FILE": str(nodes.secret_file),
+        "LAILA_STATE_DIR": str(nodes.folder / os.urandom(4).hex()),
+    }
+    done = laila("replicas", *words, env=env, stdin=stdin)
+    assert done.returncode == code, done.stderr
+    assert PASSWORD.encode() not in done.stdout + done.stderr
+    return done
+
+
+def test_timestamped_backups_are_pruned_listed_and_restored(nodes: Nodes, folder: str) -> None:
+    with open_store(nodes, str(nodes.folder / "old")) as store:
+        store.entries.write("entry:two parts", [os.urandom(PART)])
+        older = [f"laila-2020010{day}T000000Z-{store.view.store[:8]}.backup" for day in (1, 2)]
+    unrelated = ["laila-20190101T000000Z-00000000.backup", "notes.txt"]
+    with open_folder(folder.format("")) as (files, _):
+        for name in older + unrelated:
+            with files.create(name, lambda file: None) as write:
+                write(b"old")
+        result = json.loads(run(nodes, "old", "backup", folder.format(""), "--keep", "2", "--json").stdout)
+        name = result["location"].rpartition("/")[2]
+        assert set(files.names()) == {name, older[1], *unrelated}
+    assert f"{name}, {older[1]}" in run(nodes, "new", "restore", folder.format(""), code=2).stderr.decode()
+    assert b"cannot read" in run(nodes, "new", "restore", folder.format("absent"), code=2).stderr
+    assert b"2 restored" in run(nodes, "new", "restore", folder.format(name)).stdout
+
+
+def test_a_failed_backup_leaves_no_file(folder: str) -> None:
+    def refuse(file: Any) -> None:
+        raise Corrupt(file.read().decode())
+
+    with open_folder(folder.format("backup")) as (files, name):
+        with pytest.raises(QuorumLost), files.create(name, lambda file: None) as write:
+            write(b"half")
+            assert name not in files.names()
+            raise QuorumLost("interrupted")
+        with pytest.raises(Corrupt, match="as stored"), files.create(name, refuse) as write:
+            write(b"as stored")
+        assert files.names() == []
+
+
+def test_a_refused_backup_creates_no_store(nodes: Nodes) -> None:
+    data = run(nodes, "old", "backup", "-").stdout
+    assert b"truncated" in run(nodes, "new", "restore", "-", stdin=data[:-1], code=1).stderr
+    old = nodes.file("old-secret", nodes.secret)
+    nodes.file("secret", new_secret())
+    assert b"--also-accept" in run(nodes, "new", "restore", "-", stdin=data, code=2).stderr
+    run(nodes, "new", "restore", "-", "--verify-only", "--also-accept", str(old), stdin=data)
+    assert not (nodes.folder / "new").exists()
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("backup file --keep 3", "--keep needs"),
+        ("backup folder/ --keep 0", "--keep needs"),
+        ("backup gs://bucket/key", "s3://BUCKET/KEY"),
+        ("restore /dev/null", "not a regular file"),
+        ("restore -", "kubectl exec -i"),
+        ("restore - --overwrite --keep-existing", "only one of"),
+    ],
+)
+def test_usage_errors(nodes: Nodes, words: str, message: str) -> None:
+    assert message in run(nodes, "old", *words.split(), code=2).stderr.decode()
+
+
+def test_a_lost_cluster_is_restored_under_a_new_secret(nodes: Nodes, tmp_path: Path) -> None:
+    cluster = [nodes.node(name, "--replicas", f"store={tmp_path / name}").start() for name in "abc"]
+    replicas = [f"laila://{node.ready().address}/store" for node in cluster]
+    plan = create_maif("planner")
+    with open_store(nodes, ",".join(replicas)) as store:
+        store.save("plan", plan)
+        store.entries.write("entry:key", [b"value"])
+    cluster[0].kill()
+    backup = run(nodes, ",".join(replicas), "backup", "-", "--json")
+    nodes.close()
+    nodes.file("secret", new_secret())
+    for node in cluster[:2]:
+        shutil.rmtree(tmp_path / node.name)
+        node.start()
+    two = ",".join(replicas[:2])
+    run(nodes, two, "restore", "-", "--trust", json.loads(backup.stderr)["signer"], stdin=backup.stdout)
+    with open_store(nodes, two) as store:
+        assert (store.load("plan").digest, store.entries.names()) == (plan.digest, ["entry:key"])
