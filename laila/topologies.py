@@ -18,12 +18,13 @@ from laila.selfcheck import topologies as own
 from laila.selfcheck.system import LailaSystem
 
 
-def load(name_or_file: str, nodes: int | None = None) -> Topology:
+def load(name_or_file: str, nodes: int | None = None, *, context: str = "") -> Topology:
     """Return a built-in topology by its name, or the topology in a `.toml` file.
 
     Args:
         name_or_file: `replicated`, `shared-volume`, or the path of a file.
         nodes: The number of nodes of a built-in topology; 3 by default.
+        context: The kubeconfig context in which to look for the pods of a file with `[kubernetes]`.
 
     Raises:
         BadConfig: There is no such topology, or its file is invalid.
@@ -34,19 +35,21 @@ def load(name_or_file: str, nodes: int | None = None) -> Topology:
     if path.suffix == ".toml" and path.is_file():
         if nodes is not None:
             raise BadConfig(f"--nodes applies only to a built-in topology; {path} lists its own nodes")
-        return from_toml(topology_file.read(path), source=str(path))
+        return from_toml(topology_file.read(path), source=str(path), context=context)
     raise BadConfig(
         f"unknown topology {name_or_file!r}; there are {', '.join(own.SHIPPED)}, or give a .toml file"
     )
 
 
-def from_toml(text: str, *, source: str = "topology") -> Topology:
+def from_toml(text: str, *, source: str = "topology", context: str = "") -> Topology:
     """Parse a topology. Relative paths in it are relative to the file `source`.
 
     The key `system` is `generic`, `laila` or `FILE.py:CLASS`. Without it, the nodes are laila's unless the file has a
-    `[client]`, a node with a `command`, or services of which none runs laila. Raises BadConfig.
+    `[client]`, `[kubernetes]`, a node with a `command`, or services of which none runs laila. Raises BadConfig.
     """
     table = topology_file.parse(text, source)
+    if context and "kubernetes" in table:
+        table["kubernetes"]["context"] = context
     name = table.pop("system", "")
     if not isinstance(name, str):
         raise BadConfig(f"{source}: `system` must be a string, not {name!r}")
@@ -62,7 +65,7 @@ def from_toml(text: str, *, source: str = "topology") -> Topology:
 def _describes_own_nodes(table: Mapping[str, Any]) -> bool:
     nodes = table.get("nodes")
     commands = isinstance(nodes, list) and any(isinstance(node, dict) and "command" in node for node in nodes)
-    return commands or "client" in table
+    return commands or "client" in table or "kubernetes" in table
 
 
 def _load_system(reference: str, directory: Path) -> System:

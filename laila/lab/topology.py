@@ -23,7 +23,7 @@ NETWORK_KINDS = ("glusterfs", "glusterfs-default", "sshfs", "s3fs")
 VOLUME_KINDS = (PLAIN, *NETWORK_KINDS)
 MAX_NODES = 32
 """With more nodes than this on one machine, a run would measure the machine."""
-BESIDE, HERE = "beside", "here"
+BESIDE, HERE, POD = "beside", "here", "pod"
 TEST = "test"
 
 
@@ -33,6 +33,16 @@ def check_name(what: str, name: str) -> None:
         raise BadConfig(
             f"{what} name {name!r} must be lower-case letters, digits and '-', starting with a letter"
         )
+
+
+def node_name(service: str) -> str:
+    """Return the node name for a service or a pod.
+
+    Characters that are valid there but not in a node name are replaced with `-`. A name that does not start with a
+    letter gets the prefix `n`. A name longer than 31 characters loses its middle.
+    """
+    name = re.sub(r"^(?![a-z])", "n", re.sub(r"[^a-z0-9-]", "-", service.lower()))
+    return name if len(name) <= 31 else f"{name[:15]}-{name[-15:]}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +137,9 @@ class ClientSpec:
     of the client's files) and `{number}` (of the client among those of its node) are replaced.
     """
     where: str = BESIDE
-    """`beside`: in each node's container or on its host. `here`: on this machine, once for each node."""
+    """`beside`: in each node's container or on its host. `here`: on this machine, once for each node.
+    `pod`: in a separate pod of the nodes' namespace, where it keeps working while its node is down.
+    """
     port: int = 0
     """The node's port that `{address}` refers to; by default the first of its `ports`."""
     workloads: tuple[str, ...] = ("register",)
@@ -136,25 +148,28 @@ class ClientSpec:
     """Files on this machine that the client needs on a node. The lab copies them there."""
     directory: str = ""
     """The base directory of `files`, and the working directory of a client on this machine."""
+    image: str = ""
+    """The image of the clients' pod."""
+    labels: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """The labels of the clients' pod, for example those that a NetworkPolicy admits."""
+    secrets: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """The Secrets that the clients' pod mounts, each with its directory."""
 
     def __post_init__(self) -> None:
-        if not self.argv or self.where not in (BESIDE, HERE):
-            raise BadConfig(f"a client needs argv, and where = {BESIDE!r} or {HERE!r}, not {self.where!r}")
+        if not self.argv or self.where not in (BESIDE, HERE, POD):
+            raise BadConfig(
+                f"a client needs argv, and where = {BESIDE!r}, {HERE!r} or {POD!r}, not {self.where!r}"
+            )
+        if self.where == POD and not self.image:
+            raise BadConfig(f"a client with where = {POD!r} needs an `image`")
+        if self.where != POD and (self.image or self.labels or self.secrets):
+            raise BadConfig(f"only a client with where = {POD!r} has an `image`, `labels` and `secrets`")
+        if not all(isinstance(one, str) for one in (*self.labels.values(), *self.secrets.values())):
+            raise BadConfig(
+                "the values of a client's `labels` and `secrets` must be strings; quote keys with a dot"
+            )
         if not 0 <= self.port < 65536:
             raise BadConfig(f"a client's port must be from 1 to 65535, not {self.port}")
-
-
-@dataclass(frozen=True, slots=True)
-class ClusterSpec:
-    """The cluster and the storage for the kubernetes driver. Empty fields use the defaults of the cluster."""
-
-    context: str = ""
-    kubeconfig: str = ""
-    """The kubeconfig file; by default the one that KUBECONFIG names."""
-    storage_class: str = ""
-    """The storage class for the nodes' state; by default the cluster's, or a directory that is deleted with the pod."""
-    shared_class: str = ""
-    """The storage class for volumes. It must support ReadWriteMany."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +192,61 @@ class FileSpec:
 
 
 @dataclass(frozen=True, slots=True)
+class KubernetesSpec:
+    """What the kubernetes driver installs or attaches to, and which pods are the nodes (docs/lab/kubernetes.md)."""
+
+    manifests: tuple[str, ...] = ()
+    """Files and directories, as for `kubectl apply -f`. They are installed first, then `kustomize`, then `chart`."""
+    kustomize: str = ""
+    """A directory with a kustomization."""
+    chart: str = ""
+    """A Helm chart: a directory, an archive or a URL."""
+    release: str = ""
+    """The name of the Helm release; in a file, by default the name of the topology."""
+    values: tuple[str, ...] = ()
+    """Files with values for the chart."""
+    set: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    """Values for the chart, which override those of the files."""
+    secrets: Mapping[str, tuple[FileSpec, ...]] = field(default_factory=dict, hash=False)
+    """The Secrets that are created before anything is installed, each with its keys."""
+    namespace: str = ""
+    """The name of the namespace that the run creates; by default a unique one."""
+    pod_security: str = ""
+    """The Pod Security level of that namespace."""
+    attach: str = ""
+    """An existing namespace whose pods are the nodes. They keep running when the run ends."""
+    confirmed: str = ""
+    """The namespace in which the user has allowed faults. A topology file cannot set it."""
+    relabel: bool = False
+    """Whether the lab may lift the Pod Security level of an attached namespace while it starts its helper pods."""
+    selector: str = ""
+    """A label selector for the pods that are nodes; by default those of all StatefulSets and Deployments."""
+    container: str = ""
+    """The container that is the node in each pod; by default the one that kubectl would choose."""
+    helper_image: str = "laila-faults:dev"
+    """The image of the pods that inject faults."""
+    context: str = ""
+    kubeconfig: str = ""
+    """The kubeconfig file; by default the one that KUBECONFIG names."""
+
+    def __post_init__(self) -> None:
+        for key in ("manifests", "kustomize", "chart", "secrets", "namespace", "pod_security"):
+            if self.attach and getattr(self, key):
+                raise BadConfig(f"[kubernetes]: `attach` uses a namespace as it is, so remove `{key}`")
+        if not self.chart and (self.release or self.values or self.set):
+            raise BadConfig("[kubernetes]: `release`, `values` and `set` need a `chart`")
+        if self.pod_security not in ("", "privileged", "baseline", "restricted"):
+            raise BadConfig(
+                f"`pod_security` must be privileged, baseline or restricted, not {self.pod_security!r}"
+            )
+
+    @property
+    def used(self) -> bool:
+        """Whether the topology's nodes come from here."""
+        return bool(self.manifests or self.kustomize or self.chart or self.attach)
+
+
+@dataclass(frozen=True, slots=True)
 class PackageSpec:
     """A Python package that provides a command. On hosts, the lab runs that command as `{python} -m MODULE`."""
 
@@ -192,7 +262,7 @@ class PackageSpec:
 
 @dataclass(frozen=True, slots=True)
 class NodeSpec:
-    """One node: either a command that the lab runs, or a service of a compose file."""
+    """One node: a command that the lab runs, a service of a compose file, or a pod."""
 
     name: str
     command: tuple[str, ...] = ()
@@ -218,6 +288,12 @@ class NodeSpec:
     """The machine that it runs on, for the ssh driver."""
     service: str = ""
     """Its service in the compose file, if that has a different name."""
+    workload: str = ""
+    """The owner of its pod: `statefulset/NAME` or `deployment/NAME`."""
+    replica: int = 0
+    """The number of its pod in a StatefulSet."""
+    container: str = ""
+    """Its container in the pod; by default as in `KubernetesSpec`."""
     advertise: str = ""
     """The `host:port` that other nodes dial to reach this service; by default its name and first port."""
     label: str = ""
@@ -287,7 +363,7 @@ class Topology:
     """Variables for interpolation in compose files. `{image}` is `image`, and `{random:NAME}` the path of a token."""
     attach: str = ""
     """The name of a running compose project. Its services are the nodes, and they keep running when the run ends."""
-    cluster: ClusterSpec = ClusterSpec()
+    kubernetes: KubernetesSpec = KubernetesSpec()
     resources: Resources = Resources()
     state_mib: int = 0
     """If not 0, each node's state is on its own disk of this size (MiB), which can fill up or lose power. Each plain
@@ -326,6 +402,10 @@ class Topology:
             raise BadConfig(f"a topology must have 1 to {MAX_NODES} nodes, not {len(self.nodes)}")
         if self.profiles and not self.compose:
             raise BadConfig('`profiles` belongs to a compose file: write `compose = "FILE"` too')
+        if self.kubernetes.used and (self.compose or self.attach):
+            raise BadConfig("the nodes come either from compose or from [kubernetes]: remove one of the two")
+        if self.clients_outlive_nodes and not self.kubernetes.used:
+            raise BadConfig(f"a client with where = {POD!r} needs a [kubernetes] table")
         if len(set(names)) != len(names):
             raise BadConfig(f"two nodes of {self.name!r} have the same name: {', '.join(names)}")
         if not 0.5 <= self.dead_after <= 600:
@@ -373,6 +453,11 @@ class Topology:
         networked = [volume.name for volume in self.volumes if volume.networked]
         if len(networked) > 1:
             raise BadConfig(f"a topology can have only one network volume, not {' and '.join(networked)}")
+
+    @property
+    def clients_outlive_nodes(self) -> bool:
+        """Whether client programs keep working while their node is down."""
+        return self.client is not None and self.client.where == POD
 
     @property
     def durations(self) -> tuple[float, float]:

@@ -1,19 +1,20 @@
-"""Builds topologies from the tables in a TOML file or a run's record. Nodes can come from compose services."""
+"""Builds topologies from the tables in a TOML file or a run's record. Nodes can come from services or pods."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
+from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from laila.common.secret import read_text
 from laila.common.tables import build, parse_toml
 from laila.errors import BadConfig, BadValue
 from laila.lab import user_code
 from laila.lab.drivers.compose import file as compose_file
-from laila.lab.topology import MAX_NODES, Topology
+from laila.lab.topology import MAX_NODES, KubernetesSpec, Topology, node_name
 
+T = TypeVar("T")
 Table = Mapping[str, Any]
 MAX_FILE_BYTES = 1 << 20
 
@@ -36,13 +37,20 @@ def read(path: Path) -> str:
 
 def parse(text: str, source: str) -> dict[str, Any]:
     """Parse TOML to a resolved table: relative paths are relative to the file `source`. Raises BadConfig."""
-    return _resolve_paths(parse_toml(text, source), Path(source).parent)
+    table = _resolve_paths(parse_toml(text, source), Path(source).parent)
+    if "kubernetes" in table:
+        table["kubernetes"] = asdict(_resolve_kubernetes(table, source))
+    return table
 
 
 def from_services(table: Table, services: Table, source: str) -> Topology:
-    """Build a topology whose nodes are these services, unless the table lists its nodes."""
+    """Build a topology whose nodes are these services or the selected pods, unless the table lists its nodes."""
     if services and not table.get("nodes"):
         table = {**table, "nodes": nodes_of(services)}
+    if (spec := _build(KubernetesSpec, table.get("kubernetes", {}), source)).used and not table.get("nodes"):
+        from laila.lab.drivers.kubernetes import manifests  # only these topologies need it
+
+        table = {**table, "nodes": [asdict(node) for node in manifests.nodes_of(spec)]}
     return from_dict(table, source=source)
 
 
@@ -54,8 +62,12 @@ def from_dict(table: Table, *, source: str = "topology") -> Topology:
     fields = {"name": Path(source).stem, **table, "system": None}
     if not isinstance(fields.get("nodes"), list | tuple):
         raise BadConfig(f"{source}: it needs [[nodes]] tables, each with a name")
+    return _build(Topology, fields, source)
+
+
+def _build(kind: type[T], table: object, source: str) -> T:
     try:
-        return build(Topology, fields, source)
+        return build(kind, table, source)
     except BadValue as error:
         raise BadConfig(str(error)) from error
 
@@ -84,6 +96,34 @@ def _resolve_paths(table: Table, directory: Path) -> dict[str, Any]:
         if isinstance(fields.get(key), list):
             fields[key] = [_resolve_node(node, directory) for node in fields[key]]
     return fields
+
+
+def _resolve_kubernetes(table: Table, source: str) -> KubernetesSpec:
+    """Return the table `[kubernetes]` with absolute paths, and with the name of its release."""
+
+    def absolute(path: str) -> str:
+        return path if not path or "://" in path else str((Path(source).parent / path).resolve())
+
+    fields = table["kubernetes"]
+    if isinstance(fields, dict):
+        single = [key for key in ("manifests", "values") if isinstance(fields.get(key), str)]
+        fields = fields | {key: [fields[key]] for key in single}
+    spec = _build(KubernetesSpec, fields, source)
+    if spec.confirmed:
+        raise BadConfig(f"{source}: a file cannot confirm its own namespace; use --confirm-namespace")
+    return replace(
+        spec,
+        manifests=tuple(map(absolute, spec.manifests)),
+        kustomize=absolute(spec.kustomize),
+        chart=absolute(spec.chart),
+        release=spec.release or (table.get("name", Path(source).stem) if spec.chart else ""),
+        values=tuple(map(absolute, spec.values)),
+        secrets={
+            name: tuple(replace(file, source=absolute(file.source)) for file in files)
+            for name, files in spec.secrets.items()
+        },
+        kubeconfig=spec.kubeconfig if spec.kubeconfig.startswith("~") else absolute(spec.kubeconfig),
+    )
 
 
 def _strings(value: object, requirement: str) -> list[str]:
@@ -124,13 +164,3 @@ def nodes_of(services: Table) -> list[dict[str, Any]]:
             f"{len(selected)} services are too many to use as nodes: name at most {MAX_NODES} in [[nodes]]"
         )
     return [{"name": node_name(name), "service": name} for name in selected]
-
-
-def node_name(service: str) -> str:
-    """Return the node name for a service.
-
-    Characters that are valid in compose but not in a node name are replaced with `-`. A name that does not start with a
-    letter gets the prefix `n`. A name longer than 31 characters loses its middle.
-    """
-    name = re.sub(r"^(?![a-z])", "n", re.sub(r"[^a-z0-9-]", "-", service.lower()))
-    return name if len(name) <= 31 else f"{name[:15]}-{name[-15:]}"

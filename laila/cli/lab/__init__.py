@@ -122,8 +122,9 @@ _TOPOLOGY = (
         "how to run the nodes: auto (default), docker, process, compose, ssh or kubernetes",
     ),
     option("--context NAME", "kubeconfig context (default: the current context)"),
-    option("--storage-class NAME", "storage class for node state (default: the cluster's default class)"),
-    option("--shared-class NAME", "ReadWriteMany storage class for shared volumes"),
+    option(
+        "--confirm-namespace NAME", "allow faults in the existing namespace that the topology attaches to"
+    ),
     option(
         "--volume KIND",
         "volume type for shared-volume: docker (default, a local file system), glusterfs, glusterfs-default, "

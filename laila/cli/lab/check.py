@@ -23,12 +23,13 @@ from laila.lab.report.result import RunResult
 from laila.lab.run import progress
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, RunOptions, plan_check
+from laila.lab.run.system import system_of
 from laila.lab.signals import interruptible
 from laila.lab.topology import Topology
 from laila.selfcheck.topologies import shared_volume
 
 REPEATED = (
-    "volume", "context", "storage_class", "shared_class", "nodes", "image", "faults", "duration", "settle", "time",
+    "volume", "context", "confirm_namespace", "nodes", "image", "faults", "duration", "settle", "time",
     "workloads", "clients", "fail_fast", "shrink",
 )  # fmt: skip
 """The options that the command to reproduce a check must repeat, besides topology, driver and seed."""
@@ -103,17 +104,24 @@ def up(options: argparse.Namespace) -> None:
 
 def load_topology(options: argparse.Namespace) -> Topology:
     """Load the requested topology. Raises BadConfig."""
-    found = topologies.load(options.topology, options.nodes)
+    found = topologies.load(options.topology, options.nodes, context=options.context or "")
     if options.volume:
         if options.topology != "shared-volume":
             raise BadConfig("--volume only applies to shared-volume; a .toml file describes its own volumes")
         found = shared_volume(len(found.nodes), options.volume)
-    cluster = {name: getattr(options, name) for name in ("context", "storage_class", "shared_class")}
-    if given := {name: value for name, value in cluster.items() if value}:
-        if options.driver != "kubernetes":
-            raise BadConfig(f"--{next(iter(given)).replace('_', '-')} requires --driver kubernetes")
-        found = replace(found, cluster=replace(found.cluster, **given))
-    return replace(found, image=options.image) if options.image else found
+    if options.context:
+        if options.driver != "kubernetes" and not found.kubernetes.used:
+            raise BadConfig("--context requires --driver kubernetes")
+        found = replace(found, kubernetes=replace(found.kubernetes, context=options.context))
+    if options.confirm_namespace:
+        if not found.kubernetes.attach:
+            raise BadConfig("--confirm-namespace applies only to a topology with `attach` in [kubernetes]")
+        found = replace(found, kubernetes=replace(found.kubernetes, confirmed=options.confirm_namespace))
+    if options.image:
+        if found.kubernetes.used:
+            raise BadConfig("--image does not apply to a chart or manifests: they name their own images")
+        found = replace(found, image=options.image)
+    return system_of(found).for_driver(found, options.driver)
 
 
 def choose_driver(options: argparse.Namespace, topology: Topology) -> Choice:

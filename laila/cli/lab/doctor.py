@@ -20,6 +20,7 @@ from laila.errors import LailaError
 from laila.lab import drivers, faults, run_registry
 from laila.lab.drivers.ssh import connection
 from laila.lab.process_id import ProcessId
+from laila.lab.run.system import system_of
 from laila.lab.topology import Topology
 from laila.selfcheck.topologies import replicated
 
@@ -56,6 +57,10 @@ def doctor(options: argparse.Namespace) -> int:
     """Examine the machine first, and then each driver and its faults."""
     default = replace(replicated(), state_mib=64, clocks=True)
     topology = topologies.load(options.topology) if options.topology else default
+    # An examination changes nothing, so it needs no confirmation.
+    topology = replace(
+        topology, kubernetes=replace(topology.kubernetes, confirmed=topology.kubernetes.attach)
+    )
     findings = [*_machine(), *_tools(), *_drivers(topology)]
     usable = any(one.fine for one in findings if one.about == "driver")
     print_result(
@@ -112,8 +117,9 @@ def _drivers(topology: Topology) -> Iterator[Diagnosis]:
                 remedy = "pass a topology that names your compose file: laila lab doctor app.toml"
                 yield Diagnosis("driver", name, None, text, remedy)
                 continue
-            drivers.choose(name, topology)
-            driver = drivers.make(run, topology)
+            adapted = system_of(topology).for_driver(topology, name)
+            drivers.choose(name, adapted)
+            driver = drivers.make(run, adapted)
         except LailaError as error:
             yield Diagnosis("driver", name, False, str(error))
             continue

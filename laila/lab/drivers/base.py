@@ -160,6 +160,10 @@ class Driver(abc.ABC):
     def kill(self, name: str) -> None:
         """Kill the node and every program on it with SIGKILL, and wait until they are gone."""
 
+    def why_cannot_kill(self) -> str:
+        """Say why `stop` and `kill` cannot work here, and what to do; empty if they can."""
+        return ""
+
     @abc.abstractmethod
     def state(self, name: str) -> NodeState:
         """Return the current state of a node."""

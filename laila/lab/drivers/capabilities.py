@@ -160,6 +160,10 @@ class Packets(Capability):
         """Return the host ports through which other nodes may reach a running node. A restart can change them."""
         return ()
 
+    def service_ports(self, name: str) -> tuple[tuple[str, int], ...]:
+        """Return the protocol and number of each port of the node that others may dial through a virtual address."""
+        return ()
+
     def subnets(self, name: str) -> frozenset[IPv4Network]:
         """Return the node's subnets: it reaches only the nodes that share one. Empty if they are not known."""
         return frozenset()
@@ -283,6 +287,8 @@ class Relays(Capability):
     missing = (
         "the {driver} driver has no proxy that could see requests; use --driver docker, compose or process"
     )
+    loopback: ClassVar[bool] = False
+    """Whether the test's connections arrive on the node's loopback interface."""
 
 
 # -- storage

@@ -17,7 +17,7 @@ from laila.common.concurrency import in_parallel
 from laila.errors import LabError
 from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import ALIVE, Driver, record, unsupported_reason
-from laila.lab.drivers.capabilities import Agents, Links, Packets, Unsupported
+from laila.lab.drivers.capabilities import Agents, Links, Packets, Relays, Unsupported
 from laila.lab.remote.fault_agent import PROBE_PORTS
 
 FACT = "intercepted"
@@ -73,6 +73,7 @@ class Interception:
             names=dict.fromkeys(of_test, test) | names,
             subnets=[str(one.address.network) for one in interfaces],
             outside=test,
+            loopback=self._driver.require(Relays).loopback,
             probe_ports=[PROBE_PORTS[0], PROBE_PORTS[-1]],
         )
         return int(answer["reset"])

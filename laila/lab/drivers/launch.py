@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
@@ -121,15 +121,15 @@ class RunFiles:
 
     def of(self, node: NodeSpec) -> dict[str, NodeFile]:
         """Return a node's files by name. Raises BadConfig if one cannot be read."""
-        return {
-            file.name: self.token(file.random) if file.random else _read(node, file) for file in node.files
-        }
+        return self.read(node.files, f"node {node.name!r}")
+
+    def read(self, files: Iterable[FileSpec], owner: str) -> dict[str, NodeFile]:
+        """Like `of`, for any files. Errors name their `owner`."""
+        return {file.name: self.token(file.random) if file.random else _read(owner, file) for file in files}
 
 
-def _read(node: NodeSpec, file: FileSpec) -> NodeFile:
+def _read(owner: str, file: FileSpec) -> NodeFile:
     try:
         return NodeFile(Path(file.source).read_bytes(), os.access(file.source, os.X_OK))
     except OSError as error:
-        raise BadConfig(
-            f"cannot read the file {file.source} of node {node.name!r}: {error.strerror}"
-        ) from error
+        raise BadConfig(f"cannot read the file {file.source} of {owner}: {error.strerror}") from error

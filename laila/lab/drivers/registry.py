@@ -1,7 +1,8 @@
 """The drivers by name, and the choice between them.
 
-With `auto`, the topology decides: compose if it names a compose file, ssh if it names hosts. Otherwise `auto` selects
-docker if a container engine responds and has the node image, and falls back to process, except on macOS.
+With `auto`, the topology decides: compose if it names a compose file, kubernetes if it has that table, ssh if it
+names hosts. Otherwise `auto` selects docker if a container engine responds and has the node image, and falls
+back to process, except on macOS.
 
 A driver's module is imported on first use, because each needs different packages. Drivers other than docker also
 have a function `check(topology)` there, which raises if the driver cannot run that topology on this machine.
@@ -41,7 +42,7 @@ _CLASSES = {
 """The package and the class of each driver."""
 _NO_NETWORK_VOLUMES = {
     "compose": "the compose file defines its nodes",
-    "kubernetes": "its nodes are not allowed to mount",
+    "kubernetes": "the manifests define its nodes",
     "process": "its nodes share this machine's files",
     "ssh": "it does not reconfigure its hosts",
 }
@@ -77,7 +78,7 @@ def choose(wanted: str, topology: Topology) -> Choice:
     if required and wanted not in ("auto", required.name):
         raise BadConfig(f"{required.reason}: use --driver {required.name}, not {wanted}")
     if not required and not topology.image:
-        if wanted in ("docker", "kubernetes"):
+        if wanted == "docker":
             raise BadConfig(f"the {wanted} driver needs an `image` in the topology {topology.name!r}")
         if wanted == "auto":
             required = Choice("process", f"the topology {topology.name!r} names no image")
@@ -114,6 +115,8 @@ def _required_driver(topology: Topology) -> Choice | None:
         return Choice(
             "compose", f"the topology {topology.name!r} is made of the services of a compose project"
         )
+    if topology.kubernetes.used:
+        return Choice("kubernetes", f"the topology {topology.name!r} is made of pods")
     if idle := [node.name for node in topology.all_nodes if not node.command]:
         raise BadConfig(
             f"the topology {topology.name!r} does not say how to run {', '.join(idle)}: give each node a `command`, "

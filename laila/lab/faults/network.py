@@ -132,7 +132,8 @@ class PacketControl:
         routes = [route for route in routes if self._test not in route]
         if effect.once:
             return effect.rules(self._open_connections(node, routes, addresses))
-        return effect.rules(packet_rules.at_node(node, routes, effect.ends, addresses))
+        exemptions = packet_rules.service_exemptions(node, routes, effect.ends, addresses)
+        return exemptions + effect.rules(packet_rules.at_node(node, routes, effect.ends, addresses))
 
     def _rules_with_test(
         self, node: str, routes: Sequence[Route], effect: Effect, addresses: Mapping[str, Addresses]

@@ -4,6 +4,9 @@ Packets go from one node to another directly, or through a port that one of the 
 path NAT or the engine's proxy replaces the address of the node that dialed, so the other node cannot tell it from other
 clients. The rules for such a path, in both directions, are therefore at the end that dials.
 
+With a Kubernetes Service it is the other way round: the node that dials sees only the Service's address, whichever
+pod answers. The rules for the ports behind a Service, in both directions, are therefore at the end that accepts.
+
 The lab changes nothing in the test's own network, so the rules for a link with the test are all at the node.
 """
 
@@ -35,12 +38,18 @@ class Addresses:
     ips: Sequence[str]
     interfaces: Sequence[Interface] = ()
     published: Sequence[PublishedPort] = ()
+    service_ports: Sequence[tuple[str, int]] = ()
 
     @classmethod
     def of(cls, driver: Driver, name: str) -> Addresses:
         """Return the current addresses of a running node. Raises LabError."""
         packets = driver.require(Packets)
-        return cls(packets.ips(name), packets.interfaces(name), packets.published_ports(name))
+        return cls(
+            packets.ips(name),
+            packets.interfaces(name),
+            packets.published_ports(name),
+            packets.service_ports(name),
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,8 +99,36 @@ def at_node(
         end, peer = (OUT, route[1]) if node == route[0] else (IN, route[0])
         if end in ends:
             found += [Match(route, _remote(end, ip)) for ip in addresses[peer].ips]
+        else:
+            option = "--dport" if end == IN else "--sport"
+            found += _on_ports(route, end, addresses[peer].ips, option, addresses[node].service_ports)
         found += _through_host(route, end, addresses[node], addresses[peer])
     return found
+
+
+def service_exemptions(
+    node: str, routes: Sequence[Route], ends: Collection[str], addresses: Mapping[str, Addresses]
+) -> list[str]:
+    """Return the rules that spare a node's direct connections to the ports that its peers have behind a Service.
+
+    The peer cannot tell them from those through the Service, so an effect for one end would hit them twice.
+    """
+    found = []
+    for route in (route for route in routes if node in route):
+        end, peer = (OUT, addresses[route[1]]) if node == route[0] else (IN, addresses[route[0]])
+        if set(ends) == {end}:
+            found += _on_ports(
+                route, end, peer.ips, "--sport" if end == IN else "--dport", peer.service_ports
+            )
+    return [match.exemption() for match in found]
+
+
+def _on_ports(
+    route: Route, end: str, ips: Sequence[str], option: str, ports: Sequence[tuple[str, int]]
+) -> list[Match]:
+    return [
+        Match(route, _remote(end, ip), protocol, f"{option} {port}") for ip in ips for protocol, port in ports
+    ]
 
 
 def with_test(node: str, routes: Sequence[Route], test_ips: Sequence[str]) -> list[Match]:

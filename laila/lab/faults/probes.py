@@ -21,6 +21,7 @@ from laila.common.host_port import format_address, split_address
 from laila.common.line_channel import Output
 from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.drivers.capabilities import Restarts
 from laila.lab.drivers.linux import local_addresses
 from laila.lab.remote.fault_agent import PROBE_PORTS
 
@@ -124,8 +125,13 @@ def process_tree(driver: Driver, name: str) -> list[ProcessInfo]:
 
 
 def incarnation(driver: Driver, name: str) -> str:
-    """The main process of a running node as `pid/start time`; empty when it cannot be read."""
+    """The main process of a running node as `pid/start time`; empty when it cannot be read.
+
+    For a pod it is the container, because the image need not have a shell.
+    """
     try:
+        if driver.topology.kubernetes.used:
+            return driver.require(Restarts).started_at(name)
         return str(process_tree(driver, name)[0])
     except LabError:
         return ""

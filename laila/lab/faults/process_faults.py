@@ -126,7 +126,7 @@ def restart_exited(driver: Driver, facts: Mapping[str, Any], kind: str) -> None:
 class Kill(NodeFault, kind="kill"):
     """Nodes are killed with SIGKILL; healing restarts them."""
 
-    kills_clients = abrupt = may_stop_nodes = True
+    kills_nodes = kills_clients = abrupt = may_stop_nodes = True
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
@@ -215,7 +215,7 @@ class Restart(NodeFault, kind="restart"):
     """Nodes are shut down gracefully and restarted immediately."""
 
     grace = Option(30.0, "the time a node may take to shut down", " s", 0.1, 600)
-    kills_clients = may_stop_nodes = True
+    kills_nodes = kills_clients = may_stop_nodes = True
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)

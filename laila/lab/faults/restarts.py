@@ -15,8 +15,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
 from laila.errors import LabError, LailaError
-from laila.lab.drivers.base import ALIVE, Driver, unsupported_reason
-from laila.lab.drivers.capabilities import Pods, Restarts, Unsupported
+from laila.lab.drivers.base import ALIVE, Driver
+from laila.lab.drivers.capabilities import Restarts, Unsupported
 from laila.lab.faults.base import Fault
 from laila.lab.threads import in_threads
 
@@ -39,8 +39,7 @@ def _start_id(driver: Driver, name: str) -> str:
         with suppress(LabError):  # it has just exited
             with suppress(Unsupported):
                 return driver.require(Restarts).started_at(name)
-            pod = "" if unsupported_reason(driver, Pods) else driver.require(Pods).pod(name)
-            return f"{pod}{driver.main_pid(name)}"
+            return str(driver.main_pid(name))
     return ""
 
 

@@ -17,6 +17,7 @@ from typing import Any
 from .interference import INTERFERENCES, REPLY, REQUEST, Action, Interference
 from .relay import Connection, End
 
+_KUBELET_PROBE = b"\r\nUser-Agent: kube-probe/"
 PORT_PROBE = b"GET / HTTP/1.0\r\nUser-Agent: laila-lab\r\n\r\n"
 """What `faults.probes.connect_probe` sends. It is not the user's traffic."""
 REQUEST_GAP = 0.2
@@ -209,7 +210,7 @@ class Exchanges:
         if data and self._tls is not None and not self._tls.done:
             self._handshake(self._tls, data)
             return
-        if data and data != PORT_PROBE:
+        if data and data != PORT_PROBE and _KUBELET_PROBE not in data[:512]:
             self._request(data)
         self._forward(REQUEST, data)
 

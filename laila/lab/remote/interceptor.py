@@ -21,8 +21,9 @@ from typing import Any
 from .exchanges import Exchanges, RequestRules
 from .relay import Connection, Direction
 
-CHAINS = REDIRECT, SOURCE_NAT, REJECT = "relayin", "relayout", "relayold"
+CHAINS = REDIRECT, REDIRECT_LOOPBACK, SOURCE_NAT, REJECT = "relayin", "relaylo", "relayout", "relayold"
 """The names of the interceptor's chains, by which any agent can remove them."""
+_LOOPBACK = "127.0.0.1"
 _FIRST_MARK = 0x4C410000
 _SO_ORIGINAL_DST = 80
 _NETLINK_HEADER = struct.Struct("=IHHII")
@@ -81,11 +82,13 @@ class Interceptor:
         subnets: Sequence[str],
         outside: str,
         probe_ports: Sequence[int],
+        loopback: bool = False,
     ) -> dict[str, Any]:
         """Redirect every port that is listening now. Returns how many connections that has reset.
 
         `names` maps addresses to nodes. Any other address beyond `subnets` has the name `outside`. Connections
-        from and to the range `probe_ports` are the lab's own, and are left alone.
+        from and to the range `probe_ports` are the lab's own, and are left alone. With `loopback`, local
+        connections to these ports are redirected too: that is how forwarded ports arrive in a pod.
         """
         self._target, self._names, self._outside = target, names, outside
         self._subnets = [ipaddress.ip_network(one) for one in subnets]
@@ -96,6 +99,8 @@ class Interceptor:
             for address, name in names.items()
             if name == target and _accepts(bound, address) and port != own_port and not low <= port <= high
         }
+        if loopback:
+            listening |= {(_LOOPBACK, port) for _, port in listening}
         if not (added := listening - self._redirected):
             return {"reset": 0}
         self._add_sources(list(names))
@@ -104,6 +109,9 @@ class Interceptor:
             for address, port in sorted(self._redirected | added)
         ]
         self._install(REDIRECT, "nat", ["PREROUTING"], rules)
+        if loopback:  # the relay's own connections have a mark
+            local = [one.replace(" -j ", " -m mark --mark 0 -j ") for one in rules if f" {_LOOPBACK} " in one]
+            self._install(REDIRECT_LOOPBACK, "nat", ["OUTPUT"], local)
         self._redirected |= added
         older = [
             one for one in self._sockets(False) if tuple(one[:2]) in added and names.get(one[2]) != target
@@ -115,7 +123,8 @@ class Interceptor:
         """Reset connections that bypass the relay. Otherwise a pooled connection could never be hit."""
         survivors = [one for one in connections if not _destroy(*one)]
         for _, port, peer, peer_port in survivors:  # these are reset when their client uses them next
-            match = f"-s {peer} ! -i lo -p tcp --sport {peer_port} --dport {port}"
+            interface = "-i lo" if peer == _LOOPBACK else "! -i lo"
+            match = f"-s {peer} {interface} -p tcp --sport {peer_port} --dport {port}"
             self._rejected.append(f"{match} -j REJECT --reject-with tcp-reset")
         if survivors:
             self._install(REJECT, "filter", ["INPUT"], self._rejected)

@@ -84,6 +84,9 @@ class LabController:
         self.ports: set[tuple[str, int]] = set()
         """The nodes and ports whose addresses clients have looked up during the latest run."""
         driver = self.options.driver
+        topology = system_of(topology).for_driver(
+            topology, driver if isinstance(driver, str) else driver.name
+        )
         self._choice = drivers.choose(driver, topology) if isinstance(driver, str) else driver
         self._prepared = self._started = self._closed = False
         self._run_count = 0

@@ -171,9 +171,9 @@ def _namespaces() -> Labels:
     home = run_registry.home_id()
     if not home:
         return [], {}  # this machine has never created a namespace
-    from laila.lab.drivers.kubernetes import objects
+    from laila.lab.drivers.kubernetes import namespace
     from laila.lab.drivers.kubernetes.cluster import Cluster
 
     with closing(Cluster()) as cluster:
-        found = list(objects.labelled_runs(cluster.namespaces(objects.RUN_LABEL), home))
+        found = list(namespace.labelled_runs(cluster.namespaces(namespace.RUN_LABEL), home))
         return found, {"context": cluster.context, "kubeconfig": cluster.paths()}

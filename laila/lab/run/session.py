@@ -96,7 +96,8 @@ class SystemSession:
 
     def detach(self, node: str) -> None:
         """Close everything that is connected to a node, because the node is going down."""
-        self.programs.leave(node)
+        if not self.driver.topology.clients_outlive_nodes:
+            self.programs.leave(node)
 
     def wait_settled(self) -> None:
         """Wait until the whole system has recovered after all faults were healed. Raises CheckFailed if it does not."""

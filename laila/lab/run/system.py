@@ -65,6 +65,10 @@ class System:
         """
         return topology
 
+    def for_driver(self, topology: Topology, driver: str) -> Topology:
+        """Return the topology as the requested driver needs it. Like `complete`, this may be called again."""
+        return topology
+
     def for_check(self, topology: Topology) -> Topology:
         """Return the topology with additions that only `steps` need, such as extra volumes."""
         return topology

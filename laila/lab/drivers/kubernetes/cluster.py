@@ -9,12 +9,12 @@ import os
 import socket
 import ssl
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlencode
 
-from laila.common.line_channel import STDERR, STDOUT, Program
+from laila.common.line_channel import STDERR, STDOUT, Program, run_to_end
 from laila.errors import LabError, LailaError
 
 T = TypeVar("T")
@@ -24,20 +24,10 @@ _REMEDY = (
     "set KUBECONFIG to the file of a cluster, and --context (or LAILA_LAB_CONTEXT) to one of its contexts"
 )
 CONTEXT = "LAILA_LAB_CONTEXT"
-FIELD_MANAGER = "laila-lab"
-REQUIRED_PERMISSIONS = (
-    ("create", "", "namespaces"),
-    ("delete", "", "namespaces"),
-    ("create", "", "secrets"),
-    ("create", "", "configmaps"),
-    ("create", "apps", "statefulsets"),
-    ("get", "", "pods"),
-    ("create", "", "pods/exec"),
-    ("get", "", "pods/log"),
-)
-"""The permissions without which no node can be started: verb, group, resource."""
+Permission = tuple[str, str, str]
+"""A verb, an API group and a resource."""
 _STDIN, _STATUS, _CLOSE = 0, 3, 255
-_CLOSE_OPCODE = 8
+CLOSE_OPCODE = 8
 """The opcode of a websocket's close frame."""
 _V5, _V4 = "v5.channel.k8s.io", "v4.channel.k8s.io"
 _BLOCK = 32768
@@ -86,15 +76,21 @@ class Cluster:
                 context=self.context or None,
                 client_configuration=self.configuration,
             )
+            # A run stays on its cluster even if the user switches to another context meanwhile.
+            self.context = (
+                self.context or config.list_kube_config_contexts(self.kubeconfig or None)[1]["name"]
+            )
         except config.ConfigException as error:
             self._load_in_cluster(config, error)
         except (OSError, ValueError, TypeError, KeyError, bad_yaml) as error:
             raise LabError(f"the kubeconfig cannot be read ({error_summary(error)}): {_REMEDY}") from error
         self.configuration.retries = False
+        self.configuration.connection_pool_maxsize = 64  # each node's log keeps one connection
         self.api = self.client.ApiClient(self.configuration)
         self.core = self.client.CoreV1Api(self.api)
         self.apps = self.client.AppsV1Api(self.api)
-        self.storage = self.client.StorageV1Api(self.api)
+        self.batch = self.client.BatchV1Api(self.api)
+        self.networking = self.client.NetworkingV1Api(self.api)
         self.reviews = self.client.AuthorizationV1Api(self.api)
 
     def _load_in_cluster(self, config: Any, why: Exception) -> None:
@@ -121,17 +117,12 @@ class Cluster:
         except LailaError:
             raise  # laila's own errors, some of which are OSErrors too
         except self.errors.ApiException as error:
-            hint = {401: "; log in again", 403: "; ask for the permissions that docs/lab/drivers.md lists"}
+            hint = {401: "; log in again", 403: "; ask for the permissions that docs/lab/kubernetes.md lists"}
             raise LabError(
                 f"the cluster did not {action}: {error_summary(error)}{hint.get(error.status, '')}"
             ) from error
         except (self._http_error, OSError) as error:
             raise LabError(f"{self.where} does not answer ({error_summary(error)}): {_REMEDY}") from error
-
-    def create(self, body: Mapping[str, Any]) -> None:
-        """Create an object of any kind."""
-        make: Any = importlib.import_module("kubernetes.utils.create_from_yaml").create_from_yaml_single_item
-        self.request(f"create a {body['kind']}", make, self.api, body, field_manager=FIELD_MANAGER)
 
     def find(self, action: str, request: Callable[..., T], *args: Any, **kwargs: Any) -> T | None:
         """Like `request`, but returns None if the object does not exist."""
@@ -156,36 +147,35 @@ class Cluster:
         response = self.request("report its version", self.client.VersionApi(self.api).get_code)
         return str(response.git_version)
 
-    def allowed(self, verb: str, group: str, resource: str) -> bool:
-        """Whether this user has a permission."""
+    def allowed(self, verb: str, group: str, resource: str, namespace: str = "") -> bool:
+        """Whether this user has a permission in a namespace, by default in all."""
         name, _, sub = resource.partition("/")
-        attributes = {"verb": verb, "group": group, "resource": name, "subresource": sub, "namespace": ""}
+        attributes = {
+            "verb": verb,
+            "group": group,
+            "resource": name,
+            "subresource": sub,
+            "namespace": namespace,
+        }
         review = {"spec": {"resourceAttributes": attributes}}
         response = self.request(
             "report the user's permissions", self.reviews.create_self_subject_access_review, review
         )
         return bool(response.status.allowed)
 
-    def denied(self, permissions: Iterable[tuple[str, str, str]], separator: str = " nor ") -> str:
+    def denied(self, permissions: Iterable[Permission], namespace: str = "") -> str:
         """Say which of the permissions (verb, group, resource) this user lacks, and what to do; empty if none."""
         try:
             missing = [
                 f"{verb} {resource}"
                 for verb, group, resource in permissions
-                if not self.allowed(verb, group, resource)
+                if not self.allowed(verb, group, resource, namespace)
             ]
         except LabError as error:
             return str(error)
-        remedy = "ask for these permissions (docs/lab/drivers.md)"
-        return f"on {self.where} you may not {separator.join(missing)}: {remedy}" if missing else ""
-
-    def unavailable_reason(self) -> str:
-        """Say why no lab can be created on this cluster; empty if one can."""
-        try:
-            self.version()
-        except LabError as error:
-            return str(error)
-        return self.denied(REQUIRED_PERMISSIONS, ", ")
+        remedy = "ask for these permissions (docs/lab/kubernetes.md)"
+        where = f"in the namespace {namespace}" if namespace else f"on {self.where}"
+        return f"{where} you may not {' nor '.join(missing)}: {remedy}" if missing else ""
 
     def namespaces(self, label: str) -> list[dict[str, Any]]:
         """Return the metadata of the namespaces that have a label. The request times out after five seconds."""
@@ -193,18 +183,16 @@ class Cluster:
         listed = self.request("list namespaces", request, label_selector=label, _request_timeout=5).items
         return [self.api.sanitize_for_serialization(one.metadata) for one in listed]
 
-    def default_class(self) -> str:
-        """Return the default storage class; empty if there is none, or if this user may not list storage classes."""
-        mark = "storageclass.kubernetes.io/is-default-class"
+    def last_warning(self, namespace: str, *names: str) -> str:
+        """Return the latest warning about one of these objects, as the end of a message; empty if there is none."""
         try:
-            listed = self.request("list storage classes", self.storage.list_storage_class).items
-        except LabError:
+            request = self.core.list_namespaced_event
+            events = self.request("list events", request, namespace, field_selector="type=Warning").items
+        except LabError:  # it would hide the error that the warning should explain
             return ""
-        for one in listed:
-            annotations: Mapping[str, str] = one.metadata.annotations or {}
-            if annotations.get(mark) == "true":
-                return str(one.metadata.name)
-        return ""
+        about = [one for one in events if (one.involved_object.name or "").startswith(names)]
+        last = max(about, key=lambda one: one.last_timestamp or one.metadata.creation_timestamp, default=None)
+        return "" if last is None else f"; last warning: {' '.join(str(last.message).split())[:400]}"
 
 
 # -- programs in pods: input, outputs and exit code over one websocket for each program, as with `kubectl exec`
@@ -244,9 +232,7 @@ class PodProgram(Program):
         namespace, name, container = pod
         parameters = {"container": container, "stdin": str(stdin).lower(), "stdout": "true", "stderr": "true"}
         query = urlencode([*parameters.items(), *(("command", argument) for argument in argv)])
-        base = cluster.configuration.host.replace("http", "ws", 1)
-        url = f"{base}/api/v1/namespaces/{namespace}/pods/{name}/exec?{query}"
-        self._socket = _connect(cluster, url, f"run {argv[0]!r} in {name}")
+        self._socket = open_stream(cluster, namespace, f"{name}/exec?{query}", f"run {argv[0]!r} in {name}")
         self._stdin = stdin
         self._status = b""
         self._ended = threading.Event()
@@ -273,7 +259,7 @@ class PodProgram(Program):
                 kind, data = self._socket.recv_data()
             except Exception:  # closed by another thread or by the cluster: treated as the end
                 break
-            if kind == _CLOSE_OPCODE:  # it has no byte that names a stream
+            if kind == CLOSE_OPCODE:  # it has no byte that names a stream
                 break
             if data and data[0] == _STATUS:
                 self._status += data[1:]
@@ -299,7 +285,21 @@ class PodProgram(Program):
             self._socket.shutdown()
 
 
-def _connect(cluster: Cluster, url: str, action: str) -> Any:
+def write_file(cluster: Cluster, container: tuple[str, str, str], path: str, data: bytes) -> None:
+    """Write an executable file in a container that has a shell, atomically. Raises LabError."""
+    script = 'mkdir -p "${1%/*}" && head -c "$2" > "$1.$$" && chmod +x "$1.$$" && mv "$1.$$" "$1"'
+    program = PodProgram(cluster, container, ["sh", "-c", script, "sh", path, str(len(data))])
+    with contextlib.suppress(BrokenPipeError):  # its output says why
+        program.send(data)
+    output = run_to_end(program, _REQUEST_TIMEOUT, f"{path} to be written")
+    if output.code:
+        why = (output.stderr or output.stdout).decode("utf-8", "replace").strip()
+        raise LabError(f"cannot write {path} in {container[1]}: {why}")
+
+
+def open_stream(cluster: Cluster, namespace: str, resource: str, action: str) -> Any:
+    """Open a websocket to a subresource of a pod, given as `POD/SUBRESOURCE?QUERY`. Raises LabError."""
+    url = f"{cluster.where.replace('http', 'ws', 1)}/api/v1/namespaces/{namespace}/pods/{resource}"
     websocket: Any = importlib.import_module("websocket")
     settings = cluster.configuration
     token = settings.auth_settings().get("BearerToken")  # this also renews an expired token

@@ -1,25 +1,21 @@
-"""The kubernetes driver: one namespace per run, and in it one StatefulSet per node.
+"""The kubernetes driver: nodes are the pods of a chart or manifests that it installs, or of an existing namespace.
 
-The first process of a pod is the lab's supervisor, and the node is its child. A node can therefore be killed, paused
-and restarted on its own files, without the kubelet's restarts and their growing backoff. Programs on a node run as with
-`kubectl exec`. Everything that belongs to a run is in its namespace, which is removed as a whole.
+The pods run as their manifests say, and the cluster starts and restarts them. Whatever else the lab needs in the
+cluster runs in helper pods.
 """
 
 from __future__ import annotations
 
 import contextlib
-import time
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
-from typing import Any
+import os
+import re
+from collections.abc import Sequence
 
-from laila.common.concurrency import wait_until
-from laila.common.line_channel import LineChannel, Output, Program, started
-from laila.errors import LabError
-from laila.lab import run_registry
-from laila.lab.drivers import launch
+from laila.common.host_port import format_address
+from laila.common.line_channel import LineChannel, Output, run_to_end
+from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import (
-    DOWN,
+    ALIVE,
     Capabilities,
     Driver,
     ExitStatus,
@@ -32,6 +28,7 @@ from laila.lab.drivers.base import (
 )
 from laila.lab.drivers.capabilities import (
     Agents,
+    Clients,
     Clocks,
     Disks,
     DiskThrottling,
@@ -39,300 +36,272 @@ from laila.lab.drivers.capabilities import (
     Packets,
     Pausing,
     Pods,
+    Relays,
     ResourceLimits,
+    Restarts,
     StateDisks,
 )
-from laila.lab.drivers.kubernetes import objects
-from laila.lab.drivers.kubernetes.capabilities import PodAgents, PodPackets
-from laila.lab.drivers.kubernetes.cluster import Cluster, PodProgram
-from laila.lab.drivers.kubernetes.objects import CODE_DIR, CONTAINER
+from laila.lab.drivers.clients import LocalPrograms, ProgramClients
+from laila.lab.drivers.kubernetes.capabilities import PodAgents, PodPackets, PodRelays
+from laila.lab.drivers.kubernetes.clients import ClientPod, PodClientLauncher
+from laila.lab.drivers.kubernetes.cluster import Cluster, PodProgram, write_file
+from laila.lab.drivers.kubernetes.containers import PodContainers, PodPausing
+from laila.lab.drivers.kubernetes.forwarding import PortForwards
+from laila.lab.drivers.kubernetes.helpers import HelperPods
+from laila.lab.drivers.kubernetes.logs import PodLogs
+from laila.lab.drivers.kubernetes.machines import MachineHelpers
+from laila.lab.drivers.kubernetes.namespace import RunNamespace, default_name
 from laila.lab.drivers.kubernetes.placement import PodPlacement
-from laila.lab.drivers.supervised import (
-    SupervisedFiles,
-    SupervisedNodes,
-    SupervisorClient,
-    SupervisorGone,
-    programs,
-    with_marks,
-)
+from laila.lab.drivers.kubernetes.pods import NodePods
 from laila.lab.remote import supervisor
 from laila.lab.run_registry import Run
-from laila.lab.topology import Topology
+from laila.lab.topology import BESIDE, POD, Topology
 
-POD_START_TIMEOUT = 180.0
-"""Seconds that a pod may take to start: it needs a machine, the image and its volumes."""
-SCHEDULING_TIMEOUT = 45.0
-"""Seconds that a pod may remain unscheduled. An autoscaling cluster can take longer; the start then fails."""
-NAMESPACE_REMOVAL_TIMEOUT = 120.0
-_NO_DISKS = (
-    "the disk behind a claim cannot be filled or lose power for one node; use --driver docker or process"
+CONFIRM_VARIABLE = "LAILA_LAB_CONFIRM_NAMESPACE"
+_OWN_NAMESPACE = tuple((verb, "", "namespaces") for verb in ("create", "get", "delete"))
+_USE_PODS = (
+    ("list", "", "pods"),
+    ("watch", "", "pods"),
+    ("get", "", "pods/log"),
+    ("get", "", "pods/exec"),
+    ("get", "", "pods/portforward"),
 )
+_USE_COMPOSE = "test that with a compose file"
+_NO_DISKS = f"the disk behind a claim cannot be filled, slowed or lose power for one node; {_USE_COMPOSE}"
 _UNSUPPORTED: Capabilities = {
-    Mounts: "a debug container cannot see the mounts of the node's container; use --driver docker",
+    Mounts: f"the lab does not change the mounts of a pod; {_USE_COMPOSE}",
     Disks: _NO_DISKS,
     StateDisks: _NO_DISKS,
     DiskThrottling: _NO_DISKS,
-    Clocks: "a pod uses its machine's clock, which the lab does not change; use --driver docker or process",
-    ResourceLimits: "the limits of a running pod are set by its StatefulSet; use --driver docker or process",
+    Clocks: f"a pod uses its machine's clock, which the lab does not change; {_USE_COMPOSE}",
+    ResourceLimits: f"the limits of a pod are set by its manifest; {_USE_COMPOSE}",
 }
 
 
 def check(topology: Topology) -> None:
-    """Raise LabError if the cluster is unreachable, permissions are missing, or a shared volume has no class."""
-    spec = topology.cluster
+    """Raise BadConfig or LabError if the topology has no pods, the cluster is unreachable, or the user lacks rights."""
+    spec = topology.kubernetes
+    _check_topology(topology)
     with contextlib.closing(Cluster(spec.context, spec.kubeconfig)) as cluster:
-        if reason := cluster.unavailable_reason():
-            raise LabError(f"the kubernetes driver cannot work here: {reason}")
-        if topology.volumes and not spec.shared_class:
-            raise LabError(
-                "the nodes share a volume, and a cluster does not say which of its storage classes can do that: pass "
-                "one that supports ReadWriteMany to --shared-class (`kubectl get storageclass` lists them all)"
+        cluster.version()
+        if spec.attach and (spec.confirmed or os.environ.get(CONFIRM_VARIABLE)) != spec.attach:
+            raise BadConfig(
+                f"the lab would write to the system in the namespace {spec.attach} on {cluster.where}, and inject "
+                f"faults: allow that with --confirm-namespace {spec.attach}, or {CONFIRM_VARIABLE}={spec.attach}"
             )
+        if not spec.attach and (reason := cluster.denied(_OWN_NAMESPACE)):
+            raise LabError(f"{reason}, or install the system yourself and `attach` to its namespace")
+        if reason := cluster.denied(_USE_PODS, spec.attach):
+            raise LabError(f"the kubernetes driver cannot work here: {reason}")
+
+
+def _check_topology(topology: Topology) -> None:
+    if not topology.kubernetes.used:
+        raise BadConfig(
+            f"the topology {topology.name!r} needs a [kubernetes] table with `chart`, `kustomize`, `manifests` or "
+            "`attach` (docs/lab/kubernetes.md)"
+        )
+    for node in topology.nodes:
+        if node.command or node.environment or node.files:
+            raise BadConfig(
+                f"node {node.name!r} is a pod, and cannot have a `command`, an `environment` or `files`"
+            )
+        if not re.fullmatch(r"(statefulset|deployment)/.+", node.workload):
+            raise BadConfig(
+                f'node {node.name!r} needs `workload = "statefulset/NAME"` or "deployment/NAME"; or omit [[nodes]], '
+                "and choose the pods with `selector`"
+            )
+    client = topology.client
+    if topology.kubernetes.attach and client and client.where == BESIDE and client.files:
+        raise BadConfig('the lab copies no files into attached pods: give the client where = "pod" or "here"')
 
 
 class KubernetesDriver(Driver):
-    """Runs each node in a pod of a Kubernetes cluster."""
+    """Uses the pods of StatefulSets and Deployments as nodes."""
 
     name = "kubernetes"
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
-        spec, facts = topology.cluster, run.facts
+        spec, client = self.topology.kubernetes, self.topology.client
         self.cluster = Cluster(
-            str(facts.get("context") or spec.context), str(facts.get("kubeconfig") or spec.kubeconfig)
+            run.facts.get("context") or spec.context, run.facts.get("kubeconfig") or spec.kubeconfig
         )
-        self.namespace = objects.namespace_name(run.run_id)
-        self._supervisors = {
-            name: SupervisorClient(name, partial(self._start_supervisor, name)) for name in topology.all_names
-        }
-        self._nodes = SupervisedNodes(self, self._request, self._spawn)
-        self._placement = PodPlacement(self.cluster, run, self.namespace, self._has_claims, self._disconnect)
+        self.namespace = spec.attach or spec.namespace or default_name(run.run_id)
+        self.borrowed = bool(spec.attach)
+        self.pods = pods = NodePods(self, self.cluster, self.namespace)
+        self._own_namespace = RunNamespace(self, self.cluster, self.namespace)
+        self._logs = PodLogs(self, pods)
+        self._forwards = PortForwards(pods)
+        self._helpers = HelperPods(self, pods)
+        self._machines = MachineHelpers(self, pods, self._helpers)
+        self._containers = PodContainers(self, pods, self._machines)
+        self._placement = PodPlacement(self, pods)
+        self._local_clients = LocalPrograms(run.run_id)
+        self._client_pod = (
+            ClientPod(self, client, pods, self._helpers) if client and client.where == POD else None
+        )
+        packets = PodPackets(self.topology.names, pods, self._machines)
         self._capabilities = {
-            Pausing: self._nodes,
+            Clients: self._client_pod
+            or ProgramClients(self, self._local_clients, PodClientLauncher(self, pods)),
+            Restarts: self._containers,
+            Pausing: PodPausing(self._containers, self._machines),
             Pods: self._placement,
-            Agents: PodAgents(self, self.cluster, self._get_pod),
-            Packets: PodPackets(self.cluster, self._pod_ips),
+            Agents: PodAgents(pods, self._machines),
+            Packets: packets,
+            Relays: PodRelays(packets),
             **_UNSUPPORTED,
         }
 
     # -- the run
 
     def prepare(self) -> None:
-        create, run, spec = self.cluster.create, self.run, self.topology.cluster
-        record(self, context=self.cluster.context, kubeconfig=self.cluster.paths(), namespace=self.namespace)
-        create(objects.namespace(run, run_registry.home_id(make=True)))
-        contents = launch.RunFiles()
-        for node in self.topology.all_nodes:
-            create(objects.node_files(run, node.name, contents.of(node)))
-        create(objects.service(run, self.topology))
-        create(objects.code(run, {name: text.encode() for name, text in programs().items()}))
-        for shared in (objects.service_account, objects.policy, objects.budget):
-            create(shared(run))
-        state_class = self._state_class()
-        for node in self.topology.all_nodes if state_class else ():
-            create(objects.claim(run, f"state-{node.name}", "ReadWriteOnce", objects.STATE_SIZE, state_class))
-        caveats = {}
-        for volume in self.topology.volumes:
-            if volume.read_only_of:
-                continue
-            size = f"{volume.size_mib}Mi" if volume.size_mib else "1Gi"
-            create(objects.claim(run, f"volume-{volume.name}", "ReadWriteMany", size, spec.shared_class))
-            if volume.size_mib:
-                caveats[volume.name] = "most clusters do not enforce the size of a claim"
-        record(self, claimed=bool(state_class), volume_caveats=caveats)
-
-    def _has_claims(self) -> bool:
-        """Whether the nodes' state is on claims, which outlive pods; before `prepare`, whether it will be."""
-        claimed = self.run.facts.get("claimed")
-        return bool(self._state_class() if claimed is None else claimed)
-
-    def _state_class(self) -> str:
-        return self.topology.cluster.storage_class or self.cluster.default_class()
+        """Install the manifests, upon which the cluster starts the nodes."""
+        record(self, context=self.cluster.context, kubeconfig=self.cluster.paths())
+        if not self.borrowed:
+            self._own_namespace.install()
+            record(self, installed=True)
+        if self._client_pod is not None:
+            self._client_pod.ensure()
 
     def remove(self) -> list[str]:
-        self._disconnect(*self.topology.all_names)
-        self._placement.uncordon()
-        if self._find_namespace() is None:
-            return self.leftovers()
-        core, selector = self.cluster.core, {"label_selector": f"{objects.RUN_LABEL}={self.run.run_id}"}
-        delete = partial(self.cluster.find, "remove the objects of this run")
-        delete(self.cluster.apps.delete_collection_namespaced_stateful_set, self.namespace, **selector)
-        delete(core.delete_collection_namespaced_pod, self.namespace, grace_period_seconds=0, **selector)
-        delete(core.delete_namespace, self.namespace)
-        wait_until(lambda: self._find_namespace() is None, NAMESPACE_REMOVAL_TIMEOUT, interval=0.3)
-        return self.leftovers()
+        self._local_clients.kill_all()
+        self._logs.close()
+        # Helm and clients may still be running if their controller was killed.
+        supervisor.end(lambda: supervisor.marked((supervisor.RUN, self.run.run_id)))
+        failures = self._placement.release()
+        if self.borrowed:
+            self._machines.restore_level()
+            self._helpers.remove()  # which ends their holds
+        else:
+            self._own_namespace.remove()
+        return failures + self.leftovers()
 
     def leftovers(self) -> list[str]:
-        cordoned = [f"cordoned machine {machine}" for machine in self._placement.cordoned()]
-        if self._find_namespace() is None:
-            return cordoned
-        core, found = self.cluster.core, [f"namespace {self.namespace}", *cordoned]
-        kinds: dict[str, Callable[..., Any]] = {
-            "pod": core.list_namespaced_pod,
-            "StatefulSet": self.cluster.apps.list_namespaced_stateful_set,
-            "secret": core.list_namespaced_secret,
-            "claim": core.list_namespaced_persistent_volume_claim,
-        }
-        selector = f"{objects.RUN_LABEL}={self.run.run_id}"
-        for kind, list_objects in kinds.items():
-            listed = self.cluster.find(
-                f"list each {kind}", list_objects, self.namespace, label_selector=selector
-            )
-            found += [
-                f"{kind} {self.namespace}/{item.metadata.name}" for item in (listed.items if listed else ())
-            ]
-        return sorted(found)
-
-    def _find_namespace(self) -> Any | None:
-        return self.cluster.find("find its namespace", self.cluster.core.read_namespace, self.namespace)
+        created = self._helpers.leftovers() if self.borrowed else self._own_namespace.leftovers()
+        return created + self._placement.leftovers()
 
     def describe(self) -> dict[str, str]:
-        listed = self.cluster.find("list its machines", self.cluster.core.list_node)
-        machines = [machine.status.node_info for machine in (listed.items if listed else ())]
-        runtimes = ", ".join(sorted({machine.container_runtime_version for machine in machines}))
-        storage = (
-            "claims" if self.run.facts.get("claimed") else "directories that are deleted with their pods"
-        )
-        return {
+        spec = self.topology.kubernetes
+        pods = [pod for pod in map(self.pods.find, self.topology.names) if pod is not None]
+        found = {
             "nodes are": "pods",
             "cluster": f"{self.cluster.where}, Kubernetes {self.cluster.version()}",
-            "machines": f"{len(machines)}: {runtimes}",
-            "image": ", ".join(self.topology.images),
-            "kernel": ", ".join(sorted({machine.kernel_version for machine in machines})),
-            "state is on": storage if "claimed" in self.run.facts else "claims, if there is a storage class",
+            "namespace": f"attached to {self.namespace}" if self.borrowed else self.namespace,
+            "file": ", ".join(filter(None, (*spec.manifests, spec.kustomize, spec.chart, *spec.values))),
+            "image": ", ".join(sorted({one.image for pod in pods for one in pod.spec.containers})),
         }
+        return {key: value for key, value in found.items() if value}
 
     def close(self) -> None:
-        self._disconnect(*self.topology.all_names)
-        self.cluster.close()
+        for part in (self._helpers, self._forwards, self._logs, self.pods, self.cluster):
+            part.close()
 
     # -- nodes
 
     def start(self, name: str) -> None:
-        if require_state(self, name, DOWN, "start") is NodeState.ABSENT:
-            claimed = bool(self.run.facts.get("claimed"))
-            self.cluster.create(objects.stateful_set(self.run, self.topology, name, claimed=claimed))
-        self._wait_for_pod(name)
+        """The node may already be running, because the cluster starts pods by itself."""
         with starting_node(self):
-            if NodeState(self._request(name, "state")["state"]) in DOWN:  # a new pod starts its node itself
-                self._request(name, "start", command=[], environment={})
+            self._containers.start(name)
+
+    def wait_ready(self, name: str, timeout: float = 60.0) -> None:
+        """The time that the pod's probes allow is added to `timeout`."""
+        self._containers.wait_ready(name, timeout)
 
     def stop(self, name: str, grace: float = 10.0) -> int:
-        return self._nodes.stop(name, grace)
+        code = self._containers.stop(name, grace)
+        self._local_clients.kill(name)
+        return code
 
     def kill(self, name: str) -> None:
-        self._nodes.kill(name)
+        self.stop(name, grace=0.0)
+
+    def why_cannot_kill(self) -> str:
+        return self._machines.why_unusable()
 
     def state(self, name: str) -> NodeState:
         self.topology.node(name)
-        if "namespace" not in self.run.facts:
-            return NodeState.ABSENT
-        for _ in range(2):  # a connection can be lost while its pod keeps running
-            if not self._supervisor(name).connected and not objects.is_running(
-                self._find_pod(name), CONTAINER
-            ):
-                break
-            with contextlib.suppress(SupervisorGone):
-                return NodeState(self._request(name, "state")["state"])
-        read = self.cluster.apps.read_namespaced_stateful_set
-        stateful_set = self.cluster.find(f"find {name}", read, name, self.namespace)
-        return NodeState.ABSENT if stateful_set is None else NodeState.EXITED
+        return (
+            self._containers.state(name)
+            if self.borrowed or self.run.facts.get("installed")
+            else NodeState.ABSENT
+        )
 
     def exit_status(self, name: str) -> ExitStatus:
-        return self._nodes.exit_status(name)
+        return self._containers.exit_status(name)
 
     def main_pid(self, name: str) -> int:
-        return self._nodes.main_pid(name)
+        spec = self.pods.get(name).spec
+        return 0 if spec.share_process_namespace or spec.host_pid else 1
 
     def logs(self, name: str, *, timestamps: bool = False) -> bytes:
-        """Includes the logs of the pods that this run has replaced. There are never timestamps."""
-        self.topology.node(name)
-        return self._placement.logs(name) if "namespace" in self.run.facts else b""
+        return self._logs.read(self.topology.node(name).name, timestamps=timestamps)
 
     def address(self, name: str) -> NodeAddress:
-        return NodeAddress(self._pod_ips(name)[0], self.topology.node(name).ports)
+        client = self.topology.client
+        ports = self.topology.node(name).ports or ({"client": client.port} if client else {})
+        return NodeAddress(self.pods.ips(name)[0], ports)
 
     def peer_address(self, name: str, seen_from: str = "") -> str:
-        self.topology.node(name)
-        return objects.peer_address(self.topology, name)
+        node = self.topology.node(name)
+        return node.advertise or format_address(self.pods.dns_name(name) or self.pods.ips(name)[0], node.port)
 
     def reach(self, name: str, port: int) -> str:
-        """Always raises LabError, with the command that forwards the port."""
-        pod = objects.pod_name(self.topology.node(name).name)
-        forward = f"kubectl -n {self.namespace} port-forward {pod} {port}"
-        raise LabError(f"{name} is reachable only inside the cluster; forward its port with `{forward}`")
+        """The address is a port of this process, and stays the same when the node gets another pod."""
+        require_state(self, name, ALIVE, "reach")
+        return self._forwards.address(name, port)
 
     def exec(self, name: str, argv: Sequence[str], *, timeout: float = 30.0) -> Output:
-        return self._nodes.exec(name, argv, timeout)
+        require_state(self, name, NodeState.RUNNING, "run a program on")
+        return _exec(self.pods, name, argv, timeout)
 
     def open(self, name: str, argv: Sequence[str]) -> LineChannel:
-        return self._nodes.open(name, argv)
+        require_state(self, name, NodeState.RUNNING, "run a program on")
+        return LineChannel(PodProgram(self.cluster, self.pods.location(name), argv))
 
     @property
     def files(self) -> Files:
-        return SupervisedFiles(
-            self, self._request, lambda name: launch.container_state(self.topology.node(name))
-        )
+        return PodFiles(self, self.pods)
 
-    # -- pods
 
-    def _find_pod(self, name: str) -> Any | None:
-        return self._placement.read_pod(self.topology.node(name).name)
+class PodFiles(Files):
+    """Files are reached with the programs of the node's image, and only while its container exists."""
 
-    def _get_pod(self, name: str) -> Any:
-        """The pod of a node. Raises LabError if there is none."""
-        if (pod := self._find_pod(name)) is None:
-            if self.state(name) is NodeState.ABSENT:
-                raise LabError(f"{name} was never started")
-            raise LabError(f"{name} currently has no pod")
-        return pod
+    def __init__(self, driver: Driver, pods: NodePods) -> None:
+        super().__init__(driver)
+        self._pods = pods
 
-    def _pod_ips(self, name: str) -> tuple[str, ...]:
-        if not (ips := objects.ips(self._get_pod(name))):
-            raise LabError(f"{name} has no address yet: {objects.progress(self._find_pod(name))}")
-        return ips
+    def state_path(self, name: str) -> str:
+        if state := self._driver.topology.node(name).state:
+            return state
+        spec = self._pods.get(name).spec
+        claims = {one.name for one in spec.volumes or () if one.persistent_volume_claim}
+        container = next(one for one in spec.containers if one.name == self._pods.container(name))
+        paths = [str(one.mount_path) for one in container.volume_mounts or () if one.name in claims]
+        if len(paths) != 1:
+            mounts = ", ".join(paths) or "no claim"
+            raise BadConfig(
+                f"the state directory of {name} is unknown: it mounts {mounts}; set `state` in its [[nodes]]"
+            )
+        return paths[0]
 
-    def _wait_for_pod(self, name: str) -> None:
-        """Wait until the pod's container is running. Raises LabError with the reason if it does not start."""
-        began = time.monotonic()
-        while True:
-            pod = self._find_pod(name)
-            if objects.is_running(pod, CONTAINER):
-                return
-            if failure := "" if pod is None else objects.start_failure(pod, CONTAINER):
-                raise LabError(f"{name} does not start: {failure}")
-            waited, progress = time.monotonic() - began, objects.progress(pod)
-            unscheduled = progress.startswith("it has no machine")
-            if waited > (SCHEDULING_TIMEOUT if unscheduled else POD_START_TIMEOUT):
-                raise LabError(f"{name} did not start within {waited:.0f} s: {progress}")
-            time.sleep(0.2)
+    def read(self, name: str, path: str) -> bytes:
+        output = self.exec_offline(name, ["cat", f"{self.state_path(name)}/{path}"])
+        if output.code:
+            raise LabError(
+                f"cannot read {path} of {name}: {output.stderr.decode('utf-8', 'replace').strip()}"
+            )
+        return output.stdout
 
-    # -- supervisors
+    def write(self, name: str, path: str, data: bytes) -> None:
+        write_file(self._pods.cluster, self._pods.location(name), f"{self.state_path(name)}/{path}", data)
 
-    def _supervisor(self, name: str) -> SupervisorClient:
-        return self._supervisors[self.topology.node(name).name]
+    def exec_offline(self, name: str, argv: Sequence[str], *, timeout: float = 30.0) -> Output:
+        require_state(self._driver, name, ALIVE, "reach the files in the pod of")
+        return _exec(self._pods, name, argv, timeout)
 
-    def _request(self, name: str, op: str, **fields: Any) -> dict[str, Any]:
-        return self._supervisor(name).request(op, node=name, **fields)
 
-    def _spawn(self, name: str, marks: Mapping[str, str], argv: Sequence[str], stdin: bool) -> Program:
-        return started(self._run_supervisor(name, marks, ["beside", name, *argv], stdin))
-
-    def _start_supervisor(self, name: str) -> Program:
-        if not objects.is_running(pod := self._find_pod(name), CONTAINER):
-            raise LabError(objects.progress(pod))
-        return self._run_supervisor(name, {}, ["serve"], stdin=True)
-
-    def _run_supervisor(
-        self, name: str, marks: Mapping[str, str], arguments: Sequence[str], stdin: bool
-    ) -> Program:
-        """Start the supervisor script in the node's pod."""
-        argv = with_marks(marks, ["python3", "-BIS", f"{CODE_DIR}/supervisor.py", *arguments])
-        kill = partial(self._supervisor(name).request, "end", token=marks.get(supervisor.TOKEN, ""))
-        container = (self.namespace, objects.pod_name(name), CONTAINER)
-        return PodProgram(self.cluster, container, argv, kill, stdin=stdin)
-
-    def _disconnect(self, *names: str) -> None:
-        """Close the connections to these nodes' supervisors. The next request reconnects."""
-        for name in names:
-            self._supervisor(name).close()
+def _exec(pods: NodePods, name: str, argv: Sequence[str], timeout: float) -> Output:
+    program = PodProgram(pods.cluster, pods.location(name), argv, stdin=False)
+    return run_to_end(program, timeout, f"`{' '.join(argv)}` on {name}")

@@ -1,0 +1,207 @@
+"""Renders a topology's chart and manifests with helm and kubectl, and finds the nodes in them."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from laila.common.line_channel import LocalProgram, run_to_end
+from laila.errors import BadConfig, LabError
+from laila.lab.drivers.kubernetes.cluster import Cluster
+from laila.lab.remote import supervisor
+from laila.lab.topology import KubernetesSpec, NodeSpec, node_name
+
+Object = dict[str, Any]
+DEFAULT_CONTAINER = "kubectl.kubernetes.io/default-container"
+INSTALL_TIMEOUT = 600
+"""Seconds that a chart's hooks may take."""
+_KEY = r"[\w./-]+"
+
+
+class ClusterTools:
+    """Runs helm and kubectl. Without a cluster they can only render. `laila lab gc` finds them by `run_id`."""
+
+    def __init__(self, cluster: Cluster | None = None, run_id: str = "") -> None:
+        self._context = cluster.context if cluster else ""
+        self._environment = {**os.environ, supervisor.RUN: run_id}
+        if cluster and cluster.kubeconfig:
+            self._environment["KUBECONFIG"] = cluster.paths()
+
+    def run(self, program: str, *arguments: str, file: str | None = None) -> str:
+        """Return the program's output. `file` is the content of a last option `-f`. Raises LabError."""
+        if shutil.which(program) is None:
+            raise LabError(f"the program `{program}` was not found: install it, or `attach` to a namespace")
+        argv, command = [program, *arguments], f"`{program} {arguments[0]}`"
+        if self._context:
+            argv += ["--kube-context" if program == "helm" else "--context", self._context]
+        with tempfile.NamedTemporaryFile("w", encoding="utf-8") as temporary:
+            if file is not None:
+                print(file, file=temporary, flush=True)
+                argv += ["-f", temporary.name]
+            process = LocalProgram(argv, self._environment)
+            try:
+                output = run_to_end(process, INSTALL_TIMEOUT + 60, command)
+            finally:
+                process.end()
+        if output.code:
+            message = output.stderr.decode("utf-8", "replace").replace(temporary.name, "the manifests")
+            raise LabError(f"{command} failed: {' '.join(message.split())[-600:]}")
+        return output.stdout.decode("utf-8")
+
+    def kubectl(self, objects: Sequence[Object], *arguments: str) -> str:
+        """Run a command of kubectl on these objects, if there are any."""
+        return self.run("kubectl", *arguments, file="\n".join(map(json.dumps, objects))) if objects else ""
+
+    def helm(self, command: str, spec: KubernetesSpec, namespace: str, *options: str) -> str:
+        """Run a command of helm on the topology's release, with its values."""
+        values = [f"--values={file}" for file in spec.values]
+        arguments = [command, spec.release, spec.chart, "--namespace", namespace, *options, *values]
+        return self.run("helm", *arguments, file=json.dumps(spec.set, default=str))
+
+    def plain_objects(self, spec: KubernetesSpec) -> list[Object]:
+        """Return the objects of `manifests` and `kustomize`."""
+        found = self._parse(*(f"--filename={one}" for one in spec.manifests)) if spec.manifests else []
+        return found + (self._parse("--kustomize", spec.kustomize) if spec.kustomize else [])
+
+    def chart_objects(self, spec: KubernetesSpec, namespace: str, *options: str) -> list[Object]:
+        """Return the objects that installing the chart would create, including its hooks."""
+        if not spec.chart:
+            return []
+        text = self.helm("template", spec, namespace, "--include-crds", "--skip-tests", *options)
+        return self._parse(file=text) if text.strip() else []
+
+    def _parse(self, *source: str, file: str | None = None) -> list[Object]:
+        """Let kubectl convert YAML, because Python's parsers read some scalars differently, such as `0o440`."""
+        no_change = ("patch", "--local", "--type=merge", "--patch={}", "--output=json")
+        try:
+            text = self.run("kubectl", *no_change, *source, file=file)
+        except LabError as error:
+            raise BadConfig(
+                str(error).replace("`kubectl patch` failed", "kubectl cannot read the manifests")
+            ) from error
+        found, decoder = [], json.JSONDecoder()
+        while text := text.lstrip():
+            one, end = decoder.raw_decode(text)
+            found.append(one)
+            text = text[end:]
+        return found
+
+
+def nodes_of(spec: KubernetesSpec) -> tuple[NodeSpec, ...]:
+    """Return a node for each selected pod that the topology installs or attaches to. Raises BadConfig or LabError."""
+    if spec.attach:
+        return select_nodes(spec, _running_workloads(spec))
+    tools = ClusterTools()
+    return select_nodes(
+        spec, tools.plain_objects(spec) + tools.chart_objects(spec, spec.namespace or "laila-lab")
+    )
+
+
+def _running_workloads(spec: KubernetesSpec) -> list[Object]:
+    with contextlib.closing(Cluster(spec.context, spec.kubeconfig)) as cluster:
+        requests = {
+            "StatefulSet": cluster.apps.list_namespaced_stateful_set,
+            "Deployment": cluster.apps.list_namespaced_deployment,
+        }
+        return [
+            {**cluster.api.sanitize_for_serialization(one), "kind": kind}
+            for kind, request in requests.items()
+            for one in cluster.request(f"list each {kind} of {spec.attach}", request, spec.attach).items
+        ]
+
+
+def select_nodes(spec: KubernetesSpec, objects: Sequence[Object]) -> tuple[NodeSpec, ...]:
+    """Return a node for each pod of the StatefulSets and Deployments that the selector matches. Raises BadConfig."""
+    nodes: list[NodeSpec] = []
+    seen = []
+    for one in (one for one in objects if one["kind"] in ("StatefulSet", "Deployment")):
+        try:
+            labels = one["spec"]["template"]["metadata"]["labels"]
+            seen.append(f"{one['metadata']['name']} ({','.join(f'{key}={labels[key]}' for key in labels)})")
+            if matches(spec.selector, labels):
+                nodes += _replicas(one, spec.container)
+        except (LookupError, TypeError) as error:
+            raise BadConfig(f"a {one['kind']} in the manifests is incomplete or invalid: {error}") from error
+    if not nodes:
+        where = f"the namespace {spec.attach}" if spec.attach else "the manifests"
+        matching = f" that match {spec.selector!r}" if spec.selector else ""
+        raise BadConfig(
+            f"no StatefulSet or Deployment in {where} has pods{matching}; found: {', '.join(seen) or 'none'}"
+        )
+    return tuple(nodes)
+
+
+def _replicas(workload: Object, container: str) -> Iterator[NodeSpec]:
+    name, spec = workload["metadata"]["name"], workload["spec"]
+    containers = {one["name"]: one for one in spec["template"]["spec"]["containers"]}
+    annotations = spec["template"]["metadata"].get("annotations") or {}
+    container = container or annotations.get(DEFAULT_CONTAINER) or next(iter(containers), "")
+    if container not in containers:
+        raise BadConfig(
+            f"the pods of {name} have no container {container!r}; they have {', '.join(containers)}"
+        )
+    ports = {
+        node_name(port.get("name") or f"port-{port['containerPort']}"): port["containerPort"]
+        for port in containers[container].get("ports") or ()
+        if port.get("protocol", "TCP") == "TCP"
+    }
+    first = (spec.get("ordinals") or {}).get("start", 0)
+    count = 1 if spec.get("replicas") is None else spec["replicas"]
+    for replica in range(first, first + count):
+        yield NodeSpec(
+            node_name(f"{name}-{replica}"),
+            ports=ports,
+            workload=f"{workload['kind'].lower()}/{name}",
+            replica=replica,
+            container=container,
+        )
+
+
+def matches(selector: str, labels: Mapping[str, str]) -> bool:
+    """Whether labels match a selector, written as for `kubectl --selector`. Raises BadConfig."""
+    results = []
+    for term in map(str.strip, re.split(r",(?![^(]*\))", selector) if selector else ()):
+        if found := re.fullmatch(rf"({_KEY}) *(==?|!=) *([\w.-]*)", term):
+            results.append((labels.get(found[1]) == found[3]) != (found[2] == "!="))
+        elif found := re.fullmatch(rf"({_KEY}) +(in|notin) *\((.*)\)", term):
+            results.append(
+                (labels.get(found[1]) in map(str.strip, found[3].split(","))) == (found[2] == "in")
+            )
+        elif found := re.fullmatch(rf"(!?)({_KEY})", term):
+            results.append((found[2] in labels) != bool(found[1]))
+        else:
+            raise BadConfig(f"{selector!r} is not a label selector; write it as `app=etcd,tier in (a,b)`")
+    return all(results)
+
+
+def named_namespaces(objects: Sequence[Object]) -> set[str]:
+    """Return the namespaces that these objects define or belong to."""
+    names = (one["metadata"].get("name" if one["kind"] == "Namespace" else "namespace") for one in objects)
+    return set(filter(None, names))
+
+
+def move(objects: Sequence[Object], namespace: str) -> None:
+    """Move objects from the namespace that they name to another one, as kustomize would. Raises BadConfig."""
+    named = named_namespaces(objects)
+    if len(named) > 1:
+        raise BadConfig(
+            f"the manifests span the namespaces {', '.join(sorted(named))}, and a run has only one: install them "
+            "yourself, and `attach` to the namespace of the nodes"
+        )
+    for old in named - {namespace}:
+        for one in objects:
+            # The nodes would dial whatever runs in that namespace, perhaps in production.
+            if re.search(rf"(?<!kubernetes)\.{re.escape(old)}\.svc\b", json.dumps(one)):
+                raise BadConfig(
+                    f"the {one['kind']} {one['metadata'].get('name')} has an address in the namespace {old}: let the "
+                    f'lab create that namespace, with `namespace = "{old}"` in [kubernetes]'
+                )
+            for reference in (one["metadata"], *(one.get("subjects") or ())):
+                if reference.get("namespace") == old:
+                    reference["namespace"] = namespace

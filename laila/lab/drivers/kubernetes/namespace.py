@@ -1,0 +1,193 @@
+"""The namespace that a run creates: installing the topology's manifests in it, and removing it with all of them.
+
+Cluster-scoped objects are written to the run's record before they are created. The lab never changes one that exists.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from laila.common.concurrency import wait_until
+from laila.errors import BadConfig, LabError
+from laila.lab import run_registry
+from laila.lab.drivers import launch
+from laila.lab.drivers.base import Driver, record
+from laila.lab.drivers.kubernetes import manifests
+from laila.lab.drivers.kubernetes.cluster import Cluster
+from laila.lab.drivers.kubernetes.manifests import ClusterTools, Object
+
+RUN_LABEL = "laila.lab/run"
+MODE_LABEL = "laila.lab/mode"
+CONTROLLER = "laila.lab/controller"
+HOME = "laila.lab/home"
+"""CONTROLLER and HOME are annotations, because labels do not allow such values."""
+ENFORCE = "pod-security.kubernetes.io/enforce"
+REMOVAL_TIMEOUT = 120.0
+_DEFINITION = "CustomResourceDefinition"
+
+
+def default_name(run_id: str) -> str:
+    return f"laila-lab-{run_id}"
+
+
+def run_labels(run: run_registry.Run) -> dict[str, str]:
+    return {"app.kubernetes.io/managed-by": "laila-lab", RUN_LABEL: run.run_id, MODE_LABEL: run.mode}
+
+
+def labelled_runs(namespaces: Iterable[Mapping[str, Any]], home: str) -> Iterator[tuple[str, str, str]]:
+    """Yield (run id, mode, controller) for the namespaces of this registry, given the metadata of all namespaces."""
+    for one in namespaces:
+        labels, annotations = one.get("labels", {}), one.get("annotations", {})
+        run_id = labels.get(RUN_LABEL, "")
+        if run_id and one["name"] == default_name(run_id) and annotations.get(HOME) == home:
+            yield run_id, labels.get(MODE_LABEL, ""), annotations.get(CONTROLLER, "")
+
+
+class RunNamespace:
+    """The namespace `name` of a driver's run. Methods raise LabError or BadConfig."""
+
+    def __init__(self, driver: Driver, cluster: Cluster, name: str) -> None:
+        self._driver = driver
+        self._cluster = cluster
+        self._name = name
+        self._spec = driver.topology.kubernetes
+        self._tools = ClusterTools(cluster, driver.run.run_id)
+
+    def install(self) -> None:
+        """Create the namespace, the Secrets, the manifests and the release. Waits only for the chart's hooks."""
+        spec, tools = self._spec, self._tools
+        plain = tools.plain_objects(spec)
+        manifests.move(plain, self._name)
+        of_chart = self._chart_objects() if spec.chart else []
+        own = next((one["metadata"] for one in plain if one["kind"] == "Namespace"), {})
+        plain = [one for one in plain if one["kind"] != "Namespace"]
+        self._create(own.get("labels") or {}, own.get("annotations") or {})
+        new = self._claim_cluster_objects(plain + of_chart)
+        self._create_secrets()
+        definitions = [one for one in plain if one["kind"] == _DEFINITION and _reference(one) in new]
+        tools.kubectl(definitions, "create")
+        tools.kubectl(definitions, "wait", "--for=condition=Established")
+        others = [one for one in plain if one["kind"] != _DEFINITION]
+        tools.kubectl(others, "create", "--save-config", "--namespace", self._name)
+        if spec.chart:
+            tools.helm("install", spec, self._name, f"--timeout={manifests.INSTALL_TIMEOUT}s")
+
+    def _chart_objects(self) -> list[Object]:
+        """Render the chart with this cluster's capabilities, on which its objects may depend."""
+        apis = ",".join(self._tools.run("kubectl", "api-versions").split())
+        options = f"--kube-version={self._cluster.version()}", f"--api-versions={apis}"
+        objects = self._tools.chart_objects(self._spec, self._name, *options)
+        if others := manifests.named_namespaces(objects) - {self._name}:
+            raise BadConfig(
+                f"the chart has objects in the namespace {min(others)}, outside its release: change its values, or "
+                f'let the lab create that namespace, with `namespace = "{min(others)}"` in [kubernetes]'
+            )
+        return objects
+
+    def _create(self, labels: Mapping[str, str], annotations: Mapping[str, str]) -> None:
+        run, cluster, level = self._driver.run, self._cluster, self._spec.pod_security
+        metadata = {
+            "name": self._name,
+            "labels": {**labels, **run_labels(run), **({ENFORCE: level} if level else {})},
+            "annotations": {
+                **annotations,
+                CONTROLLER: str(run.controller),
+                HOME: run_registry.home_id(make=True),
+            },
+        }
+        try:
+            cluster.request("create a namespace", cluster.core.create_namespace, {"metadata": metadata})
+        except LabError as error:
+            if cluster.status(error) != 409:
+                raise
+            raise BadConfig(
+                f"the namespace {self._name} already exists: `attach` to it, or name another"
+            ) from error
+
+    def _create_secrets(self) -> None:
+        contents, create = launch.RunFiles(), self._cluster.core.create_namespaced_secret
+        for name, files in self._spec.secrets.items():
+            read, data = contents.read(files, f"the Secret {name}"), {}
+            for file in files:  # a token may become an environment variable, so it gets no newline
+                value = read[file.name].data
+                data[file.name] = base64.b64encode(value.strip() if file.random else value).decode()
+            body = {"metadata": {"name": name}, "data": data}
+            self._cluster.request(f"create the Secret {name}", create, self._name, body)
+
+    def _claim_cluster_objects(self, objects: Sequence[Object]) -> list[str]:
+        """Record the cluster-scoped objects that the run will create, and return their references.
+
+        Definitions of custom resources that exist are used as they are, as Helm does. The objects of a new definition
+        are deleted with it.
+        """
+        scopes = self._cluster_kinds({one["apiVersion"] for one in objects})
+        references = [_reference(one) for one in objects if (one["apiVersion"], one["kind"]) in scopes]
+        existing = self._existing(references)
+        if taken := [one for one in existing if not one.startswith(_DEFINITION.lower())]:
+            raise BadConfig(
+                f"the cluster already has {', '.join(taken)}, which the lab does not take over: leave it out or "
+                "rename it, or run `laila lab gc` if an earlier run has left it"
+            )
+        new = [one for one in references if one not in existing]
+        record(self._driver, cluster_objects=new)
+        return new
+
+    def _cluster_kinds(self, versions: Iterable[str]) -> set[tuple[str, str]]:
+        """Return the API version and kind of the cluster-scoped resources in these API versions."""
+        found = set()
+        for version in set(self._tools.run("kubectl", "api-versions").split()).intersection(versions):
+            path = f"/apis/{version}" if "/" in version else f"/api/{version}"
+            resources = json.loads(self._tools.run("kubectl", "get", "--raw", path))["resources"]
+            found |= {(version, one["kind"]) for one in resources if not one["namespaced"]}
+        return found
+
+    def _existing(self, references: Sequence[str]) -> list[str]:
+        if not references:
+            return []
+        return self._tools.run("kubectl", "get", "--ignore-not-found", "--output=name", *references).split()
+
+    def remove(self) -> None:
+        """Delete the namespace and the run's cluster-scoped objects, and wait until they are gone."""
+        cluster = self._cluster
+        if outside := self._existing(self._driver.run.facts.get("cluster_objects", ())):
+            self._tools.run("kubectl", "delete", "--ignore-not-found", "--wait=false", *outside)
+        if self._exists():
+            with contextlib.suppress(LabError):  # it only saves time
+                self._end_pods()
+            cluster.find("delete its namespace", cluster.core.delete_namespace, self._name)
+        wait_until(lambda: not self._exists() and not self.leftovers(), REMOVAL_TIMEOUT, interval=0.3)
+
+    def _end_pods(self) -> None:
+        """Delete the pods without their grace periods, which can be hours, and for which a namespace would wait."""
+        cluster, core = self._cluster, self._cluster.core
+        quota = {"metadata": {"generateName": "laila-lab-"}, "spec": {"hard": {"pods": "0"}}}
+        cluster.request("forbid new pods", core.create_namespaced_resource_quota, self._name, quota)
+
+        def delete_all(grace: int) -> bool:
+            pods = cluster.request("list pods", core.list_namespaced_pod, self._name).items
+            for pod in (pod for pod in pods if pod.metadata.deletion_grace_period_seconds != grace):
+                where = pod.metadata.name, self._name
+                cluster.find("delete a pod", core.delete_namespaced_pod, *where, grace_period_seconds=grace)
+            return not pods
+
+        if not wait_until(lambda: delete_all(1), REMOVAL_TIMEOUT / 4, interval=0.5):
+            delete_all(0)
+
+    def leftovers(self) -> list[str]:
+        outside = self._existing(self._driver.run.facts.get("cluster_objects", ()))
+        return [f"namespace {self._name}", *outside] if self._exists() else outside
+
+    def _exists(self) -> bool:
+        """Whether the namespace exists, and this run has created it."""
+        found = self._cluster.find("find its namespace", self._cluster.core.read_namespace, self._name)
+        return found is not None and (found.metadata.labels or {}).get(RUN_LABEL) == self._driver.run.run_id
+
+
+def _reference(one: Object) -> str:
+    """Name an object as `kubectl get --output=name` does."""
+    group = one["apiVersion"].rpartition("/")[0]
+    return f"{one['kind'].lower()}{'.' if group else ''}{group}/{one['metadata'].get('name')}"
