@@ -146,6 +146,9 @@ def test_the_lab_checks_containers_and_names_the_faults_that_it_cannot_make(desk
         "evict",
         "delete-pod",
         "drain",
+        "scale",
+        "lose-volume",
+        "node-pool-upgrade",
         "kill-holder",
     }  # these need pods, or a shared volume
     page = (

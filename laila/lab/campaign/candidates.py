@@ -14,16 +14,18 @@ from dataclasses import dataclass, replace
 from laila.errors import BadConfig
 from laila.lab import faults
 from laila.lab.campaign.points import InjectionPoint
-from laila.lab.drivers.base import Driver
-from laila.lab.drivers.capabilities import Disks
+from laila.lab.drivers.base import Driver, unsupported_reason
+from laila.lab.drivers.capabilities import Disks, Pods
+from laila.lab.faults.pods.base import PodFault
 from laila.lab.faults.schedule import FaultSpec, Schedule, Timing
 
 SYSTEMATIC = (
     "drop-request", "drop-reply", "kill", "power-loss", "kill-on-request", "delay-reply", "isolate", "pause",
-    "kill-on-reply", "delay-request",
+    "kill-on-reply", "delay-request", "evict", "rollout",
 )  # fmt: skip
 RANDOM_ONLY = ("limit-data", "slice", "reset", "latency", "one-way")
 _ON_NODES = ("kill", "power-loss", "isolate", "pause")
+_ON_PODS = ("evict", "rollout")
 _ON_LINKS = ("reset", "latency", "one-way")
 _NEED_NO_REPLY = ("drop-request", "delay-request", "kill-on-request")
 _MOMENT = 0.1
@@ -81,10 +83,16 @@ class Candidates:
             spared = faults.fault_class(spec).kills_clients and set(victims) & set(self._topology.keep_alive)
             if spared or spec.kind in self._topology.excluded_faults:
                 raise BadConfig("the topology excludes it")
+            if self._driver.borrowed and (reason := self._opt_in_reason(spec)):
+                raise BadConfig(reason)
+
+    def _opt_in_reason(self, spec: FaultSpec) -> str:
+        kind = faults.fault_class(spec)
+        return kind.opt_in_reason(self._driver) if issubclass(kind, PodFault) else ""
 
     def _varied(self, candidate: Candidate) -> Candidate:
         spec, rng = candidate.spec, self._rng
-        if spec.kind in (*_ON_NODES, *_ON_LINKS):
+        if spec.kind in (*_ON_NODES, *_ON_PODS, *_ON_LINKS):
             lasts = rng.choice((0.5, 2.0, self._topology.durations[1]))
             return replace(candidate, spec=replace(spec, timing=Timing(lasts=lasts)))
         numbers = {"nth": rng.choice((1, 2, 3, 5)), "count": rng.randint(1, 3) if "drop" in spec.kind else 1}
@@ -93,9 +101,13 @@ class Candidates:
         return replace(candidate, spec=replace(spec, options=options))
 
     def _allows(self, kind: str) -> bool:
+        if kind in _ON_PODS and unsupported_reason(self._driver, Pods):
+            return False  # not a gap in the coverage
         if kind in self._topology.excluded_faults:
             self.left_out[kind] = self._topology.excluded_faults[kind] or "the topology excludes it"
-        elif reason := faults.KINDS[kind].unsupported_reason(self._driver, FaultSpec(kind)):
+        elif reason := self._opt_in_reason(FaultSpec(kind)) or faults.KINDS[kind].unsupported_reason(
+            self._driver, FaultSpec(kind)
+        ):
             self.left_out[kind] = reason
         return kind not in self.left_out
 
@@ -105,6 +117,13 @@ class Candidates:
             lasts = _MOMENT if kind in ("kill", "power-loss") else self._topology.durations[0]
             for group in self._groups(kind):
                 yield Candidate(FaultSpec(kind, {}, (group,), Timing(lasts=lasts)), " and ".join(group))
+        elif kind in _ON_PODS:
+            places: dict[str, list[str]] = {}
+            for node in self._topology.nodes:
+                places.setdefault(node.workload if kind == "rollout" else node.name, []).append(node.name)
+            for place, nodes in places.items():
+                if not set(nodes) & set(self._topology.keep_alive):
+                    yield Candidate(FaultSpec(kind, {}, (tuple(nodes),), Timing(lasts=_MOMENT)), place)
         elif kind in _ON_LINKS:
             links = {one.link: (one.source, one.target) for one in self._points if one.source in names}
             for place, (source, target) in links.items():

@@ -10,10 +10,10 @@ from __future__ import annotations
 import abc
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface
 from pathlib import Path
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar, Literal, Protocol
 
 from laila.common.line_channel import LineChannel
 from laila.errors import LabError
@@ -387,50 +387,133 @@ class ResourceLimits(Capability):
 # -- scheduling
 
 
+PodAction = Literal["evict", "delete", "roll", "scale", "delete-claims", "create-claims", "cordon"]
+
+
 @dataclass(frozen=True, slots=True)
 class Pod:
-    """The current pod of a node."""
+    """A pod at one moment."""
 
+    name: str
     uid: str
     machine: str
     """The name of the machine; empty while the pod is not scheduled."""
+    ready: bool
+    """Whether it is ready and not terminating."""
+    terminating: bool
+    unschedulable: bool
+    rollout: str
+    """The id of the `Pods.roll` that created it, if any."""
+    progress: str
+    """What it is doing or waiting for, for messages."""
 
     def __str__(self) -> str:
         return f"{self.uid[:8]} on {self.machine or 'no machine'}"
 
 
-class Pods(Capability):
-    """A scheduler places the nodes on machines, and can replace their pods.
+@dataclass(frozen=True, slots=True)
+class WorkloadStatus:
+    """A StatefulSet or a Deployment at one moment."""
 
-    A new pod has a new id and may be on another machine, but the node keeps its state. The methods that replace a pod
-    return when the old pod is gone; `Driver.start` waits for the new one.
+    name: str
+    replicas: int
+    """The desired number of pods."""
+    pods: tuple[Pod, ...]
+    rollout: str
+    """The id of its latest `Pods.roll`, if any."""
+    held: int
+    """How many of the first pods a rolling update skips: those below the partition, or all if it is paused."""
+    on_delete: bool
+    """Whether pods are updated only when somebody deletes them."""
+    min_ready_seconds: int
+    claim_prefixes: tuple[str, ...]
+    """The names of the claims that it creates for each pod, without the ordinal."""
+    first_ordinal: int
+
+    def added_claims(self, replicas: int) -> list[str]:
+        """Return the names of the additional claims that this number of replicas needs."""
+        ordinals = range(self.first_ordinal + self.replicas, self.first_ordinal + replicas)
+        return [f"{prefix}-{ordinal}" for prefix in self.claim_prefixes for ordinal in ordinals]
+
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """A persistent volume claim."""
+
+    name: str
+    uid: str
+    owner: str = field(default="", compare=False)
+    """The UID of the controller whose pod uses it."""
+    manifest: dict[str, Any] | None = field(default=None, compare=False)
+    """An empty claim to take its place; None if a StatefulSet creates that."""
+
+    def __str__(self) -> str:
+        return f"the claim {self.name} ({self.uid[:8]})"
+
+
+class Claims(abc.ABC):
+    """The persistent volume claims of `Pods`."""
+
+    @abc.abstractmethod
+    def of(self, name: str) -> list[Claim]:
+        """Return the claims of a node's pod, except those that are shared with other pods or meant to be."""
+
+    @abc.abstractmethod
+    def find(self, claim_name: str) -> Claim | None:
+        """Return the claim of this name, if there is one."""
+
+    @abc.abstractmethod
+    def delete(self, claim: Claim) -> None:
+        """Request the deletion of a claim. It stays for as long as a pod uses it."""
+
+    @abc.abstractmethod
+    def finish_deletion(self, claim: Claim) -> bool:
+        """If the claim was deleted, delete its owner's pods that still hold it, and then create its `manifest`.
+
+        Call it until it returns True. Pods that are already terminating keep their grace period; others get a second.
+        """
+
+
+class Pods(Capability):
+    """The nodes are pods, which a cluster places on machines and replaces.
+
+    A `workload` is written as in `NodeSpec.workload`. No method waits for the cluster to act on a request.
     """
 
     missing = "nodes of the {driver} driver are not pods; use --driver kubernetes"
+    claims: Claims
 
     @abc.abstractmethod
-    def require_replacing(self) -> None:
-        """Raise `Unsupported` if the user may not replace pods, or if a node would lose its state."""
-
-    @abc.abstractmethod
-    def require_draining(self) -> None:
-        """Raise `Unsupported` if the user may not cordon machines."""
+    def denied(self, actions: Sequence[PodAction]) -> str:
+        """Say which permissions for these actions the user lacks; empty if none."""
 
     @abc.abstractmethod
     def pod(self, name: str) -> Pod | None:
         """Return the node's pod, or None while it has none."""
 
     @abc.abstractmethod
-    def roll(self, name: str) -> None:
-        """Replace the node's pod, like `kubectl rollout restart`."""
+    def delete(self, pod: Pod) -> None:
+        """Delete a pod, like `kubectl delete pod`."""
 
     @abc.abstractmethod
-    def delete(self, name: str) -> None:
-        """Delete the node's pod, like `kubectl delete pod`."""
+    def evict(self, pod: Pod) -> str:
+        """Request the eviction of a pod. Returns why it is refused for now; empty if it was accepted."""
 
     @abc.abstractmethod
-    def evict(self, name: str, timeout: float = 60.0) -> None:
-        """Evict the node's pod, retrying for `timeout` seconds while the disruption budget forbids it."""
+    def pods_of(self, workload: str) -> tuple[Pod, ...]:
+        """Return the pods of a workload by ordinal, including those that are terminating or are not nodes."""
+
+    @abc.abstractmethod
+    def status(self, workload: str) -> WorkloadStatus:
+        """Return the settings and the pods of a workload."""
+
+    @abc.abstractmethod
+    def roll(self, workload: str, rollout: str) -> None:
+        """Start a rolling update by writing an id into the pod template. An empty id removes it."""
+
+    @abc.abstractmethod
+    def scale(self, workload: str, replicas: int) -> None:
+        """Set the number of replicas, like `kubectl scale`."""
 
     @abc.abstractmethod
     def cordon(self, machine: str) -> None:
@@ -441,5 +524,5 @@ class Pods(Capability):
         """Return the machines that this run has cordoned."""
 
     @abc.abstractmethod
-    def uncordon(self, machines: Sequence[str] | None = None) -> None:
-        """Uncordon these machines, by default all, if this run has cordoned them."""
+    def uncordon(self, machines: Sequence[str]) -> None:
+        """Uncordon these machines, if this run has cordoned them."""

@@ -18,6 +18,7 @@ from laila.lab.faults import (
     process_faults,
 )
 from laila.lab.faults.base import Fault, FaultContext
+from laila.lab.faults.pods import disruptions, workload_changes
 from laila.lab.faults.requests import kinds as request_faults
 from laila.lab.faults.roles import Hook, Roles
 from laila.lab.faults.schedule import FaultSpec
@@ -27,6 +28,8 @@ _MODULES = (
     disk_faults,
     power,
     process_faults,
+    disruptions,
+    workload_changes,
     clock_faults,
     limit_faults,
     damage,

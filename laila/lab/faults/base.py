@@ -113,6 +113,10 @@ class FaultContext:
     """The client programs with a write in flight."""
     set_full_speed: Callable[[bool], None] = lambda on: None
     """Turns the clients' pauses off (True) or back on (False)."""
+    wait_ready_now: Callable[[str], None] | None = None
+    """Set by a turn, which defers `wait_ready` to its end: for nodes that come back while their fault goes on."""
+    expected_exits: list[Callable[[str], bool]] = field(default_factory=list)
+    """Functions that tell whether the cluster is stopping a node because of a fault."""
     unaffected_volumes: list[str] = field(default_factory=list)
     """One sentence for each volume that a power loss could not affect."""
     proof_timeout: float = 30.0
@@ -282,6 +286,11 @@ class Fault(abc.ABC):
     @classmethod  # noqa: B027  most faults need nothing
     def prepare(cls, context: FaultContext, spec: FaultSpec) -> None:
         """Do what should happen before clients connect, if the fault is known by then."""
+
+    @property
+    def idle(self) -> tuple[str, ...]:
+        """The nodes on which no client can work, from the injection until the healing."""
+        return self.nodes if self.kills_clients or self.freezes_clients else ()
 
     @abc.abstractmethod
     def inject(self) -> None:

@@ -1,21 +1,20 @@
-"""Process faults: nodes are killed, paused or restarted, and pods are replaced.
+"""Process faults: nodes are killed, paused or restarted.
 
-They are proven through the driver, the nodes' ports and main processes, and the pods' UIDs, which the API server never
-reuses. While a node is down or paused, a port that answered before must not answer. After healing, it must answer
-again. After a restart, the main process must be a different one.
+They are proven through the driver, and the nodes' ports and main processes. While a node is down or paused, a port that
+answered before must not answer. After healing, it must answer again. After a restart, the main process must be a
+different one.
 """
 
 from __future__ import annotations
 
-import itertools
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Any, ClassVar
+from typing import Any
 
 from laila.errors import LabError
-from laila.lab.drivers.base import ALIVE, Driver, NodeState, require_state, unsupported_reason
-from laila.lab.drivers.capabilities import Pausing, Pod, Pods, Unsupported
+from laila.lab.drivers.base import ALIVE, Driver, NodeState, require_state
+from laila.lab.drivers.capabilities import Pausing
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import (
     Fault,
@@ -265,181 +264,3 @@ class Restart(NodeFault, kind="restart"):
                 with suppress(LabError):  # it ended meanwhile
                     driver.stop(name)
         restart_exited(driver, facts, cls.kind)
-
-
-_SCHEDULING_POLLS = 40
-"""How many times a pod is polled, over two seconds or more, before it counts as unschedulable."""
-
-
-class PodFault(NodeFault):
-    """The base class of faults that replace each affected node's pod.
-
-    The nodes keep their state, so these faults need storage that outlives pods. Except for `Drain`, they end as soon as
-    the new pods are running.
-    """
-
-    kills_clients = may_stop_nodes = True
-    method: ClassVar[str]
-    """The method of `Pods` that replaces the pod of a node, and returns when the old pod is gone."""
-
-    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
-        super().__init__(context, spec)
-        self._processes = NodeProcesses(self)
-
-    @classmethod
-    def unsupported_reason(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
-        if unsupported_reason(driver, Pods):
-            advice = (
-                "use --driver kubernetes"
-                if driver.topology.image
-                else "only nodes with an `image` run as pods"
-            )
-            return f"nodes of the {driver.name} driver are not pods; {advice}"
-        try:
-            cls._require_permissions(driver.require(Pods))
-        except Unsupported as error:
-            return str(error)
-        return ""
-
-    @staticmethod
-    def _require_permissions(pods: Pods) -> None:
-        pods.require_replacing()
-
-    def inject(self) -> None:
-        """Replace the pods one after another."""
-        self._baseline = {name: self._snapshot(name) for name in self.nodes}
-        self.save_facts(nodes=list(self.nodes))
-        for name in self.nodes:
-            self.context.close_clients(name)
-            getattr(self.driver.require(Pods), self.method)(name)
-            start_exited(self.driver, (name,))
-
-    def _snapshot(self, name: str) -> Pod:
-        self._processes.record(name)
-        pod: Pod | None = self.driver.require(Pods).pod(name)
-        if pod is None:
-            raise LabError(f"{self.spec}: {name} has no pod")
-        return pod
-
-    def _prove_node(self, name: str) -> str:
-        """Check that the node does not have its former pod."""
-        was, now = self._baseline.get(name), self.driver.require(Pods).pod(name)
-        if was is None or (now is not None and now.uid == was.uid):
-            raise FaultHadNoEffect(f"{self.spec}: {name} still has the pod {now}, as before")
-        return f"{name} ran in pod {was}, now {'it has none' if now is None else f'in {now}'}"
-
-    def prove_again(self, masked: Mapping[str, str]) -> str:
-        return ""
-
-    def _prove_node_healed(self, name: str) -> str:
-        return f"{self._processes.prove_replaced(name)}, in pod {self.driver.require(Pods).pod(name)}"
-
-    @classmethod
-    def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        restart_exited(driver, facts, cls.kind)
-
-
-class Rollout(PodFault, kind="rollout"):
-    """Pods are replaced by a rollout restart.
-
-    The StatefulSet gets a new revision, as by `kubectl rollout restart`.
-    """
-
-    method = "roll"
-
-
-class Evict(PodFault, kind="evict"):
-    """Pods are evicted, subject to the disruption budget."""
-
-    method = "evict"
-
-
-class DeletePod(PodFault, kind="delete-pod"):
-    """Pods are deleted.
-
-    The disruption budget is not checked.
-    """
-
-    method = "delete"
-
-
-class Drain(PodFault, kind="drain"):
-    """The nodes' machines are cordoned and drained; healing uncordons them.
-
-    Only the pods of this run are evicted.
-    """
-
-    _cordoned: tuple[str, ...] = ()
-
-    @staticmethod
-    def _require_permissions(pods: Pods) -> None:
-        pods.require_replacing()
-        pods.require_draining()
-
-    def inject(self) -> None:
-        """Cordon the machines, and evict pods one at a time until a replacement cannot be scheduled elsewhere.
-
-        That pod waits until the machines are uncordoned, and the remaining pods are not evicted.
-        """
-        pods_api = self.driver.require(Pods)
-        self._cordoned = tuple(dict.fromkeys(self._snapshot(name).machine for name in self.nodes))
-        pods = {name: pods_api.pod(name) for name in self.context.names}
-        self.nodes = tuple(
-            name
-            for name, pod in pods.items()
-            if pod is not None
-            and pod.machine in self._cordoned
-            and (name in self.nodes or self.driver.state(name) is NodeState.RUNNING)
-        )
-        self._baseline = {name: self._snapshot(name) for name in self.nodes}
-        self.save_facts(nodes=list(self.nodes), machines=list(self._cordoned))
-        for machine in self._cordoned:
-            pods_api.cordon(machine)
-        for number, name in enumerate(self.nodes, 1):
-            self.context.close_clients(name)
-            pods_api.evict(name)
-            if not self._was_scheduled(name):  # the disruption budget allows no other eviction now
-                self.nodes = self.nodes[:number]
-                break
-
-    def _was_scheduled(self, name: str) -> bool:
-        """Wait until the new pod has a machine and runs. Returns False if it is not scheduled in time."""
-        polls = itertools.count(1)
-
-        def settled() -> tuple[str] | None:
-            pod = self.driver.require(Pods).pod(name)
-            return (pod.machine,) if pod and (pod.machine or next(polls) >= _SCHEDULING_POLLS) else None
-
-        (machine,) = self.wait_for(settled, FaultHadNoEffect, f"another pod of {name}")
-        if machine:
-            start_exited(self.driver, (name,))
-        return bool(machine)
-
-    def prove(self) -> str:
-        """Check that this run has cordoned the machines, and that none of its nodes runs on them."""
-        cordoned = [machine for machine in self.driver.require(Pods).cordoned() if machine in self._cordoned]
-        if not cordoned:
-            raise FaultHadNoEffect(f"{self.spec}: it has not cordoned any machine")
-        return f"{', '.join(cordoned)} cordoned; {super().prove()}"
-
-    def prove_again(self, masked: Mapping[str, str]) -> str:
-        return self.prove()
-
-    def _prove_node(self, name: str) -> str:
-        text, now = super()._prove_node(name), self.driver.require(Pods).pod(name)
-        if now is not None and now.machine in self._cordoned:
-            raise FaultHadNoEffect(f"{self.spec}: {name} is still on {now.machine}")
-        return text
-
-    def prove_healed(self) -> str:
-        """Check that the machines are uncordoned, and that the nodes run and answer."""
-        cordoned = self.driver.require(Pods).cordoned()
-        if left := [machine for machine in cordoned if machine in (self._cordoned or cordoned)]:
-            raise NotHealed(f"{self.spec}: {', '.join(left)} is still cordoned")
-        return f"its machine is uncordoned; {super().prove_healed()}"
-
-    @classmethod
-    def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        """Uncordon the machines, so that pending pods can be scheduled."""
-        driver.require(Pods).uncordon(tuple(facts.get("machines", ())))
-        super().undo(driver, facts)

@@ -289,7 +289,13 @@ class _Turn:
     def _inject_one(self, text: str, spec: FaultSpec, following: Sequence[FaultSpec]) -> ScheduledFault:
         paused: list[str] = []
         before_kill = partial(self._before_kill, following, paused)
-        fault = make(replace(self.context, wait_ready=self._started.append, before_kill=before_kill), spec)
+        context = replace(
+            self.context,
+            wait_ready=self._started.append,
+            wait_ready_now=self.context.wait_ready,
+            before_kill=before_kill,
+        )
+        fault = make(context, spec)
         follower = Follower(fault, start_ids(self.context.driver, self.context.names))
         record = ScheduledFault(
             text, fault.kind, fault.nodes, fault=fault, follower=follower, watch=self.watch
@@ -302,7 +308,7 @@ class _Turn:
             self.watch.add(follower)
         finally:  # some faults choose their nodes only then
             record.nodes = fault.nodes
-            record.idle = fault.nodes if fault.kills_clients or fault.freezes_clients else ()
+            record.idle = fault.idle
             self.context.last_injected |= dict.fromkeys(fault.nodes * (spec.kind != HOOK), record.injecting)
             self.on_inject(record)
             for node in paused:  # the kill may have been interrupted

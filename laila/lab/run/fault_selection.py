@@ -8,13 +8,12 @@ from dataclasses import dataclass
 
 from laila.errors import BadConfig, LabError
 from laila.lab import faults
-from laila.lab.drivers.base import Driver, unsupported_reason
-from laila.lab.drivers.capabilities import Pods
+from laila.lab.drivers.base import Driver
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.damage import Damage
 from laila.lab.faults.kill_client import KillClient
 from laila.lab.faults.link_faults import NetworkFault
-from laila.lab.faults.process_faults import Drain, PodFault
+from laila.lab.faults.pods.base import PodFault
 from laila.lab.faults.requests.base import RequestFault
 from laila.lab.faults.schedule import NONE, FaultSpec, Schedule
 from laila.lab.run.plan import ALL, Plan
@@ -87,10 +86,8 @@ def _no_target(spec: FaultSpec, driver: Driver, workload_names: Collection[str])
 def _opt_in(spec: FaultSpec, driver: Driver) -> str:
     """Return why `all` excludes the fault on every machine; empty if it includes it."""
     kind = faults.fault_class(spec)
-    if issubclass(kind, PodFault) and unsupported_reason(driver, Pods):
-        return f"nodes of the {driver.name} driver are not pods"
-    if issubclass(kind, Drain):
-        return "it drains machines that all users of the cluster share; name it to include it"
+    if issubclass(kind, PodFault):
+        return kind.opt_in_reason(driver)
     if issubclass(kind, RequestFault):
         return "it needs a link that carries requests; name one, or run a campaign"
     if kind is KillClient:

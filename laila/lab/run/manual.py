@@ -25,6 +25,7 @@ _TRIAL_CALLBACKS = (
     "wait_ready",
     "close_clients",
     "before_kill",
+    "expected_exits",
     "holders",
     "writers",
     "set_full_speed",

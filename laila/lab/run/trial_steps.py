@@ -159,7 +159,10 @@ def _make_trial(context: StepContext, plan: Plan, key_suffix: str) -> Trial:
         context.history,
         start_client,
         ExitWatch(
-            context.driver, context.down.__contains__, partial(_mark_down, context), fault_context.wait_ready
+            context.driver,
+            partial(_stopped_by_fault, context, fault_context),
+            partial(_mark_down, context),
+            fault_context.wait_ready,
         ),
         seed=context.rng.randrange(1 << 31),
         seconds=max(plan.seconds, MIN_PEERING_SECONDS if "peering" in kinds else 0.0),
@@ -180,13 +183,17 @@ def _make_trial(context: StepContext, plan: Plan, key_suffix: str) -> Trial:
     return trial
 
 
+def _stopped_by_fault(context: StepContext, fault_context: FaultContext, node: str) -> bool:
+    return any(expects(node) for expects in fault_context.expected_exits.copy()) or node in context.down
+
+
 def _can_run_clients(context: StepContext, node: str) -> bool:
     return node == context.topology.test_name or (node not in context.down and context.is_running(node))
 
 
 def _fault_context(context: StepContext, plan: Plan) -> FaultContext:
     def wait_ready(node: str) -> None:
-        context.history.event("up", f"{node} started again on the same state", node=node)
+        context.history.event("up", f"{node} started again", node=node)
         context.session.wait_ready(node)
         context.down.discard(node)
 

@@ -255,10 +255,7 @@ def test_all_are_those_that_can_be_done_and_each_other_one_is_named() -> None:
     assert {"kill", "pause", "partition", "flip"} <= done
     assert NO_PACKETS in found.skipped["loss"]
     assert list(found.inapplicable) == [
-        "rollout",
-        "evict",
-        "delete-pod",
-        "drain",
+        *("evict", "delete-pod", "drain", "lose-volume", "node-pool-upgrade", "rollout", "scale"),
         "kill-client",
         "kill-holder",
         *(kind for kind, fault in faults.KINDS.items() if issubclass(fault, RequestFault)),

@@ -1,184 +1,200 @@
-"""Replaces pods and cordons machines, as a cluster does in normal operation."""
+"""Evicts pods, scales and restarts workloads, and cordons machines, with the requests that `kubectl` makes."""
 
 from __future__ import annotations
 
-import contextlib
-import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from pathlib import Path
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
-from laila.errors import DeadlineExceeded, LabError
-from laila.lab.drivers.capabilities import Pod, Pods, Unsupported
-from laila.lab.drivers.kubernetes import objects
-from laila.lab.drivers.kubernetes.cluster import Cluster
-from laila.lab.run_registry import Run
+from laila.errors import LabError
+from laila.lab.drivers.base import Driver
+from laila.lab.drivers.capabilities import Pod, PodAction, Pods, WorkloadStatus
+from laila.lab.drivers.kubernetes import pod_status
+from laila.lab.drivers.kubernetes.claims import NamespaceClaims, delete_by_uid
+from laila.lab.drivers.kubernetes.cluster import error_summary
+from laila.lab.drivers.kubernetes.pods import NodePods
 
-POD_EXIT_TIMEOUT = 60.0
-"""Seconds that a pod may take to terminate: twice its grace period."""
-_NO_LOG = (b"unable to retrieve container logs for ", b"failed to try resolving symlinks in path ")
-"""For a container that was just removed, the kubelet 1.36 sends one of these errors as the log, with status 200."""
-_EVICTION_RETRY_DELAY = 0.5
-"""Seconds until an eviction that the budget refused is requested again."""
-_REPLACING = (("delete", "", "pods"), ("create", "", "pods/eviction"), ("patch", "apps", "statefulsets"))
-_DRAINING = (("get", "", "nodes"), ("list", "", "nodes"), ("patch", "", "nodes"))
+CORDON = "laila.lab/cordoned-by"
+"""The annotation of a machine that names the run which has cordoned it."""
+ROLLOUT = "laila.lab/rollout"
+"""The annotation of a pod template whose change starts a rolling update."""
+_SCALE_MANAGER = "laila-lab-scale"
+_METHOD_SUFFIXES = {"statefulset": "stateful_set", "deployment": "deployment"}
+_CLAIMS = "persistentvolumeclaims"
 
 
-@dataclass(frozen=True)
 class PodPlacement(Pods):
-    """The pods of one run. The log of a replaced pod is appended to a file in the run's directory.
+    """The pods of one run, their workloads and their machines."""
 
-    `has_claims` returns whether the nodes' state outlives their pods. `on_replaced` is called with the name of a node
-    whose old pod is gone.
-    """
+    def __init__(self, driver: Driver, pods: NodePods) -> None:
+        self._driver = driver
+        self._pods = pods
+        self._cluster = pods.cluster
+        self.claims = NamespaceClaims(pods)
 
-    cluster: Cluster
-    run: Run
-    namespace: str
-    has_claims: Callable[[], bool]
-    on_replaced: Callable[[str], None]
+    def denied(self, actions: Sequence[PodAction]) -> str:
+        nodes = self._driver.topology.nodes
+        kinds = sorted({f"{node.workload.partition('/')[0]}s" for node in nodes if node.workload})
+        permissions = {
+            "evict": [("create", "", "pods/eviction")],
+            "delete": [("delete", "", "pods")],
+            "roll": [(verb, "apps", kind) for kind in kinds for verb in ("get", "patch")],
+            "scale": [
+                *(("get", "apps", kind) for kind in kinds),
+                *(("patch", "apps", f"{kind}/scale") for kind in kinds),
+                *((verb, "", _CLAIMS) for verb in ("get", "delete") if "statefulsets" in kinds),
+            ],
+            "delete-claims": [(verb, "", _CLAIMS) for verb in ("get", "delete")],
+            "create-claims": [("create", "", _CLAIMS)],
+        }
+        reasons = [self._pods.denied([one for action in actions for one in permissions.get(action, ())])]
+        if "cordon" in actions:
+            reasons.append(self._cluster.denied([(verb, "", "nodes") for verb in ("get", "list", "patch")]))
+        return "; ".join(filter(None, reasons))
 
-    def require_replacing(self) -> None:
-        if not self.has_claims():
-            raise Unsupported(
-                "the nodes' data would be lost with their pods, because the cluster has no default storage class: "
-                "name one with --storage-class"
-            )
-        if reason := self.cluster.denied(_REPLACING):
-            raise Unsupported(reason)
-
-    def require_draining(self) -> None:
-        if reason := self.cluster.denied(_DRAINING):
-            raise Unsupported(reason)
+    # -- pods
 
     def pod(self, name: str) -> Pod | None:
-        found = self.read_pod(name)
-        return None if found is None else Pod(str(found.metadata.uid), str(found.spec.node_name or ""))
+        found = self._pods.find(name)
+        return None if found is None else _summarize(found)
 
-    def read_pod(self, name: str) -> Any | None:
-        """Return the API object of a node's pod, or None if it currently has no pod."""
-        read = self.cluster.core.read_namespaced_pod
-        return self.cluster.find(f"find the pod of {name}", read, objects.pod_name(name), self.namespace)
+    def delete(self, pod: Pod) -> None:
+        delete_by_uid(self._pods, self._cluster.core.delete_namespaced_pod, pod.name, pod.uid)
 
-    def roll(self, name: str) -> None:
-        annotations = {
-            "kubectl.kubernetes.io/restartedAt": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    def evict(self, pod: Pod) -> str:
+        body = {
+            "apiVersion": "policy/v1",
+            "kind": "Eviction",
+            "metadata": {"name": pod.name},
+            "deleteOptions": {"preconditions": {"uid": pod.uid}},
         }
-        body = {"spec": {"template": {"metadata": {"annotations": annotations}}}}
-        patch = self.cluster.apps.patch_namespaced_stateful_set
-        self._replace(
-            name, lambda: self.cluster.request(f"restart {name}", patch, name, self.namespace, body)
-        )
-
-    def delete(self, name: str) -> None:
-        pod, delete = objects.pod_name(name), self.cluster.core.delete_namespaced_pod
-        self._replace(name, lambda: self.cluster.request(f"delete {pod}", delete, pod, self.namespace))
-
-    def evict(self, name: str, timeout: float = 60.0) -> None:
-        pod = objects.pod_name(name)
-        body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
-        create = self.cluster.core.create_namespaced_pod_eviction
-        deadline = time.monotonic() + timeout
-
-        def request_eviction() -> None:
-            while True:
-                try:
-                    self.cluster.request(f"evict {pod}", create, pod, self.namespace, body)
-                except LabError as error:
-                    if self.cluster.status(error) != 429 or time.monotonic() > deadline:
-                        raise
-                    time.sleep(_EVICTION_RETRY_DELAY)
-                else:
-                    return
-
-        self._replace(name, request_eviction)
-
-    def _replace(self, name: str, trigger: Callable[[], Any]) -> None:
-        """Call `trigger` to replace the node's pod, wait until the old pod is gone, and save its log."""
-        before = self.pod(name)
-        if before is None:
-            raise LabError(f"{name} has no pod that could be replaced")
-        log_data = self._pod_log(name)
-        trigger()
-        deadline = time.monotonic() + POD_EXIT_TIMEOUT
+        create = self._cluster.core.create_namespaced_pod_eviction
         try:
-            while self._has_pod(name, before):
-                with contextlib.suppress(LabError):  # it may have gone meanwhile
-                    latest = self._pod_log(name)
-                    if self._has_pod(name, before):  # else it is the log of the new pod
-                        log_data = max(log_data, latest, key=len)
-                if time.monotonic() > deadline:
-                    raise DeadlineExceeded(
-                        f"waited {POD_EXIT_TIMEOUT:g} s for the pod of {name} to terminate: {before}"
-                    )
-                time.sleep(0.2)
-        finally:
-            if not self._has_pod(name, before):
-                with self._saved_log(name).open("ab") as log:
-                    log.write(log_data)
-                self.on_replaced(name)
+            self._cluster.request(f"evict {pod.name}", create, pod.name, self._pods.namespace, body)
+        except LabError as error:
+            if self._cluster.status(error) not in (404, 409, 429):
+                raise
+            return error_summary(error.__cause__ or error)
+        return ""
 
-    def _has_pod(self, name: str, before: Pod) -> bool:
-        now = self.pod(name)
-        return now is not None and now.uid == before.uid
+    # -- workloads
 
-    def logs(self, name: str) -> bytes:
-        """Return the logs of the node's current pod and of those that this run has replaced."""
-        saved = self._saved_log(name)
-        return (saved.read_bytes() if saved.exists() else b"") + self._pod_log(name)
+    def pods_of(self, workload: str) -> tuple[Pod, ...]:
+        # A Deployment keeps the pods that a kubelet has evicted, but does not count them.
+        pods = [
+            _summarize(pod)
+            for pod in self._pods.of_workload(workload)
+            if pod.metadata.deletion_timestamp or pod.status.phase not in ("Failed", "Succeeded")
+        ]
+        return tuple(sorted(pods, key=lambda pod: (len(pod.name), pod.name)))
 
-    def _saved_log(self, name: str) -> Path:
-        return self.run.path / f"{name}.log"
-
-    def _pod_log(self, name: str) -> bytes:
-        """The whole log of a node's pod; empty when there is no pod or no container."""
-
-        def read_log(*args: str, **kwargs: Any) -> bytes:
-            """Read the log to its end here, so that a broken connection is reported like every other error."""
-            answer = self.cluster.core.read_namespaced_pod_log(*args, _preload_content=False, **kwargs)
-            return bytes(answer.data)
-
-        where = (objects.pod_name(name), self.namespace)
-        log = (
-            self.cluster.find(f"return the log of {name}", read_log, *where, container=objects.CONTAINER)
-            or b""
+    def status(self, workload: str) -> WorkloadStatus:
+        spec = self._call("read", workload).spec
+        on_delete, held, first_ordinal, prefixes = False, 0, 0, []
+        if workload.startswith("statefulset/"):
+            strategy, name = spec.update_strategy, workload.partition("/")[2]
+            on_delete = strategy.type == "OnDelete"
+            held = (strategy.rolling_update and strategy.rolling_update.partition) or 0
+            first_ordinal = (spec.ordinals and spec.ordinals.start) or 0
+            prefixes = [f"{one.metadata.name}-{name}" for one in spec.volume_claim_templates or ()]
+        elif spec.paused:
+            held = spec.replicas
+        return WorkloadStatus(
+            name=workload,
+            replicas=spec.replicas,
+            pods=self.pods_of(workload),
+            rollout=(spec.template.metadata.annotations or {}).get(ROLLOUT, ""),
+            held=held,
+            on_delete=on_delete,
+            min_ready_seconds=spec.min_ready_seconds or 0,
+            claim_prefixes=tuple(prefixes),
+            first_ordinal=first_ordinal,
         )
-        return b"" if log.startswith(_NO_LOG) else log
+
+    def roll(self, workload: str, rollout: str) -> None:
+        template = {"metadata": {"annotations": {ROLLOUT: rollout or None}}}
+        self._call("patch", workload, body={"spec": {"template": template}})
+
+    def scale(self, workload: str, replicas: int) -> None:
+        body = {"spec": {"replicas": replicas}}
+        self._call("patch", workload, "_scale", body=body, field_manager=_SCALE_MANAGER)
+        with suppress(LabError):  # the user may be allowed to scale, but not to patch
+            self._disown_replicas(workload)
+
+    def _disown_replicas(self, workload: str) -> None:
+        """Give up the field, or else the next server-side apply of another count (Helm 4) fails with a conflict."""
+        for index, entry in enumerate(self._call("read", workload).metadata.managed_fields or ()):
+            if entry.manager == _SCALE_MANAGER:
+                path = f"/metadata/managedFields/{index}"
+                unchanged = {"op": "test", "path": f"{path}/manager", "value": _SCALE_MANAGER}
+                self._call("patch", workload, body=[unchanged, {"op": "remove", "path": path}])
+
+    def _call(self, verb: str, workload: str, subresource: str = "", **arguments: Any) -> Any:
+        kind, _, name = workload.partition("/")
+        method = getattr(self._cluster.apps, f"{verb}_namespaced_{_METHOD_SUFFIXES[kind]}{subresource}")
+        return self._cluster.request(f"{verb} {workload}", method, name, self._pods.namespace, **arguments)
 
     # -- machines
 
     def cordon(self, machine: str) -> None:
-        read = self.cluster.core.read_node
-        found = self.cluster.request(f"find the machine {machine}", read, machine)
-        version = str(found.metadata.resource_version)
+        found = self._cluster.request(f"find the machine {machine}", self._cluster.core.read_node, machine)
         if found.spec.unschedulable and not self._ours(found):
             raise LabError(
                 f"{machine} is already cordoned, and not by this run: choose another node, or uncordon it"
             )
-        # Fails if the machine has changed since.
-        self._set_unschedulable(machine, True, resourceVersion=version)
+        try:
+            self._set_unschedulable(machine, True, resourceVersion=found.metadata.resource_version)
+        except LabError as error:
+            if self._cluster.status(error) != 409:
+                raise
+            self.cordon(machine)  # it has changed since it was read
 
     def cordoned(self) -> tuple[str, ...]:
         """A user who may not list machines cannot have cordoned any, so that is not an error."""
         try:
-            listed = self.cluster.request("list its machines", self.cluster.core.list_node).items
+            listed = self._cluster.request("list its machines", self._cluster.core.list_node).items
         except LabError as error:
-            if self.cluster.status(error) == 403:
+            if self._cluster.status(error) == 403:
                 return ()
             raise
         return tuple(str(one.metadata.name) for one in listed if self._ours(one))
 
-    def uncordon(self, machines: Sequence[str] | None = None) -> None:
+    def uncordon(self, machines: Sequence[str]) -> None:
         for machine in self.cordoned():
-            if machines is None or machine in machines:
+            if machine in machines:
                 self._set_unschedulable(machine, False)
 
+    def release(self) -> list[str]:
+        """Uncordon all machines that this run has cordoned, even if its journal is lost. Returns the failures."""
+        try:
+            for machine in self.cordoned():
+                self._set_unschedulable(machine, False)
+        except LabError as error:
+            return [f"cordoned machines: {error}"]
+        return []
+
+    def leftovers(self) -> list[str]:
+        return [f"the cordon of {machine}" for machine in self.cordoned()]
+
     def _ours(self, machine: Any) -> bool:
-        return bool((machine.metadata.annotations or {}).get(objects.CORDON) == self.run.run_id)
+        return bool((machine.metadata.annotations or {}).get(CORDON) == self._driver.run.run_id)
 
     def _set_unschedulable(self, machine: str, unschedulable: bool, **preconditions: str) -> None:
-        mark = {objects.CORDON: self.run.run_id if unschedulable else None}
+        mark = {CORDON: self._driver.run.run_id if unschedulable else None}
         body = {"metadata": {"annotations": mark, **preconditions}, "spec": {"unschedulable": unschedulable}}
         action = f"{'' if unschedulable else 'un'}cordon {machine}"
-        self.cluster.request(action, self.cluster.core.patch_node, machine, body)
+        self._cluster.request(action, self._cluster.core.patch_node, machine, body)
+
+
+def _summarize(pod: Any) -> Pod:
+    terminating = pod.metadata.deletion_timestamp is not None
+    return Pod(
+        name=pod.metadata.name,
+        uid=pod.metadata.uid,
+        machine=pod.spec.node_name or "",
+        ready=pod_status.is_ready(pod) and not terminating,
+        terminating=terminating,
+        unschedulable=any(one.reason == "Unschedulable" for one in pod.status.conditions or ()),
+        rollout=(pod.metadata.annotations or {}).get(ROLLOUT, ""),
+        progress=pod_status.progress(pod),
+    )

@@ -1,0 +1,120 @@
+"""Deletes the persistent volume claims of pods, so that their successors start on empty volumes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from laila.errors import LabError
+from laila.lab.drivers.capabilities import Claim, Claims
+from laila.lab.drivers.kubernetes.pods import NodePods
+
+_BINDING_ANNOTATIONS = (
+    "pv.kubernetes.io/",
+    "volume.kubernetes.io/",
+    "volume.beta.kubernetes.io/storage-prov",
+)
+"""Prefixes of the annotations that tie a claim to its present volume and machine."""
+_NOT_COPIED = ("volumeName", "dataSource", "dataSourceRef")
+"""The fields of a claim's spec with which its successor would not be empty."""
+
+
+class NamespaceClaims(Claims):
+    """The claims in the namespace of a run. Pods are read from the API server here, because a cache may lag."""
+
+    def __init__(self, pods: NodePods) -> None:
+        self._pods = pods
+        self._cluster = pods.cluster
+        self._core = pods.cluster.core
+
+    def of(self, name: str) -> list[Claim]:
+        pod, claims = self._pods.get(name), []
+        for volume, claim_name in _mounted(pod).items():
+            if (found := self._read(claim_name)) is None:
+                continue
+            if claim_name == f"{volume}-{pod.metadata.name}":  # from a volumeClaimTemplate
+                manifest = None
+            elif self._is_shared(found, pod):
+                continue
+            else:
+                manifest = self._blank_copy(found)
+            claims.append(Claim(claim_name, found.metadata.uid, _owner(pod), manifest))
+        return claims
+
+    def find(self, claim_name: str) -> Claim | None:
+        found = self._read(claim_name)
+        return None if found is None else Claim(claim_name, found.metadata.uid)
+
+    def delete(self, claim: Claim) -> None:
+        delete_by_uid(self._pods, self._core.delete_namespaced_persistent_volume_claim, claim.name, claim.uid)
+
+    def finish_deletion(self, claim: Claim) -> bool:
+        users = self._users(
+            claim.name
+        )  # first: a pod that is listed after the claim may already use its successor
+        found = self._read(claim.name)
+        if found is None and claim.manifest is not None:
+            create = self._core.create_namespaced_persistent_volume_claim
+            self._cluster.request(
+                f"create the claim {claim.name}", create, self._pods.namespace, claim.manifest
+            )
+        if found is None or found.metadata.uid != claim.uid or not found.metadata.deletion_timestamp:
+            return True
+        for pod in users:
+            if pod.spec.node_name and _owner(pod) == claim.owner and not pod.metadata.deletion_timestamp:
+                delete_by_uid(
+                    self._pods,
+                    self._core.delete_namespaced_pod,
+                    pod.metadata.name,
+                    pod.metadata.uid,
+                    gracePeriodSeconds=1,
+                )
+        return False
+
+    def _read(self, name: str) -> Any:
+        read = self._core.read_namespaced_persistent_volume_claim
+        return self._cluster.find(f"find the claim {name}", read, name, self._pods.namespace)
+
+    def _users(self, name: str) -> list[Any]:
+        listed = self._cluster.request("list pods", self._core.list_namespaced_pod, self._pods.namespace)
+        return [pod for pod in listed.items if name in _mounted(pod).values()]
+
+    def _is_shared(self, claim: Any, pod: Any) -> bool:
+        if any(mode.endswith("Many") for mode in claim.spec.access_modes):
+            return True
+        return any(
+            one.metadata.uid != pod.metadata.uid and not one.metadata.deletion_timestamp
+            for one in self._users(claim.metadata.name)
+        )
+
+    def _blank_copy(self, claim: Any) -> dict[str, Any]:
+        data = self._cluster.api.sanitize_for_serialization(claim)
+        metadata = {key: data["metadata"].get(key) for key in ("name", "labels", "ownerReferences")}
+        metadata["annotations"] = {
+            key: value
+            for key, value in (claim.metadata.annotations or {}).items()
+            if not key.startswith(_BINDING_ANNOTATIONS)
+        }
+        spec = {key: value for key, value in data["spec"].items() if key not in _NOT_COPIED}
+        return {"metadata": metadata, "spec": spec}
+
+
+def delete_by_uid(pods: NodePods, method: Any, name: str, uid: str, **options: int) -> None:
+    """Delete an object in the pods' namespace, unless it is gone or a new one has taken its name."""
+    body = {"preconditions": {"uid": uid}, **options}
+    try:
+        pods.cluster.find(f"delete {name}", method, name, pods.namespace, body=body)
+    except LabError as error:
+        if pods.cluster.status(error) != 409:
+            raise
+
+
+def _mounted(pod: Any) -> dict[str, str]:
+    """Return the claim of each volume of a pod that has one."""
+    volumes = pod.spec.volumes or ()
+    return {
+        one.name: one.persistent_volume_claim.claim_name for one in volumes if one.persistent_volume_claim
+    }
+
+
+def _owner(pod: Any) -> str:
+    return next((str(one.uid) for one in pod.metadata.owner_references or () if one.controller), "")
