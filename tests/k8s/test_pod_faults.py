@@ -1,163 +1,238 @@
-"""Faults on pods: each is seen when it is there and only then, and undone, also by others when its controller dies."""
+"""Cluster faults in an attached namespace, which must be as before after each. kubectl is the witness."""
 
 from __future__ import annotations
 
 import json
-from collections import Counter
+import os
+import random
+import secrets
+import subprocess
 from collections.abc import Iterator
-from dataclasses import replace
-from functools import partial
+from contextlib import contextmanager
 from pathlib import Path
-from typing import ClassVar
+from typing import Any
 
 import pytest
-from shelf import shelf
 
-from laila.common.line_channel import run_to_end
-from laila.errors import LabError
-from laila.lab.drivers.base import Driver, NodeState
-from laila.lab.drivers.capabilities import Pods
-from laila.lab.drivers.kubernetes import objects
-from laila.lab.drivers.kubernetes.cluster import Cluster, PodProgram
-from laila.lab.drivers.kubernetes.driver import KubernetesDriver
-from laila.lab.faults import fault_journal
-from laila.lab.topology import ClusterSpec, Topology
-from laila.selfcheck.topologies import replicated
-from tests.support.fault_conformance import FaultConformance, made
-from tests.support.labs import lab
+from laila.errors import BadConfig, LabError
+from laila.lab.campaign.candidates import Candidates
+from laila.lab.faults import fault_journal, healing
+from laila.lab.faults.base import FaultHadNoEffect, NotHealed
+from laila.lab.faults.schedule import schedule
+from laila.lab.run import fault_selection
+from laila.lab.run.lab import LabController
+from laila.lab.run.plan import Plan
+from laila.topologies import load
+from tests.support.fault_conformance import holding, made
 
-KILL_AGENTS = """
-import os, signal
-for pid in (one for one in os.listdir("/proc") if one.isdigit()):
+NAMESPACE = f"pod-faults-{secrets.token_hex(3)}"
+KINDS = ("evict", "delete-pod", "drain", "rollout", "scale", "lose-volume", "node-pool-upgrade")
+PODS = ("db-0", "db-1", "deployment/web")
+
+
+def kubectl(*words: str, stdin: str = "") -> str:
+    argv = ["kubectl", "--namespace", NAMESPACE, *words]
+    done = subprocess.run(argv, input=stdin, capture_output=True, text=True, timeout=240, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def objects(kinds: str) -> dict[str, Any]:
+    return {one["metadata"]["name"]: one for one in json.loads(kubectl("get", kinds, "-o", "json"))["items"]}
+
+
+def uids() -> dict[str, str]:
+    return {name: pod["metadata"]["uid"] for name, pod in objects("pods").items()}
+
+
+def replaced(before: dict[str, str]) -> set[str]:
+    return {name for name, _ in before.items() - uids().items()}
+
+
+def cordoned() -> set[str]:
+    return {name for name, machine in objects("nodes").items() if machine["spec"].get("unschedulable")}
+
+
+def write_data() -> None:
+    for pod in PODS:
+        kubectl("exec", pod, "--", "touch", "/data/written")
+
+
+def pods_with_data() -> set[str]:
+    return {pod for pod in PODS if "written" in kubectl("exec", pod, "--", "ls", "/data")}
+
+
+@contextmanager
+def changed(target: str, field: str, value: object) -> Iterator[None]:
+    def put(new: object) -> None:
+        kubectl(
+            "patch",
+            target,
+            "--type=json",
+            "-p",
+            json.dumps([{"op": "add", "path": f"/spec/{field}", "value": new}]),
+        )
+
+    before = json.loads(kubectl("get", target, "-o", "json"))["spec"].get(field)
+    put(value)
     try:
-        words = open(f"/proc/{pid}/cmdline").read().split("\\0")
-    except OSError:
-        continue
-    if any(word.endswith("/agent.py") for word in words):
-        os.kill(int(pid), signal.SIGKILL)
-"""
+        yield
+    finally:
+        put(before)
 
 
-class TestFaultsOfPods(FaultConformance):
-    driver_name = "kubernetes"
-    specs: ClassVar[tuple[str, ...]] = (
-        "kill@node1",
-        "pause@node2",
-        "restart@node3",
-        "partition@node1/node2.node3",
-        "isolate@node2",
-        "one-way@node1/node2",
-        "latency:ms=60@node2",
-        "loss:percent=25@node1",
-        "bandwidth:kbit=800@node1/node3",
-        "reset@node2",
-        "refuse@node3",
-        "delete-pod@node1",
-        "drain@node2",
-        "evict@node3",
-        "rollout@node1",
-    )
-    turns: ClassVar[tuple[str, ...]] = (
-        "kill@node1+pause@node2",
-        "partition@node1/node2+latency:ms=60@node3",
-        "evict@node2",
-        "drain@node1",
-    )
-    momentary = FaultConformance.momentary | {"delete-pod", "evict", "rollout"}
-    claims: ClassVar[str] = ""
-
-    @pytest.fixture(scope="class")
-    @classmethod
-    def home(cls, cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-        """What a lab needs before it is made: volumes too."""
-        with shelf(cluster, 4) as cls.claims:
-            yield tmp_path_factory.mktemp("class-home")
-
-    @classmethod
-    def shape(cls) -> Topology:
-        return replace(replicated(3), cluster=ClusterSpec(storage_class=cls.claims))
-
-    def kill_agents(self, driver: Driver) -> None:
-        assert isinstance(driver, KubernetesDriver)
-        for name in driver.topology.names:
-            pod = driver.cluster.core.read_namespaced_pod(objects.pod_name(name), driver.namespace)
-            for one in pod.spec.ephemeral_containers or ():
-                if objects.is_running(pod, one.name):
-                    words = ["python3", "-c", KILL_AGENTS]
-                    where = (driver.namespace, pod.metadata.name, one.name)
-                    program = PodProgram(driver.cluster, where, words, stdin=False)
-                    assert run_to_end(program, 20.0, "killing agents").code == 0
-
-    def test_a_machine_that_somebody_else_closed_is_left_alone(self, driver: Driver) -> None:
-        assert isinstance(driver, KubernetesDriver)
-        placed = driver.require(Pods).pod("node1")
-        assert placed is not None
-        patch = partial(driver.cluster.core.patch_node, placed.machine)
-        patch({"spec": {"unschedulable": True}})
-        try:
-            with made(driver, "drain@node1") as (fault,):
-                with pytest.raises(
-                    LabError, match=f"{placed.machine} is already cordoned, and not by this run"
-                ):
-                    fault_journal.inject(fault)
-            assert driver.cluster.core.read_node(placed.machine).spec.unschedulable
-            assert driver.require(Pods).pod("node1") == placed
-        finally:
-            patch({"spec": {"unschedulable": False}})
-
-    def test_who_finds_no_other_machine_waits_and_the_rest_stays(self, driver: Driver) -> None:
-        assert isinstance(driver, KubernetesDriver)
-        before = {name: driver.require(Pods).pod(name) for name in driver.topology.names}
-        where = Counter(pod.machine for pod in before.values() if pod is not None)
-        full = where.most_common(1)[0][0]
-        first, *rest = [name for name, pod in before.items() if pod is not None and pod.machine == full]
-        others = [one.metadata.name for one in driver.cluster.core.list_node().items]
-        others.remove(full)
-        try:
-            for machine in others:
-                driver.cluster.core.patch_node(machine, {"spec": {"unschedulable": True}})
-            with made(driver, f"drain@{first}") as (fault,):
-                entry = fault_journal.inject(fault)
-                assert f"{first} ran in pod {before[first]}, now in " in (proof := fault.prove())
-                assert "on no machine" in proof
-                assert {name: driver.require(Pods).pod(name) for name in rest} == {
-                    name: before[name] for name in rest
-                }
-                assert driver.state(first) is NodeState.EXITED
-                fault_journal.heal(fault, entry)
-                fault.prove_healed()
-        finally:
-            for machine in others:
-                driver.cluster.core.patch_node(machine, {"spec": {"unschedulable": False}})
-
-    def test_what_a_pod_wrote_before_it_was_replaced_is_kept(self, driver: Driver) -> None:
-        with made(driver, "delete-pod@node2") as (fault,):
-            before = driver.logs("node2")
-            fault_journal.heal(fault, fault_journal.inject(fault))
-        after = driver.logs("node2")
-        assert after.startswith(before)
-        assert after.count(b'"ready"') == before.count(b'"ready"') + 1
-        assert after.count(b'"stopped"') == before.count(b'"stopped"') + 1, "its last words too"
+@pytest.fixture(scope="module", autouse=True)
+def lab_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("LAILA_LAB_HOME", str(home := tmp_path_factory.mktemp("lab-home")))
+        patch.setenv("LAILA_LAB_CONFIRM_NAMESPACE", NAMESPACE)
+        yield home
 
 
-def test_pods_without_storage_are_not_replaced(cluster: Cluster) -> None:
-    if cluster.default_class():
-        pytest.skip("this cluster has a default storage class")
-    done = lab("check", "replicated", "--driver", "kubernetes", "--faults", "evict")
-    assert done.returncode == 2
-    assert (
-        "evict is not supported here: the nodes' data would be lost with their pods"
-        in done.stdout + done.stderr
-    )
+@pytest.fixture(scope="module")
+def attached(lab_home: Path) -> Iterator[LabController]:
+    manifests = Path(__file__).with_name("idle_workloads.yaml").read_text()
+    manifests = manifests.replace("laila-node:dev", os.environ.get("LAILA_TEST_IMAGE", "laila-node:dev"))
+    kubectl("create", "namespace", NAMESPACE)
+    try:
+        kubectl("apply", "--server-side", "-f", "-", stdin=manifests)
+        kubectl("rollout", "status", "statefulset/db", "deployment/web")
+        (file := lab_home / "app.toml").write_text(f'[kubernetes]\nattach = "{NAMESPACE}"\n')
+        with LabController(load(str(file))) as controller:
+            controller.start()
+            yield controller
+    finally:
+        kubectl("delete", "namespace", NAMESPACE, "--wait=false")
 
 
-@pytest.mark.parametrize("topology", ["replicated", "shared-volume"])
-def test_a_check_while_pods_are_replaced(cluster: Cluster, tmp_path: Path, topology: str) -> None:
-    faults = "evict,drain,rollout,delete-pod,partition"
-    with shelf(cluster, 6, shared=topology == "shared-volume") as name:
-        words = ["--storage-class", name, "--shared-class", name, "--faults", faults, "--out", str(tmp_path)]
-        done = lab("check", topology, "--driver", "kubernetes", *words)
-    assert done.returncode == 0, done.stdout + done.stderr
-    (folder,) = tmp_path.iterdir()
-    injected_faults = json.loads((folder / "result.json").read_text())["faults"]
-    assert sorted(record["what"] for record in injected_faults) == sorted(faults.split(","))
+@pytest.fixture(autouse=True)
+def _nothing_is_left(attached: LabController) -> Iterator[None]:
+    def state() -> object:
+        claims = {
+            name: (one["metadata"]["labels"], one["metadata"].get("deletionTimestamp"))
+            for name, one in objects("pvc").items()
+        }
+        return {name: one["spec"] for name, one in objects("statefulsets,deployments").items()}, claims
+
+    before = state()
+    yield
+    assert state() == before
+    assert fault_journal.open_entries(attached.driver.run) == []
+
+
+def test_no_fault_is_proven_without_its_injection(attached: LabController) -> None:
+    with made(attached.driver, "+".join(KINDS)) as faults:
+        for fault in faults:
+            with pytest.raises(FaultHadNoEffect):
+                fault.prove()
+
+
+def test_the_lab_chooses_none_by_itself(attached: LabController) -> None:
+    selection = fault_selection.select(attached.driver, Plan(faults="all"), ("register",))
+    assert all("name it" in selection.inapplicable[kind] for kind in KINDS)
+    candidates = Candidates(attached.driver, (), random.Random(0))
+    assert not {one.spec.kind for one in candidates.systematic} & set(KINDS)
+    with pytest.raises(BadConfig, match="destroys data"):
+        candidates.require_allowed(schedule("lose-volume@db-0"))
+
+
+def test_a_refused_eviction_loses_no_volume_and_a_deletion_ignores_the_budget(
+    attached: LabController,
+) -> None:
+    write_data()
+    before = uids()
+    with changed("pdb/db", "maxUnavailable", 0):
+        with pytest.raises(FaultHadNoEffect, match="db-0 could not be evicted"):
+            with attached.fault("node-pool-upgrade@db-0:timeout=1"):
+                pass
+        assert replaced(before) == set()
+        with attached.fault("delete-pod@db-0"):
+            assert replaced(before) == {"db-0"}
+    assert pods_with_data() == set(PODS)
+
+
+@pytest.mark.parametrize(
+    ("fault", "kept"),
+    [
+        ("node-pool-upgrade@db-1.web-0", {"db-0"}),
+        pytest.param("lose-volume@db-0.web-0", {"db-1"}, marks=pytest.mark.thorough),
+        pytest.param("evict@*", set(PODS), marks=pytest.mark.thorough),
+    ],
+)
+def test_only_the_named_volumes_are_lost(attached: LabController, fault: str, kept: set[str]) -> None:
+    write_data()
+    with attached.fault(fault):
+        pass
+    assert pods_with_data() == kept
+
+
+@pytest.mark.thorough
+def test_a_shared_claim_is_not_lost(attached: LabController) -> None:
+    with attached.fault("scale@web-0"), pytest.raises(FaultHadNoEffect, match="no persistent volume claim"):
+        with attached.fault("lose-volume@web-0"):
+            pass
+
+
+@pytest.mark.parametrize(
+    ("strategy", "updated"),
+    [
+        ({"type": "OnDelete"}, {"db-0", "db-1"}),
+        pytest.param({"rollingUpdate": {"partition": 1}}, {"db-1"}, marks=pytest.mark.thorough),
+    ],
+)
+def test_a_rollout_follows_the_strategy(attached: LabController, strategy: object, updated: set[str]) -> None:
+    before, events, context = uids(), [], attached.manual.context
+    with changed("statefulset/db", "updateStrategy", strategy), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(context, "close_clients", lambda node: events.append(("stop", node)))
+        patch.setattr(context, "wait_ready", lambda node: events.append(("resume", node)))
+        with attached.fault("rollout"):
+            assert replaced(before) == updated | (before.keys() - {"db-0", "db-1"})
+            assert set(events) == {
+                (what, node) for what in ("stop", "resume") for node in (*updated, "web-0")
+            }
+    assert "laila.lab/rollout" not in json.dumps(objects("pods"))
+
+
+def test_changes_that_change_nothing_are_refused(attached: LabController) -> None:
+    with changed("deployment/web", "paused", True), pytest.raises(FaultHadNoEffect, match="resume the"):
+        with attached.fault("rollout@web-0"):
+            pass
+    with pytest.raises(FaultHadNoEffect, match="from 2 to 2"), attached.fault("scale:to=2@db-0"):
+        pass
+
+
+@pytest.mark.thorough
+def test_scaling_down_and_back_keeps_the_data(attached: LabController) -> None:
+    write_data()
+    with attached.fault("scale:by=-1@*"):
+        assert set(uids()) == {"db-0"}
+        with attached.fault("scale@db-0"):  # its claim existed before
+            pass
+    assert pods_with_data() == set(PODS)
+
+
+def test_what_a_killed_controller_leaves_is_undone(attached: LabController) -> None:
+    machine = objects("pods")["db-0"]["spec"]["nodeName"]
+    with holding(attached.driver, "rollout@web-0+scale@db-0+drain@db-0") as holder:
+        holder.kill()
+    try:
+        assert machine in cordoned()
+        assert "data-db-2" in objects("pvc")
+        with made(attached.driver, "drain") as (fault,), pytest.raises(NotHealed):
+            fault.prove_healed()
+    finally:
+        assert healing.heal_all(attached.driver) == []
+    assert machine not in cordoned()
+    kubectl("rollout", "status", "statefulset/db", "deployment/web")
+    assert "laila-lab" not in kubectl("get", "statefulset/db", "--show-managed-fields", "-o", "json")
+
+
+def test_a_machine_that_somebody_else_cordoned_is_left_alone(attached: LabController) -> None:
+    machine = objects("pods")["db-0"]["spec"]["nodeName"]
+    with changed(f"node/{machine}", "unschedulable", True):
+        with (
+            pytest.raises(LabError, match="already cordoned, and not by this run"),
+            attached.fault("drain@db-0"),
+        ):
+            pass
+        assert machine in cordoned()
