@@ -21,6 +21,7 @@ import json
 import os
 import re
 import signal
+import socket
 import sys
 import time
 from collections.abc import Callable
@@ -31,6 +32,7 @@ DIRECTORY = Path(__file__).parent
 TIMEOUT = 20.0
 _PROC = Path("/proc")
 _PTRACE_CONT, _PTRACE_SEIZE, _PTRACE_INTERRUPT = 7, 0x4206, 0x4207
+_INVISIBLE = "its machine shows no process of it: it has exited, or it runs in a sandbox such as gVisor"
 _POLL_INTERVAL = 0.02
 
 
@@ -61,9 +63,7 @@ def processes(owner: str) -> list[int]:
 
 def _first_process(owner: str) -> int:
     if not (found := processes(owner)):
-        raise OSError(
-            "its machine shows no process of it: it has exited, or it runs in a sandbox such as gVisor"
-        )
+        raise OSError(_INVISIBLE)
     return found[0]
 
 
@@ -192,21 +192,29 @@ def start_holder(action: str, container: str, grace: float) -> object:
         os._exit(0)
 
 
-def run_in_network(pod: str, arguments: tuple[str, ...]) -> None:
-    """Become the fault agent of a pod. The pod's oldest process keeps its network across restarts of containers."""
-    pid = _first_process(pod)
-    if (_PROC / str(pid) / "ns/net").readlink() == (_PROC / "1/ns/net").readlink():
-        raise OSError("the pod uses the network of its machine, which the lab does not change")
+def _has_address(pid: int, ip: str) -> bool:
+    if ":" in ip:
+        return socket.inet_pton(socket.AF_INET6, ip).hex() in _read(pid, "net/if_inet6")
+    return bool(re.search(rf" {re.escape(ip)}\s+/32 host LOCAL", _read(pid, "net/fib_trie")))
+
+
+def run_in_network(pod: str, ip: str, *arguments: str) -> None:
+    """Become the fault agent of a pod. The pod's oldest process keeps its network across restarts of containers.
+
+    The address rules out processes of the container runtime, which are in the machine's network.
+    """
+    if not (pid := next((pid for pid in processes(pod) if _has_address(pid, ip)), 0)):
+        raise OSError(_INVISIBLE)
     agent = [sys.executable, "-I", str(DIRECTORY / "fault_agent.py"), "--pid", str(pid), *arguments]
     os.execv(sys.executable, agent)  # noqa: S606  the lab's own script
 
 
 def main(action: str, owner: str, *arguments: str) -> None:
-    """`pause CONTAINER`, `stop CONTAINER GRACE`, `release CONTAINER`, or `network POD ARGUMENT…`."""
+    """`pause CONTAINER`, `stop CONTAINER GRACE`, `release CONTAINER`, or `network POD IP ARGUMENT…`."""
     if not re.fullmatch(r"[0-9a-f-]{32,}", owner):  # a shorter one could match the processes of others
         raise OSError(f"{owner!r} is not the id of a container or a pod")
     if action == "network":
-        run_in_network(owner, arguments)
+        run_in_network(owner, *arguments)
     elif action == "release":
         release(owner)
     else:

@@ -77,7 +77,14 @@ class PodAgents(Agents):
         helper, pod = self._machines.of(name), self._pods.get(name)
         if pod.spec.host_network:
             raise LabError(_HOST_NETWORK.format(name=name))
-        argv = [*PROCESS_AGENT, "network", pod.metadata.uid, "--lease", f"{AGENT_LEASE:g}"]
+        argv = [
+            *PROCESS_AGENT,
+            "network",
+            pod.metadata.uid,
+            self._pods.ips(name)[0],
+            "--lease",
+            f"{AGENT_LEASE:g}",
+        ]
         return LineChannel(self._machines.helpers.spawn(helper, argv))
 
     def can_reach(self, name: str) -> bool:
