@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 from laila.common import startup
 from laila.common.secret import exposure, read_optional_secret, read_secret
-from laila.errors import LailaError, StorageError
+from laila.errors import LailaError, StorageError, Unreachable
 from laila.node import logs
 from laila.node.config import NodeConfig, misspelled_variables
 from laila.node.discovery import Discovery
@@ -193,7 +193,7 @@ class Daemon:
             from laila.node.served_pool import ServedPool, create_store  # few nodes need these
 
             served = replicas[pool.replica]
-            if pool.initial_members:
+            if pool.initial_members or self.config.statefulset:
                 served.create_store = partial(
                     create_store, served, partial(self._initial_members, pool), policy, self._secrets[0]
                 )
@@ -202,7 +202,10 @@ class Daemon:
 
     def _initial_members(self, pool: PoolConfig) -> Sequence[ListenAddress]:
         scaler = self.state.scaler
-        return (scaler and scaler.initial_members()) or pool.initial_members
+        members = (scaler and scaler.initial_members()) or pool.initial_members
+        if not members:
+            raise Unreachable("the StatefulSet's scale is not known yet; the node's log says why")
+        return members
 
     def _follow_statefulset(self) -> None:
         name, state = self.config.statefulset, self.state

@@ -9,7 +9,7 @@ metadata:
     {{- include "laila.clientLabel" . | nindent 4 }}
   annotations:
     helm.sh/hook: test
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-delete-policy: before-hook-creation # Helm 3 would delete a successful pod before --logs reads it
 spec:
   {{- include "laila.podSpec" . | nindent 2 }}
   automountServiceAccountToken: false
