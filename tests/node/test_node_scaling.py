@@ -1,0 +1,172 @@
+"""The members follow the scale of a StatefulSet. The nodes are real; tests/k8s has the real API server and DNS."""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from laila import constant
+from laila.errors import BadConfig, QuorumLost, Unreachable
+from laila.node import daemon, scaling, stopping
+from laila.node.config import load
+from laila.node.settings import ListenAddress
+from laila.stores.replicated.store import ReplicatedStore
+from tests.support.ports import free_port
+from tests.support.running_nodes import Nodes
+from tests.support.waiting import wait_until
+
+
+class Pods:
+    """Nodes in this process, named like the pods of a StatefulSet. Pod N listens on 127.0.1.(N + 1)."""
+
+    def __init__(self, nodes: Nodes) -> None:
+        self._nodes, self._port = nodes, free_port()
+        self.scale: int | None = 3
+        self.running: dict[int, daemon.Daemon] = {}
+
+    def read_scale(self) -> int:
+        if self.scale is None:
+            raise Unreachable("the API server does not answer")
+        return self.scale
+
+    def start(self, *ordinals: int) -> None:
+        first = [f"pod-{ordinal}.test:{self._port}" for ordinal in range(3)]
+        for ordinal in ordinals:
+            state = self._nodes.folder / f"state-{ordinal}"
+            settings = {
+                "name": f"pod-{ordinal}",
+                "listen": f"127.0.1.{ordinal + 1}:{self._port}",
+                "advertise": f"pod-{ordinal}.test:{self._port}",
+                "status": "127.0.0.1:0",
+                "secret_file": str(self._nodes.secret_file),
+                "state_dir": str(state),
+                "peers": ",".join(first),
+                "replicas": f"store={state}/replica",
+                "pools": f"alpha=replicated:store@{'+'.join(first)}",
+                "statefulset": "pod",
+            }
+            config = load(settings, {})
+            self.running[ordinal] = daemon.Daemon(config, daemon._read_secrets(config))
+            self.running[ordinal].start()
+
+    def stop(self, *ordinals: int) -> None:
+        for ordinal in ordinals:
+            self.running.pop(ordinal).close()
+
+    def policy(self, ordinal: int) -> Any:
+        return self.running[ordinal].state.policy
+
+    def store(self, ordinal: int) -> ReplicatedStore:
+        return self.running[ordinal].state.replicas[0].store(60)
+
+    def reasons(self, ordinal: int) -> str:
+        return "; ".join(self.running[ordinal].state.reasons())
+
+    def verdict(self, ordinal: int) -> str:
+        return self.running[ordinal]._stop_guard.check().code
+
+    def wait_for_members(self, count: int) -> None:
+        def settled() -> bool:
+            view = self.store(min(self.running)).view
+            ready = {ordinal for ordinal in self.running if not self.reasons(ordinal)}
+            return len(view.members) == count and not view.next and ready == self.running.keys() & range(count)
+
+        wait_until(settled, f"{count} members")
+
+
+@pytest.fixture
+def pods(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pods]:
+    pods, resolve = Pods(nodes), socket.getaddrinfo
+
+    def resolve_pod(host: Any, *more: Any, **options: Any) -> Any:
+        found = re.fullmatch(r"pod-(\d)\.test", str(host))
+        return resolve(f"127.0.1.{int(found[1]) + 1}" if found else host, *more, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_pod)
+    monkeypatch.setattr(scaling, "ScaleReader", lambda *_: pods.read_scale)
+    monkeypatch.setattr(scaling, "INTERVAL", 0.1)
+    monkeypatch.setattr(stopping, "MIN_UPTIME", 0.0)
+    try:
+        pods.start(0, 1, 2)
+        pods.wait_for_members(3)
+        pods.policy(0).memorize(constant("first", nickname="kept")).wait()
+        yield pods
+    finally:
+        pods.stop(*pods.running)
+
+
+@pytest.mark.real
+def test_members_join_leave_and_join_again_with_their_old_volumes(pods: Pods) -> None:
+    pods.scale = 5
+    pods.start(3)
+    wait_until(lambda: "pod-4.test" in pods.reasons(3) or "all new pods" in pods.reasons(3), "the reason")
+    pods.start(4)
+    pods.wait_for_members(5)
+
+    pods.scale = 3
+    pods.wait_for_members(3)
+    assert [pods.verdict(3), pods.verdict(4)] == ["ok", "ok"]
+    pods.stop(3, 4)
+    pods.policy(0).memorize(constant("second", nickname="kept")).wait()
+
+    pods.scale = 5
+    pods.start(3, 4)
+    pods.wait_for_members(5)
+    pods.stop(0, 1)
+    assert pods.policy(4).remember(nickname="kept").data == "second"
+
+
+@pytest.mark.real
+@pytest.mark.thorough
+def test_a_pod_stays_until_the_remaining_members_have_a_quorum(pods: Pods) -> None:
+    pods.stop(1)
+    pods.scale = 2
+    with pytest.raises(QuorumLost, match="they would have no quorum"):
+        pods.store(0).set_replicas([member.where for member in pods.store(0).members[:2]])
+    wait_until(lambda: pods.verdict(2) == "leaving", "the refusal")
+    assert pods.policy(2).remember(nickname="kept").data == "first"
+    pods.start(1)
+    pods.wait_for_members(2)
+    assert pods.verdict(2) == "ok"
+
+
+@pytest.mark.real
+@pytest.mark.thorough
+@pytest.mark.parametrize(("scale", "members"), [(4, 4), (3, 3)])
+def test_another_node_finishes_or_undoes_an_interrupted_change(
+    pods: Pods, monkeypatch: pytest.MonkeyPatch, scale: int, members: int
+) -> None:
+    def interrupt(view: object) -> None:
+        raise QuorumLost("interrupted")
+
+    monkeypatch.setattr(pods.store(0), "_catch_up", interrupt)
+    pods.start(3)
+    pods.scale = 4
+    wait_until(lambda: pods.store(1).view.next, "the joint membership")
+    pods.stop(0)
+    pods.scale = scale
+    pods.wait_for_members(members)
+
+
+@pytest.mark.real
+def test_the_members_stay_while_the_scale_is_zero_or_unknown(pods: Pods) -> None:
+    scaler, before = pods.running[0].state.scaler, pods.store(0).view.members
+    assert scaler is not None
+    pods.scale = 0
+    scaler.reconcile()
+    pods.scale = None
+    with pytest.raises(Unreachable):
+        scaler.reconcile()
+    assert (pods.store(0).view.members, pods.reasons(0)) == (before, "")
+
+
+def test_the_setting_is_refused_outside_a_pod(tmp_path: Path) -> None:
+    with pytest.raises(BadConfig, match="service account token"):
+        scaling.ScaleReader("laila", {}, tmp_path)
+    with pytest.raises(BadConfig, match="this pod's DNS name"):
+        scaling.PodAddresses("laila", ListenAddress("10.0.0.1", 7400))

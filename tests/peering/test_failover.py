@@ -1,0 +1,87 @@
+"""The calls of a peer with `failover=True` while no node answers at its address."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from laila import Limits, Policy, constant
+from laila.common.secret import new_secret
+from laila.errors import DeadlineExceeded, PeerLost
+from laila.peering.peer import Peer
+from laila.pools import SqlitePool
+from tests.support.ports import free_port
+from tests.support.waiting import wait_until
+
+SECRET = new_secret()
+
+
+@pytest.fixture
+def address() -> str:
+    return f"127.0.0.1:{free_port()}"
+
+
+@pytest.fixture
+def client() -> Iterator[Policy]:
+    with Policy() as policy:
+        yield policy
+
+
+def lost_peer(client: Policy, address: str) -> Peer:
+    with Policy() as server:
+        server.listen(address, SECRET)
+        peer = client.peers[client.add_peer(address, SECRET, failover=True)]
+    wait_until(lambda: not peer.connected, "the loss")
+    return peer
+
+
+def test_held_calls_reach_the_next_node_in_order(client: Policy, address: str) -> None:
+    peer = lost_peer(client, address)
+    writes = [peer.memorize(constant(value, nickname="last")) for value in (1, bytes(1 << 20), 3)]
+    cancelled = peer.memorize(constant(4, nickname="last"))
+    cancelled.abandon()
+    read = peer.remember(nickname="last")
+    with Policy() as server:
+        server.listen(address, SECRET)
+        assert read.data == 3
+        assert [write.exception for write in writes] == [None] * 3
+    assert isinstance(cancelled.exception, DeadlineExceeded)
+
+
+def test_held_calls_are_limited_in_time_and_number(address: str) -> None:
+    with Policy(limits=Limits(request_timeout=0.2, max_requests=2)) as client:
+        peer = lost_peer(client, address)
+        writes = [peer.memorize(constant(value)) for value in range(3)]
+        assert writes[0].done
+        for write in writes:
+            with pytest.raises(PeerLost, match="it has not run") as raised:
+                write.wait()
+            assert raised.value.executed == "no"
+
+
+def test_removing_the_peer_fails_its_held_calls(client: Policy, address: str) -> None:
+    peer = lost_peer(client, address)
+    write = peer.memorize(constant(1))
+    client.communication.remove_peer(peer.global_id)
+    with pytest.raises(PeerLost, match="before the peer was closed"):
+        write.wait()
+
+
+def test_a_write_that_may_have_run_is_not_repeated(client: Policy, address: str, tmp_path: Any) -> None:
+    release = threading.Event()
+    with Policy(limits=Limits(workers=1)) as server:
+        server.memory.extend(SqlitePool(tmp_path / "pool"), "kept")
+        listener = server.listen(address, SECRET)
+        peer = client.peers[client.add_peer(address, SECRET, failover=True)]
+        server.executor().submit(lambda: release.wait(60))
+        write, read = peer.memorize(constant(1), pool="kept"), peer.keys(pool="kept")
+        peer.ping(60)
+        server.communication.remove_connection(listener)
+        release.set()
+        server.listen(address, SECRET)
+        assert isinstance(write.exception, PeerLost)
+        assert write.exception.executed == "maybe"
+        assert read.exception is None
