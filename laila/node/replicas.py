@@ -183,7 +183,7 @@ class PeerSurvey:
         if self.holder is not None:
             return (
                 f"{self.holder} has the store: a member is rebuilt while a majority counts, a new node needs "
-                "`laila replicas members add` unless its StatefulSet is followed, and "
+                "`laila replicas members add` (a pod joins by itself), and "
                 "a lost majority `laila replicas recover`"
             )
         return f"a peer may have the store: {'; '.join(self.unanswered)}" if self.unanswered else None

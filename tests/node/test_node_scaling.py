@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import socket
 from collections.abc import Iterator
@@ -74,7 +75,9 @@ class Pods:
         def settled() -> bool:
             view = self.store(min(self.running)).view
             ready = {ordinal for ordinal in self.running if not self.reasons(ordinal)}
-            return len(view.members) == count and not view.next and ready == self.running.keys() & range(count)
+            return (
+                len(view.members) == count and not view.next and ready == self.running.keys() & range(count)
+            )
 
         wait_until(settled, f"{count} members")
 
@@ -84,7 +87,7 @@ def pods(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pods]:
     pods, resolve = Pods(nodes), socket.getaddrinfo
 
     def resolve_pod(host: Any, *more: Any, **options: Any) -> Any:
-        found = re.fullmatch(r"pod-(\d)\.test", str(host))
+        found = re.fullmatch(r"pod-(\d)\.test", os.fsdecode(host or ""))
         return resolve(f"127.0.1.{int(found[1]) + 1}" if found else host, *more, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve_pod)
@@ -104,7 +107,7 @@ def pods(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pods]:
 def test_members_join_leave_and_join_again_with_their_old_volumes(pods: Pods) -> None:
     pods.scale = 5
     pods.start(3)
-    wait_until(lambda: "pod-4.test" in pods.reasons(3) or "all new pods" in pods.reasons(3), "the reason")
+    wait_until(lambda: "all new pods" in pods.reasons(3), "the reason")
     pods.start(4)
     pods.wait_for_members(5)
 

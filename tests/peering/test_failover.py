@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
-from typing import Any
+from pathlib import Path
 
 import pytest
 
@@ -70,7 +70,7 @@ def test_removing_the_peer_fails_its_held_calls(client: Policy, address: str) ->
         write.wait()
 
 
-def test_a_write_that_may_have_run_is_not_repeated(client: Policy, address: str, tmp_path: Any) -> None:
+def test_a_write_that_may_have_run_is_not_repeated(client: Policy, address: str, tmp_path: Path) -> None:
     release = threading.Event()
     with Policy(limits=Limits(workers=1)) as server:
         server.memory.extend(SqlitePool(tmp_path / "pool"), "kept")
