@@ -124,6 +124,22 @@ networkPolicy:
     ports: [443, 6443, 8443]
   extraEgress: [] # egress rules, such as one for a pool's database
 
+# For the topology replicated: a CronJob that runs `laila replicas backup`. Set either existingClaim or s3.url.
+backup:
+  enabled: false
+  schedule: "0 3 * * *" # in UTC
+  keep: 14 # older backups of the same store are deleted; 0 keeps all
+  existingClaim: "" # a claim of your own, so that it outlives the release
+  s3:
+    url: "" # s3://BUCKET/FOLDER?region=REGION, with &endpoint=https://HOST for servers other than AWS
+    existingSecret: "" # with the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+    serviceAccountName: "" # or an account that is bound to a cloud role
+    egress: [{ports: [{port: 443, protocol: TCP}]}] # the network policy's rules for reaching the server
+  activeDeadlineSeconds: 21600 # a Job that is stuck would block all later ones
+  resources: # ephemeral storage buffers a few large artifacts or entries at a time
+    requests: {cpu: 100m, memory: 256Mi, ephemeral-storage: 64Mi}
+    limits: {cpu: "1", memory: 512Mi, ephemeral-storage: 10Gi}
+
 monitoring:
   # These two need the Prometheus operator, which often selects them by a label such as `release`.
   serviceMonitor:

@@ -221,6 +221,7 @@ def updated_lease(lease: Mapping[str, Any], old: QueueState, new: QueueState, at
         spec.update(holderIdentity=shown.identity, leaseDurationSeconds=shown.seconds, **times)
     if new.token != old.token:
         spec["leaseTransitions"] = min(MAX_TRANSITIONS, int(spec.get("leaseTransitions") or 0) + 1)
+    # The uid must stay: without it, a PUT recreates a deleted Lease, whatever its resourceVersion.
     metadata = {key: value for key, value in lease["metadata"].items() if key != "managedFields"}
     metadata["annotations"] = {**metadata["annotations"], QUEUE: text}
     return {**lease, "metadata": metadata, "spec": spec}

@@ -85,15 +85,9 @@ def walked(tmp_path: Path) -> Iterator[Walk]:
     )
 
 
-def test_from_nothing_to_a_cluster_and_back_from_a_backup(walked: Walk, tmp_path: Path) -> None:
+def test_from_nothing_to_a_cluster_and_back_from_a_backup(walked: Walk) -> None:
     said = walked(*map(commands, ("First start", "Back up", "Restore")))
-    assert said.count('{"hello": "world"}') == 2, "before the backup, and after it was restored"
-    assert {path.name for path in (tmp_path / "backup").iterdir()} == {
-        "node1.tar.gz",
-        "node2.tar.gz",
-        "node3.tar.gz",
-        "secret.txt",
-    }
+    assert said.splitlines().count("42") == 2, "before the backup, and after it was restored"
 
 
 def test_another_secret_and_what_was_signed_under_the_old_one(walked: Walk, tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -52,8 +53,13 @@ class TestOneRelease:
         shell.wait_for("hello", READ)
 
     def test_back_up_and_restore(self, shell: UserShell) -> None:
-        shell.follow("Back up")
-        shell.follow("Restore")
+        shell.environ["BACKUP"] = re.findall(r"/backups/(\S+)", shell.follow("Back up"))[0]
+        shell.run("helm get values laila -o yaml >kept-values.yaml")
+        shell.follow("Uninstall")
+        shell.run("kubectl delete pvc -l app.kubernetes.io/instance=laila")
+        shell.run(f"{INSTALL} --values kept-values.yaml --wait")
+        piped, job = re.findall(r"(\d+) restored, (\d+) unchanged", shell.follow("Restore"))
+        assert piped[0] == job[1] != "0"
         assert "hello" in shell.run(READ)
 
     def test_a_shared_volume_release_in_the_same_namespace(self, shell: UserShell) -> None:

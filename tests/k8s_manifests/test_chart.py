@@ -159,6 +159,9 @@ def test_alerts_see_only_their_release() -> None:
         ({"persistence": {"size": "10GB"}}, "size"),
         ({"networkPolicy": {"apiServer": {"ports": []}}}, "ports"),  # would open every port
         ({"fullnameOverride": "x" * 46}, "at most 45"),
+        ({"backup": {"enabled": True}}, "one destination"),
+        ({"backup": {"enabled": True}, "topology": "shared-volume"}, "needs topology=replicated"),
+        ({"backup": {"s3": {"url": "s3://key:secret@bucket"}}}, "url"),  # would show in the pod's spec
     ],
 )
 def test_bad_values_are_refused(values: Thing, message: str) -> None:

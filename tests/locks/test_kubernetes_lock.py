@@ -185,6 +185,25 @@ class TestKubernetesLock(LeasedLock):
             assert "deleted" in hold.loss
             assert own.leases() == []
 
+    def test_a_stale_holder_does_not_recreate_a_deleted_lease(self, own):
+        """The server would let it, with its old token, if its request had no uid."""
+        with connect(own.at(ttl=600)) as service, connect(own.at(ttl=600)) as another:
+            first = service.lock("a").acquire(0)
+            stale = self.lease(own, "a", service)
+            path = f"{own.path}/{stale['metadata']['name']}"
+            own.ask("DELETE", path)
+            second = another.lock("a").acquire(0)
+            second.release()
+            own.ask("DELETE", path)
+            service.renew([first], SOON)
+            assert own.leases() == []
+            assert "deleted" in first.lease.loss
+            with another.lock("a").acquire(0) as third:
+                assert first.token < second.token < third.token
+            own.ask("DELETE", path)
+            del stale["metadata"]["uid"]
+            assert own.ask("PUT", path, stale)["spec"] == stale["spec"]
+
     def test_who_waits_survives_a_deletion(self, own):
         """It arrives anew in the new object."""
         with (

@@ -31,6 +31,17 @@ networkPolicy:
   dns: {port: 5353, to: []}
   apiServer: {cidrs: [192.0.2.1/32], ports: [16443]}
   extraEgress: [{ports: [{port: 5432}]}]
+backup:
+  enabled: true
+  schedule: "17 * * * *"
+  keep: 48
+  s3:
+    url: s3://my-bucket/my-folder
+    existingSecret: my-s3-keys
+    serviceAccountName: my-s3-account
+    egress: [{ports: [{port: 3900}]}]
+  activeDeadlineSeconds: 3456
+  resources: {limits: {memory: 777Mi}}
 monitoring:
   serviceMonitor: {enabled: true, interval: 45s, labels: {release: my-monitors}}
   prometheusRule: {enabled: true, labels: {release: my-rules}}

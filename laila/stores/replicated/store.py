@@ -502,7 +502,7 @@ class ReplicatedStore(Closable):
         return None if info is None or info.gone or is_entry(name) else self.version(name)
 
     def restored(self) -> list[str]:
-        """Make the versions on the replicas current again, after all replicas were restored from a backup.
+        """Make the versions on the replicas current again, after all their disks were rolled back to snapshots.
 
         Every running process and node follows within seconds.
 
