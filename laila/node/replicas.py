@@ -326,10 +326,10 @@ class ServedReplica:
             self._wake.set()  # a former member that has joined again is still in its backoff
         return member
 
-    def counting_members(self) -> set[str]:
-        """The locations of the other members that counted at the last comparison."""
+    def absent_members(self) -> set[str]:
+        """The locations of the other members that did not count at the last comparison."""
         found = self._last_status or {"replicas": []}
-        return {entry["where"] for entry in found["replicas"] if entry["state"] in COUNTING}
+        return {entry["where"] for entry in found["replicas"] if entry["state"] not in COUNTING}
 
     def unavailable_reason(self) -> str | None:
         """Why the store cannot be used, as far as the maintenance thread knows, or None. Never blocks."""

@@ -33,6 +33,8 @@ INTERVAL = 2.0
 API_TIMEOUT = 2.0
 TURN = 15.0
 """Seconds that a node leaves a change to each running member with a lower ordinal."""
+COPYING_TURN = 120.0
+"""The same for a change that has begun, because copying the data takes time."""
 _MAX_ANSWER = 1 << 16
 
 
@@ -176,8 +178,10 @@ class Scaler:
         noticed, since = self._noticed.get(served.name, (None, now))
         if noticed != difference:
             self._noticed[served.name], since = (difference, now), now
-        ahead = served.counting_members().intersection(self._places(served, self._pods.ordinal))
-        return bool(served.is_member()) and now - since >= TURN * len(ahead)
+        running = {member.where for member in view.members} - served.absent_members()
+        ahead = running.intersection(self._places(served, self._pods.ordinal))
+        turn = COPYING_TURN if view.next else TURN
+        return now - since >= turn * len(ahead) and bool(served.is_member())
 
     def _wanted(self, served: ServedReplica, view: Configuration, count: int) -> list[str]:
         """Return the locations of the first `count` pods, and of the members that are not pods of this set."""

@@ -270,6 +270,15 @@ def test_members(trio: Trio) -> None:
     assert trio.json("members", "resume", "--replica", fifth)["changing"] is False
 
 
+def test_members_set_makes_one_change(trio: Trio) -> None:
+    wanted = [trio.where[0], str(trio.folder / "fourth"), str(trio.folder / "fifth")]
+    assert "listed twice" in trio.fails("members", "set", *wanted, wanted[1], code=2)
+    for _ in range(2):  # the second time, nothing changes
+        found = trio.json("members", "set", *wanted, "--replica", wanted[0])
+        assert ([one["where"] for one in found["members"]], found["number"]) == (wanted, 3)
+    assert (Path(wanted[2]) / "plan.maif").read_bytes() == trio.file("plan", 0).read_bytes()
+
+
 def test_members_asked_wrongly(trio: Trio) -> None:
     for words in (["add"], ["add", "/a", "/b"], ["replace", "/a"], ["drop", "/a"], ["resume", "/a"]):
         assert "is not a valid change; expected add WHERE" in trio.fails("members", *words, code=2)
