@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from laila.artifacts.layout import DID_PREFIX, MAX_AGENT_ID
 from laila.common.concurrency import in_parallel
+from laila.common.keyring import Keyring, Secret, keyring_of
 from laila.common.system.home import expanded
 from laila.errors import BadName, BadValue
 from laila.peering.transport.identity import Identity
@@ -49,7 +50,7 @@ class Signer:
         BadName: `agent_id` is not valid.
     """
 
-    __slots__ = ("_key", "agent_id", "certificate", "public_key", "sign_cached")
+    __slots__ = ("_certificate", "_key", "_keyring", "agent_id", "public_key", "sign_cached")
 
     def __init__(
         self,
@@ -67,19 +68,27 @@ class Signer:
         self._key = key
         self.public_key = key.public_key().public_bytes_raw()
         self.agent_id = None if agent_id is None else check_agent_id(agent_id)
-        self.certificate = certificate
+        self._certificate = certificate
+        self._keyring: Keyring | None = None
         self.sign_cached: Callable[[bytes], bytes] = functools.lru_cache(maxsize=8)(key.sign)
         """Like `sign`, but cached, for a short message that is signed repeatedly."""
 
     @classmethod
     def of(
-        cls, key: Identity | Ed25519PrivateKey, secret: str | None = None, *, agent_id: str | None = None
+        cls, key: Identity | Ed25519PrivateKey, secret: Secret | None = None, *, agent_id: str | None = None
     ) -> Signer:
         """Return a signer for `key`. If the cluster's `secret` is given, its authority certifies the key."""
         signer = cls(key, agent_id=agent_id)
         if secret is not None:
-            signer.certificate = certify(secret, signer.public_key)
+            signer._keyring = keyring_of(secret)
         return signer
+
+    @property
+    def certificate(self) -> bytes | None:
+        """The key's certificate. One that comes from a secret file changes when the secret is rotated."""
+        if self._keyring is None:
+            return self._certificate
+        return _cached_certificate(self._keyring.own, self.public_key)
 
     def sign(self, message: Any) -> bytes:
         """Return the 64-byte signature of a buffer. The GIL is released while signing."""
@@ -135,6 +144,7 @@ def default_identity() -> Identity:
     return _identity_at(Path(home) / "laila")
 
 
+_cached_certificate = functools.lru_cache(maxsize=256)(certify)
 _identity_at = functools.lru_cache(maxsize=8)(Identity.load_or_create)
 _public = functools.lru_cache(maxsize=64)(Ed25519PublicKey.from_public_bytes)
 

@@ -17,16 +17,15 @@ import hashlib
 import os
 import threading
 from collections.abc import Callable, Container, Iterable, Sequence
-from pathlib import Path
 from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from laila.artifacts.signing import CERTIFICATE_SCHEME, Signer, default_identity, verify_signature
 from laila.common.ids import node_id
-from laila.common.secret import SECRETS_DIR, check_secret
+from laila.common.keyring import Secret, cluster_keyring, keyring_of
 from laila.common.system.forks import unlocked_in_child
-from laila.errors import BadConfig, BadValue
+from laila.errors import BadValue
 from laila.peering.transport.identity import Identity
 
 Key = str | bytes | Ed25519PublicKey | Identity | Signer
@@ -50,6 +49,7 @@ class KeyCertificates:
         self._lock = unlocked_in_child(threading.Lock())
         self._pairs: dict[bytes, tuple[bytes, ...]] = {}
         self._count = 0
+        self._authorities: tuple[bytes, ...] = ()
 
     def __len__(self) -> int:
         return self._count
@@ -65,6 +65,20 @@ class KeyCertificates:
                 if certificate not in known and self._count < MAX_CERTIFICATES:
                     self._pairs[key] = (*known, certificate)
                     self._count += 1
+
+    def restrict(self, authorities: tuple[bytes, ...]) -> None:
+        """Drop the certificates that none of these authorities issued. Cheap while they stay the same."""
+        if authorities == self._authorities:
+            return
+        with self._lock:
+            if not set(self._authorities) <= set(authorities):
+                self._pairs = {
+                    key: kept
+                    for key, known in self._pairs.items()
+                    if (kept := tuple(one for one in known if _issued(authorities, key, one)))
+                }
+                self._count = sum(map(len, self._pairs.values()))
+            self._authorities = authorities
 
     def of(self, key: bytes) -> tuple[bytes, ...]:
         """The certificates of a key."""
@@ -112,7 +126,7 @@ class TrustSet:
             `Signer`.
         node_ids: The ids of trusted nodes, which are hashes of their keys. Either a collection, which may change later
             as `policy.peers` does, or a function that returns one.
-        secret: The cluster's secret. Every key certified by its authority is trusted.
+        secret: The cluster's secret, or the `Path` of its file. Every key certified by its authority is trusted.
         also_accept: Additional secrets, for use while the cluster rotates its secret.
 
     Raises:
@@ -125,7 +139,7 @@ class TrustSet:
         keys: Iterable[Key] = (),
         *,
         node_ids: NodeIds = (),
-        secret: str | None = None,
+        secret: Secret | None = None,
         also_accept: Sequence[str] = (),
     ) -> None:
         if isinstance(keys, str | bytes):
@@ -134,25 +148,31 @@ class TrustSet:
         self._node_ids = node_ids
         if isinstance(node_ids, str | bytes):
             raise BadValue("node_ids must be a collection of ids; wrap a single id in a list")
-        secrets = [*([] if secret is None else [secret]), *also_accept]
-        self._authorities = tuple(dict.fromkeys(_authority_of(check_secret(value)) for value in secrets))
-        self.learned = KeyCertificates()
-        """The certificates that `learn` added. None is ever removed."""
+        given = [*([] if secret is None else [secret]), *also_accept]
+        self._keyring = keyring_of(given[0], also_accept) if given else None
+        self._learned = KeyCertificates()
         self._source: Callable[[], Iterable[CertifiedKey]] | None = None
-        self.certifies = functools.lru_cache(maxsize=4096)(self._certifies)
+        self._issued = functools.lru_cache(maxsize=4096)(_issued)
+
+    @property
+    def authorities(self) -> tuple[bytes, ...]:
+        """The public keys of the authorities that are trusted now. They change when the secret is rotated."""
+        return () if self._keyring is None else _authorities_of(self._keyring.secrets)
+
+    @property
+    def learned(self) -> KeyCertificates:
+        """The certificates that `learn` added, without those of authorities that are no longer trusted."""
+        self._learned.restrict(self.authorities)
+        return self._learned
 
     @classmethod
-    def default(cls, identity: Identity | None = None, secret: str | None = None) -> TrustSet:
+    def default(cls, identity: Identity | None = None, secret: Secret | None = None) -> TrustSet:
         """Return a set that trusts this process's own key and, if the secret is known, the whole cluster.
 
         `secret` defaults to the content of the file named by LAILA_SECRET_FILE. Additional secrets are read from the
         files named by LAILA_ALSO_ACCEPT.
         """
-        return cls(
-            [identity or default_identity()],
-            secret=secret or known_secret(),
-            also_accept=additional_secrets(),
-        )
+        return cls([identity or default_identity()], secret=cluster_keyring(secret))
 
     def trusts(self, public_key: bytes, certificate: bytes | None = None) -> str | None:
         """Return why the key is trusted, or None if it is not. `certificate` is the one that came with the key."""
@@ -163,16 +183,19 @@ class TrustSet:
             return f"the key of peer {node}"
         if certificate is not None and self.certifies(public_key, certificate):
             return "a key that the cluster's authority certified"
-        if self._source is not None and not self.learned.of(public_key):
+        if self._source is not None and not self._renewed(public_key):
             self.learn(self._source())
-        if any(self.certifies(public_key, renewed) for renewed in self.learned.of(public_key)):
+        if self._renewed(public_key):
             return "a key that the cluster's authority certified again"
         return None
+
+    def _renewed(self, public_key: bytes) -> bool:
+        return any(self.certifies(public_key, renewed) for renewed in self.learned.of(public_key))
 
     def advice(self, certificate: bytes | None) -> str:
         """Explain why a signer with this certificate is not trusted, and what to do about it."""
         if certificate is None:
-            if self._authorities:
+            if self.authorities:
                 return (
                     "it was signed without the cluster's secret: give its writer the secret (LAILA_SECRET_FILE) and "
                     "save it again, or add the key to the trust set"
@@ -181,7 +204,7 @@ class TrustSet:
                 f"neither its signer nor this program has the secret of a cluster{self._missing_file_hint()}: name "
                 "the same secret's file in LAILA_SECRET_FILE for both, or add the key to the trust set"
             )
-        if self._authorities:
+        if self.authorities:
             return (
                 "its signer and this program use different secrets: give both the same one; while a cluster rotates "
                 "its secret, name the file of the old one in LAILA_ALSO_ACCEPT"
@@ -212,13 +235,12 @@ class TrustSet:
         duplicate._source = source
         return duplicate
 
-    def _certifies(self, public_key: bytes, certificate: bytes) -> bool:
+    def certifies(self, public_key: bytes, certificate: bytes) -> bool:
         """Whether an authority of this set issued this certificate for this key."""
-        message = CERTIFICATE_SCHEME + public_key
-        return any(verify_signature(authority, certificate, message) for authority in self._authorities)
+        return self._issued(self.authorities, public_key, certificate)
 
     def __repr__(self) -> str:
-        parts = [f"{len(self._keys)} pinned", "the cluster's authority" if self._authorities else ""]
+        parts = [f"{len(self._keys)} pinned", "the cluster's authority" if self.authorities else ""]
         return f"TrustSet({', '.join(part for part in parts if part)})"
 
 
@@ -240,37 +262,13 @@ def raw_key(key: Any) -> bytes:
     raise BadValue("a public key must be 64 hex digits, 32 bytes, an Ed25519PublicKey or an Identity")
 
 
-def known_secret() -> str | None:
-    """The cluster's secret, from the file that LAILA_SECRET_FILE names. Raises BadConfig when it cannot be read.
-
-    Returns None if there is no secret. That includes a missing file in SECRETS_DIR, because the images always set the
-    variable.
-    """
-    path = os.environ.get("LAILA_SECRET_FILE")
-    return _secret_in(path) if path else None
+def _issued(authorities: Iterable[bytes], public_key: bytes, certificate: bytes) -> bool:
+    message = CERTIFICATE_SCHEME + public_key
+    return any(verify_signature(authority, certificate, message) for authority in authorities)
 
 
-def additional_secrets() -> list[str]:
-    """Return the secrets in the files named by LAILA_ALSO_ACCEPT, which are accepted during a rotation."""
-    paths = os.environ.get("LAILA_ALSO_ACCEPT", "").split(",")
-    found = (_secret_in(path.strip()) for path in paths if path.strip())
-    return [secret for secret in found if secret is not None]
-
-
-def _secret_in(path: str) -> str | None:
-    try:
-        return Path(path).read_text(encoding="ascii").strip() or None
-    except (OSError, ValueError) as error:
-        if isinstance(error, FileNotFoundError) and Path(path).is_relative_to(SECRETS_DIR):
-            return None
-        why = (error.strerror if isinstance(error, OSError) else None) or "it is not ASCII text"
-        raise BadConfig(
-            f"the secret in {path} cannot be read: {why}; check the file, its permissions, and the variable that "
-            "names it (LAILA_SECRET_FILE or LAILA_ALSO_ACCEPT)"
-        ) from error
-
-
-def _authority_of(secret: str) -> bytes:
+@functools.lru_cache(maxsize=16)
+def _authorities_of(secrets: tuple[str, ...]) -> tuple[bytes, ...]:
     from laila.peering.transport.tls import authority_key  # loads TLS
 
-    return authority_key(secret).public_key().public_bytes_raw()
+    return tuple(sorted(authority_key(secret).public_key().public_bytes_raw() for secret in secrets))

@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import IO, Any
 
 from laila.artifacts import TrustSet, default_identity
-from laila.artifacts.trust import additional_secrets
 from laila.cli.output import ProgressBar, print_result, when
 from laila.common.display.formatting import plain, size
-from laila.common.secret import command_secret, is_known, read_secret
+from laila.common.keyring import Keyring, command_keyring
+from laila.common.secret import is_known, read_secret
 from laila.common.system.durable_files import reported
 from laila.errors import BadConfig, BadValue
 from laila.stores.replicated.backup.archive import BackupSummary, VerifiedBackup
@@ -90,7 +90,7 @@ def restore(arguments: argparse.Namespace, open_store: OpenStore) -> int:
         "keep" if arguments.keep_existing else "overwrite" if arguments.overwrite else "fail"
     )
     _prepare_process()
-    secret = command_secret(arguments.secret_file) if is_known(arguments.secret_file) else None
+    secret = command_keyring(arguments.secret_file) if is_known(arguments.secret_file) else None
     trust = _backup_signers(arguments, secret)
     with _open_source(arguments.source, seekable=not arguments.verify_only) as (file, location):
         backup = _verified(file, location, trust)
@@ -110,9 +110,9 @@ def restore(arguments: argparse.Namespace, open_store: OpenStore) -> int:
     return 1 if result.get("contested") else 0
 
 
-def _backup_signers(arguments: argparse.Namespace, secret: str | None) -> TrustSet:
+def _backup_signers(arguments: argparse.Namespace, secret: Keyring | None) -> TrustSet:
     old = [read_secret(Path(arguments.also_accept))] if arguments.also_accept else []
-    trust = TrustSet([default_identity()], secret=secret, also_accept=[*old, *additional_secrets()])
+    trust = TrustSet([default_identity()], secret=secret, also_accept=old)
     try:
         return trust.with_keys(*arguments.trust)
     except BadValue as error:

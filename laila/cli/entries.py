@@ -22,7 +22,7 @@ from laila.cli.command import command, option, timeout_option
 from laila.cli.output import address_of, print_result, show
 from laila.common.display import formatting
 from laila.common.ids import nickname_id
-from laila.common.secret import command_secret
+from laila.common.keyring import command_keyring
 from laila.entries import constant
 from laila.errors import BadConfig
 from laila.peering.policy import Policy
@@ -127,7 +127,7 @@ def _bytes_or_text(parser: argparse.ArgumentParser) -> None:
 def _peer(arguments: argparse.Namespace) -> Iterator[Any]:
     """A proxy for the node, or for its peer `--at`. The link is closed at the end of the block."""
     address = address_of("node", arguments.node, ("LAILA_NODE", "LAILA_LISTEN"), "127.0.0.1:7400").reachable()
-    secret = command_secret(arguments.secret_file)
+    secret = command_keyring(arguments.secret_file)
     policy = Policy(name=f"laila-cli-{os.getpid()}")
     try:
         peer_id = policy.communication.add_tcpip_peer(

@@ -12,10 +12,9 @@ import os
 import sys
 from collections.abc import Sequence
 from importlib import import_module
-from pathlib import Path
 from typing import NoReturn
 
-from laila.cli.command import Command, Parser, UsageError, command, group, option
+from laila.cli.command import Command, Parser, UsageError, command
 from laila.cli.output import print_result
 from laila.common import startup
 from laila.errors import BadConfig, LailaError, WeakSecret
@@ -34,7 +33,7 @@ Every command has its own --help with examples, and --json for scripts.
 # name -> (module.command, one line of help); a module is imported only for its own command
 COMMANDS = {
     "node": ("laila.cli.node.node", "run a node until it is stopped"),
-    "secret": ("laila.cli.main.SECRET", "generate or renew the secret that nodes share"),
+    "secret": ("laila.cli.secret.GROUP", "generate or rotate the secret that nodes share"),
     "status": ("laila.cli.status.status", "show the state of a node"),
     "peers": ("laila.cli.status.peers", "show a node's links to its peers"),
     "health": ("laila.cli.status.health", "exit 0 if a node is ready, 1 if not"),
@@ -146,69 +145,6 @@ def version(arguments: argparse.Namespace) -> None:
     python = platform.python_version()
     print_result(arguments, {"version": VERSION, "python": python}, f"laila {VERSION} (Python {python})")
 
-
-@command(
-    "Print a new random secret of 256 bits. Nodes that know it trust each other.",
-    "examples:\n  laila secret new > secret && chmod 600 secret\n"
-    "  laila secret new | docker secret create laila_secret -",
-    summary="print a new random secret",
-    json='print {"secret": "…"}',
-)
-def new(arguments: argparse.Namespace) -> None:
-    from laila.common.secret import new_secret
-
-    secret = new_secret()
-    print_result(arguments, {"secret": secret}, secret)
-
-
-@command(
-    "Keep existing artifacts trusted when the secret is rotated. Each signer that is trusted under one\n"
-    "of the secrets is certified under all of them. Run this on the directories of shared stores and\n"
-    "agents before you remove the old secret; nodes do it automatically for the replicas they serve.\n"
-    "The certificates are written to DIRECTORY/.laila/vouchers, which is not confidential.",
-    "examples:\n  laila secret renew /shared --secret-file new --also-accept old\n"
-    "  LAILA_SECRET_FILE=new LAILA_ALSO_ACCEPT=old laila secret renew /shared /agents",
-    option("DIRECTORY...", "the directory of a shared store, of agents, or of a replica"),
-    option("--secret-file FILE", "the secret of the cluster (or LAILA_SECRET_FILE)"),
-    option("--also-accept FILE[,FILE…]", "additional secrets, such as the old one (or LAILA_ALSO_ACCEPT)"),
-    summary="keep artifacts signed under an old secret trusted under the new one",
-    json="print one JSON object per directory",
-)
-def renew(arguments: argparse.Namespace) -> None:
-    from dataclasses import asdict
-
-    from laila.stores.shared import certificate_file
-
-    secrets = _secrets(arguments)
-    directories = [Path(item) for item in arguments.directory]
-    if missing := next((item for item in directories if not item.is_dir()), None):
-        raise BadConfig(f"{missing} is not a directory; specify the directory that contains the artifacts")
-    for directory in directories:
-        renewal = certificate_file.renew(directory, secrets)
-        print_result(arguments, {"directory": str(directory), **asdict(renewal)}, f"{directory}: {renewal}")
-
-
-def _secrets(arguments: argparse.Namespace) -> list[str]:
-    """The cluster's secret, and the other accepted secrets. Raises BadConfig."""
-    from laila.common.secret import command_secret, read_optional_secret
-
-    paths = arguments.also_accept or os.environ.get("LAILA_ALSO_ACCEPT", "")
-    additional = [read_optional_secret(Path(path.strip())) for path in paths.split(",") if path.strip()]
-    secrets = list(
-        dict.fromkeys(
-            [command_secret(arguments.secret_file), *(item for item in additional if item is not None)]
-        )
-    )
-    if len(secrets) == 1:
-        raise BadConfig(
-            "only one secret is known, so there is nothing to renew; pass the old one with --also-accept"
-        )
-    return secrets
-
-
-SECRET = group(
-    "secret", "Generate or renew the secret that all nodes of a cluster share.", None, [new, renew]
-)
 
 if __name__ == "__main__":
     program()

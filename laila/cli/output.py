@@ -19,6 +19,7 @@ from laila.node.settings import ListenAddress
 
 if TYPE_CHECKING:
     from laila.artifacts import TrustSet
+    from laila.common.keyring import Secret
 
 REDRAW_INTERVAL = 0.1
 """Minimum interval between updates of a progress bar, in seconds."""
@@ -57,16 +58,15 @@ def address_of(name: str, flag: str | None, variables: Sequence[str], default: s
         raise BadConfig(f"{name} ({source}): {error}") from error
 
 
-def trust_set(arguments: argparse.Namespace, secret: str | None = None) -> TrustSet | None:
+def trust_set(arguments: argparse.Namespace, secret: Secret | None = None) -> TrustSet | None:
     """Return the signers trusted through `--trust` and the secret, or None if neither is given. Raises BadConfig.
 
     If `secret` is omitted, it is read from `--secret-file`.
     """
     from laila.artifacts import TrustSet
-    from laila.common.secret import read_secret
 
     if secret is None and arguments.secret_file:
-        secret = read_secret(Path(arguments.secret_file))
+        secret = Path(arguments.secret_file)
     try:
         return TrustSet(arguments.trust, secret=secret) if arguments.trust or secret else None
     except BadValue as error:

@@ -28,7 +28,8 @@ from laila.cli.replica_table import (
     version_lines,
 )
 from laila.common.display.formatting import plain
-from laila.common.secret import command_secret, is_known
+from laila.common.keyring import command_keyring
+from laila.common.secret import is_known
 from laila.errors import BadConfig, ConditionFailed, Corrupt, MembershipBusy, NotFound
 from laila.node.settings import size
 from laila.stores.replicated.members.bootstrap import MembershipDiffers, NoStore
@@ -397,7 +398,7 @@ def _open_store(arguments: argparse.Namespace, *, create: bool = False) -> Itera
     locations = _locations(arguments)
     named = arguments.secret_file
     remote = any(where.startswith(SCHEME) for where in locations)
-    secret = command_secret(named) if remote or is_known(named) else None
+    secret = command_keyring(named) if remote or is_known(named) else None
     trust = (trust_set(arguments, secret) if arguments.trust else None) or TrustSet.default(secret=secret)
     if create:  # this process may sign the membership, and the cluster may be rotating its secret
         trust = TrustSet.default(secret=secret).with_keys(*arguments.trust)

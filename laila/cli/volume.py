@@ -68,7 +68,7 @@ _PATH = option("PATH", "the volume, or a directory on it")
     failures=(),
 )
 def check(arguments: argparse.Namespace) -> int:
-    from laila.common.secret import command_secret
+    from laila.common.keyring import command_keyring
     from laila.volumecheck.check import run
     from laila.volumecheck.nodes import LOCAL, NodeLinks, ParticipantSpec, parse
 
@@ -83,7 +83,7 @@ def check(arguments: argparse.Namespace) -> int:
         )
     specs = parse(arguments.nodes)
     here = () if arguments.not_here else (ParticipantSpec("here", LOCAL),)
-    with NodeLinks(lambda: command_secret(arguments.secret_file)) as nodes:
+    with NodeLinks(lambda: command_keyring(arguments.secret_file)) as nodes:
         links = [nodes.open(spec) for spec in (*here, *specs)]
         return _print_verdict(
             arguments, run(str(path.absolute()), links, seconds=arguments.time, progress=_progress)

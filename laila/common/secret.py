@@ -2,7 +2,8 @@
 
 The rules are strict because every client of a listener sees a certificate that is derived from the secret. It can test
 candidates against it offline, as fast as its machines allow. A random secret of 128 bits cannot be found that way; a
-sentence can. The secret is in a file, one line, and is never part of a message.
+sentence can. The secret is the first line of a file, and is never part of a message. Further lines are secrets that
+are also accepted during a rotation.
 """
 
 from __future__ import annotations
@@ -73,38 +74,25 @@ def check_secret(secret: object) -> str:
 
 
 def read_secret(path: Path) -> str:
-    """Read the secret, a single line, from `path`. Raises BadConfig, which says what to do."""
-    secret = read_optional_secret(path)
-    if secret is None:
-        raise BadConfig(f"{path} is empty; fill it with `laila secret new > {path}`")
-    return secret
+    """Read the secret, the first line of `path`. Raises BadConfig, which says what to do."""
+    return read_secrets(path)[0]
 
 
-def command_secret(flag: str | None) -> str:
-    """Return the secret for a command. Raises BadConfig, naming the source.
-
-    It is read from `--secret-file`, or else LAILA_SECRET_FILE, or else the path where container engines mount it.
-    """
-    named = flag or os.environ.get("LAILA_SECRET_FILE")
+def read_secrets(path: Path, *, optional: bool = False) -> list[str]:
+    """Read one secret from each line of `path`, which may be empty only if it is `optional`. Raises BadConfig."""
+    text = read_text(path, "name a file made by `laila secret new > FILE`")
     try:
-        return read_secret(Path(named or CONTAINER_SECRET))
-    except BadConfig as error:
-        source = "--secret-file" if flag else "LAILA_SECRET_FILE" if named else "default"
-        raise BadConfig(f"secret_file ({source}): {error}") from error
+        found = [check_secret(line.strip()) for line in text.splitlines() if line.strip()]
+    except WeakSecret as error:
+        raise BadConfig(f"{path}: {error}") from None
+    if not found and not optional:
+        raise BadConfig(f"{path} is empty; fill it with `laila secret new > {path}`")
+    return found
 
 
 def is_known(flag: str | None) -> bool:
     """Whether a secret file was given to a command, or exists where container engines put it."""
     return bool(flag or os.environ.get("LAILA_SECRET_FILE")) or CONTAINER_SECRET.exists()
-
-
-def read_optional_secret(path: Path) -> str | None:
-    """Return the secret in `path`, or None if the file is empty, as it is between two rotations."""
-    text = read_text(path, "name a file made by `laila secret new > FILE`").strip()
-    try:
-        return check_secret(text) if text else None
-    except WeakSecret as error:
-        raise BadConfig(f"{path}: {error}") from None
 
 
 def read_text(path: Path, advice: str, max_bytes: int = MAX_FILE_BYTES) -> str:

@@ -21,7 +21,7 @@ from secrets import token_hex
 from typing import TYPE_CHECKING, Any
 
 from laila.common import startup
-from laila.common.secret import exposure, read_optional_secret, read_secret
+from laila.common.secret import exposure
 from laila.errors import LailaError, StorageError, Unreachable
 from laila.node import logs
 from laila.node.config import NodeConfig, misspelled_variables
@@ -29,7 +29,8 @@ from laila.node.discovery import Discovery
 from laila.node.http import HttpServer
 from laila.node.logs import LinkLog
 from laila.node.pools import PoolConfig, default_max_bytes, open_pool
-from laila.node.replicas import SERVICE, ServedReplica, open_replica, survey_peers, trust_of
+from laila.node.replicas import SERVICE, ServedReplica, open_replica, survey_peers
+from laila.node.secrets import NodeSecrets
 from laila.node.settings import ListenAddress
 from laila.node.status import NodeStatus, routes
 from laila.node.stopping import StopGuard
@@ -48,14 +49,6 @@ LOG_INTERVAL = 0.5
 """Interval at which link events are logged, in seconds."""
 
 
-def _read_secrets(config: NodeConfig) -> tuple[str, ...]:
-    """The secret that this node proves to its peers, then the other secrets that it accepts. Raises BadConfig."""
-    with _attribute_errors(config, "secret_file"):
-        own = read_secret(config.secret_file)
-    with _attribute_errors(config, "also_accept"):
-        return own, *filter(None, map(read_optional_secret, config.also_accept))
-
-
 @contextlib.contextmanager
 def _attribute_errors(config: NodeConfig, key: str, what: str = "") -> Iterator[None]:
     """Turn an error in the block into a BadConfig that names `key` and the place where it was written."""
@@ -71,7 +64,7 @@ def _attribute_errors(config: NodeConfig, key: str, what: str = "") -> Iterator[
 class Daemon:
     """A node with its configuration. Call `start` to run it and `close` to stop it."""
 
-    def __init__(self, config: NodeConfig, secrets: tuple[str, ...]) -> None:
+    def __init__(self, config: NodeConfig, secrets: NodeSecrets) -> None:
         self.config = config
         self.state = NodeStatus(config.name, VERSION)
         self._secrets = secrets
@@ -88,7 +81,7 @@ class Daemon:
         """
         config, state, undo, secrets = self.config, self.state, self._undo, self._secrets
         with _attribute_errors(config, "status"):
-            pages = routes(state) | {"/may-stop": self._stop_guard.route()}
+            pages = routes(state, secrets) | {"/may-stop": self._stop_guard.route()}
             server = HttpServer(config.status.host, config.status.port, pages)
         undo.callback(server.close)
         state.status = str(ListenAddress(*server.address))
@@ -109,7 +102,7 @@ class Daemon:
         state.directories = tuple(_data_directories(config))
         state.listen = str(ListenAddress(config.listen.host, connection.port))
         state.advertise = connection.advertise if config.advertise or not config.listen.wildcard else None
-        dial = partial(policy.communication.maintain, secret=secrets[0], also_accept=secrets[1:])
+        dial = partial(policy.communication.maintain, secret=secrets.keyring)
         discovery = Discovery(
             config.peers, dial, policy.communication.forget_dialer, every=config.resolve_every
         )
@@ -119,8 +112,10 @@ class Daemon:
         for served in state.replicas:
             maintenance.callback(served.end)
             survey = partial(survey_peers, served.name, served.service.trust, policy, discovery)
-            served.maintain(partial(self._open_store, policy, served), self._secrets, survey)
+            served.maintain(partial(self._open_store, policy, served), survey)
         self._follow_statefulset()
+        maintenance.callback(secrets.close)
+        secrets.start(state)
         if state.replicated_pools:
             undo.callback(self._drain, policy)
         state.phase = "ready"
@@ -163,13 +158,14 @@ class Daemon:
     def _serve_replicas(self, policy: Policy, undo: contextlib.ExitStack) -> Iterator[ServedReplica]:
         if not self.config.replicas:
             return
-        from laila.stores.replicated.members.reachability import probe_members  # few nodes need these
+        from laila.artifacts import TrustSet  # few nodes need these
+        from laila.stores.replicated.members.reachability import probe_members
         from laila.stores.replicated.members.replica_addresses import ReplicaAddresses
         from laila.stores.replicated.remote.replica_service import ReplicaService
 
         startup.share_malloc_arenas()
-        trust = trust_of(policy.identity, self._secrets)
-        addresses = partial(ReplicaAddresses, trust, policy, self._secrets[0])
+        trust = TrustSet([policy.identity], secret=self._secrets.trusted)
+        addresses = partial(ReplicaAddresses, trust, policy, self._secrets.keyring)
         cache = None if self.config.state_dir is None else self.config.state_dir / "cache"
         for replica in self.config.replicas:
             with _attribute_errors(self.config, "replicas", f"replica {replica.name!r} cannot be opened"):
@@ -195,7 +191,7 @@ class Daemon:
             served = replicas[pool.replica]
             if pool.initial_members or self.config.statefulset:
                 served.create_store = partial(
-                    create_store, served, partial(self._initial_members, pool), policy, self._secrets[0]
+                    create_store, served, partial(self._initial_members, pool), policy, self._secrets.keyring
                 )
             policy.memory.extend(ServedPool(served, policy.limits.request_timeout), pool.name, replace=True)
             yield pool.name, served
@@ -228,7 +224,7 @@ class Daemon:
             [served.replica.borrowed()],
             identity=policy.identity,
             trust=served.service.trust,
-            secret=self._secrets[0],
+            secret=self._secrets.keyring,
             policy=policy,
             state=state,
             maintain=(own,),
@@ -253,8 +249,7 @@ class Daemon:
             connection = Listener(
                 host=listen.host,
                 port=listen.port,
-                peer_secret_key=self._secrets[0],
-                also_accept=self._secrets[1:],
+                peer_secret_key=self._secrets.keyring,
                 allow=self.config.allow_nodes or None,
                 advertise=str(advertise) if advertise is not None else None,
             )
@@ -273,8 +268,8 @@ def run(config: NodeConfig, stop: threading.Event) -> None:
 
     Raises BadConfig if the node cannot run, and StorageError if it has stopped with versions only in a write-ahead log.
     """
-    secrets = _read_secrets(config)
-    logs.configure(config.log_level, config.log_format, config.name, secrets)
+    secrets = NodeSecrets(config)
+    logs.configure(config.log_level, config.log_format, config.name, secrets.seen)
     for warning in _warnings(config):
         log.warning(warning)
     node = Daemon(config, secrets)

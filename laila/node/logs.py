@@ -12,6 +12,7 @@ import threading
 import time
 import traceback
 from collections import Counter, deque
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
 
@@ -105,7 +106,7 @@ class LineFormatter(logging.Formatter):
     With the "text" style, the format is `12:00:01.123 INFO  event  field=value …`.
     """
 
-    def __init__(self, style: str, node: str, secrets: tuple[str, ...]) -> None:
+    def __init__(self, style: str, node: str, secrets: Sequence[str]) -> None:
         super().__init__()
         self._text = style == "text"
         self._node = node
@@ -129,13 +130,13 @@ class LineFormatter(logging.Formatter):
                 "logger": record.name,
             }
             line = json.dumps(own | fields | own, default=str)
-        for secret in self._secrets:
+        for secret in sorted(self._secrets, key=len, reverse=True):  # one may be the start of another
             line = line.replace(secret, REDACTED)
         return line
 
 
-def configure(level: str, style: str, node: str, secrets: tuple[str, ...]) -> None:
-    """Send the logs of "laila", and the warnings of other libraries, to stderr."""
+def configure(level: str, style: str, node: str, secrets: Sequence[str]) -> None:
+    """Send the logs of "laila", and the warnings of other libraries, to stderr. `secrets` may grow later."""
     handler = logging.StreamHandler()
     handler.setFormatter(LineFormatter(style, node, secrets))
     root = logging.getLogger()

@@ -18,7 +18,7 @@ import logging
 import threading
 import time
 import warnings
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from laila.node.discovery import Discovery
     from laila.peering.peer import Peer
     from laila.peering.policy import Policy
-    from laila.peering.transport.identity import Identity
     from laila.stores.replicated.model.replica import Replica
     from laila.stores.replicated.remote.replica_service import ReplicaService
     from laila.stores.replicated.store import ReplicatedStore
@@ -66,8 +65,6 @@ BUSY_PUTS = 1000
 """With more versions than this in one interval, the next comparison waits for up to `MAX_RETRY_INTERVAL`."""
 PEER_TIMEOUT = 5.0
 """Seconds after which a replica without an answer counts as unreachable."""
-RENEW_INTERVAL = 10.0
-"""Minimum interval between renewals while the secret is being rotated, in seconds."""
 MAX_RETRY_INTERVAL = 30.0
 """Maximum interval between attempts to open or compare a store while a member is unreachable, in seconds."""
 
@@ -159,15 +156,6 @@ def open_replica(
     return DirectoryReplica(config.path.absolute(), trust, where=config.where, state=state, logs=True)
 
 
-def trust_of(identity: Identity, secrets: Sequence[str]) -> TrustSet:
-    """The keys that the replicas of a node trust: the node's own, and those certified under any of the cluster's
-    secrets.
-    """
-    from laila.artifacts import TrustSet
-
-    return TrustSet([identity], secret=secrets[0], also_accept=secrets[1:])
-
-
 @dataclass(frozen=True, slots=True)
 class PeerSurvey:
     """What the configured peers report about their replicas of one name. By default, all are blank or serve none."""
@@ -227,10 +215,9 @@ class ServedReplica:
         self.where = self.replica.where
         self.service = service
         self._gauge = CachedGauge()
-        self._secrets: Sequence[str] = ()
-        self._renew_at = self._compared_at = 0.0
+        self._compared_at = 0.0
         self._puts = 0
-        self._renewals, self._comparisons = Pace(), Pace()
+        self._comparisons = Pace()
         self._stopped = threading.Event()
         self._wake = threading.Event()
         self._opened = threading.Condition()
@@ -253,19 +240,16 @@ class ServedReplica:
     def maintain(
         self,
         open_store: Callable[[str], ReplicatedStore],
-        secrets: Iterable[str] = (),
         survey: Callable[[], PeerSurvey] = PeerSurvey,
     ) -> None:
         """Start the maintenance thread. `open_store(id)` opens the store, in which the replica has the member id `id`.
 
-        `secrets` are the secrets that the node accepts. With more than one, the signers of the replica's versions are
-        certified under each. For `survey`, see `survey_peers`. Call `end` before the node's links are closed.
+        For `survey`, see `survey_peers`. Call `end` before the node's links are closed.
         """
         self._survey = survey
         # Not left to the thread, so that a node without peers is ready as soon as it logs that.
         self._blank_reason = survey().refusal_reason
         self.service.peer_with_store = lambda: survey().holder
-        self._secrets = tuple(dict.fromkeys(secrets))
         self.service.taken = self._record_hints
         self._thread = threading.Thread(
             target=self._run, args=(open_store,), name=f"laila-maintenance-{self.name}", daemon=True
@@ -486,20 +470,10 @@ class ServedReplica:
 
     def _compare(self, store: ReplicatedStore) -> float:
         """Compare all replicas; return the seconds until the next comparison."""
-        from laila.stores.replicated.members.member_connections import renew
-
         started = time.monotonic()
         if self._too_busy_to_compare(started):
             return COMPARE_INTERVAL
         self._compared_at = started
-        if len(self._secrets) > 1 and started >= self._renew_at:
-            try:
-                if keys := renew(self.replica, self.service.trust, self._secrets, store.view.number):
-                    fields = {"replica": self.name, "keys": keys}
-                    log.info("certified signers under every secret", extra=fields)
-            except LailaError as error:  # the comparison must run even when this fails
-                log.warning("could not certify signers", extra={"replica": self.name, "reason": str(error)})
-            self._renew_at = started + max(RENEW_INTERVAL, self._renewals.pause(time.monotonic() - started))
         found = store.status(timeout=PEER_TIMEOUT, between_nodes=False)
         own = next((entry for entry in found["replicas"] if entry["id"] == self._member_id), None)
         unlisted = own is None or own["state"] == FOREIGN

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable, Sequence
 from urllib.parse import quote
 
+from laila.common.keyring import Keyring
 from laila.node.replicas import PEER_TIMEOUT, ServedReplica
 from laila.node.settings import ListenAddress
 from laila.peering.policy import Policy
@@ -47,7 +48,7 @@ class ServedPool(ReplicatedPool):
 
 
 def create_store(
-    served: ServedReplica, members: Callable[[], Sequence[ListenAddress]], policy: Policy, secret: str
+    served: ServedReplica, members: Callable[[], Sequence[ListenAddress]], policy: Policy, secret: Keyring
 ) -> None:
     """Create the store on these nodes, unless one of them has it. All must answer. Raises a LailaError.
 

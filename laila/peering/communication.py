@@ -18,9 +18,9 @@ from laila.codec import Encoded
 from laila.common.buffers import ReceiveBudget, private
 from laila.common.display.prompt import Completable
 from laila.common.host_port import format_address, split_address
+from laila.common.keyring import Secret, keyring_of
 from laila.common.limits import Limits
 from laila.common.mutex import new_mutex
-from laila.common.secret import check_secret
 from laila.common.stats import Stats
 from laila.errors import (
     AuthenticationFailed,
@@ -139,7 +139,7 @@ class Communication(Completable):
         self._reactor_lock = new_mutex()
         self._listeners: dict[Listener, ServerSocket] = {}
         self._dialers: list[Dialer] = []
-        self._links: dict[Link, Dialer | ServerSocket | None] = {}
+        self._links: dict[Link, Dialer | ServerSocket] = {}
         self._closed = False
         self.forked = False
         """Whether this is the copy in a forked child."""
@@ -166,7 +166,7 @@ class Communication(Completable):
     def listen(
         self,
         address: str,
-        secret: str | None = None,
+        secret: Secret | None = None,
         *,
         also_accept: Sequence[str] = (),
         allow: Collection[str] | None = None,
@@ -212,7 +212,9 @@ class Communication(Completable):
         if not self._closed and listener in self._listeners:
             self.remove_connection(listener)
 
-    def add_peer(self, uri: str, secret: str, *, timeout: float | None = None, failover: bool = False) -> str:
+    def add_peer(
+        self, uri: str, secret: Secret | None = None, *, timeout: float | None = None, failover: bool = False
+    ) -> str:
         """Connect to the node at `host:port` and return its id. The arguments and errors are those of `laila.add_peer`.
 
         The schemes `tcp://`, `tls://`, `ws://` and `wss://` are equivalent: a link always uses laila's protocol over
@@ -240,20 +242,17 @@ class Communication(Completable):
         self,
         host: str,
         port: int,
-        secret: str,
+        secret: Secret | None = None,
         *,
         also_accept: Sequence[str] = (),
         timeout: float | None = None,
     ) -> str:
         """Connect to a node and return its id, like `laila.add_peer`. A lost link is redialed until `remove_peer`.
 
-        To rotate the secret, make three passes over all nodes: first accept the new secret as well as the old one, then
-        prove the new one and still accept the old one, and finally drop the old one.
-
         Args:
             host: The node's host name or IP address.
             port: The node's port.
-            secret: The shared secret that this node proves.
+            secret: The shared secret that this node proves, as for `laila.add_peer`.
             also_accept: Other secrets that the listener may prove instead.
             timeout: The maximum time to wait, in seconds. The default is `Limits.connect_timeout` plus 2 seconds.
         """
@@ -276,7 +275,7 @@ class Communication(Completable):
         self,
         host: str,
         port: int,
-        secret: str,
+        secret: Secret | None = None,
         *,
         also_accept: Sequence[str] = (),
         first: Future | None = None,
@@ -286,9 +285,10 @@ class Communication(Completable):
         If `first` is given, it receives the peer's id, or the error of the first attempt, after which dialing stops.
         """
         check_address(host, port)
-        context = ContextCache(self.identity, check_secret(secret), tuple(also_accept), server=False)
+        keyring = keyring_of(secret, also_accept)
         # Creating a context takes 2 ms, so dialers with the same secrets share one.
-        context = next((one.context for one in self.dialers if one.context == context), context)
+        shared = (one.context for one in self.dialers if one.context.keyring.interchangeable(keyring))
+        context = next(shared, None) or ContextCache(self.identity, keyring, server=False)
         dialer = Dialer(self, host, port, context, first=first)
         self._dialers.append(dialer)
         return dialer
@@ -417,6 +417,7 @@ class Communication(Completable):
         except Closed:
             sock.close()
             return None
+        held = context.keyring.secrets
         link = Link(
             sock,
             address,
@@ -429,6 +430,7 @@ class Communication(Completable):
             limits=self.limits,
             budget=self._budget,
         )
+        link.credentials.secrets = held
         self._links[link] = source
         return link
 
@@ -462,6 +464,8 @@ class Communication(Completable):
         source = self._links.get(link)
         if isinstance(source, Dialer) and source.closed:
             raise Closed(f"{link.address}: dialing was cancelled")
+        if source is not None:  # a handshake may have been drawn out until after a rotation
+            link.require_secret(source.context.keyring.secrets)
         stale = self.peers.admit(link, hello, self.limits.ping_interval)
         if stale is not None:
             stale.fail(PeerLost(f"{stale.where()} was restarted"), "replaced")
@@ -481,6 +485,8 @@ class Communication(Completable):
             duplicate.retire_duplicate()
         if duplicate is not link:
             self.events.emit("link_up", **peer.info().as_dict())
+        if source is not None and len(held := source.context.keyring.secrets) > 1:
+            link.prove_secrets(held)  # the handshake has proved only the first
 
     def may_close(self, link: Link) -> bool:
         return self.peers.may_close(link)
@@ -564,8 +570,11 @@ class Communication(Completable):
 
     def _tick(self) -> None:
         now = time.monotonic()
-        for link in list(self._links):
+        for link, source in list(self._links.items()):
             link.tick(now)
+            held = source.context.keyring.secrets
+            if link.state is LinkState.OPEN and held != link.credentials.secrets:
+                link.prove_secrets(held)
         self.peers.expire(now - self.limits.linger, self._is_dialed)
         if not self._closed:
             self.reactor.call_later(self.limits.ping_interval / 4, self._tick)

@@ -25,6 +25,7 @@ from laila.common.buffers import copy
 from laila.common.closable import Closable
 from laila.common.display.prompt import Facts
 from laila.common.ids import has_name, resolve_ids
+from laila.common.keyring import Secret
 from laila.common.system.forks import unlocked_in_child
 from laila.errors import BadValue, Closed, EntryNotFound, UnknownPeer
 from laila.futures import Future
@@ -191,7 +192,7 @@ class Policy(MemoryApi, Closable):
     def listen(
         self,
         address: str,
-        secret: str | None = None,
+        secret: Secret | None = None,
         *,
         also_accept: Sequence[str] = (),
         allow: Collection[str] | None = None,
@@ -202,7 +203,9 @@ class Policy(MemoryApi, Closable):
             address, secret, also_accept=also_accept, allow=allow, advertise=advertise
         )
 
-    def add_peer(self, uri: str, secret: str, *, timeout: float | None = None, failover: bool = False) -> str:
+    def add_peer(
+        self, uri: str, secret: Secret | None = None, *, timeout: float | None = None, failover: bool = False
+    ) -> str:
         """Connect to the node at `host:port` and return its id, as `laila.add_peer` does for the active policy."""
         return self.communication.add_peer(uri, secret, timeout=timeout, failover=failover)
 
@@ -519,7 +522,7 @@ def local() -> Policy:
 
 def listen(
     address: str,
-    secret: str | None = None,
+    secret: Secret | None = None,
     *,
     also_accept: Sequence[str] = (),
     allow: Collection[str] | None = None,
@@ -535,7 +538,7 @@ def listen(
     Args:
         address: The "host:port" to bind, such as "0.0.0.0:7400" for every IPv4 interface or "[::]:7400" for IPv6 as
             well. With port 0 the system picks a free port.
-        secret: The shared secret that peers must prove. By default a random one is generated.
+        secret: The secret that peers must prove, or the `Path` of its file. By default a random one is generated.
         also_accept: Additional secrets to accept while the secret is being rotated.
         allow: The ids of the only nodes that may connect. By default, any node that knows the secret may.
         advertise: The "host:port" that other nodes should dial, if it differs from the bound address.
@@ -552,7 +555,9 @@ def listen(
     return local().listen(address, secret, also_accept=also_accept, allow=allow, advertise=advertise)
 
 
-def add_peer(uri: str, secret: str, *, timeout: float | None = None, failover: bool = False) -> str:
+def add_peer(
+    uri: str, secret: Secret | None = None, *, timeout: float | None = None, failover: bool = False
+) -> str:
     """Connect the active policy to a node that is listening. If the link is lost later, it is dialed again.
 
     Example:
@@ -565,7 +570,8 @@ def add_peer(uri: str, secret: str, *, timeout: float | None = None, failover: b
 
     Args:
         uri: The node's address: "host:port", "[::1]:port" or "tcp://host:port".
-        secret: The shared secret.
+        secret: The shared secret, or the `Path` of its file. Defaults to the file in LAILA_SECRET_FILE. A file is read
+            again when it changes, so the link survives a rotation.
         timeout: The maximum time to wait, in seconds. The default is `Limits.connect_timeout` plus 2 seconds.
         failover: If this node is lost, send its calls to whichever node answers at the address next. Use it for a load
             balancer, and only with pools that all nodes behind it share, such as a replicated pool. Calls wait up to

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from laila.common.closable import Closable
 from laila.common.host_port import split_address
+from laila.common.keyring import Secret
 from laila.common.line_channel import JsonLineClient, LineChannel, LocalProgram
 from laila.errors import (
     BadConfig,
@@ -213,7 +214,7 @@ class NodeLinks(ExitStack):
     Links over peering share one policy and `secret`, which is called only when it is needed.
     """
 
-    def __init__(self, secret: Callable[[], str]) -> None:
+    def __init__(self, secret: Callable[[], Secret]) -> None:
         super().__init__()
         self._secret = secret
         self._names: list[str] = []

@@ -12,9 +12,10 @@ import pytest
 import yaml
 from rendering import Manifests, matches
 
-from laila.common.secret import new_secret, read_secret
+from laila.common.secret import new_secret
 from laila.node.config import load
 from laila.node.daemon import Daemon
+from laila.node.secrets import NodeSecrets
 
 pytestmark = pytest.mark.real
 
@@ -60,7 +61,7 @@ def metrics(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str]]:
         "replicas": f"store={place}/replica",
     }
     config = load(flags, {})
-    node = Daemon(config, (read_secret(config.secret_file),))
+    node = Daemon(config, NodeSecrets(config))
     try:
         node.start()
         return dict(_series(node))

@@ -12,12 +12,10 @@ from typing import Any
 import pytest
 
 from laila.artifacts import Artifact, Signer, TrustSet, create_maif
-from laila.common.secret import new_secret
 from laila.errors import AccessDenied, BadConfig, StorageError
 from laila.macros.defaults import DefaultPolicy
 from laila.node.config import NodeConfig, load
-from laila.node.replicas import ReplicaConfig, trust_of
-from laila.peering.transport.identity import Identity
+from laila.node.replicas import ReplicaConfig
 from laila.stores.replicated.model.replica import ReplicaIdentity
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.remote.peer_replica import PeerReplica
@@ -91,17 +89,6 @@ def test_a_place_that_cannot_be_used_stops_the_start(nodes: Nodes, tmp_path: Pat
     node = nodes.node("n1", "--replicas", f"store={tmp_path}/file").start()
     assert node.wait() == 2
     assert "replicas (--replicas): replica 'store' cannot be opened: " in node.log_text()
-
-
-def test_a_key_certified_by_any_of_the_secrets_is_trusted() -> None:
-    """So versions outlive the change from one secret to another."""
-    me, other, stranger = Identity.ephemeral(), Identity.ephemeral(), Identity.ephemeral()
-    own, old = new_secret(), new_secret()
-    trust = trust_of(me, (own, old))
-    for signer in (Signer(me), Signer.of(other, own), Signer.of(other, old)):
-        assert trust.trusts(signer.public_key, signer.certificate), signer
-    for signer in (Signer(stranger), Signer.of(stranger, new_secret())):
-        assert trust.trusts(signer.public_key, signer.certificate) is None
 
 
 @contextmanager

@@ -1,98 +1,196 @@
-"""Three nodes with a replicated store get another secret, round by round, while somebody writes."""
+"""Real nodes get a new secret without a restart, while programs write."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+import json
+import shutil
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from laila.artifacts import Artifact, TrustSet, create_maif
-from laila.artifacts.trust import unpack_certificates
-from laila.common.secret import new_secret
-from laila.errors import LailaError, UntrustedSigner
+from laila import DistributedAgent, Policy, ReplicatedStore, SharedArtifactStore, constant
+from laila.artifacts import Artifact, create_maif
+from laila.cli.secret.report import fingerprints
+from laila.common.keyring import Keyring, Secret
+from laila.common.secret import new_secret, read_secret, read_secrets
+from laila.errors import AuthenticationFailed, UntrustedSigner
 from laila.peering.transport.identity import Identity
-from laila.stores.replicated.store import ReplicatedStore
+from laila.pools import ReplicatedPool
 from tests.support.running_nodes import Nodes, Running, laila
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
-ROUNDS = (("old", "new"), ("new", "old"), ("new", ""))
-"""Which secret a node proves, and which one it accepts beside it."""
 
-
-def store(cluster: Sequence[Running], secret: str) -> ReplicatedStore:
-    """As a program opens it that was started just now, knows the secret, and is nobody whom anybody has met."""
-    places = [f"laila://{node.address}/store" for node in cluster]
-    return ReplicatedStore(
-        places, secret=secret, identity=Identity.ephemeral(), background=False, timeout=60.0
-    )
-
-
-def save(cluster: Sequence[Running], secret: str, name: str) -> None:
-    artifact = create_maif("writer")
-    artifact.add_text(f"content of {name}")
-    with store(cluster, secret) as open_store:
-        open_store.save(name, artifact)
-
-
-def believed(place: Path, secret: str) -> bool:
-    """Whether who knows the secret, and nothing else, believes every file in a replica's directory."""
-    trust, certificates = TrustSet(secret=secret), place / ".laila" / "vouchers"
-    trust.learn(unpack_certificates(certificates.read_bytes()) if certificates.exists() else [])
-    try:
-        return bool([Artifact.load(path, trust=trust) for path in place.glob("*.maif")])
-    except UntrustedSigner:
-        return False
-
-
-def test_what_is_there_is_believed_under_the_new_secret_and_the_old_one_opens_nothing(
-    nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    secrets = {"old": nodes.secret, "new": new_secret()}
-    files = {name: nodes.file(name, secret) for name, secret in secrets.items()} | {
-        "": nodes.file("none", "")
-    }
-    cluster = [nodes.node(f"n{number}", "--replicas", f"store={tmp_path}/r{number}") for number in (1, 2, 3)]
+def start(nodes: Nodes, count: int, *flags: str) -> list[Running]:
+    cluster = [nodes.node(f"n{number}") for number in range(count)]
     peers = ",".join(node.address for node in cluster)
     for node in cluster:
-        node.start("--peers", peers)
-    for node in cluster:
-        node.ready()
-    save(cluster, secrets["old"], "before")
-    monkeypatch.setenv("LAILA_ALSO_ACCEPT", f"{files['new']},{files['old']}")  # programs are told, too
+        replica = f"store={node.state}/replica"
+        node.flags = ("--peers", peers, "--replicas", replica, "--pools", "cluster=replicated:store", *flags)
+        node.start()
+    return [node.ready() for node in cluster]
 
-    for number, (own, other) in enumerate(ROUNDS):
-        for node in cluster:
-            assert node.stop() == 0
-            node.secret_file = files[own]
-            node.start("--peers", peers, "--also-accept", str(files[other])).ready()
-            wait_until(lambda node=node: len(node.links()) == 2, "both links")
-            if number < 2:  # nodes of two rounds beside each other, and a program of the first one
-                save(cluster, secrets["old"], f"{node.name}-{number}")
-        if number == 1:
-            for replica in ("r1", "r2", "r3"):
-                wait_until(
-                    lambda place=tmp_path / replica: believed(place, secrets["new"]), "it is believed", 60
-                )
-    monkeypatch.delenv("LAILA_ALSO_ACCEPT")
 
-    with store(cluster, secrets["new"]) as after:
-        for name in ("before", "n1-0", "n3-0", "n2-1", "n3-1"):
-            assert after.load(name).get_content_list()[0]["text"] == f"content of {name}"
-            assert all(row["valid"] for row in after.verify_replicas(name).values())
-    save(cluster, secrets["new"], "before")
-    with pytest.raises(LailaError):
-        store(cluster, secrets["old"])
+def places(cluster: Sequence[Running]) -> list[str]:
+    return [f"laila://{node.address}/store" for node in cluster]
 
-    places = ",".join(f"laila://{node.address}/store" for node in cluster)
-    told = laila(
-        "replicas", "verify", "--json",
-        env={
-            "LAILA_REPLICATED": places,
-            "LAILA_SECRET_FILE": str(files["new"]),
-            "LAILA_STATE_DIR": str(tmp_path / "somebody"),
-        },
-    )  # fmt: skip
-    assert told.returncode == 0, told.stdout
+
+def store(cluster: Sequence[Running], secret: Secret | None = None) -> ReplicatedStore:
+    """Open the store with a key that no node has seen."""
+    return ReplicatedStore(places(cluster), secret=secret, identity=Identity.ephemeral(), background=False)
+
+
+def text(content: str) -> Artifact:
+    artifact = create_maif("writer")
+    artifact.add_text(content)
+    return artifact
+
+
+def content(artifact: Artifact) -> str:
+    return str(artifact.get_content_list()[0]["text"])
+
+
+def rotate(cluster: Sequence[Running], *flags: str, code: int = 0) -> str:
+    ports = [f"127.0.0.1:{node.status_port}" for node in cluster]
+    state = {"XDG_STATE_HOME": str(cluster[0].log.parent)}
+    done = laila("secret", "rotate", "--local", *ports, *flags, env=state, timeout=200)
+    assert done.returncode == code, done.stderr.decode()
+    return (done.stdout + done.stderr).decode()
+
+
+@contextlib.contextmanager
+def writing(write: Callable[[str], object]) -> Iterator[list[str]]:
+    """Call `write` with new names during the block. A failed call fails the test."""
+    names: list[str] = []
+    stop = threading.Event()
+
+    def run() -> None:
+        while not stop.wait(0.05):
+            write(name := f"name{len(names)}")
+            names.append(name)
+
+    with ThreadPoolExecutor(1) as thread:
+        writer = thread.submit(run)
+        try:
+            yield names
+        finally:
+            stop.set()
+        writer.result()
+    assert names
+
+
+@pytest.mark.parametrize("rotations", [1, pytest.param(2, marks=pytest.mark.thorough)])
+def test_no_call_fails_and_everything_stays_readable(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, rotations: int
+) -> None:
+    monkeypatch.setenv("LAILA_SECRET_FILE", str(nodes.secret_file))
+    cluster = start(nodes, 3)
+    with store(cluster) as gone:
+        gone.save("before", text("before"))
+    with (
+        store(cluster) as idle,
+        store(cluster) as busy,
+        ReplicatedPool(places(cluster)) as pool,
+        Policy() as app,
+    ):
+        peer = app.peers[app.add_peer(cluster[0].address, nodes.secret)]
+
+        def write(name: str) -> None:
+            busy.save(name, text(name))
+            pool[name] = name
+            peer.memorize(constant(name, nickname=f"peer-{name}"), pool_nickname="cluster").wait()
+            assert content(busy.load("before")) == "before"
+
+        with writing(write) as names:
+            printed = [rotate(cluster, "--json") for _ in range(rotations)]
+        assert app.communication.stats.links_lost == 0
+        assert idle.renew_members().number
+        assert content(idle.load("before")) == "before"
+        with Policy() as thief, pytest.raises(AuthenticationFailed):
+            thief.add_peer(cluster[0].address, nodes.secret)
+
+        assert [node.stop() for node in cluster] == [0, 0, 0]
+        shutil.rmtree(cluster[2].state)
+        for node in [node.start() for node in cluster]:
+            node.ready()
+        wait_until(lambda: peer.connected, "the program reconnects with the new secret")
+        for name in names:
+            assert peer.remember(nickname=f"peer-{name}", pool_nickname="cluster").data == name
+
+    (new,) = read_secrets(nodes.secret_file)
+    with store(cluster, Keyring([new])) as after, ReplicatedPool(after) as pool:
+        assert [content(after.load(name)) for name in names] == [pool[name] for name in names] == names
+        assert [row["valid"] for row in after.verify_replicas("before").values()] == [True] * 3
+    assert read_secret(Path(json.loads(printed[0])["old_secret_file"])) == nodes.secret
+    public = "".join(node.log_text() + node.get("/secret.json").body.decode() for node in cluster)
+    assert not any(secret in public + "".join(printed) for secret in (nodes.secret, new))
+    assert fingerprints([new])[0] not in public
+
+
+@pytest.mark.thorough
+def test_it_waits_for_a_program_and_force_disconnects_it(nodes: Nodes) -> None:
+    cluster = start(nodes, 1)
+    copy = nodes.file("copy", nodes.secret)
+    with Policy(name="fixed") as fixed, Policy(name="follower") as follower:
+        fixed_peer = fixed.peers[fixed.add_peer(cluster[0].address, nodes.secret)]
+        peer = follower.peers[follower.add_peer(cluster[0].address, copy)]
+        assert "fixed (" in rotate(cluster, "--timeout", "8", code=1)
+        old, new = read_secrets(nodes.secret_file)
+        assert old == nodes.secret
+        fixed_peer.ping()
+
+        result = json.loads(
+            rotate(cluster, "--timeout", "8", "--force", "--secret-file", str(copy), "--json")
+        )
+        assert result["resumed"]
+        assert [one.split()[0] for one in result["skipped"]] == ["fixed"]
+        assert read_secrets(nodes.secret_file) == read_secrets(copy) == [new]
+        wait_until(lambda: not fixed_peer.connected, "its link is closed")
+        peer.ping()
+
+
+@pytest.mark.thorough
+def test_it_refuses_without_every_member(nodes: Nodes) -> None:
+    cluster = start(nodes, 2)
+    store(cluster, nodes.secret).close()
+    assert f"the member {places(cluster)[1]} is not among these nodes" in rotate(cluster[:1], code=1)
+    cluster[1].kill()
+    assert f"every node must take part: 127.0.0.1:{cluster[1].status_port}" in rotate(cluster, code=1)
+    assert nodes.secret_file.read_text() == nodes.secret
+
+
+def test_replicas_and_volumes_survive_a_secret_that_is_simply_overwritten(
+    nodes: Nodes, tmp_path: Path
+) -> None:
+    shared, agents = tmp_path / "volume/team/shared", tmp_path / "volume/agents"
+    shared.mkdir(parents=True)
+    (node,) = cluster = start(nodes, 1, "--volumes", str(tmp_path / "volume"))
+
+    def shared_store(secret: Secret) -> SharedArtifactStore:
+        return SharedArtifactStore(shared, secret=secret, identity=Identity.ephemeral())
+
+    def agent(name: str) -> DistributedAgent:
+        return DistributedAgent(name, agents, secret=nodes.secret_file, identity=Identity.ephemeral())
+
+    with store(cluster, nodes.secret) as replicated, shared_store(nodes.secret) as writer:
+        replicated.save("kept", text("kept"))
+        writer.put("kept", text("kept"))
+    with shared_store(nodes.secret_file) as reader, agent("early") as early:
+        early.register()
+        reader.load("kept")
+        nodes.file("secret", new := new_secret())
+        wait_until(lambda: "secrets reloaded" in node.log_text(), "the node reloads")
+        wait_until(lambda: node.get("/secret.json").json()["certified"], "it certifies")
+
+        with store(cluster, new) as replicated, agent("late") as late:
+            assert content(replicated.load("kept")) == content(reader.load("kept")) == "kept"
+            assert [one.agent_id for one in late.agents()] == ["early"]
+        with shared_store(nodes.secret) as thief:
+            thief.put("forged", text("forged"))
+        with pytest.raises(UntrustedSigner):
+            reader.load("forged")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from laila.common.secret import command_secret
+from laila.common.keyring import command_keyring
 from laila.errors import (
     BadConfig,
     BadValue,
@@ -59,7 +59,7 @@ def test_what_is_no_node_is_refused(text: str) -> None:
 
 
 def no_secret() -> str:
-    return command_secret("/no/such/secret")
+    return command_keyring("/no/such/secret").own
 
 
 def test_a_peer_needs_the_secret() -> None:

@@ -131,7 +131,7 @@ class Channel(ABC):
         reactor.add(self._fd, self, WRITE if dialed else READ)
 
     @abstractmethod
-    def on_authenticated(self, certificate: bytes | None) -> None:
+    def on_authenticated(self, certificate: bytes | None, binding: bytes) -> None:
         """TLS is up, and the other side has proved the secret. Raise LailaError to refuse it."""
 
     @abstractmethod
@@ -419,7 +419,7 @@ class Channel(ABC):
             with contextlib.suppress(OSError):  # the other side is gone, and the next read says so
                 stream.send()  # this also sends the TLS alert with the reason of a failure
         if done:
-            self.on_authenticated(stream.certificate())
+            self.on_authenticated(stream.certificate(), stream.binding())
             self.low_priority = False
             if self.dialed:
                 self.session.send_hello()

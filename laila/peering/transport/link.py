@@ -24,6 +24,7 @@ from laila.errors import (
     PeerLost,
     Unreachable,
 )
+from laila.peering.transport.credentials import LinkCredentials
 from laila.peering.transport.multiplexer import LinkState, Multiplexer, RequestServer
 from laila.peering.transport.reactor import Reactor
 from laila.peering.transport.tls import explain, peer_identity
@@ -61,6 +62,7 @@ class Link(Multiplexer):
         "_owner",
         "_pinged_at",
         "_ticks",
+        "credentials",
         "error",
         "reason",
         "retired_as",
@@ -89,6 +91,7 @@ class Link(Multiplexer):
         self.retired_as = ""
         """The code of the goodbye that was sent or received."""
         self.retired_at = 0.0
+        self.credentials = LinkCredentials(dialed)
         self._owner = owner
         self._pinged_at: float | None = None
         """When the silent peer was pinged."""
@@ -103,8 +106,9 @@ class Link(Multiplexer):
 
     # ---- what the channel reads ----
 
-    def on_authenticated(self, certificate: bytes | None) -> None:
+    def on_authenticated(self, certificate: bytes | None, binding: bytes) -> None:
         self.peer_id = peer_identity(certificate)
+        self.credentials.certificate, self.credentials.binding = certificate or b"", binding
         self.state = LinkState.HELLO
         self._owner.authenticated(self)
 
@@ -112,6 +116,8 @@ class Link(Multiplexer):
         if type(event) is wire.Pong:
             with contextlib.suppress(ValueError):
                 self.round_trips.answered(float(event.token), time.monotonic())
+        elif type(event) is wire.SecretProofs:
+            self.credentials.received = event.proofs
         elif type(event) is wire.Goodbye:
             self._on_goodbye(event)
         elif type(event) is Hello:
@@ -149,6 +155,28 @@ class Link(Multiplexer):
                 self.session.goodbye(type(error).__name__, error.message)
                 self.flush_locked()
         self.fail(error, type(error).__name__)
+
+    # ---- secrets ----
+
+    def require_secret(self, secrets: tuple[str, ...]) -> None:
+        """Raise AuthenticationFailed if this side's secrets have changed, and the other side has proved none."""
+        if secrets != self.credentials.secrets and not any(map(self.credentials.knows, secrets)):
+            raise AuthenticationFailed(
+                "the secret of this link is no longer accepted; give both nodes the current secret file"
+            )
+
+    def prove_secrets(self, secrets: tuple[str, ...]) -> None:
+        """Prove this side's secrets on an open link, or close it if the other side has proved none of them."""
+        try:
+            self.require_secret(secrets)
+        except AuthenticationFailed as error:
+            self.refuse(error)
+            return
+        with self.lock:
+            if self.state is LinkState.OPEN:
+                self.credentials.secrets = secrets
+                self.session.prove_secrets(self.credentials.proofs(secrets))
+                self.flush_locked()
 
     # ---- events ----
 

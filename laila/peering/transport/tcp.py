@@ -9,11 +9,12 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Self
 
 from laila.common.host_port import format_address
-from laila.common.secret import check_secret, new_secret
+from laila.common.keyring import Keyring, Secret, keyring_of
+from laila.common.secret import new_secret
 from laila.errors import BadConfig, Unreachable
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.pollers import READ
@@ -27,22 +28,27 @@ _BACKPRESSURE_PAUSE = 0.01
 """Seconds without accepting connections when too many have not proved the secret yet."""
 
 
-@dataclass(slots=True, repr=False)
+@dataclass(slots=True, repr=False, eq=False)
 class ContextCache:
-    """A TLS context that is renewed every day, because leaf certificates are short-lived."""
+    """A TLS context that is renewed when the secrets change, and daily because leaf certificates are short-lived."""
 
     identity: Identity
-    secret: str
-    also: Sequence[str]
+    keyring: Keyring
     server: bool
-    _created_at: float = field(default=0.0, compare=False)
-    _context: ssl.SSLContext | None = field(default=None, compare=False)
+    _created_at: float = 0.0
+    _secrets: tuple[str, ...] = ()
+    _context: ssl.SSLContext | None = None
 
     def __call__(self) -> ssl.SSLContext:
         now = time.time()  # the leaf's validity is wall time
-        if self._context is None or not 0 <= now - self._created_at < _RENEW_AFTER:
-            self._context = make_context(self.identity, self.secret, self.also, server=self.server)
-            self._created_at = now
+        secrets = self.keyring.secrets
+        if (
+            self._context is None
+            or secrets != self._secrets
+            or not 0 <= now - self._created_at < _RENEW_AFTER
+        ):
+            self._context = make_context(self.identity, secrets[0], secrets[1:], server=self.server)
+            self._created_at, self._secrets = now, secrets
         return self._context
 
 
@@ -62,7 +68,7 @@ class Listener:
     Args:
         host: The host name or IP address to bind.
         port: The port to bind. With 0 the system picks a free one, which `port` reports once listening has started.
-        peer_secret_key: The shared secret. By default a random one is generated.
+        peer_secret_key: The shared secret, or the `Path` of its file. By default a random one is generated.
         also_accept: Additional secrets to accept while the secret is being rotated.
         allow: The ids of the only nodes that may connect. By default, any node that knows the secret may.
         advertise: The "host:port" that other nodes should dial, if it differs from the bound address.
@@ -76,7 +82,7 @@ class Listener:
         self,
         host: str = "127.0.0.1",
         port: int = 0,
-        peer_secret_key: str | None = None,
+        peer_secret_key: Secret | None = None,
         *,
         also_accept: Sequence[str] = (),
         allow: Collection[str] | None = None,
@@ -88,8 +94,7 @@ class Listener:
                 raise BadConfig(f"{name} must be a list, not {type(value).__name__}; write {name}=[...]")
         self.host = host
         self.port = port
-        self.peer_secret_key = new_secret() if peer_secret_key is None else check_secret(peer_secret_key)
-        self.also_accept = tuple(check_secret(secret) for secret in also_accept)
+        self._keyring = keyring_of(new_secret() if peer_secret_key is None else peer_secret_key, also_accept)
         self.allow = None if allow is None else frozenset(allow)
         self._advertise = advertise
         self._stop: Callable[[], None] | None = None
@@ -103,7 +108,16 @@ class Listener:
     @property
     def secret(self) -> str:
         """The secret that peers must prove."""
-        return self.peer_secret_key
+        return self._keyring.own
+
+    @property
+    def peer_secret_key(self) -> str:
+        """The `secret`, under its name in the public library."""
+        return self.secret
+
+    @peer_secret_key.setter
+    def peer_secret_key(self, secret: str) -> None:
+        self._keyring = keyring_of(secret, self._keyring.secrets[1:])
 
     @property
     def bound_port(self) -> int:
@@ -150,7 +164,7 @@ class ServerSocket:
         has_room: Callable[[], bool],
     ) -> None:
         self.protocol = protocol
-        self.context = ContextCache(identity, protocol.peer_secret_key, protocol.also_accept, server=True)
+        self.context = ContextCache(identity, protocol._keyring, server=True)
         self.context()  # a wrong secret or clock must fail here, not at the first connection
         self._reactor = reactor
         self._accepted = accepted

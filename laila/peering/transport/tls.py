@@ -2,13 +2,14 @@
 
 secret -> HKDF-SHA256 -> Ed25519 key of a certificate authority, the same for all nodes with that secret. Each node
 issues a short-lived leaf certificate for its own identity key under that authority, and both sides verify strictly. Of
-the data derived from the secret, only the authority's *public* key leaves the process.
+the data derived from the secret, only the authority's *public* key and the proofs of credentials.py leave the process.
 """
 
 from __future__ import annotations
 
 import contextlib
 import datetime
+import functools
 import os
 import re
 import socket
@@ -17,6 +18,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
@@ -183,6 +185,17 @@ def peer_identity(der: bytes | None) -> str:
     return node_id(public.public_bytes_raw())
 
 
+@functools.lru_cache(maxsize=4096)
+def issued_under(der: bytes, secret: str) -> bool:
+    """Return whether the authority of this secret signed the certificate."""
+    leaf = x509.load_der_x509_certificate(der)
+    try:
+        authority_key(secret).public_key().verify(leaf.signature, leaf.tbs_certificate_bytes)
+    except InvalidSignature:
+        return False
+    return True
+
+
 class TlsStream:
     """Encrypts and decrypts between a non-blocking socket and a session, through memory buffers.
 
@@ -219,6 +232,12 @@ class TlsStream:
     def certificate(self) -> bytes | None:
         """The certificate of the other side, DER encoded."""
         return self._tls.getpeercert(True)
+
+    def binding(self) -> bytes:
+        """The dialer's Finished message, which covers the whole handshake. Both sides get the same bytes."""
+        finished = self._tls.get_channel_binding("tls-unique")
+        assert finished is not None  # the handshake is complete
+        return finished
 
     def decrypt_into(self, session: Session) -> list[Event]:
         """Decrypt all complete records into the session, and return its events. Raises ssl.SSLError, ProtocolError."""

@@ -72,6 +72,8 @@ class Flag(IntFlag):
     """Sizes and envelope are too large for a frame: they are sent as the first buffer of the body."""
     PROGRESS = 8
     """Marks a PONG that answers no PING, but reports progress."""
+    PROOFS = 16
+    """Marks a PONG that answers no PING, but proves secrets. Earlier builds ignore it."""
 
 
 def frame(kind: int, request_id: int, payload: bytes = b"", flags: int = 0) -> bytes:
@@ -237,6 +239,12 @@ class Pong(NamedTuple):
     token: bytes
 
 
+class SecretProofs(NamedTuple):
+    """The other side proves the secrets that it has now (transport/credentials.py)."""
+
+    proofs: bytes
+
+
 class ProgressReport(NamedTuple):
     """The other side is making progress on this request. Id 0 means that it is receiving this side's bytes."""
 
@@ -256,5 +264,5 @@ class Goodbye(NamedTuple):
 
 Event = (
     Hello | Request | Reply | Batch | BatchAnswer | Failure | BodyOffered | BodyReceived | Pong | ProgressReport
-    | Cancelled | Goodbye
+    | SecretProofs | Cancelled | Goodbye
 )  # fmt: skip

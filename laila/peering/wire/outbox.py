@@ -130,6 +130,9 @@ class Outbox:
         """Report progress on a request to the other side. Without an id, report that its bytes are arriving."""
         self._queue(frame(FrameKind.PONG, request_id, flags=Flag.PROGRESS))
 
+    def prove_secrets(self, proofs: bytes) -> None:
+        self._queue(frame(FrameKind.PONG, 0, proofs, flags=Flag.PROOFS))
+
     def goodbye(self, code: str, text: str = "") -> None:
         """Say goodbye: this side sends no more requests."""
         if not self.said_goodbye:

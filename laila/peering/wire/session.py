@@ -33,6 +33,7 @@ from laila.peering.wire.frames import (
     ProgressReport,
     Reply,
     Request,
+    SecretProofs,
     frame,
     parse_table,
 )
@@ -279,6 +280,8 @@ class Session(Outbox):
                 self._on_cancel(request_id, events)
             case FrameKind.PING:
                 self._queue(frame(FrameKind.PONG, 0, payload[:64]))
+            case FrameKind.PONG if flags == Flag.PROOFS:
+                events.append(SecretProofs(payload))
             case FrameKind.PONG:
                 events.append(ProgressReport(request_id) if flags == Flag.PROGRESS else Pong(payload))
             case FrameKind.HELLO:

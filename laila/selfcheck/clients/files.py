@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.artifacts import Signer, UnsignedWarning, create_maif, default_identity, layout, load_maif
-from laila.artifacts.trust import known_secret
+from laila.common.keyring import cluster_keyring
 from laila.common.system.durable_files import replace_durably
 from laila.errors import BadConfig, BadValue
 from laila.selfcheck.clients.base import ClientBase, Request, has_artifact, option, string_field
@@ -168,7 +168,7 @@ class FilesClient(ClientBase):
                 warnings.simplefilter("ignore", UnsignedWarning)  # an unsigned file is wanted here
                 forgery.save(target, sign=False)
         else:
-            own = Signer.of(default_identity(), known_secret())
+            own = Signer.of(default_identity(), cluster_keyring())
             forgery.save(target, key=own if kind == "other" else Ed25519PrivateKey.generate())
         return {"signer": load_maif(target).signer}
 

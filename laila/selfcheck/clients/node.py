@@ -54,11 +54,11 @@ class NodeClient(ClientBase):
         codec.register(values.Point)
         self._status = options.get("status") or own_address("LAILA_STATUS", 7480)
         self.policy = self.resources.enter_context(Policy(name=CLIENT_NAME))
-        secret = Path(options.get("secret") or own_secret_file()).read_text(encoding="ascii").strip()
+        secret = Path(options.get("secret") or own_secret_file())
         until = time.monotonic() + float(options.get("wait", "0"))
         self.own = self._dial(options.get("connect") or own_address(), secret, until)
 
-    def _dial(self, address: str, secret: str, until: float) -> str:
+    def _dial(self, address: str, secret: Path, until: float) -> str:
         """Connect to the node. Retries until `until`, because a node that has just started may not be listening yet."""
         while True:
             try:

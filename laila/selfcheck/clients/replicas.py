@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import Any
 
 from laila.artifacts import create_maif
-from laila.artifacts.trust import known_secret
 from laila.common.host_port import split_address
+from laila.common.keyring import cluster_keyring
 from laila.common.system.durable_files import sync_directory
 from laila.entries import constant, payload
 from laila.errors import ArtifactNotFound, BadValue, DeadlineExceeded, QuorumLost
@@ -287,7 +287,7 @@ class ReplicasClient(ClientBase):
 
     def _join(self, nodes: Collection[str], needed: int) -> None:
         """Keep a link to each of these nodes, and wait until `needed` links are up."""
-        secret, communication = known_secret(), self._communication
+        secret, communication = cluster_keyring(), self._communication
         if secret is None:
             raise BadValue("LAILA_SECRET_FILE names no secret, so every node refuses this program")
         until = time.monotonic() + JOIN_TIMEOUT

@@ -21,9 +21,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from laila.artifacts import Signer, TrustSet, default_identity
 from laila.artifacts.signing import agent_id_of
-from laila.artifacts.trust import additional_secrets, known_secret
 from laila.common.clock import SYSTEM, Clock
 from laila.common.closable import Closable
+from laila.common.keyring import Secret, cluster_keyring
 from laila.common.name_rules import check_name
 from laila.common.system.durable_files import reported
 from laila.common.system.forks import unlocked_in_child
@@ -254,7 +254,7 @@ class DistributedAgent(AgentDirectory, Closable):
         *,
         identity: Identity | Ed25519PrivateKey | Signer | None = None,
         trust: TrustSet | None = None,
-        secret: str | None = None,
+        secret: Secret | None = None,
         locks: LockService | str | None = None,
         capabilities: Iterable[str] = (),
         expiry: float = DEFAULT_EXPIRY,
@@ -269,10 +269,10 @@ class DistributedAgent(AgentDirectory, Closable):
         self.timeout = _check_seconds("timeout", timeout, 0.0, _MAX_EXPIRY)
         self.capabilities = check_capabilities(capabilities)
         self._closed = False
-        secret = secret or known_secret()
+        secret = cluster_keyring(secret)
         if not isinstance(identity, Signer):
             identity = Signer.of(identity or default_identity(), secret, agent_id=agent_id_of(agent_id))
-        trust = (trust or TrustSet(secret=secret, also_accept=additional_secrets())).with_keys(identity)
+        trust = (trust or TrustSet(secret=secret)).with_keys(identity)
         super().__init__(shared_path, trust, clock=clock, create=True)
         self.shared_path, self.node = str(self._files.root), node_name(node)
         example = 'DistributedAgent(id, path, locks="redis://HOST")'

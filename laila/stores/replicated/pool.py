@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from laila.codec import Encoded
 from laila.common.buffers import same
 from laila.common.concurrency import in_parallel
+from laila.common.keyring import Secret, cluster_keyring
 from laila.common.system.forks import unlocked_in_child
 from laila.entries import deadline_of
 from laila.errors import BadConfig, LailaError
@@ -91,7 +92,7 @@ class ReplicatedPool(StoredPool):
         self,
         replicas: Sequence[ReplicaPlace] | ReplicatedStore,
         *,
-        secret: str | None = None,
+        secret: Secret | None = None,
         nickname: str | None = None,
         timeout: float | None = None,
         policy: Policy | None = None,
@@ -104,6 +105,7 @@ class ReplicatedPool(StoredPool):
                 raise BadConfig("this store is already open; pass its options to ReplicatedStore instead")
             self._store_in_use = replicas
         else:
+            secret = cluster_keyring(secret)  # a child that is forked after a rotation needs the new one
             self._open = partial(ReplicatedStore, replicas, secret=secret, timeout=timeout, **options)
             self._store_in_use = self._open(policy=policy)
         self._where = self._store_in_use.view.store

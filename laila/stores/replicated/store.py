@@ -23,9 +23,9 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from laila.artifacts import Artifact, Signer, TrustSet, Version, create_maif, default_identity
 from laila.artifacts.artifact import require_artifact
 from laila.artifacts.signing import agent_id_of
-from laila.artifacts.trust import known_secret
 from laila.common.clock import RateLimit
 from laila.common.closable import Closable
+from laila.common.keyring import Secret, cluster_keyring
 from laila.common.name_rules import check_name
 from laila.common.system.durable_files import cache_home, private_directory
 from laila.errors import (
@@ -163,7 +163,7 @@ class ReplicatedStore(Closable):
         allow_stale_reads: bool = False,
         identity: Identity | None = None,
         trust: TrustSet | None = None,
-        secret: str | None = None,
+        secret: Secret | None = None,
         policy: Policy | None = None,
         timeout: float | None = None,
         state: str | os.PathLike[str] | None = None,
@@ -181,7 +181,8 @@ class ReplicatedStore(Closable):
         quorums = Quorums(write_quorum, read_quorum, allow_stale_reads)
         quorums.check(len(self._given))
         own_identity = identity or default_identity()
-        self._signer = Signer.of(own_identity, secret or known_secret())
+        secret = cluster_keyring(secret)
+        self._signer = Signer.of(own_identity, secret)
         self._trust = trust or TrustSet.default(own_identity, secret)
         self._timeout = float(timeout)
         self._state = None if state is None else Path(state).absolute()

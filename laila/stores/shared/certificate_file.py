@@ -7,7 +7,7 @@ Directories of replicas and of agents have it at the same path. Each certificate
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -21,10 +21,14 @@ from laila.artifacts.trust import (
     pack_certificates,
     unpack_certificates,
 )
+from laila.common.keyring import Keyring
 from laila.common.system.durable_files import make_directory, replace_durably, reported_unless_missing
 from laila.common.system.format_file import REPLICA, REPLICA_WITH_TABLE, SHARED, FormatFile
 from laila.errors import ArtifactError
-from laila.stores.shared.store_directory import FORMAT, SUFFIX, Fingerprint
+from laila.stores.shared.store_directory import FORMAT, METADATA_DIR, SUFFIX, Fingerprint
+
+_NOT_OURS = ("lost+found", ".snapshot")
+"""Directories of the file system itself, which nodes cannot read or cannot write."""
 
 
 class CertificateFile:
@@ -81,7 +85,7 @@ def renew(directory: Path, secrets: Sequence[str]) -> Renewed:
     """
     FormatFile(directory, directory / FORMAT, SHARED, adopts=(REPLICA, REPLICA_WITH_TABLE)).check()
     certificates = CertificateFile(directory)
-    trust = TrustSet(secret=secrets[0], also_accept=secrets[1:])
+    trust = TrustSet(secret=Keyring(secrets))
     trust.learn(certificates.read())
     keys: set[bytes] = set()
     files = untrusted = 0
@@ -98,10 +102,24 @@ def renew(directory: Path, secrets: Sequence[str]) -> Renewed:
             files += 1
             if head.signer:
                 keys.add(bytes.fromhex(head.signer))
-    certificates.write(
-        {*trust.learned.pairs(), *((key, certify(secret, key)) for key in keys for secret in secrets)}
-    )
+    trust.learn(certificates.read())  # another node may have renewed them meanwhile
+    pairs = {*trust.learned.pairs(), *((key, certify(secret, key)) for key in keys for secret in secrets)}
+    if pairs != set(certificates.read()):
+        certificates.write(pairs)
     return Renewed(files, untrusted, len(keys))
+
+
+def store_directories(volume: Path, on_error: Callable[[OSError], object]) -> Iterator[Path]:
+    """Yield the directories of the shared stores and agents on a volume. Each has its own certificates."""
+
+    def report(error: OSError) -> None:
+        if not isinstance(error, FileNotFoundError):
+            on_error(error)
+
+    for parent, subdirectories, _ in os.walk(volume, onerror=report):
+        if METADATA_DIR in subdirectories:
+            yield Path(parent)
+        subdirectories[:] = [one for one in subdirectories if one not in (METADATA_DIR, *_NOT_OURS)]
 
 
 def _artifacts(directory: Path) -> Iterator[Path]:
@@ -113,6 +131,6 @@ def _artifacts(directory: Path) -> Iterator[Path]:
 
     for parent, subdirectories, names in os.walk(directory, onerror=stop):
         subdirectories[:] = [
-            one for one in subdirectories if one not in ("quarantine", "set-aside", "incoming")
+            one for one in subdirectories if one not in ("quarantine", "set-aside", "incoming", *_NOT_OURS)
         ]
         yield from (Path(parent, name) for name in names if name.endswith(SUFFIX))

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 from laila.artifacts import Artifact, Signer, TrustSet, Version, create_maif, default_identity
 from laila.artifacts.artifact import require_artifact
 from laila.artifacts.signing import agent_id_of
-from laila.artifacts.trust import known_secret
 from laila.common.closable import Closable
+from laila.common.keyring import Secret, cluster_keyring
 from laila.common.limits import GIB
 from laila.common.system.durable_files import cache_home, private_directory
 from laila.errors import AlreadyPublished, ArtifactNotFound, BadValue, Closed
@@ -80,7 +80,7 @@ class SharedArtifactStore(Closable):
         *,
         identity: Identity | None = None,
         trust: TrustSet | None = None,
-        secret: str | None = None,
+        secret: Secret | None = None,
         locks: LockService | str | None = None,
         timeout: float | None = 30.0,
         node: str = "",
@@ -97,12 +97,13 @@ class SharedArtifactStore(Closable):
         self._cache = Cache(private, cache_bytes)
         self._guard = RollbackGuard(private_directory(private, "seen"))
         identity = identity or default_identity()
+        secret = cluster_keyring(secret)
         trust = trust or TrustSet.default(identity, secret)
         trust = trust.with_certificate_source(CertificateFile(directory.root).read)
         self._locks = StoreLocks(directory, locks, timeout=timeout, node=node)
         self._reader = VersionReader(directory, self._locks, self._cache, self._guard, trust)
         self._reader.apply_restore_record()
-        signer = Signer.of(identity, secret or known_secret())
+        signer = Signer.of(identity, secret)
         self._publisher = Publisher(directory, self._locks, self._reader, self._guard, trust, signer)
         self._closed = False
 

@@ -14,6 +14,7 @@ from typing import Literal
 from laila.artifacts import TrustSet
 from laila.artifacts.signing import certify
 from laila.common.concurrency import in_parallel
+from laila.common.keyring import Keyring, Secret, keyring_of
 from laila.errors import ConditionFailed, UntrustedSigner
 from laila.stores.replicated.backup.archive import OnProgress, VerifiedBackup, no_progress
 from laila.stores.replicated.backup.dump import NOTICE, THREADS
@@ -47,7 +48,7 @@ class RestoreReport:
 def restore_backup(
     store: ReplicatedStore,
     backup: VerifiedBackup,
-    secret: str | None,
+    secret: Secret | None,
     on_conflict: OnConflict = "fail",
     progress: OnProgress = no_progress,
 ) -> RestoreReport:
@@ -100,16 +101,17 @@ def _digest(store: ReplicatedStore, name: str) -> bytes | None:
     return None if info is None else bytes.fromhex(info.tag.digest)
 
 
-def _certify_writers(store: ReplicatedStore, writers: list[list[str]], secret: str | None) -> None:
+def _certify_writers(store: ReplicatedStore, writers: list[list[str]], secret: Secret | None) -> None:
     """Make the artifacts' signers trusted under the current secret, as a rotation does."""
-    trust = store._trust if secret is None else TrustSet(secret=secret)
+    secrets = () if secret is None else keyring_of(secret).secrets
+    trust = TrustSet(secret=Keyring(secrets[:1])) if secrets else store._trust
     keys = {
         bytes.fromhex(key)
         for key, certificate in writers
         if trust.trusts(bytes.fromhex(key), bytes.fromhex(certificate) or None) is None
     }
     if secret is not None:
-        store._trust.learn((key, certify(secret, key)) for key in keys)
+        store._trust.learn((key, certify(one, key)) for key in keys for one in secrets)
         store._members.expire_identities()  # each member then gets the certificates before its next request
     elif keys:
         options = " ".join(f"--trust {key.hex()}" for key in sorted(keys))

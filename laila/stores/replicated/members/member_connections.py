@@ -73,8 +73,8 @@ class MemberConnections:
         self._known_numbers: dict[str, int] = {}
         self._lock = threading.Lock()
         self._verified: dict[str, tuple[float, bool]] = {}
-        self._shared: dict[str, tuple[str, int]] = {}
-        """By member id: the store in its identity, and the number of key certificates, at the last exchange."""
+        self._shared: dict[str, tuple[str, tuple[bytes, ...], int]] = {}
+        """By member id: the store in its identity, the authorities and the number of certificates when last shared."""
         self._incarnations: dict[str, str] = {}
         self.alternates: list[Replica] = []
         """Nodes that are not in use now, but may turn out to be a member. They are closed along with the members."""
@@ -208,6 +208,7 @@ class MemberConnections:
 
         def call(id: str, replica: Replica) -> SignedMembership | None:
             verify_identity(view, id, replica)
+            replica.certificates()  # the secret may have been rotated since the membership was signed
             raw = replica.membership()
             return None if raw is None else SignedMembership.read(raw, self.trust)
 
@@ -254,9 +255,10 @@ class MemberConnections:
             self.on_restored()
         document = self.document
         replica.certificates()  # this adds them to the trust set
-        if (identity.store, len(self.trust.learned)) != self._shared.get(id):
+        shared = identity.store, self.trust.authorities, len(self.trust.learned)
+        if shared != self._shared.get(id):
             share_certificates(replica, self.trust)
-            self._shared[id] = (identity.store, len(self.trust.learned))
+            self._shared[id] = shared
         if not identity.store:
             identity = enrol(replica, id, document, self.refresh)
         elif self._known_numbers.get(id, 0) < document.view.number:

@@ -27,8 +27,8 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote, unquote
 
 from laila.artifacts import TrustSet
-from laila.artifacts.trust import additional_secrets, known_secret
 from laila.common.host_port import format_address, split_address
+from laila.common.keyring import Secret, cluster_keyring
 from laila.common.name_rules import check_name
 from laila.common.system import forks
 from laila.common.system.home import expanded
@@ -124,14 +124,13 @@ class ReplicaAddresses:
 
     trust: TrustSet
     policy: Policy | None = None
-    secret: str | None = None
+    secret: Secret | None = None
     timeout: float = 30.0
     state: Path | None = None
     timeouts: Timeouts = DEFAULT_TIMEOUTS
 
     def __post_init__(self) -> None:
-        self.secret = self.secret or known_secret()
-        self._also_accept = additional_secrets()
+        self.secret = cluster_keyring(self.secret)
         self._lock = threading.Lock()
         self._own: Communication | None = None
         self._undo = contextlib.ExitStack()
@@ -186,7 +185,7 @@ class ReplicaAddresses:
         connect = partial(self._connect, where, *address, self.secret)
         return PeerReplica(where, connect, service, self.trust, self.timeout, self.timeouts)
 
-    def _connect(self, where: str, host: str, port: int, secret: str) -> Peer | OwnNode:
+    def _connect(self, where: str, host: str, port: int, secret: Secret) -> Peer | OwnNode:
         """Return the node at an address, reusing a dialer of the process's policy if there is one."""
         from laila.peering.dialer import DialerState
 
@@ -202,7 +201,7 @@ class ReplicaAddresses:
                 None,
             )
             if dialer is None:
-                dialer = communication.maintain(host, port, secret, also_accept=self._also_accept)
+                dialer = communication.maintain(host, port, secret)
                 if self.policy is not None:
                     self._undo.callback(communication.forget_dialer, dialer)
         _dial([dialer], self.timeouts)

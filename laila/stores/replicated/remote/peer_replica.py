@@ -166,7 +166,7 @@ class PeerReplica(Replica):
 
     def __post_init__(self) -> None:
         self._clock = self.timeouts.clock
-        self._certificates: tuple[str, list[CertifiedKey]] = ("", [])
+        self._certificates: tuple[object, list[CertifiedKey]] = (None, [])
         self._remote_digest: str | None = None
         """The digest of the peer's key certificates, as sent with its identity; None before the first answer."""
         self._peer: Peer | OwnNode | None = None
@@ -214,7 +214,8 @@ class PeerReplica(Replica):
             self.identity()
         if not self._remote_digest:
             return []
-        if self._remote_digest != self._certificates[0]:
+        authorities = self.trust.authorities
+        if (self._remote_digest, authorities) != self._certificates[0]:
             found: list[CertifiedKey] = []
             more = True
             while more:
@@ -226,7 +227,7 @@ class PeerReplica(Replica):
                     raise ProtocolError(f"{self.where} sent more than {MAX_CERTIFICATES} key certificates")
             self.trust.learn(found)
             self._certificates = (
-                digest_certificates(found),
+                (digest_certificates(found), authorities),
                 [pair for pair in found if pair in self.trust.learned],
             )
         return self._certificates[1]

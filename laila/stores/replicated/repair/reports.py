@@ -292,14 +292,15 @@ def _survey(
     documents: dict[int, SignedMembership] = {}
 
     def call(id: str, replica: Replica) -> tuple[bool, int, int]:
-        raw, number = replica.membership(), 0
+        rebuilding, raw, number = replica.identity().rebuilding, replica.membership(), 0
         if raw is not None:
             document = members.document
             if raw != document.data:  # its signatures would be a large part of an idle node's work
+                replica.certificates()  # the secret may have been rotated since it was signed
                 document = SignedMembership.read(raw, members.trust)
             number = document.view.number
             documents[number] = document
-        return replica.identity().rebuilding, len(replica.quarantined()), number
+        return rebuilding, len(replica.quarantined()), number
 
     while True:
         view = members.view

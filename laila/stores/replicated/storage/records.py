@@ -55,7 +55,7 @@ class Records:
         """The identity record as last read, and its decoded form."""
         self._learned: tuple[bytes | None, int] = (None, 0)
         """The membership document as last read, and its number."""
-        self._certificates: tuple[bytes, list[CertifiedKey]] = (b"", [])
+        self._certificates: tuple[object, list[CertifiedKey]] = (None, [])
         """The certificate record as last read, and the trusted certificates in it."""
 
     # -- identity --
@@ -222,13 +222,14 @@ class Records:
     def _trusted_in(self, record: bytes | None) -> list[CertifiedKey]:
         """Add the record's certificates to the trust set, and return those that it accepts.
 
-        The result is the same list object for as long as the record is unchanged.
+        The result is the same list object for as long as the record and the trusted authorities are unchanged.
         """
         record = record or b""
-        if record != self._certificates[0]:
+        basis = record, self._trust.authorities
+        if basis != self._certificates[0]:
             found = unpack_certificates(record)
             self._trust.learn(found)
-            self._certificates = record, sorted(pair for pair in found if pair in self._trust.learned)
+            self._certificates = basis, sorted(pair for pair in found if pair in self._trust.learned)
         return self._certificates[1]
 
     # -- reading and writing --

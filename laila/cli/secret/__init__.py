@@ -1,0 +1,208 @@
+"""`laila secret`: generate, rotate and inspect the secret that the nodes of a cluster share."""
+
+from __future__ import annotations
+
+import argparse
+import math
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from laila.cli.command import UsageError, command, group, option, timeout_option
+from laila.cli.output import address_of, print_result
+from laila.cli.secret.report import SecretReport, node_report
+from laila.common.keyring import command_keyring
+from laila.common.secret import new_secret
+from laila.errors import BadConfig
+
+if TYPE_CHECKING:
+    from laila.cli.secret.deployments import DeployedNodes, SecretCopy
+
+_ROTATE = """\
+Replace the secret of a running cluster, without a restart or a failed call. There are three rounds:
+everyone accepts the new secret too, then uses it, then drops the old one. A round ends when every node
+has loaded it and has certified the signers of its artifacts, and every connected program has followed.
+
+All nodes must be ready. After an interruption or a timeout, run the same command again to continue."""
+
+_ROTATE_EXAMPLES = """\
+examples:
+  laila secret rotate --kubernetes laila --namespace laila
+  laila secret rotate --kubernetes laila --store-command 'vault kv put secret/laila/cluster -'
+  COMPOSE_FILE=compose/replicated.yaml laila secret rotate --compose
+  laila secret rotate --ssh root@node1 root@node2 root@node3 --secret-file root@app:/etc/app/secret
+  laila secret rotate --local 127.0.0.1:7480 127.0.0.1:7481 127.0.0.1:7482"""
+
+_NEEDS = {
+    "namespace": "kubernetes",
+    "context": "kubernetes",
+    "store_command": "kubernetes",
+    "remote_laila": "ssh",
+}
+
+
+@command(
+    "Print a new random secret of 256 bits. Nodes that know it trust each other.",
+    "examples:\n  laila secret new > secret && chmod 600 secret\n"
+    "  laila secret new | docker secret create laila_secret -",
+    summary="print a new random secret",
+    json='print {"secret": "…"}',
+)
+def new(arguments: argparse.Namespace) -> None:
+    secret = new_secret()
+    print_result(arguments, {"secret": secret}, secret)
+
+
+@command(
+    "Keep existing artifacts trusted when the secret is rotated. Each signer that is trusted under one\n"
+    "of the secrets is certified under all of them. Run this on the directories of shared stores and\n"
+    "agents that no node mounts; nodes do it automatically for their replicas and `volumes`.\n"
+    "The certificates are written to DIRECTORY/.laila/vouchers, which is not confidential.",
+    "examples:\n  laila secret renew /shared --secret-file new --also-accept old\n"
+    "  LAILA_SECRET_FILE=new LAILA_ALSO_ACCEPT=old laila secret renew /shared /agents",
+    option("DIRECTORY...", "the directory of a shared store, of agents, or of a replica"),
+    option("--secret-file FILE", "the secret of the cluster (or LAILA_SECRET_FILE)"),
+    option("--also-accept FILE[,FILE…]", "additional secrets, such as the old one (or LAILA_ALSO_ACCEPT)"),
+    summary="keep artifacts signed under an old secret trusted under the new one",
+    json="print one JSON object per directory",
+)
+def renew(arguments: argparse.Namespace) -> None:
+    from dataclasses import asdict
+
+    from laila.stores.shared import certificate_file
+
+    secrets = command_keyring(arguments.secret_file, arguments.also_accept).secrets
+    if len(secrets) == 1:
+        raise BadConfig(
+            "only one secret is known, so there is nothing to renew; pass the old one with --also-accept"
+        )
+    directories = [Path(item) for item in arguments.directory]
+    if missing := next((item for item in directories if not item.is_dir()), None):
+        raise BadConfig(f"{missing} is not a directory; specify the directory that contains the artifacts")
+    for directory in directories:
+        renewal = certificate_file.renew(directory, secrets)
+        print_result(arguments, {"directory": str(directory), **asdict(renewal)}, f"{directory}: {renewal}")
+
+
+def _deployment_options(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_mutually_exclusive_group(required=True).add_argument
+    add(
+        "--kubernetes", metavar="STATEFULSET", help="the nodes are the pods of this StatefulSet; uses kubectl"
+    )
+    add("--compose", action="store_true", help="the nodes are in the project that `docker compose` selects")
+    add("--ssh", metavar="HOST", nargs="+", help="the nodes run on these hosts, given as for ssh")
+    add("--local", metavar="HOST:PORT", nargs="+", help="the nodes run here, with these status ports")
+
+
+@command(
+    _ROTATE,
+    _ROTATE_EXAMPLES,
+    _deployment_options,
+    option("--namespace NAME", "the namespace of the StatefulSet (default: that of the context)"),
+    option("--context NAME", "the kubectl context (default: the current one)"),
+    option(
+        "--store-command COMMAND",
+        'for a Secret that is copied from a secret store: a shell command that reads {"secret": …, "also-accept": …} '
+        "on stdin and writes it to the store",
+    ),
+    option("--remote-laila COMMAND", "how to run laila on the hosts (default: from PATH or /opt/laila/bin)"),
+    option(
+        "--secret-file [HOST:]FILE",
+        "another copy of the secret to change, such as a program's or your own; may be repeated",
+        action="append",
+        default=[],
+    ),
+    option(
+        "--save-old FILE",
+        "where to keep the old secret for earlier backups, or /dev/null (default: in ~/.local/state/laila/old-secrets)",
+        type=Path,
+    ),
+    option("--min-round SECONDS=0", "the least time between two rounds, for programs that are not connected"),
+    timeout_option(300.0, "time to wait in each round"),
+    option("--force", "after the timeout, continue without the programs and volumes that have not followed"),
+    summary="replace the secret of a running cluster",
+)
+def rotate(arguments: argparse.Namespace) -> None:
+    from laila.cli.secret.rotation import SecretRotation
+
+    for name, needed in _NEEDS.items():
+        if getattr(arguments, name) and not getattr(arguments, needed):
+            raise UsageError(f"--{name.replace('_', '-')} works only with --{needed}")
+    if not 0 <= arguments.min_round < math.inf:
+        raise UsageError("--min-round must be a number of seconds, 0 or more")
+    rotation = SecretRotation(
+        _deployment(arguments),
+        other_copies=list(map(_copy, arguments.secret_file)),
+        save_old=arguments.save_old,
+        timeout=arguments.timeout,
+        min_round=arguments.min_round,
+        force=arguments.force,
+        progress=lambda line: None if arguments.json else print(line, file=sys.stderr, flush=True),
+    )
+    print_result(arguments, rotation.run(), _rotation_lines)
+
+
+def _deployment(arguments: argparse.Namespace) -> DeployedNodes:
+    from laila.cli.secret import deployments
+
+    if arguments.compose:
+        return deployments.ComposeDeployment()
+    if arguments.ssh:
+        return deployments.SshDeployment(arguments.ssh, arguments.remote_laila)
+    if arguments.local:
+        return deployments.LocalDeployment(arguments.local)
+    options = (
+        f"--{name}={value}" for name in ("namespace", "context") if (value := getattr(arguments, name))
+    )
+    kubectl = deployments.KubectlCommand(tuple(options))
+    return deployments.KubernetesDeployment(kubectl, arguments.kubernetes, arguments.store_command)
+
+
+def _copy(text: str) -> SecretCopy:
+    from laila.cli.secret.deployments import LocalSecretFile, RemoteSecretFile
+
+    host, colon, path = text.partition(":")
+    return (
+        RemoteSecretFile(host, path) if colon and "/" not in host else LocalSecretFile(Path(text).resolve())
+    )
+
+
+def _rotation_lines(result: dict[str, Any]) -> Iterator[str]:
+    yield from (f"skipped: {one}" for one in result["skipped"])
+    yield f"rotated the secret of {', '.join(result['nodes'])} in {result['seconds']:g} s"
+    yield f"the new secret is in {', '.join(result['written'])}; back it up"
+    yield f"the old secret, under which earlier backups are signed, was written to {result['old_secret_file']}"
+
+
+@command(
+    "Show which secrets a node has loaded, as fingerprints, and what a rotation is waiting for there.\n"
+    "Run it on the node's machine, as a user who may read its secret.",
+    "examples:\n  laila secret status\n  kubectl exec laila-0 -- laila secret status --json",
+    option("--status HOST:PORT", "the node's status port (default: LAILA_STATUS, or 127.0.0.1:7480)"),
+    timeout_option(10.0),
+    summary="show which secrets a node has loaded",
+)
+def status(arguments: argparse.Namespace) -> None:
+    address = address_of("status", arguments.status, ["LAILA_STATUS"], "127.0.0.1:7480")
+    print_result(arguments, node_report(address, arguments.timeout), _status_lines)
+
+
+def _status_lines(report: SecretReport) -> Iterator[str]:
+    files = ", ".join(report["files"])
+    if report["fingerprints"]:
+        yield f"{report['name']} uses {', and also accepts '.join(report['fingerprints'])}, from {files}"
+    else:
+        yield f"{report['name']} is not known to have loaded the current content of {files}"
+    if not report["certified"]:
+        yield "it is certifying signers"
+    yield from (f"{peer} has not followed" for peer in report["behind"])
+    yield from (f"error: {error}" for error in (report["error"], *report["volume_errors"]) if error)
+
+
+GROUP = group(
+    "secret",
+    "Generate or rotate the secret that all nodes of a cluster share.",
+    None,
+    [new, rotate, status, renew],
+)

@@ -1,0 +1,45 @@
+"""A node's report on its secrets, which `laila secret status` prints and `laila secret rotate` waits on.
+
+The status port says only which versions of the files the node has loaded. What is in them is added here, on the node's
+machine and by a user who may read them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from laila.cli.status import get
+from laila.common.keyring import ReloadingKeyring, file_versions
+from laila.errors import BadConfig, ProtocolError, VersionMismatch
+from laila.node.settings import ListenAddress
+
+TOO_OLD = "its version of laila cannot reload the secret; upgrade it first"
+SecretReport = dict[str, Any]
+
+
+def fingerprints(secrets: Iterable[str]) -> list[str]:
+    return [hashlib.sha256(f"laila fingerprint\0{secret}".encode()).hexdigest()[:16] for secret in secrets]
+
+
+def node_report(address: ListenAddress, timeout: float) -> SecretReport:
+    """Return `/secret.json` with the `fingerprints` of the loaded secrets, or None if the files have changed since."""
+    response = get(address, "/secret.json", timeout=timeout)
+    if response.status == 404:
+        raise VersionMismatch(TOO_OLD)
+    report = response.json() if response.status == 200 else None
+    if not isinstance(report, dict) or "versions" not in report:
+        raise ProtocolError(f"the status port {address} answered {response.status}, and no report; try again")
+    files, versions = list(map(Path, report["files"])), report.pop("versions")
+    report["fingerprints"] = None
+    if None in versions:
+        return report | {"error": "it read its secret from a pipe; give it a file"}
+    try:
+        secrets = ReloadingKeyring(files).secrets
+    except BadConfig as error:
+        return report | {"error": str(error)}
+    if file_versions(files) == versions:
+        report["fingerprints"] = fingerprints(secrets)
+    return report

@@ -1,0 +1,239 @@
+"""The three rounds of a rotation. Processes in neighboring rounds accept each other, so each round waits for all.
+
+There is no record of progress besides the secrets themselves. A new secret ends with a tag that names its predecessor,
+so any machine can tell from a pair which round it is, and continue.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hmac
+import os
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from itertools import permutations
+from pathlib import Path
+from typing import Any
+
+from laila.cli.secret.deployments import DeployedNodes, SecretCopy
+from laila.cli.secret.report import SecretReport, fingerprints
+from laila.common.secret import new_secret, weakness
+from laila.common.system.durable_files import fsync, reported
+from laila.common.system.home import expanded
+from laila.errors import BadConfig, ConditionFailed, DeadlineExceeded, LailaError, Unreachable
+
+ROUNDS = ("accept the new secret too", "use the new secret", "retire the old secret")
+POLL_INTERVAL = 1.0
+_TAG_LENGTH = 8
+_PROGRAM_ADVICE = (
+    "A program follows if it has this version of laila and reads the changed secret through LAILA_SECRET_FILE (on "
+    "Kubernetes also LAILA_ALSO_ACCEPT); name its own copy with --secret-file. --force continues without it"
+)
+
+
+def successor(old: str) -> str:
+    """Return a new random secret that can be recognized as the successor of `old`."""
+    while True:
+        new = _tagged(new_secret(), old)
+        if weakness(new) is None:
+            return new
+
+
+def _tagged(random: str, old: str) -> str:
+    return random + hmac.digest(random.encode(), old.encode(), "sha256").hex()[:_TAG_LENGTH]
+
+
+def _stages(old: str, new: str) -> list[tuple[str, ...]]:
+    """The secrets before the rotation, and after each round."""
+    return [(old,), (old, new), (new, old), (new,)]
+
+
+def _position(contents: Mapping[SecretCopy, tuple[str, ...]]) -> tuple[str, str, int]:
+    """Return the old secret, the new one, and the last round that was begun. Raises BadConfig."""
+    found = set(contents.values())
+    secrets = {secret for content in found for secret in content}
+    if len(secrets) == len(found) == 1:
+        (old,) = secrets
+        return old, successor(old), 0
+    for old, new in permutations(secrets, 2):
+        stages = _stages(old, new)
+        if new == _tagged(new[:-_TAG_LENGTH], old) and found <= set(stages):
+            return old, new, max(map(stages.index, found))
+    held = "; ".join(
+        f"{copy} has {' and '.join(fingerprints(one)) or 'none'}" for copy, one in contents.items()
+    )
+    raise BadConfig(
+        f"the secrets are not those of one rotation by this command (fingerprints: {held}); "
+        "leave only the secret that the nodes use in each place, and run it again"
+    )
+
+
+@dataclass
+class SecretRotation:
+    """One run of `laila secret rotate`. The fields are its options."""
+
+    deployment: DeployedNodes
+    other_copies: Sequence[SecretCopy]
+    save_old: Path | None
+    timeout: float
+    min_round: float
+    force: bool
+    progress: Callable[[str], None]
+
+    def run(self) -> dict[str, Any]:
+        """Begin or continue the rotation, and return a summary. Raises LailaError, after which it can be run again."""
+        started = time.monotonic()
+        reports, problems = self._survey()
+        if problems:
+            raise Unreachable(
+                f"nothing was changed, because every node must take part: {'; '.join(problems)}"
+            )
+        own = {node: self.deployment.copy_of(node, report["files"]) for node, report in reports.items()}
+        copies = list(dict.fromkeys([*own.values(), *self.other_copies]))
+        old, new, begun = _position({copy: _read(copy) for copy in copies})
+        stages = _stages(old, new)
+        if begun:
+            self.progress(f"continuing the rotation that stopped in round {begun}")
+        else:
+            self._require_settled(reports, own, old)
+        saved = self._save(old)
+        skipped: list[str] = []
+        for number in range(begun or 1, len(stages)):
+            self.progress(f"round {number} of {len(ROUNDS)}: {ROUNDS[number - 1]}")
+            for copy in copies:
+                _write(copy, stages[number], expected=stages[: number + 1])
+            skipped += self._wait(stages[number], skipped)
+        return {
+            "nodes": list(reports),
+            "written": list(map(str, copies)),
+            "old_secret_file": str(saved),
+            "resumed": bool(begun),
+            "skipped": skipped,
+            "seconds": round(time.monotonic() - started, 1),
+        }
+
+    def _require_settled(
+        self, reports: Mapping[str, SecretReport], copies: Mapping[str, SecretCopy], secret: str
+    ) -> None:
+        """Make sure that the nodes have just this secret. They may still be loading the end of another rotation."""
+        expected = fingerprints([secret])
+        for node, report in reports.items():
+            if report["fingerprints"] and report["fingerprints"][:1] != expected:
+                raise BadConfig(
+                    f"nothing was changed: {node} does not use the secret in {copies[node]}; "
+                    "put the one that it uses back there"
+                )
+        if any(report["fingerprints"] != expected for report in reports.values()):
+            self._wait((secret,), ())
+
+    def _save(self, old: str) -> Path:
+        """Keep the old secret, under which earlier backups are signed. Never overwrites another one."""
+        path = self.save_old
+        if path is None:
+            home = os.environ.get("XDG_STATE_HOME") or expanded("~/.local/state", "pass --save-old")
+            path = Path(home, "laila", "old-secrets", fingerprints([old])[0])
+        with reported(f"save the old secret in {path} (--save-old)"):
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+b") as file:
+                if file.read().strip() not in (b"", old.encode()):
+                    raise BadConfig(f"--save-old: {path} has other content; name a new file")
+                file.seek(0)
+                file.write(f"{old}\n".encode())
+                file.flush()
+                if path.is_file():
+                    fsync(file.fileno())
+        return path
+
+    def _survey(self) -> tuple[dict[str, SecretReport], list[str]]:
+        """Return the reports of the nodes, and why any node or member cannot take part."""
+        with ThreadPoolExecutor(8) as threads:
+            asked = {node: threads.submit(self.deployment.report, node) for node in self.deployment.nodes()}
+        reports, problems = {}, []
+        for node, answer in asked.items():
+            try:
+                report = reports[node] = answer.result()
+            except BadConfig:
+                raise
+            except LailaError as error:
+                problems.append(f"{node}: {error}")
+                continue
+            problems += [f"{node} is not ready: {reason}" for reason in report["reasons"]]
+            if report["error"]:
+                problems.append(f"{node}: {report['error']}")
+        return reports, problems or list(_missing_members(reports))
+
+    def _wait(self, secrets: Sequence[str], skipped: Sequence[str]) -> list[str]:
+        """Wait until everyone has these secrets. Return what `force` skipped, or raise DeadlineExceeded."""
+        started, shown = time.monotonic(), ""
+        last = len(secrets) == 1
+        while True:
+            required, optional = self._pending(secrets)
+            optional = [one for one in optional if one not in skipped]
+            waited, pending = time.monotonic() - started, "; ".join(required or optional)
+            if not pending or (waited >= self.timeout and self.force and not required):
+                time.sleep(0 if last else max(0.0, self.min_round - waited))
+                return optional
+            if waited >= self.timeout:
+                advice = self.deployment.advice if required else _PROGRAM_ADVICE
+                sentences = [
+                    f"the rotation stopped after waiting {self.timeout:g} s: {pending}",
+                    advice,
+                    "The cluster can stay in this round; run the same command again to continue",
+                ]
+                raise DeadlineExceeded(". ".join(filter(None, sentences)))
+            if pending != shown:
+                self.progress(f"  waiting: {pending}")
+                shown = pending
+
+    def _pending(self, secrets: Sequence[str]) -> tuple[list[str], list[str]]:
+        """Return what the nodes still have to do, and what else is missing, which `force` may skip."""
+        with contextlib.suppress(Unreachable):
+            self.deployment.hasten()
+        time.sleep(POLL_INTERVAL)
+        try:
+            reports, required = self._survey()
+        except Unreachable as error:
+            return [str(error)], []
+        optional = []
+        for node, report in reports.items():
+            if report["secrets"] > len(secrets):
+                required.append(f"{node} still accepts another secret, from {' or '.join(report['files'])}")
+            elif report["fingerprints"] != fingerprints(secrets):
+                required.append(f"{node} has not loaded the change")
+            elif not report["certified"]:
+                required.append(f"{node} is certifying signers")
+            optional += [f"{peer}, connected to {node}, has not followed" for peer in report["behind"]]
+            optional += [f"{node} cannot reach its peer {peer}" for peer in report["unreachable"]]
+            optional += [f"{node} cannot certify a volume: {error}" for error in report["volume_errors"]]
+        return required, optional
+
+
+def _missing_members(reports: Mapping[str, SecretReport]) -> Iterator[str]:
+    """Yield a problem for each member of a store that is served by none of these nodes."""
+    stores = [store for report in reports.values() for store in report["stores"]]
+    present = {store["member"] for store in stores}
+    newest = {store["store"]: store for store in sorted(stores, key=lambda store: store["number"])}
+    for store in newest.values():
+        for member, where in store["members"].items():
+            if member not in present and where.startswith("laila://"):
+                yield f"the member {where} is not among these nodes; include it, or remove it from the store"
+
+
+def _read(copy: SecretCopy) -> tuple[str, ...]:
+    try:
+        return tuple(dict.fromkeys(copy.read()))
+    except Unreachable as error:
+        raise Unreachable(f"cannot read {copy}: {error}") from None
+
+
+def _write(copy: SecretCopy, secrets: Sequence[str], expected: Sequence[tuple[str, ...]]) -> None:
+    if _read(copy) not in expected:
+        raise ConditionFailed(
+            f"{copy} was changed by someone else; unless another rotation is running, run the command again"
+        )
+    try:
+        copy.write(secrets)
+    except Unreachable as error:
+        raise Unreachable(f"cannot write {copy}: {error}; run the same command again to continue") from None
