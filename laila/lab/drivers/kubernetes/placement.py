@@ -192,7 +192,7 @@ def _summarize(pod: Any) -> Pod:
         name=pod.metadata.name,
         uid=pod.metadata.uid,
         machine=pod.spec.node_name or "",
-        ready=pod_status.is_ready(pod) and not terminating,
+        ready=pod_status.is_ready(pod),
         terminating=terminating,
         unschedulable=any(one.reason == "Unschedulable" for one in pod.status.conditions or ()),
         rollout=(pod.metadata.annotations or {}).get(ROLLOUT, ""),
