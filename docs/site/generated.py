@@ -226,9 +226,10 @@ SECTION = re.compile(rf"^({'|'.join(SECTIONS)}):\n((?:\n*    .*\n)+)", re.MULTIL
 
 def files(folder: str) -> Iterator[str]:
     """The files of a folder of docs/examples."""
-    for path in sorted((DOCS / "examples" / folder).iterdir()):
+    top = DOCS / "examples" / folder
+    for path in (*sorted(top.iterdir()), *sorted(top.glob("*/*.yaml"))):
         if path.suffix in LANGUAGES:
-            yield f"### {path.name}"
+            yield f"### {path.relative_to(top)}"
             yield f"```{LANGUAGES[path.suffix]}\n{path.read_text(encoding='utf-8')}```"
 
 

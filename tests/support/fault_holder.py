@@ -49,8 +49,7 @@ def is_ready(driver: Driver, node: str, path: str = "/readyz") -> bool:
     A blank replica is enough: these labs save nothing, and it is not ready while another fault keeps a peer down.
     """
     if not unsupported_reason(driver, Pods):  # this machine may not reach them
-        health = driver.exec(node, ["laila", "health"])
-        return health.code == 0 or BLANK in health.stderr
+        return bool((pod := driver.require(Pods).pod(node)) and pod.ready)
     require_state(driver, node, NodeState.RUNNING, "wait for")
     address = driver.address(node)
     try:

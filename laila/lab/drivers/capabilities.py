@@ -437,7 +437,7 @@ class WorkloadStatus:
 
 
 @dataclass(frozen=True, slots=True)
-class Claim:
+class VolumeClaim:
     """A persistent volume claim."""
 
     name: str
@@ -451,23 +451,23 @@ class Claim:
         return f"the claim {self.name} ({self.uid[:8]})"
 
 
-class Claims(abc.ABC):
+class VolumeClaims(abc.ABC):
     """The persistent volume claims of `Pods`."""
 
     @abc.abstractmethod
-    def of(self, name: str) -> list[Claim]:
+    def of(self, name: str) -> list[VolumeClaim]:
         """Return the claims of a node's pod, except those that are shared with other pods or meant to be."""
 
     @abc.abstractmethod
-    def find(self, claim_name: str) -> Claim | None:
+    def find(self, claim_name: str) -> VolumeClaim | None:
         """Return the claim of this name, if there is one."""
 
     @abc.abstractmethod
-    def delete(self, claim: Claim) -> None:
+    def delete(self, claim: VolumeClaim) -> None:
         """Request the deletion of a claim. It stays for as long as a pod uses it."""
 
     @abc.abstractmethod
-    def finish_deletion(self, claim: Claim) -> bool:
+    def finish_deletion(self, claim: VolumeClaim) -> bool:
         """If the claim was deleted, delete its owner's pods that still hold it, and then create its `manifest`.
 
         Call it until it returns True. Pods that are already terminating keep their grace period; others get a second.
@@ -481,7 +481,7 @@ class Pods(Capability):
     """
 
     missing = "nodes of the {driver} driver are not pods; use --driver kubernetes"
-    claims: Claims
+    claims: VolumeClaims
 
     @abc.abstractmethod
     def denied(self, actions: Sequence[PodAction]) -> str:

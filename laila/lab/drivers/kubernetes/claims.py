@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from laila.errors import LabError
-from laila.lab.drivers.capabilities import Claim, Claims
+from laila.lab.drivers.capabilities import VolumeClaim, VolumeClaims
 from laila.lab.drivers.kubernetes.pods import NodePods
 
 _BINDING_ANNOTATIONS = (
@@ -18,7 +18,7 @@ _NOT_COPIED = ("volumeName", "dataSource", "dataSourceRef")
 """The fields of a claim's spec with which its successor would not be empty."""
 
 
-class NamespaceClaims(Claims):
+class NamespaceClaims(VolumeClaims):
     """The claims in the namespace of a run. Pods are read from the API server here, because a cache may lag."""
 
     def __init__(self, pods: NodePods) -> None:
@@ -26,7 +26,7 @@ class NamespaceClaims(Claims):
         self._cluster = pods.cluster
         self._core = pods.cluster.core
 
-    def of(self, name: str) -> list[Claim]:
+    def of(self, name: str) -> list[VolumeClaim]:
         pod, claims = self._pods.get(name), []
         for volume, claim_name in _mounted(pod).items():
             if (found := self._read(claim_name)) is None:
@@ -37,17 +37,17 @@ class NamespaceClaims(Claims):
                 continue
             else:
                 manifest = self._blank_copy(found)
-            claims.append(Claim(claim_name, found.metadata.uid, _owner(pod), manifest))
+            claims.append(VolumeClaim(claim_name, found.metadata.uid, _owner(pod), manifest))
         return claims
 
-    def find(self, claim_name: str) -> Claim | None:
+    def find(self, claim_name: str) -> VolumeClaim | None:
         found = self._read(claim_name)
-        return None if found is None else Claim(claim_name, found.metadata.uid)
+        return None if found is None else VolumeClaim(claim_name, found.metadata.uid)
 
-    def delete(self, claim: Claim) -> None:
+    def delete(self, claim: VolumeClaim) -> None:
         delete_by_uid(self._pods, self._core.delete_namespaced_persistent_volume_claim, claim.name, claim.uid)
 
-    def finish_deletion(self, claim: Claim) -> bool:
+    def finish_deletion(self, claim: VolumeClaim) -> bool:
         users = self._users(
             claim.name
         )  # first: a pod that is listed after the claim may already use its successor

@@ -71,7 +71,11 @@ def progress(pod: Any | None) -> str:
         if condition.type == "PodScheduled" and condition.status == "False":
             return f"it has no machine: {' '.join((condition.message or condition.reason or '').split())}"
     for status in pod.status.init_container_statuses or ():
-        if pod.status.phase == "Pending" and not status.ready and (status.state.running or status.restart_count):
+        if (
+            pod.status.phase == "Pending"
+            and not status.ready
+            and (status.state.running or status.restart_count)
+        ):
             return f"its init container {status.name} has not completed"
     for status in pod.status.container_statuses or ():
         if status.state.waiting is not None:

@@ -8,7 +8,7 @@ from typing import Any
 
 from laila.common.concurrency import wait_until
 from laila.lab.drivers.base import Driver
-from laila.lab.drivers.capabilities import Claim, Pod, Pods
+from laila.lab.drivers.capabilities import Pod, Pods, VolumeClaim
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NotHealed
 from laila.lab.faults.pods.base import PodFault, wait_for_cluster
 from laila.lab.faults.schedule import FaultSpec
@@ -106,7 +106,7 @@ class VolumeLoss(PodFault):
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
-        self._claims: dict[str, list[Claim]] = {}
+        self._claims: dict[str, list[VolumeClaim]] = {}
 
     def _find_claims(self) -> None:
         self._claims = {name: self._pods.claims.of(name) for name in self.nodes}
@@ -140,11 +140,11 @@ class VolumeLoss(PodFault):
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
         """A deletion cannot be revoked, so those that have begun are completed. The other claims stay."""
-        if claims := [Claim(**claim) for claim in facts.get("claims", ())]:
+        if claims := [VolumeClaim(**claim) for claim in facts.get("claims", ())]:
             _finish_deletions(driver.require(Pods), claims, facts["timeout"])
 
 
-def _finish_deletions(pods: Pods, claims: Sequence[Claim], timeout: float) -> None:
+def _finish_deletions(pods: Pods, claims: Sequence[VolumeClaim], timeout: float) -> None:
     def obstacle() -> str:
         left = ", ".join(claim.name for claim in claims if not pods.claims.finish_deletion(claim))
         return left and f"a pod that does not terminate still uses the deleted claim {left}"
