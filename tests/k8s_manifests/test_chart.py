@@ -14,7 +14,7 @@ import pytest
 import yaml
 from policies import HERE, PEERS, config_of
 from policy_network import admits
-from rendering import CHART, NAMESPACE, ROOT, Manifests, Thing, helm, matches, template
+from rendering import CHART, NAMESPACE, ROOT, Manifests, Thing, helm, matches, render, template
 
 from laila.stores.replicated.model.configuration import MAX_MEMBERS
 from tests.support.pages import blocks
@@ -73,6 +73,18 @@ def test_the_production_overlay_equals_the_documented_values(clusters: dict[str,
     repository, digest = clusters["production"].node["image"].split("@")
     values = yaml.safe_load(block.text) | {"image": {"repository": repository, "digest": digest}}
     assert comparable(template(values)) == comparable(clusters["production"])
+
+
+def test_the_backup_component_equals_the_chart(k8s: Path) -> None:
+    overlay = k8s / "overlays/backup"
+    overlay.mkdir()
+    (overlay / "kustomization.yaml").write_text(
+        "resources: [../replicated]\ncomponents: [../../components/backup]"
+    )
+    m = Manifests(json.loads(json.dumps(render(overlay)).replace("$(POD_NAMESPACE)", NAMESPACE)))
+    (container,) = m.one("CronJob")["spec"]["jobTemplate"]["spec"]["template"]["spec"]["containers"]
+    container["env"].remove(m.env[0])  # POD_NAMESPACE; the chart knows its namespace
+    assert comparable(m) == comparable(template({"backup": {"enabled": True, "existingClaim": "backups"}}))
 
 
 def test_monitoring_is_the_same_in_both_forms(observability: Manifests) -> None:
