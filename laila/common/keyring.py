@@ -7,7 +7,6 @@ changed secret file without a restart.
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import stat
 import threading
@@ -19,8 +18,6 @@ from typing import Any
 from laila.common.secret import CONTAINER_SECRET, SECRETS_DIR, check_secret, read_secrets
 from laila.common.system.forks import unlocked_in_child
 from laila.errors import BadConfig
-
-log = logging.getLogger("laila.secret")
 
 RELOAD_INTERVAL = 0.5
 """Seconds between two reads of the files, and for which a change must be at rest before it counts."""
@@ -102,7 +99,9 @@ class ReloadingKeyring(Keyring):
             self._require_complete(found)
         except BadConfig as error:
             if str(error) != self.error:
-                log.warning("keeping the current secret: %s", error)
+                import logging  # short commands do not load it
+
+                logging.getLogger("laila.secret").warning("keeping the current secret: %s", error)
             self.error = str(error)
             return
         if file_versions(self.files) == self._seen:

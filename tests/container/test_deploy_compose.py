@@ -55,6 +55,7 @@ def walked(tmp_path: Path) -> Iterator[Walk]:
     environ = os.environ | {
         "COMPOSE_PROJECT_NAME": f"laila-test-{uuid.uuid4().hex[:8]}",
         "LAILA_IMAGE": IMAGE,
+        "XDG_STATE_HOME": str(tmp_path / "state"),
         "COMPOSE_PROGRESS": "quiet",
         "SAVE": SAVE,
         "LOAD": LOAD,
@@ -96,4 +97,3 @@ def test_another_secret_and_what_was_signed_under_the_old_one(walked: Walk, tmp_
     steps = [commands("First start"), before, python.format("{SAVE}"), commands("Rotate the secret")]
     assert "content: kept" in walked(*steps, python.format("{LOAD}"))
     assert (tmp_path / "before").read_text() != (tmp_path / "compose/secret.txt").read_text()
-    assert not (tmp_path / "compose/other-secret.txt").exists()

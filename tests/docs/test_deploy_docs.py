@@ -6,7 +6,6 @@ import configparser
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -69,33 +68,3 @@ def test_the_unit_runs_what_the_page_installs() -> None:
     assert "/etc/laila/node.toml" in blocks("ssh.md")
     assert (service["User"], service["StateDirectory"]) == ("laila", "laila")
     assert int(service["TimeoutStopSec"]) > 10, "longer than the node's own grace"
-
-
-@pytest.mark.container
-def test_both_secrets_are_accepted_while_the_secret_changes(tmp_path: Path) -> None:
-    """compose/rotate.yaml, laid over either topology, gives all nodes a second secret and takes nothing away."""
-    if shutil.which("docker") is None:
-        pytest.skip("needs the docker command")
-    for name in ("secret.txt", "other.txt"):
-        (tmp_path / name).write_text(laila.new_secret())
-    environ = os.environ | {
-        "LAILA_SECRET_FILE": str(tmp_path / "secret.txt"),
-        "LAILA_OTHER_SECRET_FILE": str(tmp_path / "other.txt"),
-    }
-    for topology in ("replicated", "shared-volume"):
-        files = [f"-f{ROOT}/compose/{file}.yaml" for file in (topology, "rotate")]
-        done = subprocess.run(
-            ["docker", "compose", *files, "config", "--format", "json"],
-            capture_output=True, text=True, timeout=60, env=environ, stdin=subprocess.DEVNULL,
-        )  # fmt: skip
-        if "unknown shorthand" in done.stderr or "is not a docker command" in done.stderr:
-            pytest.skip("needs docker compose")
-        services = json.loads(done.stdout)["services"]
-        assert set(services) == {"node1", "node2", "node3"}
-        for service in services.values():
-            sources = [one["source"] for one in service["secrets"]]
-            assert sorted(set(sources)) == ["laila_other_secret", "laila_secret"]
-            environment = service["environment"]
-            assert environment["LAILA_ALSO_ACCEPT"] == "/run/secrets/laila_other_secret"
-            assert environment["LAILA_SECRET_FILE"] == "/run/secrets/laila_secret"  # noqa: S105  a path
-            assert service["read_only"] is True

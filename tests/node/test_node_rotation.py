@@ -189,7 +189,7 @@ def test_replicas_and_volumes_survive_a_secret_that_is_simply_overwritten(
 
         with store(cluster, new) as replicated, agent("late") as late:
             assert content(replicated.load("kept")) == content(reader.load("kept")) == "kept"
-            assert [one.agent_id for one in late.agents()] == ["early"]
+            assert [one["agent_id"] for one in late.agents()] == ["early"]
         with shared_store(nodes.secret) as thief:
             thief.put("forged", text("forged"))
         with pytest.raises(UntrustedSigner):

@@ -1,0 +1,104 @@
+"""The rounds of `laila secret rotate`, interrupted at every write. tests/node/test_node_rotation.py has real nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from laila.cli.secret import rotation
+from laila.cli.secret.deployments import LocalDeployment, LocalSecretFile, run_tool
+from laila.cli.secret.report import SecretReport, fingerprints
+from laila.common.secret import new_secret, read_secrets
+from laila.errors import BadConfig, DeadlineExceeded, Unreachable
+
+OLD = new_secret()
+
+
+class InstantNodes(LocalDeployment):
+    """Each node is just a file, which it loads at once."""
+
+    overrides: SecretReport | None = None
+
+    def report(self, node: str) -> SecretReport:
+        held = read_secrets(Path(node))
+        empty = dict.fromkeys(("reasons", "error", "stores", "behind", "unreachable", "volume_errors"), ())
+        loaded = {
+            "files": [node],
+            "secrets": len(held),
+            "fingerprints": fingerprints(held),
+            "certified": True,
+        }
+        return {**empty, **loaded, **(self.overrides or {})}
+
+
+@pytest.fixture
+def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
+    monkeypatch.setattr(rotation, "POLL_INTERVAL", 0)
+    for name in "ab":
+        (tmp_path / name).write_text(OLD)
+    return [tmp_path / "a", tmp_path / "b"]
+
+
+def rotate(files: list[Path], overrides: SecretReport | None = None, *, force: bool = False) -> None:
+    nodes = InstantNodes(list(map(str, files)))
+    nodes.overrides = overrides
+    rotation.SecretRotation(nodes, [], files[0].with_name("old"), 0, 0, force, lambda line: None).run()
+
+
+@pytest.mark.parametrize("writes", range(1, 6))
+def test_it_resumes_with_the_same_new_secret(
+    files: list[Path], monkeypatch: pytest.MonkeyPatch, writes: int
+) -> None:
+    write, written = LocalSecretFile.write, []
+
+    def interrupted(self: LocalSecretFile, secrets: Sequence[str]) -> None:
+        write(self, secrets)
+        one, other = map(read_secrets, files)
+        assert {one[0], other[0]} <= set(one) & set(other), "the nodes accept each other"
+        written.append(secrets)
+        if len(written) == writes:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(LocalSecretFile, "write", interrupted)
+    inode = files[0].stat().st_ino
+    with pytest.raises(KeyboardInterrupt):
+        rotate(files)
+    rotate(files)
+    assert list(map(read_secrets, files)) == [[written[0][1]]] * 2
+    assert files[0].stat().st_ino == inode, "a bind mount follows"
+
+
+@pytest.mark.parametrize(
+    ("overrides", "force", "reason"),
+    [
+        ({"fingerprints": fingerprints([OLD])}, True, "has not loaded"),
+        ({"certified": False}, True, "is certifying"),
+        ({"behind": ["app"]}, False, "app, connected to"),
+        ({"unreachable": ["n3:7400"]}, False, "cannot reach its peer"),
+        ({"volume_errors": ["read-only"]}, False, "cannot certify a volume"),
+    ],
+)
+def test_no_round_ends_without_evidence(
+    files: list[Path], overrides: SecretReport, force: bool, reason: str
+) -> None:
+    with pytest.raises(DeadlineExceeded, match=reason):
+        rotate(files, overrides, force=force)
+    assert read_secrets(files[0])[0] == OLD
+
+
+def test_what_it_cannot_rotate_stays_unchanged(files: list[Path]) -> None:
+    with pytest.raises(BadConfig, match="LoadCredential"):
+        rotate(files, {"files": ["/run/credentials/laila.service/secret"]})
+    with pytest.raises(BadConfig, match="does not use the secret in"):
+        rotate(files, {"fingerprints": ["another"]})
+    files[1].write_text(f"{OLD}\n{new_secret()}")
+    with pytest.raises(BadConfig, match="not those of one rotation"):
+        rotate(files)
+    assert files[0].read_text() == OLD
+
+
+def test_a_tool_that_echoes_the_secret_does_not_reveal_it() -> None:
+    with pytest.raises(Unreachable, match=r"^bad \[secret\]$"):
+        run_tool("sh", "-c", "cat >&2; exit 1", stdin=f"bad {OLD}", hide=[OLD])
