@@ -223,8 +223,8 @@ class KubernetesSpec:
     """A label selector for the pods that are nodes; by default those of all StatefulSets and Deployments."""
     container: str = ""
     """The container that is the node in each pod; by default the one that kubectl would choose."""
-    helper_image: str = "laila-faults:dev"
-    """The image of the pods that inject faults."""
+    helper_image: str = ""
+    """The image of the pods that inject faults; by default LAILA_LAB_HELPER_IMAGE, or else laila-faults:dev."""
     context: str = ""
     kubeconfig: str = ""
     """The kubeconfig file; by default the one that KUBECONFIG names."""
@@ -280,8 +280,6 @@ class NodeSpec:
     """The name of a port that answers any request while the node runs. Faults are proven there. By default the first
     port is tried, and need not answer.
     """
-    ready_path: str = ""
-    """A path on the `probe` port that answers HTTP 200 when the node is ready, for the readiness probe of a pod."""
     needs_peers: bool = True
     """Whether it may need other nodes to become ready. If so, the lab does not wait for it while a fault lasts."""
     host: HostSpec | None = None

@@ -54,20 +54,20 @@ def from_services(table: Table, services: Table, source: str) -> Topology:
     return from_dict(table, source=source)
 
 
-def from_dict(table: Table, *, source: str = "topology") -> Topology:
+def from_dict(table: Table, *, source: str = "topology", others: bool = False) -> Topology:
     """Build a topology without a system. `from_dict(t.to_dict()) == t`, even after a round trip through JSON.
 
-    Raises BadConfig, which names the table and the key.
+    With `others`, unknown keys are ignored. Raises BadConfig, which names the table and the key.
     """
     fields = {"name": Path(source).stem, **table, "system": None}
     if not isinstance(fields.get("nodes"), list | tuple):
         raise BadConfig(f"{source}: it needs [[nodes]] tables, each with a name")
-    return _build(Topology, fields, source)
+    return _build(Topology, fields, source, others=others)
 
 
-def _build(kind: type[T], table: object, source: str) -> T:
+def _build(kind: type[T], table: object, source: str, *, others: bool = False) -> T:
     try:
-        return build(kind, table, source)
+        return build(kind, table, source, others=others)
     except BadValue as error:
         raise BadConfig(str(error)) from error
 

@@ -141,7 +141,6 @@ def as_service(node: NodeSpec) -> NodeSpec:
         ports={**PORTS, **node.ports},
         state=node.state or STATE_DIR,
         probe="status",
-        ready_path="/readyz",
         needs_peers=False,
     )
 

@@ -107,7 +107,9 @@ class Driver(abc.ABC):
         Raises:
             Unsupported: The driver cannot do it on this machine. The message gives the reason and the remedy.
         """
-        provided = self._capabilities.get(capability, capability.missing.format(driver=self.name))
+        provided = self._capabilities.get(
+            capability, capability.missing.format(driver=self.name) or capability()
+        )
         if reason := provided if isinstance(provided, str) else provided.why_unusable():
             raise Unsupported(reason)
         assert isinstance(provided, capability)
@@ -159,10 +161,6 @@ class Driver(abc.ABC):
     @abc.abstractmethod
     def kill(self, name: str) -> None:
         """Kill the node and every program on it with SIGKILL, and wait until they are gone."""
-
-    def why_cannot_kill(self) -> str:
-        """Say why `stop` and `kill` cannot work here, and what to do; empty if they can."""
-        return ""
 
     @abc.abstractmethod
     def state(self, name: str) -> NodeState:

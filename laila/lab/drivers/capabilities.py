@@ -29,11 +29,25 @@ class Capability(abc.ABC):
     """Base class of the optional interfaces."""
 
     missing: ClassVar[str]
-    """The message for a driver that has no implementation; `{driver}` is replaced by the driver's name."""
+    """The message for a driver that has no implementation; `{driver}` is replaced by the driver's name.
+    Empty for a capability without methods that every driver has unless it says otherwise.
+    """
 
     def why_unusable(self) -> str:
         """Hook for `Driver.require`: why this implementation cannot work here and what to do, or an empty string."""
         return ""
+
+
+class Killing(Capability):
+    """`Driver.kill` and `Driver.stop` are permitted."""
+
+    missing = ""
+
+
+class Shells(Capability):
+    """`Driver.exec` can run shell scripts on the nodes."""
+
+    missing = ""
 
 
 class Pausing(Capability):

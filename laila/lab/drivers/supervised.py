@@ -1,6 +1,6 @@
 """Nodes that are run by a supervisor (`laila.lab.remote.supervisor`).
 
-The process, ssh and kubernetes drivers differ in how they reach the supervisor, and share everything in this module.
+The process and ssh drivers differ in how they reach the supervisor, and share everything in this module.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ Spawn = Callable[[str, Mapping[str, str], Sequence[str], bool], Program]
 
 
 class SupervisorGone(LabError):
-    """The supervisor cannot be reached: its host or pod is gone, or does not exist yet."""
+    """The supervisor cannot be reached: its host is gone."""
 
 
 class SupervisorClient:
@@ -53,10 +53,6 @@ class SupervisorClient:
         self._client: RemoteClient | None = None
         self._hello: dict[str, Any] = {}
         self._lock = threading.Lock()
-
-    @property
-    def connected(self) -> bool:
-        return (client := self._client) is not None and not client.gone
 
     def request(self, op: str, *, timeout: float = 30.0, **fields: Any) -> dict[str, Any]:
         """Send a request and return its result. Raises SupervisorGone, or LabError with the supervisor's message."""
@@ -201,7 +197,7 @@ class SupervisedFiles(Files):
         driver: The driver that owns the nodes.
         request: Sends a request to the supervisor of a node.
         state_path: Returns the state directory of a node.
-        volume_path: Returns the directory of a volume on a node. By default it is the path in the topology.
+        volume_path: Returns the directory of a volume on a node.
     """
 
     def __init__(
@@ -209,7 +205,7 @@ class SupervisedFiles(Files):
         driver: Driver,
         request: Request,
         state_path: Callable[[str], str],
-        volume_path: Callable[[str, VolumeSpec], str] = lambda name, volume: volume.at,
+        volume_path: Callable[[str, VolumeSpec], str],
     ) -> None:
         super().__init__(driver)
         self._request = request

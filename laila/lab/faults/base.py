@@ -236,8 +236,6 @@ class Fault(abc.ABC):
     """The attributes of the class and its bases that are an `Option`."""
     kills_clients: ClassVar[bool] = False
     """The fault ends the client programs on its nodes."""
-    kills_nodes: ClassVar[bool] = False
-    """The fault calls `Driver.kill` or `Driver.stop`."""
     freezes_clients: ClassVar[bool] = False
     """The client programs on its nodes are frozen while the fault lasts."""
     damages_files: ClassVar[bool] = False
@@ -279,8 +277,6 @@ class Fault(abc.ABC):
 
         The options in `spec` may make a difference.
         """
-        if cls.kills_nodes and (reason := driver.why_cannot_kill()):
-            return reason
         return "" if cls.capability is None else unsupported_reason(driver, cls.capability)
 
     @classmethod  # noqa: B027  most faults need nothing

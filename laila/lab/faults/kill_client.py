@@ -15,7 +15,8 @@ from typing import Any, ClassVar
 
 from laila.common.line_channel import LineChannel
 from laila.errors import LabError
-from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
+from laila.lab.drivers.capabilities import Shells
 from laila.lab.faults.base import (
     Fault,
     FaultContext,
@@ -89,6 +90,12 @@ class KillClient(Fault, kind="kill-client"):
         self._attempts = 0
         self._recorded: Victim | None = None
         self._recorded_at = 0.0
+
+    @classmethod
+    def unsupported_reason(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
+        if driver.topology.clients_outlive_nodes:
+            return 'it kills clients on the nodes; give the client where = "beside"'
+        return unsupported_reason(driver, Shells)
 
     def inject(self) -> None:
         """Wait for busy clients and kill them. Raises FaultHadNoEffect if none can be caught in time."""
@@ -214,7 +221,7 @@ class KillHolder(KillClient, kind="kill-holder"):
 
     @classmethod
     def unsupported_reason(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
-        return driver.topology.excluded_faults.get(cls.kind, "")
+        return driver.topology.excluded_faults.get(cls.kind) or super().unsupported_reason(driver, spec)
 
     def _targets(self) -> Mapping[str, tuple[str, int]]:
         return self.context.holders()

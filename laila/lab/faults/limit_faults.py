@@ -21,7 +21,7 @@ from typing import Any
 from laila.common.concurrency import in_parallel
 from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, ExitStatus, NodeState, require_state
-from laila.lab.drivers.capabilities import ResourceLimits
+from laila.lab.drivers.capabilities import ResourceLimits, Shells
 from laila.lab.drivers.linux.cgroups import Usage
 from laila.lab.faults.base import (
     FaultContext,
@@ -246,6 +246,7 @@ class NoFiles(NodeFault, kind="nofile"):
     """Nodes cannot open any more files or connections."""
 
     may_stop_nodes = True
+    capability = Shells
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)

@@ -14,7 +14,7 @@ from typing import Any
 
 from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Driver, NodeState, require_state
-from laila.lab.drivers.capabilities import Pausing
+from laila.lab.drivers.capabilities import Killing, Pausing
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import (
     Fault,
@@ -125,7 +125,8 @@ def restart_exited(driver: Driver, facts: Mapping[str, Any], kind: str) -> None:
 class Kill(NodeFault, kind="kill"):
     """Nodes are killed with SIGKILL; healing restarts them."""
 
-    kills_nodes = kills_clients = abrupt = may_stop_nodes = True
+    capability = Killing
+    kills_clients = abrupt = may_stop_nodes = True
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
@@ -214,7 +215,8 @@ class Restart(NodeFault, kind="restart"):
     """Nodes are shut down gracefully and restarted immediately."""
 
     grace = Option(30.0, "the time a node may take to shut down", " s", 0.1, 600)
-    kills_nodes = kills_clients = may_stop_nodes = True
+    capability = Killing
+    kills_clients = may_stop_nodes = True
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)

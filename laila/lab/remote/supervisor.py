@@ -1,4 +1,4 @@
-"""The lab's node supervisor, which runs on this machine, on the hosts of the ssh driver, and in pods.
+"""The lab's node supervisor, which runs on this machine and on the hosts of the ssh driver.
 
 It starts, signals, reads and removes a run's processes and files there. The drivers send this file, so it needs only
 Python and Linux.
@@ -6,9 +6,6 @@ Python and Linux.
 `serve` reads requests as JSON lines from stdin, answers each with one line, and exits when stdin is closed. `keep`
 starts a node, waits for it and records its exit code, so nodes keep running without `serve`. `beside` executes a
 program in a node's environment. `end` stops fault agents, for callers that need root to do so.
-
-In a pod, `keep` is the first process. So a killed node stays dead until the lab restarts it, on the same files and in
-the same pod. When the pod is told to terminate, `keep` stops the node, and the node's exit code becomes the pod's.
 
 Everything that a run starts has marks in its environment: the run's id, the node's name, and a token for each extra
 program on a node. That is how it is found again, including its forks. A process is identified by its pid, start time
@@ -38,16 +35,11 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 RUN, NODE, TOKEN, HELPER = "LAILA_LAB_RUN", "LAILA_LAB_NODE", "LAILA_LAB_TOKEN", "LAILA_LAB_HELPER"
 """Environment variables that mark processes. HELPER is 1 for this program, `agent` for a fault agent."""
-PLACE = "LAILA_LAB_PLACE"
-"""In a pod, the variable with the directory for this program's files."""
-STATE = "LAILA_LAB_STATE"
-"""In a pod, the variable with the node's state directory."""
-POD = PLACE in os.environ
 FOLDER = "laila-lab"
 IDLE_TIMEOUT = 900
 """Seconds without a request after which `serve` exits, assuming that its connection was silently lost."""
 INHERITED = ("HOME", "LANG", "LC_ALL", "LOGNAME", "PATH", "TMPDIR", "TZ", "USER")
-WATCHED = {signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGUSR1}
+WATCHED = {signal.SIGCHLD, signal.SIGTERM, signal.SIGINT}
 PORT_OFFSETS = 80
 """A node gets the ports that it declares if they are free, else each plus 1, and so on. After this many attempts it
 gets any free ports.
@@ -279,8 +271,7 @@ class Supervisor:
 
     def inside(self, name: str, path: str) -> Path:
         """Resolve a path in a node's state directory, refusing any that escapes it, even through a link."""
-        settings = read_json(self.node(name) / "environment")
-        state = Path(settings.get(STATE) or self.node(name) / "state").resolve()
+        state = (self.node(name) / "state").resolve()
         target = (state / path).resolve()
         if target != state and state not in target.parents:
             raise SupervisorError(f"{path!r} is not inside the state directory of {name}")
@@ -322,7 +313,7 @@ class Supervisor:
         return {"state": self.state(node), "pid": self.pid(node)}
 
     def op_start(self, node: str, command: list[str], environment: dict[str, str]) -> None:
-        """Start a node through its keeper. In a pod, the keeper is already running and has the node's environment."""
+        """Start a node through its keeper."""
         directory, state = self.node(node), self.state(node)
         if state not in ("absent", "exited"):
             raise SupervisorError(f"cannot start {node}: it is {state}")
@@ -330,24 +321,20 @@ class Supervisor:
         if state == "exited":
             until(written.exists, _EXIT_CODE_TIMEOUT)
             written.unlink(missing_ok=True)
-        if POD:
-            until((self.root / "keeper").exists, 20.0)
-            os.kill(int((self.root / "keeper").read_text()), signal.SIGUSR1)
-        else:
-            inherited = {name: os.environ[name] for name in INHERITED if name in os.environ}
-            path = f"{Path(sys.executable).parent}:{inherited.get('PATH') or os.defpath}"
-            marks = {RUN: self.run, NODE: node, "PYTHONUNBUFFERED": "1"}
-            write_whole(
-                directory / "environment", json.dumps({**inherited, "PATH": path, **environment, **marks})
-            )
-            subprocess.run(  # it daemonizes, so nobody has to wait for it
-                [sys.executable, "-BIS", str(self.root / "supervisor.py"), "keep", node, *command],
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-                env={**os.environ, RUN: self.run, HELPER: "1"},
-                start_new_session=True,
-            )
+        inherited = {name: os.environ[name] for name in INHERITED if name in os.environ}
+        path = f"{Path(sys.executable).parent}:{inherited.get('PATH') or os.defpath}"
+        marks = {RUN: self.run, NODE: node, "PYTHONUNBUFFERED": "1"}
+        write_whole(
+            directory / "environment", json.dumps({**inherited, "PATH": path, **environment, **marks})
+        )
+        subprocess.run(  # it daemonizes, so nobody has to wait for it
+            [sys.executable, "-BIS", str(self.root / "supervisor.py"), "keep", node, *command],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            env={**os.environ, RUN: self.run, HELPER: "1"},
+            start_new_session=True,
+        )
         until(lambda: self.pid(node) or written.exists(), 20.0)
         if error_message := read_json(written).get("error"):
             raise SupervisorError(f"cannot start {node}: {error_message}")
@@ -655,8 +642,7 @@ def exec_on_node(nodes: Supervisor, node: str, argv: list[str]) -> None:
     if (state := nodes.state(node)) not in ("running", "paused"):
         return write_line("! the node is no longer running")
     environment = {**read_json(nodes.node(node) / "environment"), TOKEN: os.environ[TOKEN]}
-    if not POD:
-        os.chdir(nodes.node(node))
+    os.chdir(nodes.node(node))
     try:
         program = find_program(argv[0], environment)
     except SupervisorError as error:
@@ -670,45 +656,29 @@ def exec_on_node(nodes: Supervisor, node: str, argv: list[str]) -> None:
 
 
 def keep(nodes: Supervisor, node: str, argv: list[str]) -> int:
-    """Start a node, wait for it, and record and return its exit code.
-
-    On a host, this exits with the node. In a pod, it restarts the node on SIGUSR1, and exits on a termination signal.
-    """
+    """Start a node, wait for it, and record and return its exit code. A termination signal is passed on to it."""
     signal.pthread_sigmask(signal.SIG_BLOCK, WATCHED)
     directory = nodes.node(node)
-    if POD:
-        directory.mkdir(parents=True, exist_ok=True)
-        write_whole(directory / "environment", json.dumps({**os.environ, RUN: nodes.run, NODE: node}))
-        write_whole(nodes.root / "keeper", str(os.getpid()))
-    number, pid, code, ending = int(signal.SIGUSR1), 0, 0, False
-    while True:
-        if pid in (ended := reap()):
-            pid, code = 0, ended[pid]
-            write_whole(directory / "exit", json.dumps({"code": code}))
-        if number == signal.SIGUSR1 and not pid:
-            pid = launch(directory, argv)
-        elif number in (signal.SIGTERM, signal.SIGINT):
-            ending = True
+    if not (pid := launch(directory, argv)):
+        return 0
+    while not (ended := os.waitpid(pid, os.WNOHANG))[0]:
+        if signal.sigwait(WATCHED) != signal.SIGCHLD:
             signal_all(nodes.processes_of(node), signal.SIGCONT)
-            signal_all([pid] if pid else [], signal.SIGTERM)
-        if not pid and (ending or not POD):
-            return code if code >= 0 else 128 - code
-        number = signal.sigwait(WATCHED)
+            signal_all([pid], signal.SIGTERM)
+    code = os.waitstatus_to_exitcode(ended[1])
+    write_whole(directory / "exit", json.dumps({"code": code}))
+    return code if code >= 0 else 128 - code
 
 
 def launch(directory: Path, argv: list[str]) -> int:
-    """Start the node, and record its process or the reason why it failed to start. Return its pid, or 0.
-
-    In a pod, its output goes to the container's.
-    """
+    """Start the node, and record its process or the reason why it failed to start. Return its pid, or 0."""
     environment = read_json(directory / "environment")
     log = (os.POSIX_SPAWN_OPEN, 1, str(directory / "log"), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-    outputs = [] if POD else [log, (os.POSIX_SPAWN_DUP2, 1, 2)]
+    outputs = [log, (os.POSIX_SPAWN_DUP2, 1, 2)]
     for written in ("exit", "paused"):
         (directory / written).unlink(missing_ok=True)
     try:
-        if not POD:
-            os.chdir(directory)
+        os.chdir(directory)
         program = find_program(argv[0], environment)
         spawn = functools.partial(
             os.posix_spawn, program, argv, environment, file_actions=outputs, setsigmask=[]
@@ -719,35 +689,23 @@ def launch(directory: Path, argv: list[str]) -> int:
             pid = spawn(setpgroup=0)
     except Exception as error:  # the keeper's own output goes nowhere
         write_whole(directory / "exit", json.dumps({"code": None, "error": str(error)}))
-        print(f"the lab cannot start the node: {error}", file=sys.stderr, flush=True)
         return 0
     process = {"pid": pid, "started": (stat_of(pid) or ("", ""))[1], "boot": boot()}
     write_whole(directory / "process", json.dumps(process))
     return pid
 
 
-def reap() -> dict[int, int]:
-    """Reap dead children and return their exit codes by pid: the node and, in a pod, any orphaned programs."""
-    found = {}
-    with contextlib.suppress(ChildProcessError):
-        while (dead := os.waitpid(-1, os.WNOHANG))[0]:
-            found[dead[0]] = os.waitstatus_to_exitcode(dead[1])
-    return found
-
-
 def main(mode: str, *args: str) -> int:
-    if mode == "serve" and not POD:
+    if mode == "serve":
         try:
             directory = Path("~", Path(args[0]).expanduser()).expanduser()
         except RuntimeError:
             sys.exit("the user has no home directory; set `home` of this host to an absolute path")
         serve(Host(directory / FOLDER / os.environ[RUN]))
         return 0
-    nodes = Supervisor(Path(os.environ[PLACE]) if POD else Path(__file__).resolve().parent)
-    if mode == "serve":
-        serve(nodes)
-    elif mode == "keep":
-        if not POD and os.fork():
+    nodes = Supervisor(Path(__file__).resolve().parent)
+    if mode == "keep":
+        if os.fork():
             return 0
         return keep(nodes, args[0], list(args[1:]))
     elif mode == "beside":

@@ -35,8 +35,8 @@ def find(run_id: str | None) -> run_registry.Run:
 
 
 def attached(run: run_registry.Run) -> closing[Driver]:
-    """Return a context manager for the driver of a run that another command started."""
-    return closing(drivers.make(run, topology_file.from_dict(dict(run.topology))))
+    """Return a context manager for the driver of a run that another command, or another version, started."""
+    return closing(drivers.make(run, topology_file.from_dict(dict(run.topology), others=True)))
 
 
 def down(run: run_registry.Run) -> None:

@@ -14,7 +14,7 @@ from laila.common.concurrency import wait_until
 from laila.common.system.durable_files import replace_durably
 from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Driver, ExitStatus, NodeState, require_state
-from laila.lab.drivers.capabilities import Pausing, Restarts
+from laila.lab.drivers.capabilities import Killing, Pausing, Restarts
 from laila.lab.drivers.kubernetes import pod_status
 from laila.lab.drivers.kubernetes.machines import PROCESS_AGENT, MachineHelpers
 from laila.lab.drivers.kubernetes.pods import NodePods
@@ -181,7 +181,9 @@ class PodContainers(Restarts):
                 raise
 
 
-class PodPausing(Pausing):
+class PodSignals(Killing, Pausing):
+    """Both need the helpers."""
+
     def __init__(self, containers: PodContainers, machines: MachineHelpers) -> None:
         self._containers = containers
         self._machines = machines

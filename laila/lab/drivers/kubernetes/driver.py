@@ -32,6 +32,7 @@ from laila.lab.drivers.capabilities import (
     Clocks,
     Disks,
     DiskThrottling,
+    Killing,
     Mounts,
     Packets,
     Pausing,
@@ -39,13 +40,14 @@ from laila.lab.drivers.capabilities import (
     Relays,
     ResourceLimits,
     Restarts,
+    Shells,
     StateDisks,
 )
 from laila.lab.drivers.clients import LocalPrograms, ProgramClients
 from laila.lab.drivers.kubernetes.capabilities import PodAgents, PodPackets, PodRelays
 from laila.lab.drivers.kubernetes.clients import ClientPod, PodClientLauncher
 from laila.lab.drivers.kubernetes.cluster import Cluster, PodProgram, write_file
-from laila.lab.drivers.kubernetes.containers import PodContainers, PodPausing
+from laila.lab.drivers.kubernetes.containers import PodContainers, PodSignals
 from laila.lab.drivers.kubernetes.forwarding import PortForwards
 from laila.lab.drivers.kubernetes.helpers import HelperPods
 from laila.lab.drivers.kubernetes.logs import PodLogs
@@ -141,12 +143,15 @@ class KubernetesDriver(Driver):
         self._client_pod = (
             ClientPod(self, client, pods, self._helpers) if client and client.where == POD else None
         )
+        signals = PodSignals(self._containers, self._machines)
         packets = PodPackets(self.topology.names, pods, self._machines)
         self._capabilities = {
             Clients: self._client_pod
             or ProgramClients(self, self._local_clients, PodClientLauncher(self, pods)),
             Restarts: self._containers,
-            Pausing: PodPausing(self._containers, self._machines),
+            Killing: signals,
+            Pausing: signals,
+            Shells: PodShells(self),
             Pods: self._placement,
             Agents: PodAgents(pods, self._machines),
             Packets: packets,
@@ -217,9 +222,6 @@ class KubernetesDriver(Driver):
     def kill(self, name: str) -> None:
         self.stop(name, grace=0.0)
 
-    def why_cannot_kill(self) -> str:
-        return self._machines.why_unusable()
-
     def state(self, name: str) -> NodeState:
         self.topology.node(name)
         return (
@@ -263,6 +265,22 @@ class KubernetesDriver(Driver):
     @property
     def files(self) -> Files:
         return PodFiles(self, self.pods)
+
+
+class PodShells(Shells):
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+
+    def why_unusable(self) -> str:
+        running = [
+            node for node in self._driver.topology.nodes if self._driver.state(node.name) is NodeState.RUNNING
+        ]
+        for node in {node.workload: node for node in running}.values():
+            with contextlib.suppress(LabError):
+                if self._driver.exec(node.name, ["env", "sh", "-c", ":"]).code == 0:
+                    continue
+            return f"it runs a script in the node's container, and {node.workload} has no shell"
+        return ""
 
 
 class PodFiles(Files):

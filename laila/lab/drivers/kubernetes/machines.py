@@ -6,6 +6,7 @@ image. The nodes' pods are not changed. Only the Pod Security level `privileged`
 
 from __future__ import annotations
 
+import os
 import threading
 from functools import cache, partial
 from importlib.resources import files
@@ -25,6 +26,7 @@ from laila.lab.remote.fault_agent import PROBE_PORTS, RELAY_MODULES
 
 PROCESS_AGENT = ("python3", "-IS", f"{DIRECTORY}/process_agent.py")
 POLICY_PERMISSIONS = tuple((verb, "networking.k8s.io", "networkpolicies") for verb in ("list", "create"))
+_IMAGE = "laila-faults:dev"
 _CAPABILITIES = ["KILL", "SYS_PTRACE", "SYS_ADMIN", "NET_ADMIN", "NET_RAW"]
 """SYS_ADMIN enters a network namespace. Older versions of iptables need NET_RAW."""
 _POD_SECURITY = "violates PodSecurity"
@@ -102,7 +104,8 @@ class MachineHelpers:
         return self.helpers.ensure(f"faults on {machine}", partial(self._create, machine), _scripts())
 
     def _template(self, machine: str) -> Object:
-        pod = self.helpers.template(f"faults on {machine}", self._spec.helper_image)
+        image = self._spec.helper_image or os.environ.get("LAILA_LAB_HELPER_IMAGE") or _IMAGE
+        pod = self.helpers.template(f"faults on {machine}", image)
         pod["spec"] |= {"nodeName": machine, "hostPID": True, "tolerations": [{"operator": "Exists"}]}
         pod["spec"]["containers"][0]["securityContext"] = {
             "runAsUser": 0,

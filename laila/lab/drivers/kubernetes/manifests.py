@@ -195,9 +195,11 @@ def move(objects: Sequence[Object], namespace: str) -> None:
             "yourself, and `attach` to the namespace of the nodes"
         )
     for old in named - {namespace}:
+        short = [f"{one['metadata'].get('name')}.{old}" for one in objects if one["kind"] == "Service"]
+        address = "|".join([rf"(?<!kubernetes)\.{re.escape(old)}\.svc", *map(re.escape, short)])
         for one in objects:
             # The nodes would dial whatever runs in that namespace, perhaps in production.
-            if re.search(rf"(?<!kubernetes)\.{re.escape(old)}\.svc\b", json.dumps(one)):
+            if re.search(rf"({address})(?![\w-])", json.dumps(one)):
                 raise BadConfig(
                     f"the {one['kind']} {one['metadata'].get('name')} has an address in the namespace {old}: let the "
                     f'lab create that namespace, with `namespace = "{old}"` in [kubernetes]'

@@ -1,0 +1,332 @@
+"""The kubernetes driver on a real cluster, with the system in `notes/`, which the tests share."""
+
+from __future__ import annotations
+
+import base64
+import http.client
+import json
+import os
+import secrets
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from laila.common.concurrency import wait_until
+from laila.errors import BadConfig, LabError
+from laila.lab.drivers.capabilities import Pods
+from laila.lab.drivers.kubernetes.driver import KubernetesDriver
+from laila.lab.drivers.kubernetes.namespace import ENFORCE
+from laila.testing import Lab, RuleBasedWorkload, always, operation, unique
+
+pytestmark = pytest.mark.timeout(900)
+NOTES = Path(__file__).parent / "notes"
+IMAGE = os.environ.get("LAILA_TEST_IMAGE", "laila-node:dev")
+
+
+def kubectl(*arguments: str) -> str:
+    return subprocess.run(
+        ["kubectl", *arguments], stdout=subprocess.PIPE, text=True, check=True
+    ).stdout.strip()
+
+
+def laila_lab(*arguments: str) -> str:
+    done = subprocess.run(
+        [sys.executable, "-m", "laila.cli.main", "lab", *arguments], capture_output=True, text=True
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+class NotesSystem:
+    """The installed system, as its owner sees it."""
+
+    def __init__(self, lab: Lab) -> None:
+        assert isinstance(lab.driver, KubernetesDriver)
+        self.lab, self.driver, self.namespace = lab, lab.driver, lab.driver.namespace
+        self.token = base64.b64decode(self.kubectl("get", "secret/access", "-o=jsonpath={.data.token}"))
+
+    def kubectl(self, *arguments: str) -> str:
+        return kubectl("--namespace", self.namespace, *arguments)
+
+    def call(self, node: str, path: str, body: bytes | None = None) -> bytes:
+        address = self.lab.nodes[node].address(8000)
+        with closing(http.client.HTTPConnection(address, timeout=5)) as server:
+            server.request("PUT" if body else "GET", path, body, {"Token": self.token})
+            if (response := server.getresponse()).status != 200:
+                raise ConnectionError(response.status)
+            return response.read()
+
+    def works(self, node: str) -> bool:
+        try:
+            return self.call(node, "/nothing") == b"null"
+        except (OSError, LabError):
+            return False
+
+    def wait_until_it_works(self) -> None:
+        wait_until(lambda: all(map(self.works, self.lab.nodes)), 400, interval=0.5, what="all nodes to work")
+
+    def level(self) -> str:
+        return str(
+            json.loads(kubectl("get", "namespace", self.namespace, "-o=json"))["metadata"]["labels"][ENFORCE]
+        )
+
+    def objects_of_other_runs(self) -> str:
+        selector = f"laila.lab/run,laila.lab/run!={self.driver.run.run_id}"
+        return self.kubectl("get", "pods,jobs,networkpolicies", "-o=name", "--selector", selector)
+
+    def attaching(self, directory: Path, more: str = "") -> str:
+        file = directory / "attached.toml"
+        file.write_text(f'[kubernetes]\nattach = "{self.namespace}"\n{more}')
+        return str(file)
+
+
+@pytest.fixture(scope="module")
+def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NotesSystem]:
+    directory = shutil.copytree(NOTES, tmp_path_factory.mktemp("notes"), dirs_exist_ok=True)
+    for file in (directory / "objects.yaml", directory / "notes.toml"):
+        file.write_text(file.read_text().replace("laila-node:dev", IMAGE))
+    with Lab.start(str(directory / "notes.toml"), out=directory / "runs") as lab:
+        yield (system := NotesSystem(lab))
+    assert not kubectl("get", "namespace", system.namespace, "--ignore-not-found")
+
+
+@pytest.fixture
+def notes(installed: NotesSystem, monkeypatch: pytest.MonkeyPatch) -> NotesSystem:
+    monkeypatch.setenv("LAILA_LAB_CONFIRM_NAMESPACE", installed.namespace)
+    installed.lab.begin_test()
+    installed.wait_until_it_works()
+    return installed
+
+
+def test_clients_in_a_pod_work_through_faults(notes: NotesSystem) -> None:
+    schedule = "kill@store-0,pause@web-0,restart@web-1,isolate@store-0+delete-pod@web-1"
+    notes.lab.run("register", faults=schedule, settle=0).check()
+    assert notes.level() == "restricted"
+    with pytest.raises(LabError, match="has no shell"):
+        notes.lab.run("register", faults="nofile")
+
+
+def test_a_node_keeps_its_name_address_and_log_in_a_new_pod(notes: NotesSystem) -> None:
+    node, pods = notes.lab.nodes["web-0"], notes.driver.require(Pods)
+    address, old, other = node.address(8000), pods.pod("web-0"), pods.pod("web-1")
+    with notes.lab.fault("delete-pod@web-0"):
+        pass
+    notes.wait_until_it_works()
+    new = pods.pod("web-0")
+    assert old is not None
+    assert new is not None
+    assert new.name != old.name
+    assert (node.address(8000), pods.pod("web-1")) == (address, other)
+    assert [node.logs().count(f"listening in {pod.name}\n") for pod in (old, new)] == [1, 1]
+    large = os.urandom(2 << 20)
+    assert notes.call("store-0", "/large", large) == large
+
+
+def test_latency_hits_both_directions_through_a_service(notes: NotesSystem) -> None:
+    with notes.lab.fault("latency:ms=500@web-0/store-0"):
+        began = time.monotonic()
+        notes.call("web-0", "/nothing")
+        assert time.monotonic() - began > 1.9, "two round trips: the handshake and the request"
+
+
+def test_a_network_fault_follows_a_new_pod(notes: NotesSystem) -> None:
+    with notes.lab.fault("partition@web-0/store-0"):
+        with notes.lab.fault("delete-pod@store-0"):
+            pass
+        wait_until(lambda: notes.works("web-1"), 120, what="the Service to have the new pod")
+        assert not notes.works("web-0")
+
+
+def test_request_faults_hit_forwarded_ports_and_services(notes: NotesSystem) -> None:
+    for client, through in (("test", "store-0"), ("web-0", "web-0")):
+        with (
+            notes.lab.fault(f"drop-reply:match=PUT@{client}/store-0"),
+            pytest.raises((ConnectionError, TimeoutError)),
+        ):
+            notes.call(through, f"/{client}", b"written")
+        assert notes.call("store-0", f"/{client}") == b"written"
+
+
+def test_the_role_edit_is_enough_unless_pod_security_forbids_helpers(
+    notes: NotesSystem, tmp_path: Path
+) -> None:
+    def impossible(file: str) -> dict[str, str]:
+        findings = json.loads(laila_lab("doctor", file, "--json"))["findings"]
+        return {
+            one["what"]: one["detail"] for one in findings if one["about"] == "kubernetes" and not one["fine"]
+        }
+
+    assert "relabel = true" in impossible(notes.attaching(tmp_path))["pause"]
+    notes.kubectl("create", "serviceaccount", "tester")
+    notes.kubectl(
+        "create", "rolebinding", "tester", "--clusterrole=edit", f"--serviceaccount={notes.namespace}:tester"
+    )
+    config = json.loads(kubectl("config", "view", "--minify", "--flatten", "-o=json"))
+    config["users"][0]["user"] = {"token": notes.kubectl("create", "token", "tester")}
+    (tmp_path / "tester").write_text(json.dumps(config))
+    file = notes.attaching(tmp_path, 'kubeconfig = "tester"')
+    reasons = impossible(file)
+    assert all("kubectl label" in reasons[kind] for kind in ("kill", "pause", "partition", "drop-reply"))
+    assert "patch nodes" in reasons["drain"]
+    assert not reasons.keys() & {"evict", "rollout", "scale"}
+
+    kubectl("label", "--overwrite", "namespace", notes.namespace, f"{ENFORCE}=privileged")
+    try:
+        with Lab.start(file, out=tmp_path) as lab:
+            for fault in ("isolate@store-0", "kill@store-0"):
+                with lab.fault(fault):
+                    assert not notes.works("web-0")
+            lab.nodes["store-0"].pause()
+        assert notes.works("store-0")
+        assert not notes.objects_of_other_runs()
+    finally:
+        kubectl("label", "--overwrite", "namespace", notes.namespace, f"{ENFORCE}=restricted")
+
+
+CRASH = """
+import os, sys
+from laila.testing import Lab
+lab = Lab.start(sys.argv[1])
+with lab.fault("isolate@web-0"), lab.fault("pause@store-0"), lab.fault("kill@web-1"):
+    os.kill(os.getpid(), 9)
+"""
+
+
+def test_an_attached_namespace_recovers_from_a_killed_lab_by_itself(
+    notes: NotesSystem, tmp_path: Path
+) -> None:
+    file = notes.attaching(tmp_path, "relabel = true")
+    assert subprocess.run([sys.executable, "-c", CRASH, file], cwd=tmp_path).returncode == -9
+    assert notes.objects_of_other_runs()
+    assert notes.level() == "restricted"
+    wait_until(lambda: not notes.objects_of_other_runs(), 300, interval=2, what="the helpers to go")
+    notes.wait_until_it_works()
+    laila_lab("gc")
+    assert not notes.objects_of_other_runs()
+
+
+@pytest.mark.thorough
+def test_faults_of_a_persistent_lab_outlive_their_commands(notes: NotesSystem, tmp_path: Path) -> None:
+    laila_lab("up", notes.attaching(tmp_path, "relabel = true"))
+    try:
+        laila_lab("fault", "inject", "isolate@store-0")
+        assert not notes.works("web-0")
+        laila_lab("fault", "inject", "pause@store-0")
+        time.sleep(35)  # longer than the lease of a helper
+        assert "paused" in laila_lab("status")
+        assert not notes.works("store-0")
+    finally:
+        laila_lab("down")
+    notes.wait_until_it_works()
+    assert not notes.objects_of_other_runs()
+
+
+@pytest.mark.thorough
+def test_repeated_kills_keep_the_data_and_avoid_the_back_off(notes: NotesSystem) -> None:
+    node = notes.lab.nodes["store-0"]
+    notes.call("store-0", "/kept", b"data")
+    for _ in range(4):
+        node.pause()
+        node.kill()
+        node.start()
+    assert notes.call("store-0", "/kept") == b"data"
+    assert notes.driver.pods.get("store-0").status.container_statuses[0].restart_count <= 2
+
+
+@pytest.mark.thorough
+def test_faults_outlast_the_liveness_probe(notes: NotesSystem) -> None:
+    paused, killed = map(notes.driver.pods.container_id, ("web-0", "web-1"))
+    with notes.lab.fault("kill@web-1"), notes.lab.fault("pause@web-0") as proofs:
+        wait_until(lambda: notes.driver.pods.container_id("web-0") not in ("", paused), 200, what="a restart")
+        wait_until(lambda: notes.lab.nodes["web-0"].state == "paused", 60, what="another pause")
+        assert notes.driver.pods.container_id("web-1") == killed
+    assert "applied again" in " ".join(proofs)
+
+
+@pytest.mark.thorough
+def test_a_campaign_with_rules(notes: NotesSystem) -> None:
+    class Durable(RuleBasedWorkload):
+        def __init__(self) -> None:
+            self.saved: list[str] = []
+
+        @operation(note=unique)
+        def save(self, note: Any) -> None:
+            notes.call("web-0", path := f"/{secrets.token_hex(8)}", b"saved")
+            self.saved.append(path)
+
+        @always
+        def nothing_is_lost(self) -> None:
+            assert all(notes.call("store-0", path) == b"saved" for path in self.saved[-1:])
+
+    notes.lab.campaign(Durable, time=60).check()
+
+
+CHART = """
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: "{{ .Values.role }}"}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: greeting, annotations: {helm.sh/hook: pre-install}}
+data: {GREETING: "{{ .Values.greeting }}"}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: "{{ .Release.Name }}"}
+spec:
+  selector: {matchLabels: {app: idle}}
+  template:
+    metadata: {labels: {app: idle}}
+    spec:
+      containers:
+        - {name: idle, image: "{{ .Values.image }}", command: [sleep, 1d], envFrom: [configMapRef: {name: greeting}]}
+"""
+DEFINITION = """
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: things.GROUP}
+spec:
+  group: GROUP
+  scope: Namespaced
+  names: {kind: Thing, plural: things}
+  versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]
+---
+apiVersion: GROUP/v1
+kind: Thing
+metadata: {name: one}
+"""
+
+
+def test_a_chart_with_hooks_and_cluster_scoped_objects(tmp_path: Path) -> None:
+    name = f"test-{secrets.token_hex(4)}.example.com"
+    (tmp_path / "chart/templates").mkdir(parents=True)
+    (tmp_path / "chart/Chart.yaml").write_text("{apiVersion: v2, name: idle, version: 1.0.0}")
+    (tmp_path / "chart/templates/all.yaml").write_text(CHART)
+    (tmp_path / "things.yaml").write_text(DEFINITION.replace("GROUP", name))
+    (tmp_path / "values.yaml").write_text(
+        json.dumps({"role": name, "image": IMAGE, "greeting": "overridden"})
+    )
+    file = tmp_path / "idle.toml"
+    file.write_text(
+        '[kubernetes]\nchart="chart"\nmanifests="things.yaml"\nvalues="values.yaml"\nset.greeting="hi"'
+    )
+    outside = "get", f"clusterrole/{name}", f"crd/things.{name}", "--ignore-not-found", "-o=name"
+    with Lab.start(str(file), out=tmp_path) as lab:
+        assert lab.nodes["idle-0"].exec("printenv", "GREETING").stdout == b"hi\n"
+        with pytest.raises(BadConfig, match="already has clusterrole"):
+            Lab.start(str(file), out=tmp_path)
+        assert len(kubectl(*outside).split()) == 2
+        assert isinstance(lab.driver, KubernetesDriver)
+        file.write_text(f'{file.read_text()}\nnamespace = "{lab.driver.namespace}"')
+        with pytest.raises(BadConfig, match="already exists"):
+            Lab.start(str(file), out=tmp_path)
+        assert lab.nodes["idle-0"].exec("true").code == 0
+    assert not kubectl(*outside)
