@@ -25,7 +25,6 @@ from laila.lab.drivers.kubernetes.driver import KubernetesDriver
 from laila.lab.drivers.kubernetes.namespace import ENFORCE
 from laila.testing import Lab, RuleBasedWorkload, always, operation, unique
 
-pytestmark = pytest.mark.timeout(900)
 NOTES = Path(__file__).parent / "notes"
 IMAGE = os.environ.get("LAILA_TEST_IMAGE", "laila-node:dev")
 

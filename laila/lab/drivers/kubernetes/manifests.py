@@ -171,7 +171,7 @@ def matches(selector: str, labels: Mapping[str, str]) -> bool:
             results.append((labels.get(found[1]) == found[3]) != (found[2] == "!="))
         elif found := re.fullmatch(rf"({_KEY}) +(in|notin) *\((.*)\)", term):
             results.append(
-                (labels.get(found[1]) in map(str.strip, found[3].split(","))) == (found[2] == "in")
+                (labels.get(found[1]) in found[3].replace(" ", "").split(",")) == (found[2] == "in")
             )
         elif found := re.fullmatch(rf"(!?)({_KEY})", term):
             results.append((found[2] in labels) != bool(found[1]))

@@ -63,7 +63,7 @@ class RunNamespace:
         plain = tools.plain_objects(spec)
         manifests.move(plain, self._name)
         of_chart = self._chart_objects() if spec.chart else []
-        own = next((one["metadata"] for one in plain if one["kind"] == "Namespace"), {})
+        own: Object = next((one["metadata"] for one in plain if one["kind"] == "Namespace"), {})
         plain = [one for one in plain if one["kind"] != "Namespace"]
         self._create(own.get("labels") or {}, own.get("annotations") or {})
         new = self._claim_cluster_objects(plain + of_chart)
