@@ -1,57 +1,58 @@
-"""Tests on a real cluster: LAILA_TEST_KUBECONFIG names its kubeconfig, and the images laila-node:dev and
-laila-faults:dev are where its machines find them (LAILA_TEST_IMAGE names another node image).
+"""Tests on a real cluster. `./tools/test --kubernetes` makes one, loads the images, and sets these variables:
 
-Without it they are skipped, in CI too: inside a container of CI no cluster of machines can be had, and what can be
-known of manifests and objects without one is tested in tests/k8s_manifests and in
-tests/lab/drivers/test_kubernetes_objects.py.
-Where a cluster has no default storage class, LAILA_TEST_HOSTPATH names a directory that its machines and these tests
-see.
+LAILA_TEST_KUBECONFIG       the cluster's kubeconfig; without it the tests are skipped, whatever KUBECONFIG says
+LAILA_TEST_IMAGE            the node image
+LAILA_TEST_PREVIOUS_IMAGE   the node image from which upgrades start
 """
 
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-sys.path.append(str(Path(__file__).parents[1] / "k8s_manifests"))
-
-from laila.lab.drivers.kubernetes.cluster import Cluster
+from tests.k8s.drills.table import Row, as_markdown
 
 HERE = Path(__file__).parent
+TABLE = pytest.StashKey[list[Row]]()
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    why = "LAILA_TEST_KUBECONFIG names no cluster, and none can be started inside a container of CI"
     for item in items:
         if HERE in item.path.parents:
             item.add_marker(pytest.mark.real)
             if not os.environ.get("LAILA_TEST_KUBECONFIG"):
-                item.add_marker(pytest.mark.skip(reason=why))
+                item.add_marker(pytest.mark.skip(reason="needs a cluster: run ./tools/test --kubernetes"))
 
 
-@pytest.fixture(autouse=True)
-def lab_home(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Path:
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    if rows := config.stash.get(TABLE, []):
+        terminalreporter.section("drills")
+        for line in as_markdown(rows):
+            terminalreporter.write_line(line)
+
+
+@pytest.fixture(scope="session")
+def drill_table(pytestconfig: pytest.Config) -> list[Row]:
+    """The rows that are printed after the tests."""
+    return pytestconfig.stash.setdefault(TABLE, [])
+
+
+@pytest.fixture(scope="module", autouse=True)
+def lab_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """The tests of a module share their labs, and so the labs' registry."""
     home = tmp_path_factory.mktemp("lab-home")
-    monkeypatch.setenv("LAILA_LAB_HOME", str(home))
-    return home
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("LAILA_LAB_HOME", str(home))
+        yield home
 
 
 @pytest.fixture(scope="session", autouse=True)
 def kubeconfig() -> Iterator[str]:
-    path = os.environ.get("LAILA_TEST_KUBECONFIG", "")
+    path = os.environ["LAILA_TEST_KUBECONFIG"]
     with pytest.MonkeyPatch.context() as patch:
-        if path:
-            patch.setenv("KUBECONFIG", path)
+        patch.setenv("KUBECONFIG", path)
         yield path
-
-
-@pytest.fixture(scope="session")
-def cluster(kubeconfig: str) -> Iterator[Cluster]:
-    found = Cluster(kubeconfig=kubeconfig)
-    yield found
-    found.close()

@@ -1,173 +1,305 @@
-"""What operators and cluster automation do to a store, while a program saves and checks every acknowledged save."""
+"""What operators and clusters do to laila's chart, while an application writes: no call may fail, and no write be lost.
+
+The lab installs the chart as it would anybody's (drills/chart.toml). Each drill is one trial, and one row of the table
+at the end of the output.
+"""
 
 from __future__ import annotations
 
-import contextlib
+import base64
 import json
 import re
-import shutil
 import subprocess
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
-from deployment import Deployment
 
 from laila import ReplicatedStore
-from laila.lab.drivers.kubernetes.cluster import Cluster
 from laila.maif import create_maif
-from tests.support.pages import blocks, commands
+from tests.k8s.drills.release import (
+    IMAGE,
+    PREVIOUS_IMAGE,
+    Release,
+    container_status,
+    image_values,
+    is_ready,
+    is_terminating,
+    run,
+)
+from tests.k8s.drills.table import Row
 
-PODS = ["laila-0", "laila-1", "laila-2"]
+FIVE = [f"laila-{number}" for number in range(5)]
+THREE = FIVE[:3]
+
+
+@pytest.fixture(scope="module")
+def shared_release(drill_table: list[Row]) -> Iterator[Callable[[], Release]]:
+    """Drills share a release, and so also check each other's data. One that breaks it does not fail the others."""
+    current: Release | None = None
+
+    def get() -> Release:
+        nonlocal current
+        if current is None or not current.sound:
+            stack.close()
+            current = stack.enter_context(Release.installed(drill_table))
+        return current
+
+    with ExitStack() as stack:
+        yield get
 
 
 @pytest.fixture
-def nodes(cluster: Cluster, tmp_path: Path) -> Iterator[Deployment]:
-    """A new cluster of three ready nodes."""
-    if shutil.which("kubectl") is None:
-        pytest.skip("there is no kubectl on PATH")
-    with Deployment(cluster, tmp_path / "k8s", "overlays/replicated") as nodes:
-        nodes.apply()
-        nodes.wait_rolled_out()
-        yield nodes
+def release(shared_release: Callable[[], Release]) -> Release:
+    return shared_release()
 
 
-def shell(nodes: Deployment, script: str) -> str:
-    """Run a script in which kubectl uses the namespace of the nodes; return its output."""
-    prelude = f'kubectl() {{ command kubectl --namespace {nodes.namespace} "$@"; }}\n'
-    done = subprocess.run(
-        ["bash", "-euc", prelude + script],
-        cwd=nodes.place.parent,
-        capture_output=True,
-        text=True,
-        timeout=900,
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+@pytest.fixture
+def new_release(drill_table: list[Row]) -> Iterator[Release]:
+    with Release.installed(drill_table) as installed:
+        yield installed
 
 
-def uid_of(nodes: Deployment, pod: str) -> str:
-    return shell(nodes, f"kubectl get pod {pod} -o jsonpath={{.metadata.uid}}")
+def containers(release: Release) -> set[str]:
+    """The ids of the nodes' containers, which change with every restart."""
+    return {container_status(pod).get("containerID", "") for pod in release.pods().values()}
 
 
-def secret_of(nodes: Deployment) -> str:
-    return (nodes.place / "secret/secret.txt").read_text().strip()
+def secret_of(release: Release, key: str = "secret") -> str:
+    encoded = release.kubectl("get", "secret", "laila-secret", f"--output=jsonpath={{.data.{key}}}")
+    return base64.b64decode(encoded).decode().strip()
 
 
-def files_of(nodes: Deployment, pod: str) -> set[str]:
-    listing = nodes.exec(pod, "ls", "/var/lib/laila/replica").stdout.decode()
-    return {name.removesuffix(".maif") for name in listing.split()}
+def replace_volumes(release: Release, *pods: str) -> None:
+    release.kubectl("delete", "pvc", *(f"state-{pod}" for pod in pods), "--wait=false")
+    release.kubectl("delete", "pod", *pods)
 
 
-def needs_new_volumes(nodes: Deployment) -> None:
-    if not nodes.cluster.default_class():
-        pytest.skip("this cluster has no default storage class that would make new volumes")
+def artifacts_of(release: Release, pod: str) -> set[str]:
+    files = release.kubectl("exec", pod, "--", "ls", "/var/lib/laila/replica").split()
+    return {file.removesuffix(".maif") for file in files}
 
 
-def test_a_node_pool_upgrade_with_local_disks_loses_nothing(nodes: Deployment) -> None:
-    """Each pod loses its volume, and is evicted as soon as the budget allows it."""
-    needs_new_volumes(nodes)
-    with nodes.load() as load:
-        nodes.until(lambda: load.saved >= 300, "300 saves", 600)
-        before = load.names
-        for pod in PODS:
-            uid = uid_of(nodes, pod)
-            shell(nodes, f"kubectl delete pvc state-{pod} --wait=false")
-            nodes.until(lambda pod=pod: nodes.evict(pod) == 0, f"the eviction of {pod}", 600)  # type: ignore[misc]
-        nodes.wait_other_pod(PODS[-1], uid, 600)
-        for pod in PODS:
-            assert before <= files_of(nodes, pod)
-    assert load.failures == []
+@contextmanager
+def crash_looping(release: Release, pod: str) -> Iterator[None]:
+    """Give a pod data that it refuses to start with. Afterwards, repair it as the docs say."""
+    release.kubectl("exec", pod, "--", "sh", "-c", "echo pool 999 >/var/lib/laila/files/.format")
+    release.kubectl("delete", "pod", pod)
+
+    def has_crashed() -> bool:
+        pods = release.pods()
+        return pod in pods and container_status(pods[pod]).get("restartCount", 0) > 0
+
+    release.until(has_crashed, f"{pod} to crash")
+    yield
+    assert not is_ready(release.pods()[pod])
+    replace_volumes(release, pod)
+    release.wait_for_pods(THREE)
 
 
-def test_a_lost_majority_waits_for_the_command(nodes: Deployment) -> None:
-    needs_new_volumes(nodes)
-    with nodes.load() as load:
-        nodes.until(lambda: load.saved >= 200, "200 saves", 600)
-    nodes.laila("laila-0", "replicas", "repair")
-    shell(
-        nodes,
-        "kubectl delete pvc state-laila-1 state-laila-2 --wait=false; kubectl delete pod laila-1 laila-2",
-    )
-    for pod in PODS[1:]:
-        nodes.until(lambda pod=pod: "laila replicas recover" in nodes.log(pod), "the advice", 180)  # type: ignore[misc]
-        assert not nodes.ready(pod)
-    assert nodes.evict("laila-0") == 429, "the last copy would go"
-    (recover,) = (block for block in blocks("docs/operate/kubernetes.md") if "replicas recover" in block.text)
-    nodes.until(lambda: nodes.sees("laila-0") == PODS[1:], "the new pods to be linked", 120)
-    shell(nodes, recover.text)
-    for pod in PODS:
-        assert load.names == files_of(nodes, pod)
+# -- scaling
 
 
-def test_a_rolling_restart_fails_no_call(nodes: Deployment) -> None:
-    with nodes.load() as load:
-        shell(nodes, "kubectl rollout restart statefulset laila; kubectl rollout status statefulset laila")
-    assert load.failures == []
+def test_scaling_with_the_helm_value(release: Release) -> None:
+    def scale() -> None:
+        release.upgrade(replicaCount=5)
+        assert release.members() == FIVE
+        release.wait_for_writes(10)
+        release.upgrade(replicaCount=3)
+        release.wait_for_pods(THREE)
+        assert release.members() == THREE
+
+    before = containers(release)
+    release.drill("3 → 5 → 3 with the Helm value", scale)
+    assert containers(release) == before
 
 
-def test_kubectl_drain_fails_no_call(nodes: Deployment) -> None:
-    """Of the machine with the most nodes. Other pods stay, because the cluster may have other users."""
-    if len(shell(nodes, "kubectl get nodes -o name").split()) < 2:
-        pytest.skip("this cluster has one machine")
-    machines = [nodes.pod(pod).spec.node_name for pod in PODS]  # type: ignore[union-attr]
-    machine = max(machines, key=machines.count)
-    nodes.start_client_elsewhere(machine)
-    selector = "app.kubernetes.io/name=laila"
-    try:
-        with nodes.load() as load:
-            shell(nodes, f"kubectl drain {machine} --delete-emptydir-data --pod-selector {selector}")
-            nodes.wait_rolled_out()
-    finally:
-        shell(nodes, f"kubectl uncordon {machine}")
-    assert load.failures == []
+def test_kubectl_scale_with_an_eviction(release: Release) -> None:
+    """If the two removed pods were still members, the eviction would leave two of five."""
+
+    def scale() -> None:
+        release.kubectl("scale", "statefulset/laila", "--replicas=5")
+        release.wait_for_pods(FIVE)
+        assert release.members() == FIVE
+        release.kubectl("scale", "statefulset/laila", "--replicas=3")
+        with release.lab.fault("evict@laila-1"):
+            pass
+        release.wait_for_pods(THREE)
+        assert release.members() == THREE
+
+    release.drill("3 → 5 → 3 with kubectl scale, and an eviction", scale)
 
 
-def test_the_documented_backup_has_every_save_that_was_acknowledged_before(
-    nodes: Deployment, tmp_path: Path
-) -> None:
-    with nodes.load() as load:
-        for number in range(5):
-            before = load.names
-            shell(nodes, "rm -f laila-backup.tar\n" + commands("kubernetes.md", "Back up"))
-            shell(nodes, f"mkdir restore-{number}; tar -C restore-{number} -xf laila-backup.tar")
-            assert (tmp_path / f"restore-{number}/.laila/format").is_file()
-            assert before <= {file.stem for file in (tmp_path / f"restore-{number}").glob("*.maif")}
-    with ReplicatedStore(
-        [tmp_path / f"restore-{number}"], secret=secret_of(nodes), background=False
-    ) as backup:
-        for name in before:
-            assert backup.load(name).get_content_list()[0]["text"] == name
+# -- stopping pods
 
 
-@contextlib.contextmanager
-def port_forward(nodes: Deployment, pod: str) -> Iterator[str]:
-    """The place of this pod's replica, as a program outside the cluster reaches it."""
-    command = ["kubectl", "--namespace", nodes.namespace, "port-forward", pod, ":7400"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as forward:
+def test_may_stop(release: Release) -> None:
+    def answers(pod: str) -> tuple[int, int]:
+        node = release.lab.nodes[pod]
+        connection = HTTPConnection(node.address(7480), timeout=60)
         try:
-            assert forward.stdout is not None
-            address = re.search(r"127\.0\.0\.1:\d+", forward.stdout.readline())
-            assert address is not None
-            yield f"laila://{address[0]}/store"
+            connection.request("GET", "/may-stop")
+            return node.exec("laila", "may-stop").code, connection.getresponse().status
         finally:
-            forward.terminate()
+            connection.close()
+
+    def all_may_stop() -> bool:
+        return all(answers(pod) == (0, 200) for pod in THREE)
+
+    def ask() -> None:
+        release.until(all_may_stop, "every node to say that it may stop")
+        with crash_looping(release, "laila-2"):
+            assert answers("laila-0") == answers("laila-1") == (1, 503)
+        release.until(all_may_stop, "every node to say again that it may stop")
+
+    release.drill("may this node stop now?", ask)
 
 
-def test_a_first_save_through_port_forwards_leaves_a_store_that_the_nodes_repair(nodes: Deployment) -> None:
-    needs_new_volumes(nodes)
-    with contextlib.ExitStack() as stack:
-        places = [stack.enter_context(port_forward(nodes, pod)) for pod in PODS]
-        with ReplicatedStore(places, secret=secret_of(nodes), background=False) as store:
-            store.save("first", create_maif("first"))
-    members = json.loads(nodes.laila("laila-0", "replicas", "members", "--json"))["members"]
-    assert [member["where"] for member in members] == [
-        f"laila://{pod}.laila-peers.{nodes.namespace}.svc:7400/store" for pod in PODS
-    ]
-    uid = uid_of(nodes, "laila-2")
-    shell(nodes, "kubectl delete pvc state-laila-2 --wait=false; kubectl delete pod laila-2")
-    nodes.wait_other_pod("laila-2", uid)
-    assert files_of(nodes, "laila-2") == {"first"}
-    with nodes.load() as load:
-        pass
-    assert load.failures == []
+def test_a_rollout_while_one_pod_is_crash_looping(release: Release) -> None:
+    release.drill("a rollout while one pod is crash-looping", lambda: roll_out(release, held=True))
+
+
+@pytest.mark.thorough
+def test_without_the_hook_that_rollout_stops_the_majority(new_release: Release) -> None:
+    """The control: Kubernetes does restart the healthy pods, and the writers notice."""
+    release = new_release
+    patch = [{"op": "remove", "path": "/spec/template/spec/containers/0/lifecycle"}]
+    release.kubectl("patch", "statefulset/laila", "--type=json", f"--patch={json.dumps(patch)}")
+    release.wait_for_pods(THREE)
+
+    row = release.measure(
+        "control: the same without the preStop hook (must fail calls)", lambda: roll_out(release, held=False)
+    )
+    assert row.failed_calls
+    assert not row.lost
+
+
+def roll_out(release: Release, *, held: bool) -> None:
+    """Restart all pods while one is crash-looping. `held` is whether the other two must stay until its repair."""
+    before = containers(release)
+    with crash_looping(release, "laila-0"):
+        start_rollout(release)
+        release.wait_for_writes(60)
+        assert (len(containers(release) & before) == 2) == held
+    assert containers(release).isdisjoint(before), "the rollout must end after the repair"
+
+
+def start_rollout(release: Release) -> None:
+    """Return once Kubernetes has told the first pod to stop."""
+    uid = release.pods()["laila-2"]["metadata"]["uid"]
+    release.kubectl("rollout", "restart", "statefulset/laila")
+
+    def has_begun() -> bool:
+        pod = release.pods().get("laila-2")
+        return pod is None or is_terminating(pod) or pod["metadata"]["uid"] != uid
+
+    release.until(has_begun, "the rollout to begin")
+
+
+def test_a_node_pool_upgrade(release: Release) -> None:
+    def upgrade() -> None:
+        saved = {key for key in release.acknowledged() if key.startswith("artifact")}
+        with release.lab.fault("node-pool-upgrade"):
+            pass
+        for pod in THREE:
+            assert saved <= artifacts_of(release, pod)
+
+    release.drill("a node-pool upgrade", upgrade)
+
+
+@pytest.mark.thorough
+def test_a_drain(release: Release) -> None:
+    """Of the machine with the most nodes."""
+    machines = {name: pod["spec"]["nodeName"] for name, pod in release.pods().items()}
+    pod = max(machines, key=lambda name: list(machines.values()).count(machines[name]))
+
+    def drain() -> None:
+        with release.lab.fault(f"drain@{pod}"):
+            pass
+
+    release.drill("a drain", drain)
+
+
+# -- the secret, backups and upgrades
+
+
+def test_a_new_secret(release: Release, tmp_path: Path) -> None:
+    laila = Path(sys.executable).with_name("laila")
+    options = "--kubernetes", "laila", "--namespace", release.namespace, "--save-old", tmp_path / "old"
+    old, before = secret_of(release), containers(release)
+    release.drill("a new secret", lambda: run(laila, "secret", "rotate", *options))
+    assert old not in secret_of(release) + secret_of(release, "also-accept")
+    assert containers(release) == before
+
+
+def test_a_backup_and_its_restore_into_five_members(release: Release, drill_table: list[Row]) -> None:
+    """The new release has another secret, and its own writers."""
+    backups: list[tuple[dict[str, int], subprocess.CompletedProcess[bytes]]] = []
+
+    def back_up() -> None:
+        backups.append((release.acknowledged(), release.laila("replicas", "backup", "-", "--json")))
+
+    release.drill("a backup", back_up)
+    ((acknowledged, backup),) = backups
+    signer = re.findall(r'"signer": *"([^"]+)"', backup.stderr.decode())[0]
+    with Release.installed(drill_table, replicaCount=5) as target:
+
+        def restore() -> None:
+            target.until(lambda: target.members() == FIVE, "five members")
+            target.expected = acknowledged
+            assert sorted(target.lost()) == sorted(acknowledged), (
+                "the count of losses must notice missing data"
+            )
+            target.laila("replicas", "restore", "-", "--trust", signer, stdin=backup.stdout)
+
+        target.drill("a restore into five members", restore)
+        assert target.members() == FIVE
+
+
+def test_an_upgrade_from_the_previous_image_and_back(drill_table: list[Row]) -> None:
+    def images() -> set[str]:
+        return {pod["spec"]["containers"][0]["image"] for pod in release.pods().values()}
+
+    with Release.installed(drill_table, PREVIOUS_IMAGE) as release:
+        release.drill(
+            "helm upgrade from the previous image", lambda: release.upgrade(image=image_values(IMAGE))
+        )
+        assert images() == {IMAGE}
+        release.drill("helm rollback to it", lambda: release.helm("rollback", "laila"))
+        assert images() == {PREVIOUS_IMAGE}
+
+
+# -- accidents
+
+
+@pytest.mark.thorough
+def test_a_lost_majority_waits_for_the_command(new_release: Release) -> None:
+    release = new_release
+    release.lab.run(release.writers, clients=2, during=lambda: release.wait_for_writes(50)).check()
+    release.laila("replicas", "repair")
+    release.kubectl("delete", "pvc", "state-laila-1", "state-laila-2", "--wait=false")
+    release.kubectl("delete", "pod", "laila-1", "laila-2", "--now")
+    nodes = [release.lab.nodes[pod] for pod in THREE[1:]]
+    release.until(lambda: all("laila replicas recover" in node.logs() for node in nodes), "the advice")
+    assert [name for name, pod in release.pods().items() if is_ready(pod)] == ["laila-0"]
+    assert release.kubectl("get", "pdb", "laila", "--output=jsonpath={.status.disruptionsAllowed}") == "0"
+    release.laila("replicas", "recover")
+    release.wait_for_pods(THREE)
+    assert release.lost() == []
+
+
+@pytest.mark.thorough
+def test_a_first_save_through_port_forwards_leaves_a_store_that_the_nodes_repair(
+    new_release: Release,
+) -> None:
+    release = new_release
+    forwarded = [f"laila://{node.address(7400)}/store" for node in release.lab.nodes.values()]
+    with ReplicatedStore(forwarded, secret=secret_of(release), background=False) as store:
+        store.save("first", create_maif("first"))
+    assert release.members() == THREE
+    replace_volumes(release, "laila-2")
+    release.wait_for_pods(THREE)
+    assert artifacts_of(release, "laila-2") == {"first"}

@@ -1,0 +1,73 @@
+"""An application that connects as docs/operate/kubernetes.md says: `application.py POD.SERVICE.NAMESPACE.svc:PORT`.
+
+It is a client program of the lab. Each operation is one call with laila's default settings, and nothing is retried.
+A key that starts with `artifact` is in a `ReplicatedStore`; any other is an entry, reached through the Service.
+"""
+
+import json
+import sys
+from functools import cached_property
+
+import laila
+from laila.errors import ArtifactNotFound, EntryNotFound
+from laila.maif import create_maif
+
+
+class Artifacts:
+    @cached_property
+    def store(self):
+        namespace = sys.argv[1].split(".")[2]
+        return laila.ReplicatedStore(
+            [f"laila://laila-{n}.laila-peers.{namespace}.svc:7400/store" for n in range(3)]
+        )
+
+    def write(self, key, value):
+        artifact = create_maif("drill")
+        artifact.add_text(json.dumps(value))
+        self.store.save(key, artifact)
+
+    def read(self, key):
+        try:
+            return json.loads(self.store.load(key).get_content_list()[0]["text"])
+        except ArtifactNotFound:
+            return None
+
+
+class Entries:
+    @cached_property
+    def cluster(self):
+        return laila.peers[laila.add_peer("laila:7400", failover=True)]
+
+    def write(self, key, value):
+        self.cluster.memorize(laila.constant(value, nickname=key), pool="cluster").wait()
+
+    def read(self, key):
+        try:
+            return self.cluster.remember(nickname=key, pool="cluster").data
+        except EntryNotFound:
+            return None
+
+
+artifacts, entries = Artifacts(), Entries()
+
+
+def perform(request):
+    if request["op"] == "hello":
+        return {}
+    data = artifacts if request["key"].startswith("artifact") else entries
+    if request["op"] == "read":
+        return {"value": data.read(request["key"])}
+    data.write(request["key"], request["value"])
+    return {}
+
+
+for request in map(json.loads, sys.stdin):
+    try:
+        answer = {"ok": True, "result": perform(request)}
+    except Exception as error:
+        executed = getattr(error, "executed", "maybe")
+        answer = {
+            "ok": False,
+            "error": {"code": type(error).__name__, "message": str(error), "executed": executed},
+        }
+    print(json.dumps({"id": request["id"], **answer}), flush=True)
