@@ -133,7 +133,7 @@ def as_command(topology: Topology, node: NodeSpec) -> NodeSpec:
 
 
 def as_service(node: NodeSpec) -> NodeSpec:
-    """Return the node with what the lab must know about a laila node that a compose file configures."""
+    """Return the node with what the lab must know about a laila node that a compose file or a pod defines."""
     if node.command:  # `as_command` set these before the topology got its compose file
         node = replace(node, command=(), environment={}, files=())
     return replace(

@@ -17,7 +17,7 @@ from laila.lab.run.session import SystemSession
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import DEFAULT_FAULTS, Defaults, System
 from laila.lab.topology import MAX_NODES, NodeSpec, PackageSpec, Topology, VolumeSpec
-from laila.selfcheck import SYSTEM_NAME, steps
+from laila.selfcheck import SYSTEM_NAME, chart, steps
 from laila.selfcheck.nodes import STORE, LailaNode, as_command, as_service, laila_node
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.thresholds import NETWORKED, SHARED, LailaThresholds
@@ -60,6 +60,9 @@ NETWORK_VOLUME_TRIAL = Defaults(
     ),
 )
 """A plain volume covers the other workloads. Here a lock is released only after the dead node has timed out."""
+POD_TRIAL = Defaults(faults=(*(fault for fault in DEFAULT_FAULTS if fault != "power-loss"), "evict"))
+POD_VOLUME_TRIAL = Defaults(faults=(*(fault for fault in VOLUME_TRIAL.faults if fault != "clock"), "evict"))
+"""The lab controls neither the disks nor the clocks of pods."""
 
 
 @dataclass(frozen=True)
@@ -86,16 +89,16 @@ class LailaSystem(System):
         return self.nodes.get(name, self.default)
 
     def complete(self, topology: Topology) -> Topology:
-        """Add the stranger, and configure the nodes. Services of the user's own compose project stay as they are."""
+        """Add the stranger, and configure the nodes. Pods and the user's own compose services stay as they are."""
         if len(topology.nodes) < 2:
             raise BadConfig(
                 f"a topology of laila nodes must have 2 to {MAX_NODES} nodes, not {len(topology.nodes)}"
             )
-        if not topology.extra_nodes:
+        if not topology.extra_nodes and not topology.kubernetes.used:
             names = (STRANGER, *(f"{STRANGER}-{number}" for number in range(MAX_NODES)))
             unused = next(name for name in names if name not in topology.names)
             topology = replace(topology, extra_nodes=(NodeSpec(unused),))
-        services = bool(topology.compose or topology.attach)
+        services = bool(topology.compose or topology.attach or topology.kubernetes.used)
         has_replicas = any(self.node(topology, name).replicas for name in topology.names)
         no_locks = {"kill-holder": f"the nodes of {topology.name} share no volume, so no client holds a lock"}
         return replace(
@@ -103,7 +106,9 @@ class LailaSystem(System):
             nodes=tuple(
                 as_service(node) if services else as_command(topology, node) for node in topology.nodes
             ),
-            extra_nodes=(replace(as_command(topology, topology.extra_nodes[0]), label="wrong secret"),),
+            extra_nodes=tuple(
+                replace(as_command(topology, node), label="wrong secret") for node in topology.extra_nodes
+            ),
             image=topology.image or IMAGE,
             volumes_image=topology.volumes_image or VOLUMES_IMAGE,
             user=topology.user or UID,
@@ -121,13 +126,20 @@ class LailaSystem(System):
             },
         )
 
+    def for_driver(self, topology: Topology, driver: str) -> Topology:
+        """On Kubernetes, a built-in topology is laila's chart."""
+        built_in = topology.compose_template and not self.nodes
+        if driver == "kubernetes" and built_in and not topology.kubernetes.used:
+            return self.complete(chart.from_chart(topology))
+        return topology
+
     def for_check(self, topology: Topology) -> Topology:
         """Give a shared volume a small volume to be filled, and a read-only mount.
 
         Only checks use these, so the topology that people run, and the compose files that match it, do not have them.
         """
         shared = topology.common_volume
-        if shared is None:
+        if shared is None or topology.kubernetes.used:
             return topology
         added = [
             VolumeSpec(SMALL, f"/mnt/{SMALL}", topology.names, size_mib=SMALL_MIB),
@@ -158,14 +170,19 @@ class LailaSystem(System):
             found += steps.PEERING
         if serves_a_store(topology):
             found += steps.REPLICA_STEPS
-            if not topology.attach:  # the members and the data of a running project do not belong to the lab
+            # The members and the data of a running deployment do not belong to the lab.
+            if not topology.attach and not topology.kubernetes.attach:
                 found += steps.MEMBERSHIP_STEPS
+        if topology.kubernetes.used:
+            return [step for step in found if step.key not in steps.NOT_ON_PODS]
         return found
 
     def final_steps(self, topology: Topology) -> Sequence[Step]:
         return steps.FINAL_STEPS
 
     def defaults(self, topology: Topology) -> Defaults | None:
+        if topology.kubernetes.used:
+            return POD_TRIAL if topology.common_volume is None else POD_VOLUME_TRIAL
         if (shared := topology.common_volume) is not None:
             return NETWORK_VOLUME_TRIAL if shared.networked else VOLUME_TRIAL
         return REPLICATED_TRIAL if serves_a_store(topology) else None

@@ -11,8 +11,9 @@ from typing import Any
 from laila.common.tables import build
 from laila.errors import BadConfig, BadValue
 from laila.lab import topology_file
-from laila.lab.topology import MAX_NODES, PLAIN, NodeSpec, Topology, VolumeSpec
+from laila.lab.topology import MAX_NODES, PLAIN, KubernetesSpec, NodeSpec, Topology, VolumeSpec
 from laila.lab.topology_file import Table
+from laila.selfcheck.chart import DEAD_AFTER
 from laila.selfcheck.nodes import DEFAULT_POOLS, PORTS, STORE, LailaNode, ReplicaSpec
 from laila.selfcheck.system import STRANGER, LailaSystem
 
@@ -21,11 +22,12 @@ COMPOSE_DIRECTORY = Path(__file__).parents[2] / "compose"
 _MARKER = "LAILA_NAME"
 """A service that sets this environment variable is a laila node."""
 _LAILA_KEYS = frozenset(field.name for field in dataclasses.fields(LailaNode))
+_WITH_REPLICA = LailaNode(replicas=(ReplicaSpec(STORE, "{state}/replica"),))
 
 
 def replicated(nodes: int = 3) -> Topology:
     """Nodes that each have their own volume, with a replica of one store. They synchronise only over their links."""
-    return _mesh("replicated", nodes, LailaNode(replicas=(ReplicaSpec(STORE, "{state}/replica"),)))
+    return _mesh("replicated", nodes, _WITH_REPLICA)
 
 
 def shared_volume(nodes: int = 3, kind: str = PLAIN) -> Topology:
@@ -74,12 +76,23 @@ def from_table(table: Table, services: Table, source: str) -> Topology:
             raise BadConfig(f"{source}: laila nodes run `laila node`, and cannot have a `command`")
         settings = {str(node.get("name")): _settings(node, source) for node in tables}
         fields["nodes"] = [_lab_keys(node, services) for node in fields["nodes"]]
+    if "kubernetes" in fields and KubernetesSpec(**fields["kubernetes"]).used:
+        if stranger:
+            raise BadConfig(f"{source}: the lab adds no node to a chart or manifests; remove [stranger]")
+        return _of_pods(fields, settings, source)
     if stranger or STRANGER not in settings:
         fields["extra_nodes"] = [_lab_keys({"name": STRANGER, **stranger}, {})]
     topology = topology_file.from_dict(fields, source=source)
     if topology.name in SHIPPED and not topology.compose_template:
         topology = replace(topology, compose_template=str(COMPOSE_DIRECTORY / f"{topology.name}.yaml"))
     system = LailaSystem(nodes=settings, stranger=_settings({"secret": STRANGER, **stranger}, source))
+    return replace(topology, system=system).completed()
+
+
+def _of_pods(table: Table, settings: Mapping[str, LailaNode], source: str) -> Topology:
+    """Pods that the table does not describe are taken to be as in the chart: with a shared volume, or a replica."""
+    topology = topology_file.from_services({"dead_after": DEAD_AFTER, **table}, {}, source)
+    system = LailaSystem(nodes=settings, default=LailaNode() if topology.volumes else _WITH_REPLICA)
     return replace(topology, system=system).completed()
 
 

@@ -20,12 +20,12 @@ import pytest
 
 from laila import ReplicatedStore
 from laila.maif import create_maif
+from laila.selfcheck.chart import image_values
 from tests.k8s.drills.release import (
     IMAGE,
     PREVIOUS_IMAGE,
     Release,
     container_status,
-    image_values,
     is_ready,
     is_terminating,
     run,

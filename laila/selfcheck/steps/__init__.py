@@ -150,6 +150,10 @@ MEMBERSHIP_STEPS: tuple[Step, ...] = (
         "A replica with an empty disk must not count until it is rebuilt. Otherwise acknowledged saves appear lost.",
     ),
 )
+NOT_ON_PODS = frozenset({"stranger", "full", "read-only", "alive", "members"})
+"""The keys of the steps that need a node, a mount or a clock of the lab's own, or that change the members by hand,
+which nodes that follow their StatefulSet would undo.
+"""
 FINAL_STEPS: tuple[Step, ...] = (
     _step(
         "inside",

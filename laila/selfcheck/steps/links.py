@@ -55,7 +55,7 @@ def peer_lists_agree(session: LailaSession) -> str:
 def no_crash_logged(session: LailaSession) -> str:
     """Search all log lines of all nodes for crashes."""
     found, lines = [], 0
-    for name in (*session.names, session.stranger):
+    for name in session.topology.all_names:
         log = session.driver.logs(name).decode("utf-8", "replace").splitlines()
         lines += len(log)
         crashes = [line for line in log if CRASH.search(line)]

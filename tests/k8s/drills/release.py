@@ -20,6 +20,7 @@ from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.capabilities import Clients
 from laila.lab.history.read import read
 from laila.lab.report.run_folder import HISTORY
+from laila.selfcheck.chart import image_values
 from laila.testing import Lab
 from tests.k8s.drills.table import Row
 from tests.k8s.drills.writers import CALL_TIMEOUT, KINDS, Writers
@@ -29,11 +30,6 @@ PREVIOUS_IMAGE = os.environ.get("LAILA_TEST_PREVIOUS_IMAGE", "laila-previous:dev
 REPORTS = Path(__file__).parents[3] / ".build/logs/kubernetes"
 TIMEOUT = 400
 """Seconds that one step of a task may take."""
-
-
-def image_values(image: str) -> dict[str, str]:
-    repository, _, tag = image.rpartition(":")
-    return {"repository": repository, "tag": tag}
 
 
 def run(*argv: str | Path, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
