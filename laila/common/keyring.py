@@ -15,12 +15,14 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from laila.common.secret import CONTAINER_SECRET, SECRETS_DIR, check_secret, read_secrets
+from laila.common.secret import CONTAINER_SECRET, SECRETS_DIR, check_secret, read_secrets, read_text
 from laila.common.system.forks import unlocked_in_child
 from laila.errors import BadConfig
 
 RELOAD_INTERVAL = 0.5
 """Seconds between two reads of the files, and for which a change must be at rest before it counts."""
+_USUAL_LENGTH = 43
+"""The length of a secret from `new_secret`."""
 
 
 class Keyring:
@@ -96,7 +98,8 @@ class ReloadingKeyring(Keyring):
             return  # its writer may not have finished
         try:
             found = self._read()
-            self._require_complete(found)
+            for file in self.files:
+                self._require_complete(file)
         except BadConfig as error:
             if str(error) != self.error:
                 import logging  # short commands do not load it
@@ -108,11 +111,14 @@ class ReloadingKeyring(Keyring):
             self.replace(found)
             self.versions, self.error = self._seen, None
 
-    def _require_complete(self, found: Iterable[str]) -> None:
-        for secret in set(found).difference(self._secrets):
-            if any(known.startswith(secret) for known in self._secrets):
-                names = " or ".join(map(str, self.files))
-                raise BadConfig(f"{names} has only the beginning of a secret; write the file again")
+    def _require_complete(self, file: Path) -> None:
+        """Raise BadConfig if the file's last line has no end, and looks like the beginning of a secret."""
+        last = read_text(file, "write the file again").rpartition("\n")[2].strip()
+        if not last or last in self._secrets:
+            return
+        short = len(last) < min(_USUAL_LENGTH, len(self._secrets[0]))
+        if short or any(known.startswith(last) for known in self._secrets):
+            raise BadConfig(f"{file} seems to be cut short; write it again, with a newline after the secret")
 
 
 Secret = str | Path | Keyring

@@ -24,8 +24,8 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.mark.parametrize(
     "content",
-    [None, "", "\n", NEW[:9], OLD[:-1], f"{NEW}\n{OLD[:-1]}", "\0" * 44],
-    ids=["missing", "empty", "blank", "short", "cut", "second-cut", "zeros"],
+    [None, "", "\n", NEW[:9], "5" + NEW[:35], OLD[:-1], f"{NEW}\n{OLD[:-1]}", "\0" * 44],
+    ids=["missing", "empty", "blank", "short", "new-cut", "cut", "second-cut", "zeros"],
 )
 def test_an_unusable_file_changes_nothing(
     file: Path, content: str | None, caplog: pytest.LogCaptureFixture

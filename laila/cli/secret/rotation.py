@@ -26,6 +26,8 @@ from laila.errors import BadConfig, ConditionFailed, DeadlineExceeded, LailaErro
 
 ROUNDS = ("accept the new secret too", "use the new secret", "retire the old secret")
 POLL_INTERVAL = 1.0
+HASTEN_INTERVAL = 5.0
+"""Seconds between two attempts to hasten a round. The first may come before the change has reached a machine."""
 _TAG_LENGTH = 8
 _PROGRAM_ADVICE = (
     "A program follows if it has this version of laila and reads the changed secret through LAILA_SECRET_FILE (on "
@@ -168,7 +170,13 @@ class SecretRotation:
         """Wait until everyone has these secrets. Return what `force` skipped, or raise DeadlineExceeded."""
         started, shown = time.monotonic(), ""
         last = len(secrets) == 1
+        hasten_at = started
         while True:
+            if time.monotonic() >= hasten_at:
+                with contextlib.suppress(Unreachable):
+                    self.deployment.hasten()
+                hasten_at = time.monotonic() + HASTEN_INTERVAL
+            time.sleep(POLL_INTERVAL)
             required, optional = self._pending(secrets)
             optional = [one for one in optional if one not in skipped]
             waited, pending = time.monotonic() - started, "; ".join(required or optional)
@@ -189,9 +197,6 @@ class SecretRotation:
 
     def _pending(self, secrets: Sequence[str]) -> tuple[list[str], list[str]]:
         """Return what the nodes still have to do, and what else is missing, which `force` may skip."""
-        with contextlib.suppress(Unreachable):
-            self.deployment.hasten()
-        time.sleep(POLL_INTERVAL)
         try:
             reports, required = self._survey()
         except Unreachable as error:

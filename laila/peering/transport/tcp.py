@@ -117,7 +117,12 @@ class Listener:
 
     @peer_secret_key.setter
     def peer_secret_key(self, secret: str) -> None:
-        self._keyring = keyring_of(secret, self._keyring.secrets[1:])
+        self._keyring = keyring_of(secret, self.also_accept)
+
+    @property
+    def also_accept(self) -> tuple[str, ...]:
+        """The other secrets that peers may prove."""
+        return self._keyring.secrets[1:]
 
     @property
     def bound_port(self) -> int:
