@@ -82,4 +82,7 @@ def user_shell(directory: Path, helm_major: int = 4) -> Iterator[UserShell]:
     finally:
         (directory / "kubeconfig").unlink()
         environ["KUBECONFIG"] = os.environ["LAILA_TEST_KUBECONFIG"]
-        shell.run(f"kubectl delete namespace {namespace} --timeout=180s")
+        # The pods go first: after seeing their long grace period, the namespace controller would pause for minutes.
+        shell.run(f"""
+            trap 'kubectl delete namespace {namespace} --timeout=360s' EXIT
+            kubectl --namespace {namespace} delete statefulsets --all --cascade=foreground --timeout=180s""")
