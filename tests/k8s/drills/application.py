@@ -1,12 +1,14 @@
-"""An application that connects as docs/operate/kubernetes.md says: `application.py POD.SERVICE.NAMESPACE.svc:PORT`.
+"""An application that connects as docs/operate/kubernetes.md says.
 
 It is a client program of the lab. Each operation is one call with laila's default settings, and nothing is retried.
 A key that starts with `artifact` is in a `ReplicatedStore`; any other is an entry, reached through the Service.
 """
 
 import json
+import re
 import sys
 from functools import cached_property
+from pathlib import Path
 
 import laila
 from laila.errors import ArtifactNotFound, EntryNotFound
@@ -16,7 +18,7 @@ from laila.maif import create_maif
 class Artifacts:
     @cached_property
     def store(self):
-        namespace = sys.argv[1].split(".")[2]
+        namespace = re.search(r"search ([\w-]+)\.svc", Path("/etc/resolv.conf").read_text())[1]
         return laila.ReplicatedStore(
             [f"laila://laila-{n}.laila-peers.{namespace}.svc:7400/store" for n in range(3)]
         )
