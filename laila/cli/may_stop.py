@@ -14,7 +14,7 @@ from laila.cli.output import print_result
 from laila.cli.status import ADDRESS_HELP, STATUS_OPTION, request
 from laila.errors import BadConfig, DeadlineExceeded, ProtocolError, Unreachable
 
-HOOK_PATIENCE = {"no-spare": 0.0, "shutdown": 0.0, "not-running": 0.0, "no-quorum": 10.0, "no-answer": 60.0}
+HOOK_TIMEOUTS = {"no-spare": 0.0, "shutdown": 0.0, "not-running": 0.0, "no-quorum": 10.0, "no-answer": 60.0}
 """Seconds for which a refusal must persist before a stop hook lets the node stop anyway."""
 _FINAL = ("ok", "no-spare", "not-running")
 _REQUEST_TIMEOUT = 10.0
@@ -50,7 +50,7 @@ def _wait(arguments: argparse.Namespace) -> dict[str, Any]:
         answer, now = _ask(arguments, "POST"), time.monotonic()
         if changed := answer["code"] != code:
             code, since = answer["code"], now
-        if arguments.hook and now - since >= HOOK_PATIENCE.get(code, math.inf):
+        if arguments.hook and now - since >= HOOK_TIMEOUTS.get(code, math.inf):
             return answer | {"may_stop": True}
         if code in _FINAL or now >= deadline:
             return answer

@@ -11,7 +11,10 @@ from typing import Any
 
 import pytest
 
-from laila import constant
+from functools import partial
+from laila import constant, new_secret
+from laila.maif import create_maif
+from laila.peering.transport.identity import Identity
 from laila.errors import BadConfig, QuorumLost, Unreachable
 from laila.node import daemon, scaling, stopping
 from laila.node.config import load
@@ -52,7 +55,7 @@ class Pods:
                 "statefulset": "pod",
             }
             config = load(settings, {})
-            self.running[ordinal] = daemon.Daemon(config, daemon._read_secrets(config))
+            self.running[ordinal] = daemon.Daemon(config, daemon.NodeSecrets(config))
             self.running[ordinal].start()
 
     def stop(self, *ordinals: int) -> None:
@@ -70,6 +73,9 @@ class Pods:
 
     def verdict(self, ordinal: int) -> str:
         return self.running[ordinal]._stop_guard.check().code
+
+    def all_trust(self, secrets: tuple[str, ...]) -> bool:
+        return all(node._secrets.trusted.secrets == secrets for node in self.running.values())
 
     def wait_for_members(self, count: int) -> None:
         def settled() -> bool:
@@ -154,6 +160,37 @@ def test_another_node_finishes_or_undoes_an_interrupted_change(
     pods.stop(0)
     pods.scale = scale
     pods.wait_for_members(members)
+
+
+@pytest.mark.real
+@pytest.mark.thorough
+def test_a_former_member_joins_with_a_volume_from_before_a_rotation(pods: Pods, nodes: Nodes) -> None:
+    def save(text: str) -> None:
+        places = [member.where for member in pods.store(0).members]
+        with ReplicatedStore(places, secret=nodes.secret, identity=Identity.ephemeral(), background=False) as store:
+            artifact = create_maif("writer")
+            artifact.add_text(text)
+            store.save("plan", artifact)
+
+    pods.scale = 4
+    pods.start(3)
+    pods.wait_for_members(4)
+    save("first")
+    pods.scale = 3
+    pods.wait_for_members(3)
+    pods.stop(3)
+    save("second")
+
+    old, new = nodes.secret, new_secret()
+    for secrets in ((old, new), (new, old), (new,)):
+        nodes.file("secret", "\n".join(secrets))
+        wait_until(partial(pods.all_trust, secrets), "the next secrets")
+
+    pods.scale = 4
+    pods.start(3)
+    pods.wait_for_members(4)
+    pods.stop(0)
+    assert pods.store(3).load("plan").get_content_list()[0]["text"] == "second"
 
 
 @pytest.mark.real
