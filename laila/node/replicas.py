@@ -20,11 +20,12 @@ import time
 import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from laila.common.clock import CachedGauge, Pace
-from laila.errors import BadConfig, LailaError, QuorumLost, StorageError
+from laila.errors import BadConfig, LailaError, QuorumLost, StorageError, UntrustedSigner
 from laila.node.pools import REPLICATED, PoolConfig
 from laila.node.settings import checked_name, distinct, kind_of, named, path
 
@@ -153,7 +154,16 @@ def open_replica(
     from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 
     assert config.path is not None  # `_replica` sets either a pool or a path
-    return DirectoryReplica(config.path.absolute(), trust, where=config.where, state=state, logs=True)
+    directory = config.path.absolute()
+    open_directory = partial(DirectoryReplica, directory, trust, where=config.where, state=state, logs=True)
+    replica = open_directory()
+    if directory.is_symlink() or directory.is_mount() or not replica.left_under_retired_secret():
+        return replica
+    # Its files can be neither verified nor replaced any more, so it can join again only as a blank replica.
+    replica.close()
+    aside = directory.rename(f"{directory}.removed-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}")
+    log.warning("moved the data of a former member aside", extra={"replica": config.name, "to": str(aside)})
+    return open_directory()
 
 
 @dataclass(frozen=True, slots=True)
@@ -301,6 +311,8 @@ class ServedReplica:
             if not own or document is None:
                 return False if own else None
             view = SignedMembership.read(document, None).view
+        except UntrustedSigner:
+            return False
         except (LailaError, OSError):
             return None
         if (store := self._store) is not None and store.view.number > view.number:

@@ -141,6 +141,8 @@ class Scaler:
     def not_ready_reason(self, served: ServedReplica) -> str | None:
         """Return why this pod is not a full member of an existing store, or None."""
         member = served.is_member()
+        if member is not None and served.current_store is None:  # it may have been removed while it was down
+            return served.unavailable_reason() or f"replica {served.name} has not joined its store yet"
         if member or (member is None and not (self._problem and served.not_ready_reason())):
             return None
         reason = self._problem or "the members add it when all new pods run and their names resolve"

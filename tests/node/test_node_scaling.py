@@ -6,19 +6,19 @@ import os
 import re
 import socket
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from functools import partial
 from laila import constant, new_secret
-from laila.maif import create_maif
-from laila.peering.transport.identity import Identity
 from laila.errors import BadConfig, QuorumLost, Unreachable
+from laila.maif import create_maif
 from laila.node import daemon, scaling, stopping
 from laila.node.config import load
 from laila.node.settings import ListenAddress
+from laila.peering.transport.identity import Identity
 from laila.stores.replicated.store import ReplicatedStore
 from tests.support.ports import free_port
 from tests.support.running_nodes import Nodes
@@ -113,7 +113,9 @@ def pods(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pods]:
 def test_members_join_leave_and_join_again_with_their_old_volumes(pods: Pods) -> None:
     pods.scale = 5
     pods.start(3)
-    wait_until(lambda: "all new pods" in pods.reasons(3), "the reason")
+    wait_until(
+        lambda: pods.running[3].state.replicas[0].is_member() is False and pods.reasons(3), "an unready pod"
+    )
     pods.start(4)
     pods.wait_for_members(5)
 
@@ -164,10 +166,15 @@ def test_another_node_finishes_or_undoes_an_interrupted_change(
 
 @pytest.mark.real
 @pytest.mark.thorough
-def test_a_former_member_joins_with_a_volume_from_before_a_rotation(pods: Pods, nodes: Nodes) -> None:
+@pytest.mark.parametrize("informed", [True, False])
+def test_a_former_member_with_a_volume_from_before_a_rotation(
+    pods: Pods, nodes: Nodes, informed: bool
+) -> None:
     def save(text: str) -> None:
         places = [member.where for member in pods.store(0).members]
-        with ReplicatedStore(places, secret=nodes.secret, identity=Identity.ephemeral(), background=False) as store:
+        with ReplicatedStore(
+            places, secret=nodes.secret, identity=Identity.ephemeral(), background=False
+        ) as store:
             artifact = create_maif("writer")
             artifact.add_text(text)
             store.save("plan", artifact)
@@ -176,9 +183,12 @@ def test_a_former_member_joins_with_a_volume_from_before_a_rotation(pods: Pods, 
     pods.start(3)
     pods.wait_for_members(4)
     save("first")
+    if not informed:
+        pods.stop(3)
     pods.scale = 3
     pods.wait_for_members(3)
-    pods.stop(3)
+    if informed:
+        pods.stop(3)
     save("second")
 
     old, new = nodes.secret, new_secret()
@@ -188,6 +198,11 @@ def test_a_former_member_joins_with_a_volume_from_before_a_rotation(pods: Pods, 
 
     pods.scale = 4
     pods.start(3)
+    if not informed:  # it cannot tell this from a wrong secret, so it leaves its files alone
+        wait_until(lambda: "empty it" in pods.running[0].state.scaler._problem, "the refusal")
+        assert "does not trust" in pods.reasons(3)
+        assert (nodes.folder / "state-3/replica/plan.maif").exists()
+        return
     pods.wait_for_members(4)
     pods.stop(0)
     assert pods.store(3).load("plan").get_content_list()[0]["text"] == "second"

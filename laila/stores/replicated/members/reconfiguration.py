@@ -35,6 +35,7 @@ from laila.errors import (
     MembershipStale,
     MixedReplicas,
     QuorumLost,
+    UntrustedSigner,
 )
 from laila.stores.replicated.members.member_connections import MemberConnections, ask_all
 from laila.stores.replicated.members.replica_addresses import (
@@ -458,6 +459,8 @@ def _admit(view: Configuration, replica: Replica) -> str:
             "that member's location, or a copy; run `laila replicas detach` on a copy, or empty it, before adding it"
         )
     _refuse_member(view, advertised_place(replica) or replica.where)
+    if identity.store:
+        _require_trusted_files(replica)
     raw, state = read_vote(replica)
     if not identity.store and state is not None and not state.replica:
         raise MixedReplicas(
@@ -470,6 +473,17 @@ def _admit(view: Configuration, replica: Replica) -> str:
     if not identity.store:
         replica.set_identity(ReplicaIdentity(view.store, id))
     return id
+
+
+def _require_trusted_files(replica: Replica) -> None:
+    """Raise MixedReplicas if a former member has files that it no longer trusts. No repair may replace those."""
+    try:
+        replica.membership()
+    except UntrustedSigner as error:
+        raise MixedReplicas(
+            f"{replica.where} left the store before the secret was changed, and cannot verify its old files; empty it "
+            "(on Kubernetes: delete its claim and its pod), and add it again"
+        ) from error
 
 
 def _refuse_member(view: Configuration, where: str) -> None:

@@ -120,6 +120,9 @@ class DirectoryReplica(Replica):
     def membership(self) -> bytes | None:
         return self._records.membership()
 
+    def left_under_retired_secret(self) -> bool:
+        return self._records.left_under_retired_secret()
+
     def learn(self, document: bytes) -> None:
         self._records.learn(document)
 

@@ -128,6 +128,20 @@ class Records:
         self._storage.require()
         return self._undamaged(MEMBERSHIP, partial(self._storage.read_record, MEMBERSHIP))
 
+    def left_under_retired_secret(self) -> bool:
+        """Return whether the stored membership excludes this replica, and its signer is no longer trusted."""
+        try:
+            own, document = self.identity().replica, self._read(MEMBERSHIP)
+            if not own or document is None or own in SignedMembership.read(document, None).view.where:
+                return False
+        except (StorageError, ArtifactError):
+            return False
+        try:
+            self._number_in(document)
+        except (StorageError, ArtifactError) as error:
+            return isinstance(error, UntrustedSigner)
+        return False
+
     def learn(self, document: bytes) -> None:
         self._storage.require()
         view = SignedMembership.read(document, self._trust).view
