@@ -6,6 +6,7 @@ import os
 import secrets
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -19,7 +20,7 @@ INSTALL = 'helm install laila k8s/chart --set image.repository="$IMAGE" --set im
 UPGRADE = "helm upgrade laila k8s/chart --reset-then-reuse-values"
 
 
-@dataclass
+@dataclass(repr=False)  # keeps the environment out of failure reports
 class UserShell:
     directory: Path
     namespace: str
@@ -66,7 +67,8 @@ def user_shell(directory: Path, helm_major: int = 4) -> Iterator[UserShell]:
     repository, _, tag = IMAGE.rpartition(":")
     environ = os.environ | {
         "KUBECONFIG": os.environ["LAILA_TEST_KUBECONFIG"],
-        "PATH": f"{helm(helm_major).parent}:{os.environ['PATH']}",
+        "PATH": f"{helm(helm_major).parent}:{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "XDG_STATE_HOME": str(directory),  # a rotation saves the old secret there
         "IMAGE": repository,
         "TAG": tag,
         "NEW_TAG": tag,  # test_drills.py changes the image
