@@ -82,7 +82,9 @@ class BackupWriter:
                 self.summary.entries += 1
             else:
                 self.summary.artifacts += 1
-                self._writers.add((tag.writer, (copy.certificate or b"").hex()))
+                version = copy.artifact().version
+                certificate = None if version is None else version.certificate
+                self._writers.add((tag.writer, (certificate or b"").hex()))
 
     def finish(self, incomplete_manifests: Sequence[str]) -> BackupSummary:
         """Append the summary. Without it, every reader refuses the backup."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 from laila.codec import Buffer
 from laila.common.concurrency import in_parallel
@@ -20,18 +20,15 @@ from laila.manifests import Manifest
 from laila.pools.expiry import NOTICE_KEY
 from laila.pools.manifest_index import LOCK_KEY, read_list
 from laila.stores.replicated.backup.archive import BackupSummary, BackupWriter, OnProgress, no_progress
-from laila.stores.replicated.model.version_file import VersionFile
+from laila.stores.replicated.model.replica import MAX_BATCH, PARALLEL
+from laila.stores.replicated.model.version_file import CHUNK, VersionFile
 from laila.stores.replicated.model.versions import ENTRY
 from laila.stores.replicated.pool import name_of, record_in
 from laila.stores.replicated.register.edit_lock import EDIT_LOCK
 from laila.stores.replicated.register.entry_writes import version_of
 from laila.stores.replicated.store import ReplicatedStore
 
-THREADS = 32
-"""The number of names in progress. They share their rounds."""
 NOTICE = ENTRY + NOTICE_KEY
-_LARGE = 256 << 10
-"""The size above which only one version is read at a time, in bytes. This bounds memory and temporary files."""
 _MANIFEST_ATTEMPTS = 10
 
 
@@ -42,10 +39,16 @@ def dump(
     return _Dump(store, BackupWriter(write, store.view.store, store._signer), progress).run()
 
 
+def batches_of(names: Sequence[str]) -> list[Sequence[str]]:
+    """Split names into batches that fit into one request."""
+    return [names[start : start + MAX_BATCH] for start in range(0, len(names), MAX_BATCH)]
+
+
 class _Dump:
     def __init__(self, store: ReplicatedStore, writer: BackupWriter, progress: OnProgress) -> None:
         self._store, self._writer, self._progress = store, writer, progress
         self._large = threading.Lock()
+        """Lets one large version be read at a time, which bounds memory and temporary files."""
         listed = [*store.names(settled=False), *store.entries.names(settled=False)]
         self._names = [name for name in listed if name != ENTRY + LOCK_KEY and not name.startswith(EDIT_LOCK)]
         self._manifests = {
@@ -68,20 +71,30 @@ class _Dump:
         # Pins come first, so that an expired entry which a manifest keeps is not reclaimed during a restore.
         pins = {name for name in new if split_reference(name)[1].startswith((NAMED_ID, NAMED_VERSION))}
         for group in (pins, new - pins):
-            in_parallel(self._add, sorted(group), max_threads=THREADS, name="laila-backup", fail_fast=True)
+            for batch in batches_of(sorted(group)):
+                with self._store._call() as limit:
+                    found = self._store._register.read_batch(batch, limit)
+                for copy in found.values():
+                    self._add(copy)
+                others = [name for name in batch if name not in found]
+                in_parallel(
+                    self._read_and_add, others, max_threads=PARALLEL, name="laila-backup", fail_fast=True
+                )
 
-    def _add(self, name: str) -> None:
+    def _read_and_add(self, name: str) -> None:
         with self._store._call() as limit:
             info = self._store._register.newest(name, limit)
-        if info is None:
-            return
-        with self._large if info.size > _LARGE else contextlib.nullcontext():
-            with self._store._call() as limit:
-                copy = self._store._register.read(name, limit)
-            if copy is not None and not copy.info.gone:
-                self._writer.add(copy)
-        done = len(self._writer.names)
-        self._progress(done, max(done, len(self._names)), self._writer.summary.bytes)
+        with (
+            self._large if info and info.size > CHUNK else contextlib.nullcontext(),
+            self._store._call() as limit,
+        ):
+            self._add(self._store._register.read(name, limit))
+
+    def _add(self, copy: VersionFile | None) -> None:
+        if copy is not None and not copy.info.gone:
+            self._writer.add(copy)
+            done = len(self._writer.names)
+            self._progress(done, max(done, len(self._names)), self._writer.summary.bytes)
 
     def _add_manifest(self, id: str) -> bool:
         """Add a manifest's entries, and then the manifest. Return False if it was replaced during every attempt."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Literal
 
 from laila.artifacts import TrustSet
@@ -17,8 +16,9 @@ from laila.common.concurrency import in_parallel
 from laila.common.keyring import Keyring, Secret, keyring_of
 from laila.errors import ConditionFailed, UntrustedSigner
 from laila.stores.replicated.backup.archive import OnProgress, VerifiedBackup, no_progress
-from laila.stores.replicated.backup.dump import NOTICE, THREADS
+from laila.stores.replicated.backup.dump import NOTICE, batches_of
 from laila.stores.replicated.model import entry_format
+from laila.stores.replicated.model.replica import MAX_BATCH
 from laila.stores.replicated.model.version_file import CHUNK, IncomingVersion, VersionFile
 from laila.stores.replicated.model.versions import VersionInfo, is_entry
 from laila.stores.replicated.register.entry_writes import EntryWrite, WriterId
@@ -60,8 +60,7 @@ def restore_backup(
         QuorumLost: Too few replicas answered. Repeat the call to continue.
     """
     report, missing, conflicts = RestoreReport(), set[str](), set[str]()
-    current = in_parallel(partial(_digest, store), backup.digests, max_threads=THREADS, fail_fast=True)
-    for name, digest in current.items():
+    for name, digest in _current_digests(store, list(backup.digests)):
         if digest is None:
             missing.add(name)
         elif digest == backup.digests[name] or name == NOTICE:  # any notice of expiry serves
@@ -89,16 +88,22 @@ def restore_backup(
 
     wanted, done, size = missing | conflicts, 0, 0
     for batch in _batches(backup.versions(wanted, store._trust)):
-        in_parallel(write, batch, max_threads=THREADS, name="laila-restore", fail_fast=True)
+        in_parallel(write, batch, max_threads=MAX_BATCH, name="laila-restore", fail_fast=True)
         done, size = done + len(batch), size + sum(copy.size for copy in batch)
         progress(done, len(wanted), size)
     return report
 
 
-def _digest(store: ReplicatedStore, name: str) -> bytes | None:
-    with store._call() as limit:
-        info = store._register.agreed(name, limit)
-    return None if info is None else bytes.fromhex(info.tag.digest)
+def _current_digests(store: ReplicatedStore, names: list[str]) -> Iterator[tuple[str, bytes | None]]:
+    """Yield each name with the digest of its version or tombstone, or None if the store never had it."""
+    for batch in batches_of(names):
+        with store._call() as limit:
+            found = store._register.read_batch(batch, limit)
+        infos = {name: None if copy is None else copy.info for name, copy in found.items()}
+        for name in batch:
+            with store._call() as limit:
+                info = infos[name] if name in infos else store._register.agreed(name, limit)
+            yield name, None if info is None else bytes.fromhex(info.tag.digest)
 
 
 def _certify_writers(store: ReplicatedStore, writers: list[list[str]], secret: Secret | None) -> None:

@@ -171,6 +171,23 @@ class QuorumRegister:
                         f"the writers of {name!r} preempted this read for {until.seconds:g} s; try again"
                     ) from None
 
+    def read_batch(self, names: Sequence[str], limit: TimeLimit) -> dict[str, VersionFile | None]:
+        """Like `read` for up to `MAX_BATCH` names, in one round.
+
+        The result omits the names that need a `read` of their own: large ones, and those on which no quorum agrees.
+        """
+
+        def work(view: Configuration) -> dict[str, VersionFile | None]:
+            floors, lookups = list(map(self._seen.get, names)), list(map(Lookup, names))
+            answers, found = self.rounds.look_up_alone(view, lookups, limit), {}
+            for position, (lookup, floor) in enumerate(zip(lookups, floors, strict=True)):
+                conclusive, copy = self._judge_lookup(view, lookup, answers.at(position), floor)
+                if conclusive:
+                    found[lookup.name] = copy
+            return found
+
+        return self.with_retries(work, limit)
+
     def prepare(self, name: str, limit: TimeLimit, own: VersionFile | None) -> tuple[int, VersionInfo | None]:
         """Return a ballot that a quorum has granted, and the current version, which is chosen.
 
@@ -264,10 +281,15 @@ class QuorumRegister:
         """Try to read a small version in a shared round. Return whether all answers agree on it, and the copy."""
         floor, lookup = self._seen.get(name), Lookup(name)
         answers = self.rounds.look_up(view, lookup, limit)
-        copy = lookup.copy
-        quorum: Quorum[Found] = self.rounds.read_quorum(view)
         if not limit.left:  # these answers explain the failure; those of another round would not
-            self.counting(quorum, answers, name)
+            self.counting(self.rounds.read_quorum(view), answers, name)
+        return self._judge_lookup(view, lookup, answers, floor)
+
+    def _judge_lookup(
+        self, view: Configuration, lookup: Lookup, answers: Responses[Found], floor: Tag | None
+    ) -> tuple[bool, VersionFile | None]:
+        name, copy = lookup.name, lookup.copy
+        quorum: Quorum[Found] = self.rounds.read_quorum(view)
         if copy is None:
             absent = floor is None and not any(answers.got.values())
             return absent and view.enough(READ, quorum.of(answers)), None

@@ -95,6 +95,13 @@ class QuorumRounds:
         """Ask for the version of a name, and one replica for its bytes, in a shared round. It may have no quorum."""
         return self._lookups.ask(view, lookup, limit)[0]
 
+    def look_up_alone(
+        self, view: Configuration, lookups: Sequence[Lookup], limit: TimeLimit
+    ) -> Responses[list[Found]]:
+        """Ask all replicas for the versions of these names, and for their bytes. It may have no quorum."""
+        quorum: Quorum[list[Found]] = Quorum(view, PROMISE, self._timeouts, self._batch_counts)
+        return self.ask(view, partial(self._calls.look_up, view, lookups), quorum, limit)
+
     def promise(self, view: Configuration, name: str, limit: TimeLimit) -> Responses[Grant]:
         """Request the next ballot of a name in a shared round, one thread per name. It may have no quorum."""
         return self._promises.ask(view, name, limit)[0]
