@@ -81,7 +81,10 @@ class Daemon:
         """
         config, state, undo, secrets = self.config, self.state, self._undo, self._secrets
         with _attribute_errors(config, "status"):
-            pages = routes(state, secrets) | {"/may-stop": self._stop_guard.route()}
+            pages = routes(state) | {
+                "/may-stop": self._stop_guard.route(),
+                "/secret.json": secrets.route(state),
+            }
             server = HttpServer(config.status.host, config.status.port, pages)
         undo.callback(server.close)
         state.status = str(ListenAddress(*server.address))

@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Any
 from laila.common.clock import Pace
 from laila.common.keyring import RELOAD_INTERVAL, Keyring, ReloadingKeyring
 from laila.errors import BadConfig, LailaError
+from laila.node.http import Route
+from laila.node.status import json_response
 from laila.peering.dialer import DialerState
 
 if TYPE_CHECKING:
@@ -75,7 +77,10 @@ class NodeSecrets:
         for thread in self._threads:
             thread.join(2.0)
 
-    def view(self, node: NodeStatus) -> dict[str, Any]:
+    def route(self, node: NodeStatus) -> Route:
+        return Route(lambda: json_response(self._view(node)), slow=True)
+
+    def _view(self, node: NodeStatus) -> dict[str, Any]:
         """The state of a rotation, for `/secret.json`. Nothing in it is derived from a secret. May wait for disks."""
         reasons = node.reasons()
         stores = [] if reasons else [store for served in node.replicas if (store := _store_view(served))]

@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from laila.node.discovery import Discovery
     from laila.node.replicas import ServedReplica
     from laila.node.scaling import Scaler
-    from laila.node.secrets import NodeSecrets
     from laila.peering.policy import Policy
 
 log = logging.getLogger("laila.node")
@@ -172,7 +171,7 @@ class NodeStatus:
         }
 
 
-def routes(state: NodeStatus, secrets: NodeSecrets) -> dict[str, Route]:
+def routes(state: NodeStatus) -> dict[str, Route]:
     """The pages of the status port."""
     page, metrics = Path(__file__).with_name("page.html").read_bytes(), Metrics(state)
     return {
@@ -180,7 +179,6 @@ def routes(state: NodeStatus, secrets: NodeSecrets) -> dict[str, Route]:
         "/healthz": Route(lambda: Response(b"ok\n")),
         "/readyz": Route(lambda: _readyz(state), slow=True),
         "/status.json": Route(lambda: json_response(state.document()), slow=True),
-        "/secret.json": Route(lambda: json_response(secrets.view(state)), slow=True),
         "/metrics": Route(lambda: Response(metrics.exposition(), _CONTENT_TYPE), slow=True),
     }
 
