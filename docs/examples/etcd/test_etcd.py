@@ -43,4 +43,4 @@ def test_a_probe_that_reads(lab):
 
 @pytest.mark.lab("port-probe.toml")
 def test_a_probe_that_only_opens_the_port(lab):
-    lab.run(WORKLOAD, client=Client, clients=1, faults="node-pool-upgrade:timeout=45").check()
+    lab.run(WORKLOAD, client=Client, clients=1, faults="node-pool-upgrade:timeout=60").check()

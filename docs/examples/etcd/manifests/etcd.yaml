@@ -36,11 +36,13 @@ spec:
         - name: join
           image: laila-etcd-membership:dev
           args: [join]
+          resources: {requests: {cpu: 100m}}
           volumeMounts: [{name: data, mountPath: /data}]
       containers:
         - name: etcd
           image: laila-etcd:dev
           args: [--config-file, /data/config.json]
+          resources: {requests: {cpu: 100m}}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
@@ -53,6 +55,7 @@ spec:
         - name: promote
           image: laila-etcd-membership:dev
           args: [promote]
+          resources: {requests: {cpu: 100m}}
           env:
             # A test's few kilobytes are copied at once. This stands for the time that a real database takes.
             - {name: CATCH_UP_SECONDS, value: "10"}
