@@ -41,4 +41,4 @@ def test_etcd_does_not_survive_an_upgrade_if_an_open_port_means_ready(tmp_path: 
     (detail,) = (step["detail"] for step in result["steps"] if step["state"] == "failed")
     assert "does not recover from node-pool-upgrade" in detail
     assert re.search(r"etcd-[12] is not ready \(.*join", detail), "no quorum is left to add it"
-    assert "etcd-1 was evicted" in detail
+    assert result["faults"][0]["proof"].count("lost the claim") >= 2

@@ -246,6 +246,8 @@ class Fault(abc.ABC):
     """The capability that the driver needs."""
     nodes: tuple[str, ...]
     """The nodes that the fault affects. Subclasses set it when they are created."""
+    partial_proof = ""
+    """What the fault had achieved, if the system's failure kept `inject` from finishing."""
     momentary = False
     """The fault is over once it has had its effect, so the default duration does not apply."""
 

@@ -307,7 +307,7 @@ class _Turn:
             record.entry = fault_journal.inject(fault)
             self.watch.add(follower)
         finally:  # some faults choose their nodes only then
-            record.nodes = fault.nodes
+            record.nodes, record.proof = fault.nodes, fault.partial_proof
             record.idle = fault.idle
             self.context.last_injected |= dict.fromkeys(fault.nodes * (spec.kind != HOOK), record.injecting)
             self.on_inject(record)

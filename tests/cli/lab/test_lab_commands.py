@@ -264,6 +264,12 @@ def test_all_are_those_that_can_be_done_and_each_other_one_is_named() -> None:
     assert "kill-holder" not in fault_selection.select(driver, Plan(faults="all"), ("lock",)).inapplicable
 
 
+@pytest.mark.parametrize("fault", ["scale:by=0", "scale:to=5:by=2", "scale:to=-1"])
+def test_scale_takes_one_valid_number(fault: str) -> None:
+    with pytest.raises(BadConfig, match=r"write either|must be between"):
+        fault_selection.validate(unprepared(replicated()), Plan(faults=fault))
+
+
 def test_a_schedule_without_a_fault_is_an_error() -> None:
     with pytest.raises(BadConfig, match="the schedule is empty"):
         fault_selection.validate(unprepared(replicated()), Plan(faults=""))

@@ -151,8 +151,16 @@ class PodFault(Fault):
         self._before = {name: pods[name] for name in self.nodes}
         self._replacements = Replacements(self.context, self._before)
         self.save_facts(timeout=self._timeout)
-        with self._judging_stalls(), self._replacements.following():
-            self._disrupt()
+        try:
+            with self._judging_stalls(), self._replacements.following():
+                self._disrupt()
+        except Unrecovered:
+            proofs = ["it got stuck"]
+            for name in self.nodes:
+                with suppress(FaultHadNoEffect):
+                    proofs.append(self._prove_node(name))
+            self.partial_proof = "; ".join(proofs)
+            raise
 
     def _affected(self, pods: Mapping[str, Pod]) -> tuple[str, ...]:
         """Return the nodes whose pods may be replaced, given the chosen `nodes` and the pods of all nodes."""
@@ -251,8 +259,4 @@ class PodFault(Fault):
                 raise FaultHadNoEffect(
                     f"{self.spec} cannot finish during {', '.join(others)}: {error}"
                 ) from error
-            before = "; ".join(name + how for name, how in self._evictions.items())
-            raise Unrecovered(
-                f"the system does not recover from {self.spec}: {error}"
-                + (before and f". Before that, {before}")
-            ) from error
+            raise Unrecovered(f"the system does not recover from {self.spec}: {error}") from error

@@ -30,7 +30,7 @@ function evidenceList(lines) {
 
 $("facts").textContent = [
   `laila lab, ${result.topology}`,
-  `${plural(result.nodes.length, "node")} as ${{docker: "containers", compose: "containers", ssh: "machines"}[result.driver] || "processes"}`,
+  `${plural(result.nodes.length, "node")} as ${{docker: "containers", compose: "containers", ssh: "machines", kubernetes: "pods"}[result.driver] || "processes"}`,
   formatSeconds(result.seconds),
   data.when,
   `seed ${result.seed}`,
