@@ -56,6 +56,8 @@ _DRAIN_TIMEOUT = 5.0
 """Seconds without progress after which an exiting process stops waiting for the answers to its calls."""
 _LINGER_TIMEOUT = 2.0
 """Seconds, within the grace period, that peers get to read what the kernel still buffers for them."""
+_GOODBYE_TIMEOUT = 2.0
+"""Seconds, within the grace period, that peers get to answer a goodbye."""
 _HANDSHAKE_GRACE = 1.0
 """Seconds that a connection gets to prove the secret before it may be closed to make room for another."""
 _listening: weakref.WeakValueDictionary[str, Communication] = weakref.WeakValueDictionary()
@@ -338,6 +340,10 @@ class Communication(Completable):
             time.sleep(0.002)  # a retired link takes no more requests, not even queued ones
         for link in list(self._links):
             link.retire("closing", "this node is stopping")
+        # A request may be on its way until the other side has said goodbye too, and it must get an answer.
+        soon = min(end, time.monotonic() + _GOODBYE_TIMEOUT)
+        while time.monotonic() < soon and any(link.expects_requests for link in list(self._links)):
+            time.sleep(0.002)
         while time.monotonic() < end and any(not link.idle for link in list(self._links)):
             time.sleep(0.01)
         for link in list(self._links):

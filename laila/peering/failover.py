@@ -52,6 +52,8 @@ class Failover:
         self._sent: dict[Future, _Call] = {}
         self._held: dict[Future, _Call] = {}
         self._link: Link | None = None
+        self._refused: tuple[Link | None, float] = None, 0.0
+        """The link of a node that is stopping, and the monotonic time until which it gets no more calls."""
         self._sender: threading.Thread | None = None
         """Runs while calls are held."""
         self._closed = False
@@ -84,7 +86,9 @@ class Failover:
         with self._changed:
             if not repeatable or self._closed or future not in self._sent:
                 return False
-            self._hold(self._sent.pop(future))
+            call = self._sent.pop(future)
+            self._refused = call.link, time.monotonic() + self._limits.request_timeout / 2
+            self._hold(call)
         return True
 
     def drive(self, future: Future, deadline: float | None) -> None:
@@ -127,7 +131,10 @@ class Failover:
             link = self._route()
         except LailaError:
             return False
-        if link.retired_as == "closing" or (link is not self._link and self._awaits_answers()):
+        refused, until = self._refused
+        if link.retired_as == "closing" or (link is refused and time.monotonic() < until):
+            return False
+        if link is not self._link and self._awaits_answers():
             return False
         self._link = call.link = link
         self._sent[call.future] = call

@@ -85,3 +85,24 @@ def test_a_write_that_may_have_run_is_not_repeated(client: Policy, address: str,
         assert isinstance(write.exception, PeerLost)
         assert write.exception.executed == "maybe"
         assert read.exception is None
+
+
+def test_a_call_that_crosses_the_goodbye_is_answered(
+    client: Policy, address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("laila.peering.communication._GOODBYE_TIMEOUT", 60.0)
+    server, release = Policy(), threading.Event()
+    server.listen(address, SECRET)
+    peer = client.peers[client.add_peer(address, SECRET, failover=True)]
+    link = server.peers[client.global_id].link
+    blocked = threading.Event()  # the client does not read the goodbye
+    client.communication.reactor.call_soon(lambda: (blocked.set(), release.wait(60)))
+    blocked.wait(60)
+    stopping = threading.Thread(target=server.close, args=(60,))
+    stopping.start()
+    wait_until(lambda: link.retired_as, "the goodbye")
+    stopping.join(0.2)
+    write = peer.memorize(constant(1))
+    release.set()
+    stopping.join()
+    assert write.exception is None

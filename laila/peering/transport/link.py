@@ -261,6 +261,11 @@ class Link(Multiplexer):
 
     # ---- the end ----
 
+    @property
+    def expects_requests(self) -> bool:
+        """Whether the link is open, and the other side has not said goodbye."""
+        return self.state is LinkState.OPEN and self.session.phase is Phase.OPEN
+
     def retire(self, code: str, text: str) -> None:
         """Say goodbye: send no new requests, and close the link when nothing is in flight."""
         with self.lock:
