@@ -242,11 +242,11 @@ def test_repeated_kills_keep_the_data_and_avoid_the_back_off(notes: NotesSystem)
 @pytest.mark.thorough
 def test_faults_outlast_the_liveness_probe(notes: NotesSystem) -> None:
     paused, killed = map(notes.driver.pods.container_id, ("web-0", "web-1"))
-    with notes.lab.fault("kill@web-1"), notes.lab.fault("pause@web-0") as proofs:
+    with notes.lab.fault("kill@web-1"), notes.lab.fault("pause@web-0"):
         wait_until(lambda: notes.driver.pods.container_id("web-0") not in ("", paused), 200, what="a restart")
         wait_until(lambda: notes.lab.nodes["web-0"].state == "paused", 60, what="another pause")
         assert notes.driver.pods.container_id("web-1") == killed
-    assert "applied again" in " ".join(proofs)
+        assert not notes.works("web-0")
 
 
 @pytest.mark.thorough

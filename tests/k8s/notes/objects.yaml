@@ -23,6 +23,7 @@ spec:
             - {name: PATH, value: /nowhere} # as if the image had no shell
             - {name: TOKEN, valueFrom: {secretKeyRef: {name: access, key: token}}}
           ports: [{name: http, containerPort: 8000}]
+          resources: {requests: {cpu: 100m}}
           readinessProbe: {httpGet: {port: http}, periodSeconds: 1, timeoutSeconds: 5, failureThreshold: 30}
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts: [{name: code, mountPath: /code}, {name: data, mountPath: /data}]
@@ -61,6 +62,7 @@ spec:
           command: [/opt/laila/bin/python3, -uS, /code/server.py, store]
           env: [{name: PATH, value: /nowhere}]
           ports: [{name: http, containerPort: 8000}]
+          resources: {requests: {cpu: 100m}}
           readinessProbe: {httpGet: {port: http}, periodSeconds: 1, timeoutSeconds: 5}
           livenessProbe: {httpGet: {port: http}, periodSeconds: 1, failureThreshold: 15}
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}

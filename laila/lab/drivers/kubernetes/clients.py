@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import threading
 from collections.abc import Mapping, Sequence
 
 from laila.common.host_port import format_address
@@ -85,7 +84,7 @@ class ClientPod(Clients):
         for channel, (name, ip) in self._by_ip.copy().items():
             if (pod := self._pods.find(name)) is None or ip not in pod_status.ips(pod):
                 del self._by_ip[channel]
-                threading.Thread(target=channel.close, args=(0.5,), daemon=True).start()
+                self._pods.cluster.in_background(channel.close, 0.5)
 
     def _create(self) -> None:
         pod, user = self._helpers.template(_PURPOSE, self._spec.image), self._topology.user or _NOBODY

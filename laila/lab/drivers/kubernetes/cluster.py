@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlencode
 
+from laila.common.concurrency import wait_until
 from laila.common.line_channel import STDERR, STDOUT, Program, run_to_end
 from laila.errors import LabError, LailaError
 
@@ -31,6 +32,7 @@ CLOSE_OPCODE = 8
 """The opcode of a websocket's close frame."""
 _V5, _V4 = "v5.channel.k8s.io", "v4.channel.k8s.io"
 _BLOCK = 32768
+_CLOSE_TIMEOUT = 10.0
 _CONNECT_TIMEOUT = 20.0
 
 
@@ -64,6 +66,8 @@ class Cluster:
         self.context = context or os.environ.get(CONTEXT, "")
         # The client reads KUBECONFIG only at its import.
         self.kubeconfig = kubeconfig or os.environ.get("KUBECONFIG", "")
+        self._threads: list[threading.Thread] = []
+        self._threads_lock = threading.Lock()
         self.client: Any = kubernetes.client
         self.errors: Any = importlib.import_module("kubernetes.client.exceptions")
         self._http_error: type[Exception] = importlib.import_module("urllib3.exceptions").HTTPError
@@ -101,7 +105,16 @@ class Cluster:
                 return
         raise LabError(f"no cluster is configured ({error_summary(why)}): {_REMEDY}") from why
 
+    def in_background(self, function: Callable[..., object], *args: object) -> None:
+        """Call a function that uses this cluster in a thread. Tell it to return before calling `close`."""
+        thread = threading.Thread(target=function, args=args, daemon=True)
+        with self._threads_lock:
+            thread.start()
+            self._threads = [one for one in (*self._threads, thread) if one.is_alive()]
+
     def close(self) -> None:
+        # A thread that is inside OpenSSL when the interpreter exits can abort the process.
+        wait_until(lambda: not any(one.is_alive() for one in self._threads), _CLOSE_TIMEOUT)
         self.api.close()
 
     def paths(self) -> str:

@@ -5,6 +5,7 @@ The kubelet reports a held container as running, so each hold is noted in the ru
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
@@ -160,7 +161,15 @@ class PodContainers(Restarts):
     def _hold(self, name: str, action: str, grace: float = 0.0) -> Any:
         helper, container = self._machines.of(name), self._pods.container_id(name)
         argv = [*PROCESS_AGENT, action, container, str(grace)]
-        code = json.loads(self._helpers.run(helper, argv, f"{action} {name}", grace + 60))
+        try:
+            code = json.loads(self._helpers.run(helper, argv, f"{action} {name}", grace + 60))
+        except LabError:
+            with contextlib.suppress(
+                LabError
+            ):  # it may have worked, and nothing would end a hold without a note
+                self._release(name, _Hold(container, helper))
+                (self._directory / f"{container}.hold").unlink(missing_ok=True)
+            raise
         note = json.dumps(asdict(_Hold(container, helper, code)))
         replace_durably(self._directory / f"{container}.hold", note.encode())
         return code

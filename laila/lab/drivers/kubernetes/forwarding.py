@@ -38,7 +38,7 @@ class PortForwards:
             if (name, port) not in self._addresses:
                 listener = socket.create_server((LOOPBACK, 0))
                 self._addresses[name, port] = f"{LOOPBACK}:{listener.getsockname()[1]}"
-                threading.Thread(target=self._accept, args=(listener, name, port), daemon=True).start()
+                self._pods.cluster.in_background(self._accept, listener, name, port)
             return self._addresses[name, port]
 
     def close(self) -> None:
@@ -53,7 +53,7 @@ class PortForwards:
             while not self._closed:
                 with contextlib.suppress(OSError):
                     client, _ = listener.accept()
-                    threading.Thread(target=self._serve, args=(client, name, port), daemon=True).start()
+                    self._pods.cluster.in_background(self._serve, client, name, port)
 
     def _serve(self, client: socket.socket, name: str, port: int) -> None:
         self._clients.add(client)

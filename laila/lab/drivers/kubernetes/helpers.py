@@ -65,7 +65,7 @@ class HelperPods:
             "workingDir": DIRECTORY,
             "env": [{"name": "HOME", "value": DIRECTORY}],
             "volumeMounts": [{"name": "lab", "mountPath": DIRECTORY}],
-            "resources": {"requests": {"cpu": "10m", "memory": "32Mi"}},
+            "resources": {"requests": {"cpu": "100m", "memory": "32Mi"}},
         }
         nodes = filter(None, map(self._pods.find, self._driver.topology.names))
         pull_secrets = {one.name for pod in nodes for one in pod.spec.image_pull_secrets or ()}
@@ -125,9 +125,7 @@ class HelperPods:
 
     def _take_into_use(self, pod: Any, files: Mapping[str, bytes]) -> None:
         name, namespace = pod.metadata.name, self._pods.namespace
-        threading.Thread(
-            target=self._send_heartbeats, args=(name,), name=f"lease of {name}", daemon=True
-        ).start()
+        self._pods.cluster.in_background(self._send_heartbeats, name)
         job, no_deadline = pod.metadata.owner_references[0].name, {"spec": {"activeDeadlineSeconds": None}}
         self._cluster.request(
             "keep a helper", self._cluster.batch.patch_namespaced_job, job, namespace, no_deadline

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import math
 import socket
-import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -68,9 +67,7 @@ class PodLogs:
         for name in () if self._closed else self._names:
             if (container := self._pods.container_id(name)) and container not in self._streams:
                 self._streams[container] = None
-                threading.Thread(
-                    target=self._follow, args=(name, container), name=f"log of {name}", daemon=True
-                ).start()
+                self._pods.cluster.in_background(self._follow, name, container)
 
     def _follow(self, name: str, container: str) -> None:
         # After any error of the client or its transport, the next change of a pod opens the stream again.

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from laila.common.concurrency import wait_until
 from laila.common.system.durable_files import replace_durably
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver
@@ -54,7 +55,7 @@ class NodePods:
         self._watch: Any = None
         self._outage: tuple[float, LabError] | None = None
         self._lock = threading.RLock()
-        self._closed = threading.Event()
+        self._closed, self._ended = threading.Event(), threading.Event()
 
     def all(self) -> list[Any]:
         """Return every pod of the namespace, oldest first."""
@@ -147,8 +148,8 @@ class NodePods:
 
     def close(self) -> None:
         self._closed.set()
-        if self._watch is not None:
-            self._watch.stop()
+        if self._watch is not None:  # a watch that is just connecting misses the first call
+            wait_until(lambda: self._watch.stop() or self._ended.is_set(), 5.0)
 
     def _require_current(self) -> None:
         if self._watch is None:
@@ -156,7 +157,7 @@ class NodePods:
                 self._assigned = json.loads(self._file.read_bytes())
             version = self._list()
             self._watch = library().watch.Watch()
-            threading.Thread(target=self._follow, args=(version,), name="pods", daemon=True).start()
+            self.cluster.in_background(self._follow, version)
         if (outage := self._outage) and time.monotonic() > outage[0] + _MAX_OUTAGE:
             raise LabError(str(outage[1]))
 
@@ -174,6 +175,7 @@ class NodePods:
             ):  # whatever has broken the stream, the next list shows if it lasts
                 self._apply_events(version)
             if self._closed.wait(_RETRY_DELAY):
+                self._ended.set()
                 return
             try:
                 version = self._list()
