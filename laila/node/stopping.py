@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -30,7 +30,9 @@ RESERVATION = 60.0
 WAITING_LEASE = 10.0
 """Seconds for which a node that was refused counts as waiting."""
 MIN_UPTIME = 10.0
-"""Seconds until a node covers for another. Clients reconnect meanwhile, and one in a crash loop never gets there."""
+"""Seconds until a node covers for another. One in a crash loop never gets there."""
+RECONNECT_TIMEOUT = 60.0
+"""Seconds after a node's start for which others wait for their clients to find it. Cluster DNS caches for 30."""
 SURVEY_TIMEOUT = 2.0
 
 
@@ -99,8 +101,8 @@ class StopGuard:
     def route(self) -> Route:
         return Route(lambda: _response(self.check()), slow=True, post=lambda: _response(self.reserve()))
 
-    def report(self) -> dict[str, str]:
-        """Return this node's intent, and why it cannot cover for another node, or ""."""
+    def report(self, clients: Sequence[str]) -> dict[str, str]:
+        """Return this node's intent, and why it cannot cover for a node with these clients, or ""."""
         now, (intent, expires) = time.monotonic(), self._intent
         if self._node.phase == "draining":
             intent = STOPPING
@@ -109,6 +111,10 @@ class StopGuard:
         problems = self._disk_problems()
         if now - self._started < MIN_UPTIME:
             problems.append(f"it has been up for less than {MIN_UPTIME:g} s")
+        elif now - self._started < RECONNECT_TIMEOUT and (policy := self._node.policy) is not None:
+            others = set(clients) - {policy.global_id}
+            if missing := sum(not policy.communication.is_connected(client) for client in others):
+                problems.append(f"{missing} of this node's clients have not connected to it yet")
         return {"intent": intent, "problem": "; ".join(problems)}
 
     def check(self) -> StopVerdict:
@@ -150,7 +156,7 @@ class StopGuard:
             if not served.is_member():
                 return StopVerdict("ok", "this node is not a member")
             return StopVerdict("no-quorum", served.unavailable_reason() or "its store is not open yet")
-        survey = survey_members(store._members, SURVEY_TIMEOUT)
+        survey = survey_members(store._members, served.service.clients(), SURVEY_TIMEOUT)
         scaler = self._node.scaler
         leaving = frozenset() if scaler is None else scaler.leaving(served, survey.view)
         return judge(survey, identity.replica, leaving)

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from laila import constant, new_secret
+from laila import Policy, constant, new_secret
 from laila.errors import BadConfig, QuorumLost, Unreachable
 from laila.maif import create_maif
 from laila.node import daemon, scaling, stopping
@@ -206,6 +206,21 @@ def test_a_former_member_with_a_volume_from_before_a_rotation(
     pods.wait_for_members(4)
     pods.stop(0)
     assert pods.store(3).load("plan").get_content_list()[0]["text"] == "second"
+
+
+@pytest.mark.real
+def test_a_pod_stays_until_its_clients_have_found_the_others(
+    pods: Pods, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stopping, "RECONNECT_TIMEOUT", 3600.0)
+    addresses = [node.state.listen for node in pods.running.values()]
+    wait_until(lambda: pods.verdict(0) == "ok", "a settled cluster")
+    with Policy() as client:
+        for address in addresses[:2]:
+            client.peers[client.add_peer(address, nodes.secret)].ask("replica/store", {"do": "identity"})
+        assert pods.verdict(0) != "ok"
+        client.add_peer(addresses[2], nodes.secret)
+        wait_until(lambda: pods.verdict(0) == "ok", "the client's link")
 
 
 @pytest.mark.real

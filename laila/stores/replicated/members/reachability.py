@@ -7,7 +7,7 @@ tell.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -67,9 +67,10 @@ class MemberSurvey:
     """The counting members that each one cannot reach."""
 
 
-def survey_members(members: MemberConnections, timeout: float) -> MemberSurvey:
+def survey_members(members: MemberConnections, clients: Sequence[str], timeout: float) -> MemberSurvey:
     """Ask the members of the newest membership whether they count and stay. Each round takes up to `timeout` seconds.
 
+    `clients` has the ids of the peers that they would have to serve.
     Unlike `ReplicatedStore.status`, this compares no names, so it is quick for a store of any size.
     """
 
@@ -79,7 +80,7 @@ def survey_members(members: MemberConnections, timeout: float) -> MemberSurvey:
         if document is not None and document != members.document.data:
             with contextlib.suppress(LailaError):  # a new member that cannot be opened is reported as absent
                 members.take(SignedMembership.read(document, members.trust))
-        return replica.node_report() if identity.store and not identity.rebuilding else None
+        return replica.node_report(clients) if identity.store and not identity.rebuilding else None
 
     while True:
         view = members.view

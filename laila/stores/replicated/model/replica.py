@@ -213,8 +213,8 @@ class Replica(ABC):
         """
         return {}
 
-    def node_report(self) -> NodeReport:
-        """Ask its node whether it is going to stay. A replica that no node serves always is."""
+    def node_report(self, clients: Sequence[str]) -> NodeReport:
+        """Ask its node whether it will stay, and can serve the peers with these ids. Without a node, it will."""
         return NodeReport()
 
     # -- key certificates --

@@ -669,10 +669,9 @@ class QuorumRegister:
 
         while (left := limit.left - self.timeouts.poll_interval) > 0:
             time.sleep(self.timeouts.poll_interval)
-            if (
-                changed(self.replicas.ask(ids, probe, min(left, self.timeouts.replica_probe), changed))
-                or self.members.view is not view
-            ):
+            # All members are asked, because only those that answer can tell that the others have been removed.
+            answers = self.replicas.ask(view.where, probe, min(left, self.timeouts.replica_probe), changed)
+            if changed(answers) or self.members.view is not view:
                 return True
         return False
 

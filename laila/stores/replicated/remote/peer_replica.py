@@ -201,9 +201,9 @@ class PeerReplica(Replica):
     def unreachable_members(self, timeout: float) -> dict[str, str]:
         return dict(self._ask("reach", round(timeout * 1000)))
 
-    def node_report(self) -> NodeReport:
+    def node_report(self, clients: Sequence[str]) -> NodeReport:
         try:
-            return NodeReport(**self._ask("report"))
+            return NodeReport(**self._ask("report", clients[:MAX_NAMES]))
         except BadValue:  # during an upgrade: the node does not know the operation
             return NodeReport()
 

@@ -154,7 +154,9 @@ OPERATIONS = {
         {"milliseconds": NUMBER},
         {"unreachable": list_of(row(lambda *pair: pair, TEXT, REASON, parts=tuple), 2 * MAX_MEMBERS)},
     ),
-    "report": Operation("_report", {}, {"intent": TEXT, "problem": REASON}),
+    "report": Operation(
+        "_report", {"clients": list_of(TEXT, MAX_NAMES)}, {"intent": TEXT, "problem": REASON}
+    ),
     "certificates": Operation("_certificates", {"at": NUMBER}, {"certificates": CERTIFICATES, "more": FLAG}),
     "certify": Operation("certify", {"certificates": CERTIFICATES}, {}),
     # versions

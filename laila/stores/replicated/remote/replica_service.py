@@ -107,6 +107,7 @@ class ReplicaService:
         """Counters since the start: `puts` (verified versions, newer or not), `fetches`, `bytes_in` and `bytes_out`."""
         self._certificate_digest: tuple[list[CertifiedKey] | None, str] = (None, "")
         self._awaited = 0
+        self._clients: frozenset[str] = frozenset()
         self._counting = threading.Lock()
         self._running: dict[int, float] = {}
         self._checks = threading.BoundedSemaphore(MAX_CHECKS)
@@ -116,7 +117,7 @@ class ReplicaService:
         """Called with the name of each version that was stored."""
         self.peer_with_store: Callable[[], str | None] = lambda: None
         """Returns the address of a peer whose replica of the same name belongs to a store, if there is one."""
-        self.node_report: Callable[[], Mapping[str, str]] = lambda: asdict(NodeReport())
+        self.node_report: Callable[[list[str]], Mapping[str, str]] = lambda clients: asdict(NodeReport())
         """Returns the fields of the node's `NodeReport`."""
 
     def __call__(
@@ -156,9 +157,16 @@ class ReplicaService:
         """Drop all transfers and scrubs. Idempotent."""
         self.transfers.close()
 
+    def clients(self) -> list[str]:
+        """Return the ids of the connected peers that use this replica."""
+        return list(filter(self.alive, self._clients))
+
     # -- identity and key certificates --
 
     def _identity(self, client: ClientId) -> dict[str, Any]:
+        if client[0] not in self._clients:  # every client asks this first
+            with self._counting:
+                self._clients = frozenset([client[0], *self.clients()])
         identity = self.replica.identity()
         found = self.replica.certificates()
         if (
@@ -182,8 +190,8 @@ class ReplicaService:
         finally:
             self._probing.release()
 
-    def _report(self, client: ClientId) -> Mapping[str, str]:
-        return self.node_report()
+    def _report(self, client: ClientId, clients: list[str]) -> Mapping[str, str]:
+        return self.node_report(clients)
 
     def _swap_ballot(self, client: ClientId, before: bytes | None, after: bytes) -> bool:
         if before is None and is_founding_vote(after) and (peer := self.peer_with_store()):
