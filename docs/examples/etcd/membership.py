@@ -24,11 +24,16 @@ def url(name, port=2380):
     return f"http://{name}.etcd:{port}"
 
 
-def ask_others(port, path, body=None):
+def answers(port, path, body=None):
     for name in FOUNDERS:
         if name != NAME:
             with contextlib.suppress(OSError), urlopen(url(name, port) + path, body, timeout=3) as response:
-                return json.load(response)
+                yield json.load(response)
+
+
+def ask_others(port, path, body=None):
+    for answer in answers(port, path, body):
+        return answer
     raise ConnectionError(f"no member accepted {path}")
 
 
@@ -36,8 +41,8 @@ def change(action, **request):
     return ask_others(2379, f"/v3/cluster/member/{action}", json.dumps(request).encode())
 
 
-def own_member():
-    return next((one for one in ask_others(2380, "/members") if one["peerURLs"] == [url(NAME)]), None)
+def own_member(members):
+    return next((one for one in members if one["peerURLs"] == [url(NAME)]), None)
 
 
 def retry(step):
@@ -50,15 +55,17 @@ def retry(step):
 
 
 def is_first_start():
-    try:
-        member = own_member()
-    except ConnectionError:
-        return NAME in FOUNDERS
-    return member and not member.get("isLearner") and not member.get("clientURLs")
+    """Whether nobody has seen this member run. One answer is not enough: it may come from a blank learner."""
+    for _ in range(3):
+        for member in map(own_member, answers(2380, "/members")):
+            if member is None or member.get("isLearner") or member.get("clientURLs"):
+                return False
+        time.sleep(0.5)
+    return NAME in FOUNDERS
 
 
 def leave():
-    if member := own_member():
+    if member := own_member(ask_others(2380, "/members")):
         change("remove", ID=member["id"])
 
 
@@ -88,7 +95,7 @@ def join():
 
 
 def promote_learner():
-    if (member := own_member()) and member.get("isLearner"):
+    if (member := own_member(ask_others(2380, "/members"))) and member.get("isLearner"):
         change("promote", ID=member["id"])
 
 
