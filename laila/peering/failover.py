@@ -92,9 +92,15 @@ class Failover:
         return True
 
     def drive(self, future: Future, deadline: float | None) -> None:
-        """Wait for a call. The caller does not read the link, because the answer may come on another one."""
+        """Wait for a call. The caller reads the link only briefly, because the answer may come on another one."""
         if self._must_not_wait() and (deadline is None or deadline > time.monotonic()):
             raise RuntimeError("the I/O thread must not wait for an answer")
+        if (call := self._sent.get(future)) is not None and (link := call.link) is not None:
+            soon = time.monotonic() + RETRY_INTERVAL
+            link.drive(future, soon if deadline is None else min(soon, deadline))
+            if future.done:
+                return
+            link.drive(future, 0.0)  # leaves the answer to the I/O thread
         future.block(deadline)
 
     def cancel(self, future: Future) -> None:
@@ -136,6 +142,8 @@ class Failover:
             return False
         if link is not self._link and self._awaits_answers():
             return False
+        if link is not call.link and _is_long_poll(call.future):
+            call.deadline = None  # one wait may outlast several nodes of a rollout
         self._link = call.link = link
         self._sent[call.future] = call
         return True
@@ -168,8 +176,6 @@ class Failover:
             call.send(link)
         except PeerLost as error:
             call.future.failed(error)
-        else:
-            link.drive(call.future, 0.0)  # flushes, and leaves the answer to the I/O thread
 
     def _run(self) -> None:
         while True:
@@ -193,6 +199,7 @@ class Failover:
             last = call.number
             try:
                 self._send(call)
+                call.future.detach()
             except Exception as error:  # its caller gets the error
                 call.future.reject(error)
 

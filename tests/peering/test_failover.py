@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -106,3 +109,46 @@ def test_a_call_that_crosses_the_goodbye_is_answered(
     release.set()
     stopping.join()
     assert write.exception is None
+
+
+def test_a_writer_that_waits_for_room_does_not_block_the_held_calls(
+    client: Policy, address: str, tmp_path: Path
+) -> None:
+    with Policy(limits=Limits(max_requests=2)) as server, ThreadPoolExecutor(1) as thread:
+        server.memory.extend(SqlitePool(tmp_path / "pool"), "kept")
+        server.listen(address, SECRET)
+        peer = client.peers[client.add_peer(address, SECRET, failover=True)]
+        link, blocked, release = peer.link, threading.Event(), threading.Event()
+        server.executor().drain(0)
+        server.communication.reactor.call_soon(lambda: (blocked.set(), release.wait(60)))
+        blocked.wait(60)
+        writes = thread.submit(
+            lambda: [peer.memorize(constant(value, nickname="last"), pool="kept") for value in range(3)]
+        )
+        wait_until(lambda: link._driver, "the third write waits for the first")
+        release.set()
+        server.close(60)
+        with Policy() as successor:
+            successor.memory.extend(SqlitePool(tmp_path / "pool"), "kept")
+            successor.listen(address, SECRET)
+            assert [write.exception for write in writes.result()] == [None] * 3
+            assert peer.remember(nickname="last", pool="kept").data == 2
+
+
+def test_a_wait_gets_the_whole_timeout_in_each_failover(
+    client: Policy, address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(monotonic=time.monotonic, sleep=time.sleep)
+    monkeypatch.setattr("laila.peering.failover.time", clock)
+    peer = lost_peer(client, address)
+    with ThreadPoolExecutor(1) as thread:
+        waiting = thread.submit(peer.wait_for, "awaited", timeout=60)
+        wait_until(lambda: peer._failover._held, "the wait is held")
+        with Policy() as server:
+            server.listen(address, SECRET)
+            wait_until(lambda: peer._failover._sent, "the wait is sent")
+            clock.monotonic = lambda: time.monotonic() + 3600
+        with Policy() as server:
+            server.memorize(constant(1, nickname="awaited")).wait()
+            server.listen(address, SECRET)
+            assert waiting.result().data == 1

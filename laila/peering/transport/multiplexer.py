@@ -48,6 +48,8 @@ _COALESCE_BATCH = 4096
 """The same for requests in a batch, about ninety gets. The other side needs little time for each."""
 _ITEM_ID, _ITEM_HEAD = 256, 8192
 """The longest id and the longest head of a request that joins a batch."""
+_ROOM_INTERVAL = 0.05
+"""Seconds between two checks for room. A call that fails over leaves its link without completing its future."""
 
 
 class LinkState(Enum):
@@ -260,7 +262,7 @@ class Multiplexer(Channel):
         while len(self.pending) + self._order.waiting >= limit and self.state is LinkState.OPEN:
             oldest = next((one for one in list(self.pending.values()) if not _is_long_poll(one[0])), None)
             if oldest is not None and isinstance(oldest[0], Future):
-                self.drive(oldest[0], deadline)
+                self.drive(oldest[0], min(deadline, time.monotonic() + _ROOM_INTERVAL))
             else:
                 time.sleep(0.001)  # the oldest calls are relayed ones, which the I/O thread completes
             deadline = max(deadline, self._progressed_at + timeout)
