@@ -96,6 +96,8 @@ class StopGuard:
         self._started = time.monotonic()
         self._intent = STAYING, 0.0
         """The intent, and the monotonic time at which it expires."""
+        self._reserved_until = 0.0
+        """When the last yes expires. A later refusal does not withdraw it, because its caller may stop the node."""
         self._logged = ""
 
     def route(self) -> Route:
@@ -104,7 +106,7 @@ class StopGuard:
     def report(self, clients: Sequence[str]) -> dict[str, str]:
         """Return this node's intent, and why it cannot cover for a node with these clients, or ""."""
         now, (intent, expires) = time.monotonic(), self._intent
-        if self._node.phase == "draining":
+        if self._node.phase == "draining" or now < self._reserved_until:
             intent = STOPPING
         elif now >= expires:
             intent = STAYING
@@ -133,7 +135,9 @@ class StopGuard:
         """Decide like `check`. After a yes, the other nodes no longer count on this one."""
         self._intent = STOPPING, time.monotonic() + RESERVATION
         verdict = self.check()
-        if not verdict.allowed:
+        if verdict.allowed:
+            self._reserved_until = time.monotonic() + RESERVATION
+        else:
             self._intent = WAITING, time.monotonic() + WAITING_LEASE
         if verdict.code != self._logged:
             self._logged = verdict.code

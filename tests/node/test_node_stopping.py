@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 import pytest
 
-from laila.node.stopping import judge
+from laila.node.status import NodeStatus
+from laila.node.stopping import StopGuard, StopVerdict, judge
 from laila.stores.replicated.members.reachability import MemberSurvey
 from laila.stores.replicated.model.configuration import Configuration, Member
 from laila.stores.replicated.model.replica import NodeReport
@@ -65,6 +67,15 @@ def test_the_bridge_between_two_members_may_not_stop() -> None:
     verdict = judge(survey("up up", {"1": "2", "2": "1"}), "0")
     assert verdict.code == "needed"
     assert "cannot reach node2" in verdict.reason
+
+
+def test_a_refusal_does_not_withdraw_an_earlier_reservation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After `may-stop --wait && systemctl restart`, the unit's hook asks again, and passes on "shutdown"."""
+    guard = StopGuard(NodeStatus("node", "1"))
+    for code, intent in (("needed", "waiting"), ("ok", "stopping"), ("shutdown", "stopping")):
+        monkeypatch.setattr(guard, "check", partial(StopVerdict, code, ""))
+        guard.reserve()
+        assert guard.report([])["intent"] == intent
 
 
 def may_stop(node: Running, *flags: str) -> dict[str, Any]:
