@@ -211,6 +211,12 @@ class VariableIndex:
         for global_id, numbers in self._numbers(self.beyond_bound(keys)).items():
             self._change(global_id, partial(_released, list(numbers)))
 
+    def include(self, keys: Iterable[str]) -> None:
+        """List the versions among these keys, before a restore writes them, as the least recently stored ones."""
+        self._budget = _PER_CALL
+        for global_id, numbers in self._numbers(keys).items():
+            self._change(global_id, partial(_included, list(numbers)))
+
     def discard(self, keys: Sequence[str]) -> None:
         """Remove the versions among these keys from the index, after they were deleted.
 
@@ -310,6 +316,14 @@ def _number(key: str) -> int:
 
 def _discarded(numbers: list[int], versions: Versions) -> Versions:
     return Versions(*(_without(ranges, numbers) for ranges in versions))
+
+
+def _included(numbers: list[int], versions: Versions) -> Versions:
+    kept = _merged(versions.kept)
+    added = _merged([number, number] for number in numbers if not _has(kept, number))
+    return Versions(
+        _merged(versions.listed + added), added + versions.kept, _without(versions.surplus, numbers)
+    )
 
 
 def _released(numbers: list[int], versions: Versions) -> Versions:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import io
+import json
 import shutil
+import struct
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -182,6 +185,17 @@ def test_every_truncation_and_every_changed_byte_is_refused(store: ReplicatedSto
         verified(data + b"\n")
 
 
+def test_text_that_a_trusted_program_has_saved_is_no_summary(store: ReplicatedStore) -> None:
+    start = b"laila backup 1\n"
+    signer, sha256 = store.load("plan").signer, hashlib.sha256(start).hexdigest()
+    with store.edit("backup", create=True) as note:
+        note.add_text(json.dumps({"store": "any", "signer": signer, "sha256": sha256}))
+    with store._call() as limit:
+        copy = store._register.read("backup", limit)
+    with pytest.raises(Corrupt):
+        verified(start + struct.pack("<HQ32x", 0, copy.size) + bytes(copy.read(0, copy.size)))
+
+
 def test_a_backup_from_another_secret_needs_trust(store: ReplicatedStore) -> None:
     data = dumped(store)
     with pytest.raises(UntrustedSigner, match="--also-accept") as refusal:
@@ -226,6 +240,20 @@ def test_newer_data_is_replaced_only_on_request(store: ReplicatedStore, open_sto
     assert len(restore_backup(operator, backup, OLD_SECRET, "overwrite").overwritten) == 2
     # This program has seen the newer versions, and would refuse a rollback.
     assert (list(store.load("plan").texts), entry(store)) == (["first", "second"], b"second")
+
+
+@pytest.mark.parametrize(("on_conflict", "current"), [("keep", 3), ("overwrite", 1)])
+def test_the_histories_of_a_variable_are_merged(open_store: Open, on_conflict: Any, current: int) -> None:
+    with ReplicatedPool(open_store("old")) as old, ReplicatedPool(open_store("new")) as new:
+        variable = laila.variable(0, nickname="counter")
+        for step, pool in enumerate([old, old, new, new], 1):
+            laila.memorize(variable, pool=pool).wait()
+            variable = variable.evolve(step)
+        restore_backup(new.store, verified(dumped(old.store)), OLD_SECRET, on_conflict)
+        assert laila.remember("counter", pool=new).data == current
+        assert len(new.index.candidates(variable.global_id)) == 4
+        laila.forget(variable.global_id, pool=new).wait()
+        assert new.store.entries.names() == []
 
 
 @pytest.mark.parametrize(("phase", "winner"), [("prepare", b"newer"), ("accept", b"second")])

@@ -2,10 +2,11 @@
 
     "laila backup 1\\n"
     for each name:   size of the name u16, size of the version u64, the digest in its tag 32s, the name, the version
-    at the end:      0 u16, size of the summary u64, 32 zero bytes, the summary
+    at the end:      0 u16, size of the summary u64, 32 zero bytes, the summary, its signature 64s
 
-Numbers are little endian. A version has the same bytes as on the replicas. The summary is a signed artifact with the
-SHA-256 of everything before it, so its one signature covers the entries and the list of names too.
+Numbers are little endian. A version has the same bytes as on the replicas. The summary is JSON with the SHA-256 of
+everything before it, so its one signature covers the entries and the list of names too. The signed message begins with
+the first line, so that nothing else that a trusted key has signed, such as an artifact, can pass for a summary.
 """
 
 from __future__ import annotations
@@ -19,9 +20,11 @@ from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import IO
 
-from laila.artifacts import Artifact, Signer, TrustSet
+from laila.artifacts import Signer, TrustSet
+from laila.artifacts.signing import verify_signature
+from laila.artifacts.trust import raw_key
 from laila.codec import Buffer
-from laila.errors import ArtifactError, Corrupt, UntrustedSigner
+from laila.errors import BadValue, Corrupt, UntrustedSigner
 from laila.stores.replicated.model.version_file import CHUNK, IncomingVersion, VersionFile
 from laila.stores.replicated.model.versions import is_entry
 
@@ -32,6 +35,7 @@ _MAGIC = b"laila backup "
 _FIRST_LINE = _MAGIC + b"1\n"
 _HEADER = struct.Struct("<HQ32s")
 _MAX_SUMMARY_SIZE = 64 << 20
+_SIGNATURE_SIZE = 64
 
 
 def no_progress(done: int, total: int | None, size: int) -> None:
@@ -55,6 +59,8 @@ class BackupSummary:
     writers: list[list[str]] = field(default_factory=list)
     """The key and the certificate, in hex, of everyone who signed an artifact. All were trusted at the time."""
     sha256: str = ""
+    certificate: str = ""
+    """The certificate of `signer` in hex, if it has one."""
 
 
 class BackupWriter:
@@ -91,11 +97,9 @@ class BackupWriter:
         self.summary.incomplete_manifests = list(incomplete_manifests)
         self.summary.writers = sorted(map(list, self._writers))
         self.summary.sha256 = self._hash.hexdigest()
-        artifact = Artifact("backup")
-        artifact.add_text(json.dumps(asdict(self.summary)))
-        artifact.name_as("backup", sequence=1, parent="")
-        data = artifact.to_bytes(key=self._signer)
-        self._write(_HEADER.pack(0, len(data), b"") + data)
+        self.summary.certificate = (self._signer.certificate or b"").hex()
+        data = json.dumps(asdict(self.summary)).encode()
+        self._write(_HEADER.pack(0, len(data), b"") + data + self._signer.sign(_FIRST_LINE + data))
         return self.summary
 
     def _append(self, data: Buffer) -> None:
@@ -164,17 +168,20 @@ class VerifiedBackup:
         raise Corrupt(f"{self._location} is not a backup; name a file that `laila replicas backup` wrote")
 
     def _read_summary(self, size: int, sha256: str, trust: TrustSet) -> BackupSummary:
-        data = self._read(size)
+        data, signature = self._read(size), self._read(_SIGNATURE_SIZE)
         try:
-            artifact = Artifact.from_bytes(data)
-            signer = artifact.signer or ""
-            artifact.require(TrustSet([signer]))
-            summary = BackupSummary(**json.loads(artifact.texts[0]))
-        except (ArtifactError, ValueError, TypeError, IndexError) as error:
-            raise self._damaged("its summary is not validly signed") from error
-        if (summary.sha256, summary.signer) != (sha256, signer) or self._file.read(1):
+            summary = BackupSummary(**json.loads(data))
+            key, certificate = raw_key(summary.signer), bytes.fromhex(summary.certificate)
+        except (BadValue, ValueError, TypeError, RecursionError) as error:
+            raise self._damaged("its summary cannot be read") from error
+        if not verify_signature(key, signature, _FIRST_LINE + data):
+            raise self._damaged("its summary is not validly signed")
+        if summary.sha256 != sha256 or self._file.read(1):
             raise self._damaged("its content does not match its signature")
-        if not artifact.verify(trust):
+        if len(certificate) not in (0, _SIGNATURE_SIZE):
+            raise self._damaged("its signer's certificate is invalid")
+        if trust.trusts(key, certificate or None) is None:
+            signer = key.hex()
             raise UntrustedSigner(
                 f"{self._location} was not signed under the current secret. Pass the secret that the cluster had at "
                 "the time with --also-accept FILE. Or, if `laila replicas backup` printed this signer, or nobody else "

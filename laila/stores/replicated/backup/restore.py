@@ -13,6 +13,7 @@ from typing import Literal
 from laila.artifacts import TrustSet
 from laila.artifacts.signing import certify
 from laila.common.concurrency import in_parallel
+from laila.common.ids import INDEX, split_reference
 from laila.common.keyring import Keyring, Secret, keyring_of
 from laila.errors import ConditionFailed, UntrustedSigner
 from laila.stores.replicated.backup.archive import OnProgress, VerifiedBackup, no_progress
@@ -20,7 +21,8 @@ from laila.stores.replicated.backup.dump import NOTICE, batches_of
 from laila.stores.replicated.model import entry_format
 from laila.stores.replicated.model.replica import MAX_BATCH
 from laila.stores.replicated.model.version_file import CHUNK, IncomingVersion, VersionFile
-from laila.stores.replicated.model.versions import VersionInfo, is_entry
+from laila.stores.replicated.model.versions import ENTRY, VersionInfo, is_entry
+from laila.stores.replicated.pool import ReplicatedPool
 from laila.stores.replicated.register.entry_writes import EntryWrite, WriterId
 from laila.stores.replicated.register.proposer import Write
 from laila.stores.replicated.store import ReplicatedStore
@@ -73,13 +75,16 @@ def restore_backup(
             f"as {', '.join(sorted(conflicts)[:3])}. Pass --keep-existing to restore only the others, or --overwrite "
             "to replace these too"
         )
+    indexes = {name for name in conflicts if is_entry(name) and name.endswith(INDEX)}
     if on_conflict == "keep":
         report.kept, conflicts = sorted(conflicts), set()
     _certify_writers(store, backup.summary.writers, secret)
+    _merge_histories(store, indexes, missing | conflicts)
 
     def write(copy: VersionFile) -> None:
         if copy.name in conflicts:
-            _overwrite(store, copy)
+            if copy.name not in indexes:
+                _overwrite(store, copy)
             report.overwritten.append(copy.name)
         elif _create(store, copy) or copy.name == NOTICE:
             report.restored.append(copy.name)
@@ -123,6 +128,21 @@ def _certify_writers(store: ReplicatedStore, writers: list[list[str]], secret: S
         raise UntrustedSigner(
             f"nothing was restored: others have signed artifacts in this backup; pass --secret-file, or {options}"
         )
+
+
+def _merge_histories(store: ReplicatedStore, indexes: set[str], names: Iterable[str]) -> None:
+    """Add the versions among `names` to these indexes of variables.
+
+    Keeping or overwriting an index would hide the other side's versions, and `forget` would leave them behind.
+    """
+    keys: dict[str, list[str]] = {}
+    for name in names if indexes else ():
+        if (index := split_reference(name)[0] + INDEX) in indexes:
+            keys.setdefault(index, []).append(name.removeprefix(ENTRY))
+    if keys:
+        with ReplicatedPool(store) as pool:
+            for versions in keys.values():
+                pool.index.include(versions)
 
 
 def _batches(copies: Iterable[VersionFile]) -> Iterator[list[VersionFile]]:
