@@ -173,8 +173,10 @@ def test_it_is_for_pods_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     """As far as the cluster itself, which does not answer here."""
     (tmp_path / "config").write_text(KUBECONFIG)
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "config"))
+    unset = dict.fromkeys(("nodes", "volume", "context", "confirm_namespace"))
+    options = argparse.Namespace(topology="replicated", driver="kubernetes", image="mine:1", **unset)
     with pytest.raises(LabError, match=r"127\.0\.0\.1"):
-        check.choose_driver(argparse.Namespace(driver="kubernetes", image="mine:1"), replicated())
+        check.choose_driver(options, check.load_topology(options))
 
 
 def on_hosts(address: str) -> Topology:
