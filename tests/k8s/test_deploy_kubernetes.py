@@ -94,6 +94,7 @@ def test_one_node_grows_to_three(tmp_path: Path) -> None:
         assert "hello" in shell.run(READ)
 
 
+@pytest.mark.thorough
 def test_kustomize(tmp_path: Path) -> None:
     with user_shell(tmp_path) as shell:
         shell.follow("Kustomize")

@@ -49,7 +49,7 @@ spec:
       backoffLimit: 2
       podFailurePolicy:
         rules: # exit code 1 needs a person's attention, and a second attempt could hide that
-          - {action: FailJob, onExitCodes: {operator: In, values: [1]}}
+          - {action: FailJob, onExitCodes: {operator: In, values: [1]}, onPodConditions: []} # required in 1.27
       template:
         metadata:
           labels:
