@@ -14,10 +14,11 @@ from typing import Any
 
 import pytest
 
-from laila import Limits, Policy, constant
+from laila import Limits, Policy, ReplicatedStore, constant
 from laila.errors import BadConfig, PeerLost, QuorumLost
 from laila.node.config import load
 from laila.peering.peer import Peer
+from laila.stores.replicated.model.timeouts import Timeouts
 from tests.peering.slow_line import SlowLine
 from tests.support.running_nodes import Nodes, Running, laila
 from tests.support.waiting import wait_until
@@ -271,3 +272,13 @@ def test_the_replicas_commands_cover_entries(nodes: Nodes, cluster: list[Running
 def test_invalid_settings_are_refused(pools: str, replicas: str, message: str) -> None:
     with pytest.raises(BadConfig, match=message):
         load({"secret_file": "secret", "pools": pools, "replicas": replicas}, {})
+
+
+@pytest.mark.real
+def test_opening_a_store_waits_for_a_slow_first_connection(nodes: Nodes, cluster: list[Running]) -> None:
+    run(nodes, "memorize", "1", "--node", cluster[0].address)
+    places, timeouts = [f"laila://{node.address}/store" for node in cluster], Timeouts(connect=1e-6)
+    with ReplicatedStore(
+        places, secret=nodes.secret, create=False, background=False, timeouts=timeouts
+    ) as store:
+        assert len(store.members) == 3

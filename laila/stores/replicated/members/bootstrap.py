@@ -43,6 +43,7 @@ from laila.stores.replicated.members.member_connections import (
 from laila.stores.replicated.members.replica_addresses import (
     SCHEME,
     ReplicaPlace,
+    StillConnecting,
     advertised_place,
     close_quietly,
     places_to_record,
@@ -133,6 +134,12 @@ class Bootstrap:
             answers = self._survey()
             document = self._newest(answers)
             if document is None and not self.create:
+                # A new pod's first packets are often dropped, until its network policies are in place.
+                if self._left() and any(
+                    isinstance(error, StillConnecting) for error in answers.failed.values()
+                ):
+                    time.sleep(self.timeouts.poll_interval)
+                    continue
                 raise self._unknown(answers)
             if (
                 document is None

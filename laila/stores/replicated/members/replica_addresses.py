@@ -53,6 +53,10 @@ STORE = "store"
 _HOST_PORT = re.compile(r"[^/]+:[0-9]{2,5}(/[^/]*)?")
 
 
+class StillConnecting(Unreachable):
+    """The first attempt to reach a node has neither failed nor succeeded yet."""
+
+
 def where_of(place: ReplicaPlace) -> str:
     """Return the string that names a location in the membership. Raises BadConfig for an invalid location."""
     if isinstance(place, Replica):
@@ -210,7 +214,7 @@ class ReplicaAddresses:
         peer = communication.peers.get(dialer.peer_id) if dialer.peer_id else None
         if peer is None or not peer.connected:
             error = dialer.last_error
-            kind = Unreachable if error is None or error.retryable else Unavailable
+            kind = StillConnecting if error is None else Unreachable if error.retryable else Unavailable
             raise kind(f"{where} is not connected: {error or 'it does not answer'}")
         return peer
 
