@@ -24,6 +24,7 @@ from laila.selfcheck.chart import image_values
 from tests.k8s.drills.release import (
     IMAGE,
     PREVIOUS_IMAGE,
+    TIMEOUT,
     Release,
     container_status,
     is_ready,
@@ -202,7 +203,7 @@ def start_rollout(release: Release) -> None:
 def test_a_node_pool_upgrade(release: Release) -> None:
     def upgrade() -> None:
         saved = {key for key in release.acknowledged() if key.startswith("artifact")}
-        with release.lab.fault("node-pool-upgrade"):
+        with release.lab.fault(f"node-pool-upgrade:timeout={TIMEOUT}"):
             pass
         for pod in THREE:
             assert saved <= artifacts_of(release, pod)

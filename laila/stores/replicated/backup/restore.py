@@ -31,6 +31,8 @@ OnConflict = Literal["fail", "keep", "overwrite"]
 
 _BATCH_NAMES = 512
 _BATCH_BYTES = 8 << 20
+_PARALLEL_ARTIFACTS = 8
+"""Each artifact costs a replica a signature check and a file. On busy nodes, more would time out in the queue."""
 
 
 @dataclass(slots=True)
@@ -93,7 +95,10 @@ def restore_backup(
 
     wanted, done, size = missing | conflicts, 0, 0
     for batch in _batches(backup.versions(wanted, store._trust)):
-        in_parallel(write, batch, max_threads=MAX_BATCH, name="laila-restore", fail_fast=True)
+        entries = [copy for copy in batch if is_entry(copy.name)]
+        artifacts = [copy for copy in batch if not is_entry(copy.name)]
+        for copies, threads in (entries, MAX_BATCH), (artifacts, _PARALLEL_ARTIFACTS):
+            in_parallel(write, copies, max_threads=threads, name="laila-restore", fail_fast=True)
         done, size = done + len(batch), size + sum(copy.size for copy in batch)
         progress(done, len(wanted), size)
     return report
