@@ -14,7 +14,7 @@ from laila.cli.output import print_result
 from laila.cli.status import ADDRESS_HELP, STATUS_OPTION, request
 from laila.errors import BadConfig, DeadlineExceeded, ProtocolError, Unreachable
 
-HOOK_TIMEOUTS = {"no-spare": 0.0, "shutdown": 0.0, "not-running": 0.0, "no-quorum": 10.0, "no-answer": 60.0}
+HOOK_TIMEOUTS = {"no-spare": 0.0, "shutdown": 4.0, "not-running": 0.0, "no-quorum": 10.0, "no-answer": 60.0}
 """Seconds for which a refusal must persist before a stop hook lets the node stop anyway."""
 _FINAL = ("ok", "no-spare", "not-running")
 _REQUEST_TIMEOUT = 10.0

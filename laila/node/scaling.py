@@ -31,6 +31,8 @@ SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 INTERVAL = 2.0
 """Seconds between two reads of the scale."""
 API_TIMEOUT = 2.0
+SCALE_TTL = 60.0
+"""Seconds for which the last scale holds pods back while it cannot be read. An uninstall removes the right to."""
 TURN = 15.0
 """Seconds that a node leaves a change to each running member with a lower ordinal."""
 COPYING_TURN = 120.0
@@ -111,7 +113,8 @@ class Scaler:
         self._read_scale = read_scale
         self._replicas = replicas
         self._count = 0
-        """The scale at the last read; 0 if it could not be read."""
+        """The scale at the last read; 0 if it has been unreadable for `SCALE_TTL`."""
+        self._failing_since: float | None = None
         self._problem = ""
         self._noticed: dict[str, tuple[tuple[int, int], float]] = {}
         """By replica: a membership number and a scale that differ, and the monotonic time since when they do."""
@@ -132,7 +135,7 @@ class Scaler:
     def leaving(self, served: ServedReplica, view: Configuration) -> frozenset[str]:
         """Return the ids of the members beyond the scale."""
         count = self._count
-        if count:  # the pod is asked to stop before the loop has seen the new number
+        if self._failing_since is None:  # the pod is asked to stop before the loop has seen the new number
             with contextlib.suppress(LailaError):
                 count = self._read_scale()
         wanted = self._wanted(served, view, count)
@@ -155,8 +158,11 @@ class Scaler:
         try:
             self._count = count = self._read_scale()
         except LailaError:
-            self._count = 0
+            self._failing_since = self._failing_since or time.monotonic()
+            if time.monotonic() - self._failing_since > SCALE_TTL:
+                self._count = 0
             raise
+        self._failing_since = None
         if count > MAX_MEMBERS:
             raise BadConfig(f"a store has at most {MAX_MEMBERS} members; scale the StatefulSet down")
         for served in self._replicas if count else ():  # no pods is a pause, and the members stay

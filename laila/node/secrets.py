@@ -2,7 +2,7 @@
 
 While the node has several secrets, it certifies the signers in its replicas and shared volumes under each. A secret
 that leaves the files admits no link from then on. But signatures are checked against it until one more pass has
-certified the last signers, so that no order of changes to the files makes a stored version unreadable.
+certified the last signers, so that the versions stored until then stay readable even if a round was skipped.
 """
 
 from __future__ import annotations

@@ -140,6 +140,11 @@ def test_a_pod_stays_until_the_remaining_members_have_a_quorum(pods: Pods) -> No
     with pytest.raises(QuorumLost, match="they would have no quorum"):
         pods.store(0).set_replicas([member.where for member in pods.store(0).members[:2]])
     wait_until(lambda: pods.verdict(2) == "leaving", "the refusal")
+    wait_until(lambda: len(pods.running[2].state.scaler.initial_members()) == 2, "the new scale")
+    pods.scale = None
+    wait_until(lambda: "API server" in pods.running[2].state.scaler._problem, "the outage")
+    assert pods.verdict(2) == "leaving"
+    pods.scale = 2
     assert pods.policy(2).remember(nickname="kept").data == "first"
     pods.start(1)
     pods.wait_for_members(2)
