@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from laila.common.concurrency import wait_until
-from laila.errors import BadConfig, LabError
+from laila.errors import BadConfig, LabError, LailaError
 from laila.lab.drivers.capabilities import Pods
 from laila.lab.drivers.kubernetes.driver import KubernetesDriver
 from laila.lab.drivers.kubernetes.namespace import ENFORCE
@@ -277,6 +277,11 @@ kind: ConfigMap
 metadata: {name: greeting, annotations: {helm.sh/hook: pre-install}}
 data: {GREETING: "{{ .Values.greeting }}"}
 ---
+apiVersion: v1
+kind: ResourceQuota
+metadata: {name: team}
+spec: {hard: {limits.memory: 2Gi}}
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: "{{ .Release.Name }}"}
@@ -286,7 +291,11 @@ spec:
     metadata: {labels: {app: idle}}
     spec:
       containers:
-        - {name: idle, image: "{{ .Values.image }}", command: [sleep, 1d], envFrom: [configMapRef: {name: greeting}]}
+        - name: idle
+          image: "{{ .Values.image }}"
+          command: [sleep, 1d]
+          envFrom: [configMapRef: {name: greeting}]
+          resources: {limits: {memory: 64Mi}}
 """
 DEFINITION = """
 apiVersion: apiextensions.k8s.io/v1
@@ -304,7 +313,8 @@ metadata: {name: one}
 """
 
 
-def test_a_chart_with_hooks_and_cluster_scoped_objects(tmp_path: Path) -> None:
+def write_chart(tmp_path: Path) -> tuple[Path, str]:
+    """Return a topology with a chart and a definition, and the name of both its role and its API group."""
     name = f"test-{secrets.token_hex(4)}.example.com"
     (tmp_path / "chart/templates").mkdir(parents=True)
     (tmp_path / "chart/Chart.yaml").write_text("{apiVersion: v2, name: idle, version: 1.0.0}")
@@ -317,6 +327,27 @@ def test_a_chart_with_hooks_and_cluster_scoped_objects(tmp_path: Path) -> None:
     file.write_text(
         '[kubernetes]\nchart="chart"\nmanifests="things.yaml"\nvalues="values.yaml"\nset.greeting="hi"'
     )
+    return file, name
+
+
+def test_cluster_scoped_objects_that_others_own_or_use_stay(tmp_path: Path) -> None:
+    file, name = write_chart(tmp_path)
+    other, thing = name.partition(".")[0], tmp_path / "thing.yaml"
+    thing.write_text(DEFINITION.partition("---")[2].replace("GROUP", name))
+    outside = f"clusterrole/{name}", f"crd/things.{name}", f"namespace/{other}", "--ignore-not-found"
+    kubectl("create", "namespace", other)
+    try:
+        with Lab.start(str(file), out=tmp_path):
+            kubectl("create", "--namespace", other, "-f", str(thing))
+            kubectl("delete", "clusterrole", name)
+            kubectl("create", "clusterrole", name, "--verb=get", "--resource=pods")
+        assert len(kubectl("get", *outside, "-o=name").split()) == 3
+    finally:
+        kubectl("delete", *outside, "--wait=false")
+
+
+def test_a_chart_with_hooks_and_cluster_scoped_objects(tmp_path: Path) -> None:
+    file, name = write_chart(tmp_path)
     outside = "get", f"clusterrole/{name}", f"crd/things.{name}", "--ignore-not-found", "-o=name"
     with Lab.start(str(file), out=tmp_path) as lab:
         assert lab.nodes["idle-0"].exec("printenv", "GREETING").stdout == b"hi\n"
@@ -328,4 +359,8 @@ def test_a_chart_with_hooks_and_cluster_scoped_objects(tmp_path: Path) -> None:
         with pytest.raises(BadConfig, match="already exists"):
             Lab.start(str(file), out=tmp_path)
         assert lab.nodes["idle-0"].exec("true").code == 0
+        with lab.fault("pause@idle-0"):  # its helper must satisfy the chart's quota
+            pass
+        with pytest.raises(LailaError, match="only one; use pause"), lab.fault("partition"):
+            pass
     assert not kubectl(*outside)

@@ -18,6 +18,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.campaign.candidates import Candidates
 from laila.lab.faults import fault_journal, healing
 from laila.lab.faults.base import FaultHadNoEffect, NotHealed
+from laila.lab.faults.pods.workload_changes import Rollout, Scale
 from laila.lab.faults.schedule import schedule
 from laila.lab.run import fault_selection
 from laila.lab.run.lab import LabController
@@ -225,6 +226,44 @@ def test_what_a_killed_controller_leaves_is_undone(attached: LabController) -> N
     assert machine not in cordoned()
     kubectl("rollout", "status", "statefulset/db", "deployment/web")
     assert "laila-lab" not in kubectl("get", "statefulset/db", "--show-managed-fields", "-o", "json")
+
+
+@pytest.mark.parametrize(("node", "claim"), [("db-0", "data-db-0"), ("web-0", "web")])
+def test_a_claim_that_a_completed_pod_holds_is_refused(
+    attached: LabController, node: str, claim: str
+) -> None:
+    image = objects("pods")["db-0"]["spec"]["containers"][0]["image"]
+    volumes = {"spec": {"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": claim}}]}}
+    options = f"--image={image}", "--restart=Never", f"--overrides={json.dumps(volumes)}"
+    kubectl("run", "backup", *options, "--command", "--", "true")
+    try:
+        kubectl("wait", "pod/backup", "--for=jsonpath={.status.phase}=Succeeded", "--timeout=200s")
+        before = uids()
+        with pytest.raises(FaultHadNoEffect, match="delete backup first"):
+            with attached.fault(f"node-pool-upgrade@{node}:timeout=15"):
+                pass
+        assert replaced(before) == set()
+    finally:
+        kubectl("delete", "pod/backup")
+
+
+def test_a_scaling_by_the_owner_after_a_crash_is_kept(attached: LabController) -> None:
+    with changed("statefulset/db", "replicas", 2):
+        with holding(attached.driver, "scale@db-0") as holder:
+            holder.kill()
+        kubectl("scale", "statefulset/db", "--replicas=4")
+        kubectl("rollout", "status", "statefulset/db")
+        assert healing.heal_all(attached.driver) == []
+        assert objects("statefulsets")["db"]["spec"]["replicas"] == 4
+        assert "data-db-2" in objects("pvc")
+    kubectl("delete", "pvc", "data-db-2", "data-db-3")
+
+
+def test_nothing_is_undone_for_a_workload_that_is_gone(attached: LabController) -> None:
+    gone = "statefulset/uninstalled"
+    Rollout.undo(attached.driver, {"rollouts": {gone: ""}, "timeout": 1})
+    facts = {"replicas": {gone: 1}, "targets": {gone: 2}, "new_claims": {gone: ["data-db-1"]}, "timeout": 1}
+    Scale.undo(attached.driver, facts)
 
 
 def test_a_machine_that_somebody_else_cordoned_is_left_alone(attached: LabController) -> None:

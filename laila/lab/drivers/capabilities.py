@@ -460,6 +460,8 @@ class VolumeClaim:
     """The UID of the controller whose pod uses it."""
     manifest: dict[str, Any] | None = field(default=None, compare=False)
     """An empty claim to take its place; None if a StatefulSet creates that."""
+    held_by: Sequence[str] = field(default=(), compare=False)
+    """Other pods that would block its deletion, such as that of a completed backup Job."""
 
     def __str__(self) -> str:
         return f"the claim {self.name} ({self.uid[:8]})"
@@ -516,6 +518,10 @@ class Pods(Capability):
     @abc.abstractmethod
     def pods_of(self, workload: str) -> tuple[Pod, ...]:
         """Return the pods of a workload by ordinal, including those that are terminating or are not nodes."""
+
+    @abc.abstractmethod
+    def exists(self, workload: str) -> bool:
+        """Whether a workload still exists. Its owner may have uninstalled it since a crash of the lab."""
 
     @abc.abstractmethod
     def status(self, workload: str) -> WorkloadStatus:

@@ -104,11 +104,11 @@ class NetworkFault(Fault):
         first, *others = driver.topology.names
         if others or _names_test(driver, spec):
             return ""
-        return (
-            f"a network fault acts between two nodes, and {first} is the only one; write "
-            f"@{driver.topology.test_name}/{first} for the link from the test to a container, or use pause@{first} to "
-            "make it stop answering its clients"
-        )
+        remedy = f"use pause@{first} to make it stop answering its clients"
+        if not driver.topology.kubernetes.used:
+            link = f"@{driver.topology.test_name}/{first}"
+            remedy = f"write {link} for the link from the test to a container, or {remedy}"
+        return f"a network fault acts between two nodes, and {first} is the only one; {remedy}"
 
     @cached_property
     def control(self) -> PacketControl | ProxyControl:

@@ -6,6 +6,7 @@ from typing import Any
 
 from laila.errors import LabError
 from laila.lab.drivers.capabilities import VolumeClaim, VolumeClaims
+from laila.lab.drivers.kubernetes import pod_status
 from laila.lab.drivers.kubernetes.pods import NodePods
 
 _BINDING_ANNOTATIONS = (
@@ -31,13 +32,19 @@ class NamespaceClaims(VolumeClaims):
         for volume, claim_name in _mounted(pod).items():
             if (found := self._read(claim_name)) is None:
                 continue
+            others = [
+                one
+                for one in self._users(claim_name)
+                if one.metadata.name != pod.metadata.name and not one.metadata.deletion_timestamp
+            ]
             if claim_name == f"{volume}-{pod.metadata.name}":  # from a volumeClaimTemplate
                 manifest = None
-            elif self._is_shared(found, pod):
+            elif _is_shared(found, others):
                 continue
             else:
                 manifest = self._blank_copy(found)
-            claims.append(VolumeClaim(claim_name, found.metadata.uid, _owner(pod), manifest))
+            held_by = [one.metadata.name for one in others]
+            claims.append(VolumeClaim(claim_name, found.metadata.uid, _owner(pod), manifest, held_by))
         return claims
 
     def find(self, claim_name: str) -> VolumeClaim | None:
@@ -78,14 +85,6 @@ class NamespaceClaims(VolumeClaims):
         listed = self._cluster.request("list pods", self._core.list_namespaced_pod, self._pods.namespace)
         return [pod for pod in listed.items if name in _mounted(pod).values()]
 
-    def _is_shared(self, claim: Any, pod: Any) -> bool:
-        if any(mode.endswith("Many") for mode in claim.spec.access_modes):
-            return True
-        return any(
-            one.metadata.uid != pod.metadata.uid and not one.metadata.deletion_timestamp
-            for one in self._users(claim.metadata.name)
-        )
-
     def _blank_copy(self, claim: Any) -> dict[str, Any]:
         data = self._cluster.api.sanitize_for_serialization(claim)
         metadata = {key: data["metadata"].get(key) for key in ("name", "labels", "ownerReferences")}
@@ -106,6 +105,11 @@ def delete_by_uid(pods: NodePods, method: Any, name: str, uid: str, **options: i
     except LabError as error:
         if pods.cluster.status(error) != 409:
             raise
+
+
+def _is_shared(claim: Any, other_users: list[Any]) -> bool:
+    for_many = any(mode.endswith("Many") for mode in claim.spec.access_modes)
+    return for_many or not all(map(pod_status.is_ending, other_users))
 
 
 def _mounted(pod: Any) -> dict[str, str]:

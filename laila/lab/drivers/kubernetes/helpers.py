@@ -29,6 +29,7 @@ DIRECTORY = "/laila-lab"
 LEASE = 25
 """Seconds without a heartbeat after which a helper exits. By then, fault agents have undone their faults."""
 START_TIMEOUT = 180.0
+_LIMITS = {"cpu": "500m", "memory": "512Mi"}
 _PURPOSE = "laila.lab/purpose"
 _COUNTDOWN = f"""
 cd {DIRECTORY}; trap ': > stop; exit 0' TERM; idle=0
@@ -65,7 +66,7 @@ class HelperPods:
             "workingDir": DIRECTORY,
             "env": [{"name": "HOME", "value": DIRECTORY}],
             "volumeMounts": [{"name": "lab", "mountPath": DIRECTORY}],
-            "resources": {"requests": {"cpu": "100m", "memory": "32Mi"}},
+            "resources": {"requests": {"cpu": "100m", "memory": "32Mi"}, "limits": self._required_limits()},
         }
         nodes = filter(None, map(self._pods.find, self._driver.topology.names))
         pull_secrets = {one.name for pod in nodes for one in pod.spec.image_pull_secrets or ()}
@@ -81,6 +82,17 @@ class HelperPods:
                 "volumes": [{"name": "lab", "emptyDir": {}}],
             },
         }
+
+    def _required_limits(self) -> dict[str, str]:
+        """Return the limits that a quota demands, and for which the namespace has no default."""
+        cluster, namespace = self._cluster, self._pods.namespace
+        if self._pods.denied([("list", "", "resourcequotas"), ("list", "", "limitranges")]):
+            return {}
+        quotas = cluster.request("list quotas", cluster.core.list_namespaced_resource_quota, namespace)
+        ranges = cluster.request("list limit ranges", cluster.core.list_namespaced_limit_range, namespace)
+        counted = {name for quota in quotas.items for name in quota.spec.hard or ()}
+        defaults = {name for one in ranges.items for limit in one.spec.limits for name in limit.default or ()}
+        return {name: _LIMITS[name] for name in _LIMITS.keys() - defaults if f"limits.{name}" in counted}
 
     def create(self, template: Object) -> Any:
         """Create a helper's Job, and return it once the cluster has admitted its pod.

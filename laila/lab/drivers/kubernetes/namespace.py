@@ -1,6 +1,7 @@
 """The namespace that a run creates: installing the topology's manifests in it, and removing it with all of them.
 
-Cluster-scoped objects are written to the run's record before they are created. The lab never changes one that exists.
+Cluster-scoped objects are written to the run's record before they are created, and their UIDs afterwards. The lab
+never changes one that exists, and never deletes one that somebody else has created under the same name.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ HOME = "laila.lab/home"
 ENFORCE = "pod-security.kubernetes.io/enforce"
 REMOVAL_TIMEOUT = 120.0
 _DEFINITION = "CustomResourceDefinition"
+_RELEASE_NAMESPACE = "meta.helm.sh/release-namespace"
 
 
 def default_name(run_id: str) -> str:
@@ -75,6 +77,7 @@ class RunNamespace:
         tools.kubectl(others, "create", "--save-config", "--namespace", self._name)
         if spec.chart:
             tools.helm("install", spec, self._name, f"--timeout={manifests.INSTALL_TIMEOUT}s")
+        record(self._driver, cluster_uids=[one["metadata"]["uid"] for one in self._own_objects().values()])
 
     def _chart_objects(self) -> list[Object]:
         """Render the chart with this cluster's capabilities, on which its objects may depend."""
@@ -145,20 +148,52 @@ class RunNamespace:
             found |= {(version, one["kind"]) for one in resources if not one["namespaced"]}
         return found
 
-    def _existing(self, references: Sequence[str]) -> list[str]:
-        if not references:
+    def _existing(self, references: Sequence[str]) -> dict[str, Object]:
+        return {_reference(one): one for one in self._get(*references)} if references else {}
+
+    def _get(self, *arguments: str) -> list[Object]:
+        text = self._tools.run("kubectl", "get", "--ignore-not-found", "--output=json", *arguments)
+        if not text.strip():
             return []
-        return self._tools.run("kubectl", "get", "--ignore-not-found", "--output=name", *references).split()
+        found = json.loads(text)
+        return list(found["items"]) if found["kind"] == "List" else [found]
+
+    def _own_objects(self) -> dict[str, Object]:
+        """Return the run's cluster-scoped objects. An installation that did not finish has recorded no UIDs."""
+        facts = self._driver.run.facts
+
+        def is_own(metadata: Object) -> bool:
+            if "cluster_uids" in facts and metadata["uid"] not in facts["cluster_uids"]:
+                return False
+            return (metadata.get("annotations") or {}).get(_RELEASE_NAMESPACE) in (None, self._name)
+
+        existing = self._existing(facts.get("cluster_objects", ()))
+        return {reference: one for reference, one in existing.items() if is_own(one["metadata"])}
+
+    def _is_used_elsewhere(self, one: Object) -> bool:
+        """Whether deleting this object would delete custom resources in other namespaces."""
+        if one["kind"] != _DEFINITION or "deletionTimestamp" in one["metadata"]:
+            return False
+        resources = self._get(one["metadata"]["name"], "--all-namespaces")
+        return bool(manifests.named_namespaces(resources) - {self._name})
+
+    def _delete_cluster_objects(self) -> None:
+        if own := self._own_objects():
+            unused = [reference for reference, one in own.items() if not self._is_used_elsewhere(one)]
+            record(self._driver, cluster_objects=unused)
+            if unused:
+                self._tools.run("kubectl", "delete", "--ignore-not-found", "--wait=false", *unused)
 
     def remove(self) -> None:
         """Delete the namespace and the run's cluster-scoped objects, and wait until they are gone."""
         cluster = self._cluster
-        if outside := self._existing(self._driver.run.facts.get("cluster_objects", ())):
-            self._tools.run("kubectl", "delete", "--ignore-not-found", "--wait=false", *outside)
-        if self._exists():
-            with contextlib.suppress(LabError):  # it only saves time
-                self._end_pods()
-            cluster.find("delete its namespace", cluster.core.delete_namespace, self._name)
+        try:
+            self._delete_cluster_objects()
+        finally:
+            if self._exists():
+                with contextlib.suppress(LabError):  # it only saves time
+                    self._end_pods()
+                cluster.find("delete its namespace", cluster.core.delete_namespace, self._name)
         wait_until(lambda: not self._exists() and not self.leftovers(), REMOVAL_TIMEOUT, interval=0.3)
 
     def _end_pods(self) -> None:
@@ -178,7 +213,7 @@ class RunNamespace:
             delete_all(0)
 
     def leftovers(self) -> list[str]:
-        outside = self._existing(self._driver.run.facts.get("cluster_objects", ()))
+        outside = list(self._own_objects())
         return [f"namespace {self._name}", *outside] if self._exists() else outside
 
     def _exists(self) -> bool:

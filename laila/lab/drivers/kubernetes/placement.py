@@ -88,6 +88,15 @@ class PodPlacement(Pods):
         ]
         return tuple(sorted(pods, key=lambda pod: (len(pod.name), pod.name)))
 
+    def exists(self, workload: str) -> bool:
+        try:
+            self._call("read", workload)
+        except LabError as error:
+            if self._cluster.status(error) != 404:
+                raise
+            return False
+        return True
+
     def status(self, workload: str) -> WorkloadStatus:
         spec = self._call("read", workload).spec
         on_delete, held, first_ordinal, prefixes = False, 0, 0, []

@@ -111,6 +111,12 @@ class VolumeLoss(PodFault):
     def _find_claims(self) -> None:
         self._claims = {name: self._pods.claims.of(name) for name in self.nodes}
         claims = [claim for claims in self._claims.values() for claim in claims]
+        for claim in claims:
+            if claim.held_by:  # the claim would stay terminating, and its node would get no new pod
+                raise FaultHadNoEffect(
+                    f"{self.spec}: {claim} cannot be deleted while other pods refer to it, even completed ones: "
+                    f"delete {', '.join(claim.held_by)} first"
+                )
         if any(claim.manifest for claim in claims):
             self._require("create-claims")
         self.save_facts(claims=[asdict(claim) for claim in claims])
@@ -140,8 +146,9 @@ class VolumeLoss(PodFault):
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
         """A deletion cannot be revoked, so those that have begun are completed. The other claims stay."""
-        if claims := [VolumeClaim(**claim) for claim in facts.get("claims", ())]:
-            _finish_deletions(driver.require(Pods), claims, facts["timeout"])
+        pods, claims = driver.require(Pods), [VolumeClaim(**claim) for claim in facts.get("claims", ())]
+        if claims and any(pods.exists(node.workload) for node in driver.topology.nodes):
+            _finish_deletions(pods, claims, facts["timeout"])
 
 
 def _finish_deletions(pods: Pods, claims: Sequence[VolumeClaim], timeout: float) -> None:

@@ -107,7 +107,8 @@ class Rollout(WorkloadChange, kind="rollout"):
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        pods, rollouts = driver.require(Pods), facts.get("rollouts", {})
+        pods = driver.require(Pods)
+        rollouts = {name: rollout for name, rollout in facts.get("rollouts", {}).items() if pods.exists(name)}
         for workload, rollout in rollouts.items():
             pods.roll(workload, rollout)
         for workload in rollouts:
@@ -134,6 +135,10 @@ class Scale(WorkloadChange, kind="scale"):
     def _target(self, replicas: int) -> int:
         return self.to if "to" in self.spec.options else replicas + self.by
 
+    def _new_claims(self, status: WorkloadStatus) -> list[str]:
+        added = status.added_claims(self._target(status.replicas))
+        return [name for name in added if self._pods.claims.find(name) is None]
+
     def _disrupt(self) -> None:
         statuses = [self._pods.status(workload) for workload in self._workloads]
         for status in statuses:
@@ -142,10 +147,10 @@ class Scale(WorkloadChange, kind="scale"):
                     f"{self.spec}: {status.name} cannot be scaled from {status.replicas} to {target} replicas; "
                     "choose another number"
                 )
-        added = [name for status in statuses for name in status.added_claims(self._target(status.replicas))]
         self.save_facts(
             replicas={status.name: status.replicas for status in statuses},
-            new_claims=[name for name in added if self._pods.claims.find(name) is None],
+            targets={status.name: self._target(status.replicas) for status in statuses},
+            new_claims={status.name: self._new_claims(status) for status in statuses},
         )
         began = time.monotonic()
         for status in statuses:
@@ -189,17 +194,27 @@ class Scale(WorkloadChange, kind="scale"):
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        """Scale back, and delete the claims that were created for the added pods once these are gone."""
+        """Scale back, and delete the claims that were created for the added pods once these are gone.
+
+        A workload that somebody else has scaled or removed since is left alone: its claims may now hold their data.
+        """
         if "replicas" not in facts:
             return
         pods = driver.require(Pods)
-        for workload, replicas in facts["replicas"].items():
-            pods.scale(workload, replicas)
-        for workload in facts["replicas"]:
+        ours = {
+            workload: before
+            for workload, before in facts["replicas"].items()
+            if pods.exists(workload)
+            and pods.status(workload).replicas in (before, facts["targets"][workload])
+        }
+        new_claims = [name for workload in ours for name in facts["new_claims"][workload]]
+        for workload, before in ours.items():
+            pods.scale(workload, before)
+        for workload in ours:
             _wait_for_workload(pods, workload, _surplus, facts["timeout"])
 
         def delete_claims() -> str:
-            left = [claim for name in facts["new_claims"] if (claim := pods.claims.find(name))]
+            left = [claim for name in new_claims if (claim := pods.claims.find(name))]
             for claim in left:
                 pods.claims.delete(claim)
             return ", ".join(f"{claim} is still in use" for claim in left)
