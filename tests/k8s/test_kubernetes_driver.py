@@ -112,6 +112,11 @@ def test_clients_in_a_pod_work_through_faults(notes: NotesSystem) -> None:
         notes.lab.run("register", faults="nofile")
 
 
+def test_no_service_sends_requests_to_the_pod_of_the_clients(notes: NotesSystem) -> None:
+    ready = '-o=jsonpath={.items[*].status.conditions[?(@.type=="Ready")].status}'
+    assert notes.kubectl("get", "pods", "--selector=laila.lab/run,notes=allowed", ready) == "False"
+
+
 def test_a_node_keeps_its_name_address_and_log_in_a_new_pod(notes: NotesSystem) -> None:
     node, pods = notes.lab.nodes["web-0"], notes.driver.require(Pods)
     address, old, other = node.address(8000), pods.pod("web-0"), pods.pod("web-1")
@@ -330,6 +335,7 @@ def write_chart(tmp_path: Path) -> tuple[Path, str]:
     return file, name
 
 
+@pytest.mark.thorough
 def test_cluster_scoped_objects_that_others_own_or_use_stay(tmp_path: Path) -> None:
     file, name = write_chart(tmp_path)
     other, thing = name.partition(".")[0], tmp_path / "thing.yaml"

@@ -89,6 +89,8 @@ class ClientPod(Clients):
     def _create(self) -> None:
         pod, user = self._helpers.template(_PURPOSE, self._spec.image), self._topology.user or _NOBODY
         pod["metadata"]["labels"] |= self._spec.labels
+        # These may be the labels of an application, whose Service must not send its requests here.
+        pod["spec"]["readinessGates"] = [{"conditionType": "laila.lab/never"}]
         pod["spec"]["securityContext"] = {
             "runAsNonRoot": True,
             "runAsUser": user,
