@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import random
 import secrets
 import subprocess
 from collections.abc import Iterator
@@ -131,7 +130,7 @@ def test_no_fault_is_proven_without_its_injection(attached: LabController) -> No
 def test_the_lab_chooses_none_by_itself(attached: LabController) -> None:
     selection = fault_selection.select(attached.driver, Plan(faults="all"), ("register",))
     assert all("name it" in selection.inapplicable[kind] for kind in KINDS)
-    candidates = Candidates(attached.driver, (), random.Random(0))
+    candidates = Candidates(attached.driver, (), attached.manual.context.rng)
     assert not {one.spec.kind for one in candidates.systematic} & set(KINDS)
     with pytest.raises(BadConfig, match="destroys data"):
         candidates.require_allowed(schedule("lose-volume@db-0"))
