@@ -216,14 +216,12 @@ class PodFault(Fault):
             nonlocal refusals
             if (pod := self._pods.pod(name)) is None:
                 return "" if give_up() else "it has no pod"
-            others = [self._pods.pod(other) for other in self.context.names if other != name]
             if refusal := self._pods.evict(pod):
                 refusals += 1
                 return "" if give_up() else refusal.rstrip(".")
             when = f"after {time.monotonic() - began:.1f} s of refusals" if refusals else "at once"
-            ready = sum(one is not None and one.ready for one in others)
             self._before[name] = pod
-            self._evictions[name] = f" was evicted {when}, with {ready} of {len(others)} other nodes ready"
+            self._evictions[name] = f" was evicted {when}"
             return ""
 
         self.context.progress(f"{self.spec}: evicting {name}")
