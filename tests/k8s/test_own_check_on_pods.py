@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 from pathlib import Path
 
@@ -20,7 +21,7 @@ def check(*arguments: str) -> set[str]:
     laila = Path(sys.executable).with_name("laila")
     result = json.loads(run(laila, "lab", "check", *arguments, "--json", "--out", REPORTS).stdout)
     assert result["driver"] == "kubernetes"
-    return {fault["kind"] for fault in result["faults"]}
+    return {re.split("[:@]", fault["spec"])[0] for fault in result["faults"]}
 
 
 def overlay_with_test_image(name: str, directory: Path) -> str:
@@ -38,7 +39,7 @@ def overlay_with_test_image(name: str, directory: Path) -> str:
 
 @pytest.mark.parametrize(
     ("name", "workloads", "fault"),
-    [("replicated", "set", "node-pool-upgrade"), ("shared-volume", "lock", "evict")],
+    [("replicated", "set:most=30:pause=0.3", "node-pool-upgrade"), ("shared-volume", "lock", "evict")],
 )
 def test_an_overlay(name: str, workloads: str, fault: str, tmp_path: Path) -> None:
     assert check(overlay_with_test_image(name, tmp_path), "--workloads", workloads, "--faults", fault) == {
