@@ -217,6 +217,20 @@ def test_an_attached_namespace_recovers_from_a_killed_lab_by_itself(
 
 
 @pytest.mark.thorough
+def test_a_lab_that_is_killed_while_it_creates_a_helper_leaves_the_level(
+    notes: NotesSystem, tmp_path: Path
+) -> None:
+    die = (
+        "from laila.lab.drivers.kubernetes.helpers import HelperPods\n"
+        "HelperPods.create = lambda *_: os.kill(os.getpid(), 9)\n"
+    )
+    script, file = CRASH.replace("with lab", f"{die}with lab"), notes.attaching(tmp_path, "relabel = true")
+    assert subprocess.run([sys.executable, "-c", script, file], cwd=tmp_path).returncode == -9
+    wait_until(lambda: notes.level() == "restricted", 60, interval=1, what="the level")
+    laila_lab("gc")
+
+
+@pytest.mark.thorough
 def test_faults_of_a_persistent_lab_outlive_their_commands(notes: NotesSystem, tmp_path: Path) -> None:
     laila_lab("up", notes.attaching(tmp_path, "relabel = true"))
     try:

@@ -17,7 +17,7 @@ from itertools import permutations
 from pathlib import Path
 from typing import Any
 
-from laila.cli.secret.deployments import DeployedNodes, SecretCopy
+from laila.cli.secret.deployments import DeployedNodes, LocalSecretFile, SecretCopy
 from laila.cli.secret.report import SecretReport, fingerprints
 from laila.common.secret import new_secret, weakness
 from laila.common.system.durable_files import fsync, reported
@@ -100,6 +100,9 @@ class SecretRotation:
             self.progress(f"continuing the rotation that stopped in round {begun}")
         else:
             self._require_settled(reports, own, old)
+        rewritten = {copy.path.resolve() for copy in copies if isinstance(copy, LocalSecretFile)}
+        if self.save_old is not None and self.save_old.resolve() in rewritten:
+            raise BadConfig(f"--save-old: the rotation rewrites {self.save_old}; name a new file")
         saved = self._save(old)
         skipped: list[str] = []
         for number in range(begun or 1, len(stages)):

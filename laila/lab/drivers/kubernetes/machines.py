@@ -6,6 +6,7 @@ image. The nodes' pods are not changed. Only the Pod Security level `privileged`
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
 from functools import cache, partial
@@ -19,7 +20,7 @@ from laila.lab.drivers.capabilities import Unsupported
 from laila.lab.drivers.kubernetes import pod_status
 from laila.lab.drivers.kubernetes.cluster import error_summary
 from laila.lab.drivers.kubernetes.helpers import DIRECTORY, PERMISSIONS, HelperPods
-from laila.lab.drivers.kubernetes.manifests import Object
+from laila.lab.drivers.kubernetes.manifests import ClusterTools, Object
 from laila.lab.drivers.kubernetes.namespace import ENFORCE, RUN_LABEL, run_labels
 from laila.lab.drivers.kubernetes.pods import NodePods
 from laila.lab.remote.fault_agent import PROBE_PORTS, RELAY_MODULES
@@ -115,25 +116,26 @@ class MachineHelpers:
         return pod
 
     def _create(self, machine: str) -> None:
-        with self._admitting:
-            try:
-                if (self._spec.relabel or not self._driver.borrowed) and _POD_SECURITY in self._refusal():
-                    self._lift_level()
-                job = self.helpers.create(self._template(machine))
-            finally:
-                self.restore_level()
+        with self._admitting, contextlib.ExitStack() as undo:
+            if (self._spec.relabel or not self._driver.borrowed) and _POD_SECURITY in self._refusal():
+                self._lift_level(undo)
+            job = self.helpers.create(self._template(machine))
         if not self._pods.denied(POLICY_PERMISSIONS):
             self._admit_probes(job)
 
     # -- Pod Security, which is checked only when a pod is created
 
-    def _lift_level(self) -> None:
+    def _lift_level(self, undo: contextlib.ExitStack) -> None:
         found = self._cluster.request(
             "find the namespace", self._cluster.core.read_namespace, self._pods.namespace
         )
         level = (found.metadata.labels or {}).get(ENFORCE)
         if level != "privileged":  # otherwise another run has just lifted it, and will restore it
             record(self._driver, original_labels={ENFORCE: level})
+            label = f"{ENFORCE}={level}" if level else f"{ENFORCE}-"
+            restore = "label", "--overwrite", "namespace", self._pods.namespace, label
+            undo.enter_context(ClusterTools(self._cluster).kubectl_after_crash(*restore))
+            undo.callback(self.restore_level)
             self._label({ENFORCE: "privileged"})
         wait_until(lambda: not self._refusal(), 10.0)
 

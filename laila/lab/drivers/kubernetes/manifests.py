@@ -7,6 +7,7 @@ import json
 import os
 import re
 import shutil
+import subprocess
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -57,6 +58,23 @@ class ClusterTools:
     def kubectl(self, objects: Sequence[Object], *arguments: str) -> str:
         """Run a command of kubectl on these objects, if there are any."""
         return self.run("kubectl", *arguments, file="\n".join(map(json.dumps, objects))) if objects else ""
+
+    @contextlib.contextmanager
+    def kubectl_after_crash(self, *arguments: str) -> Iterator[None]:
+        """Run a command of kubectl if this process dies inside the block. Its death closes the watchdog's input."""
+        command = ["kubectl", *arguments, *(["--context", self._context] if self._context else [])]
+        watchdog = subprocess.Popen(
+            ["/bin/sh", "-c", 'read -r _ || exec "$@"', "laila-watchdog", *command],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            env=self._environment,
+            start_new_session=True,
+        )
+        try:
+            yield
+        finally:
+            watchdog.communicate(b"\n")
 
     def helm(self, command: str, spec: KubernetesSpec, namespace: str, *options: str) -> str:
         """Run a command of helm on the topology's release, with its values."""
