@@ -20,7 +20,7 @@ import pytest
 
 from laila.common.concurrency import wait_until
 from laila.errors import BadConfig, LabError, LailaError
-from laila.lab.drivers.capabilities import Pods
+from laila.lab.drivers.capabilities import Clients, Pods
 from laila.lab.drivers.kubernetes.driver import KubernetesDriver
 from laila.lab.drivers.kubernetes.namespace import ENFORCE
 from laila.testing import Lab, RuleBasedWorkload, always, operation, unique
@@ -156,6 +156,59 @@ def test_request_faults_hit_forwarded_ports_and_services(notes: NotesSystem) -> 
         ):
             notes.call(through, f"/{client}", b"written")
         assert notes.call("store-0", f"/{client}") == b"written"
+
+
+def test_network_faults_hit_clients_in_a_pod(notes: NotesSystem) -> None:
+    with closing(notes.driver.require(Clients).open("store-0")) as client:
+        answers = client.lines()
+
+        def reads() -> bool:
+            client.send(json.dumps({"id": 1, "op": "read", "key": "nothing"}).encode())
+            return bool(json.loads(next(answers))["ok"])
+
+        with notes.lab.fault("partition@test/store-0"):
+            assert not reads()
+            assert not notes.works("store-0")
+            assert notes.works("web-0")
+        assert reads()
+    notes.lab.run("register", faults="latency@test/web-0,one-way@store-0/test", settle=0).check()
+
+
+def test_network_faults_hit_forwarded_ports(notes: NotesSystem, tmp_path: Path) -> None:
+    with Lab.start(notes.attaching(tmp_path, "relabel = true"), out=tmp_path) as lab:
+        system = NotesSystem(lab)  # it has no client pod
+        for fault in ("partition@test/store-0", "refuse@test/store-0", "one-way@store-0/test"):
+            with lab.fault(fault):
+                assert not system.works("store-0")
+                assert system.works("web-0")
+        with lab.fault("latency:ms=400@test/store-0"):
+            began = time.monotonic()
+            assert system.works("store-0")
+            assert time.monotonic() - began > 1.5, "two round trips: the handshake and the request"
+        for fault in ("reset", "loss", "bandwidth"):
+            with lab.fault(f"{fault}@test/store-0"):
+                pass  # it has been proven
+
+
+def test_an_assertion_outlives_its_container(notes: NotesSystem) -> None:
+    node = notes.lab.nodes["store-0"]
+    fields = {"message": "a note was saved", "assert_type": "sometimes", "hit": True, "must_hit": True}
+    line = json.dumps({"antithesis_assert": fields | {"condition": True}})
+    assert node.exec("sh", "-c", 'echo "$0" > "$ANTITHESIS_SDK_LOCAL_OUTPUT"', line).code == 0
+    node.kill()
+    node.start()
+    notes.wait_until_it_works()
+    result = notes.lab.run("register", time=2, settle=0)
+    result.check()
+    assert "a note was saved" in str(result.result.judgements)
+
+
+def test_a_damaged_file_is_served_and_then_restored(notes: NotesSystem) -> None:
+    note = notes.call("store-0", "/damaged", b"a note of some length")
+    for kind in ("flip", "truncate"):
+        with notes.lab.fault(f"{kind}:files={b'/damaged'.hex()}@store-0"):
+            assert notes.call("store-0", "/damaged") != note
+        assert notes.call("store-0", "/damaged") == note
 
 
 def test_the_role_edit_is_enough_unless_pod_security_forbids_helpers(

@@ -161,6 +161,9 @@ class Packets(Capability):
     """Each node has its own network namespace, in which an agent can drop, delay and reject packets."""
 
     missing = "nodes of the {driver} driver have no address of their own; use --driver docker"
+    forwards_ports = False
+    """Whether this process reaches nodes only through `forwarded_ports`. `test_ips` and the test's agent then belong to
+    its clients in the nodes' network, if it has any."""
 
     @abc.abstractmethod
     def ips(self, name: str) -> tuple[str, ...]:
@@ -176,6 +179,10 @@ class Packets(Capability):
 
     def service_ports(self, name: str) -> tuple[tuple[str, int], ...]:
         """Return the protocol and number of each port of the node that others may dial through a virtual address."""
+        return ()
+
+    def forwarded_ports(self, name: str) -> tuple[int, ...]:
+        """Return the ports at which the test's connections arrive over the node's own loopback interface."""
         return ()
 
     def subnets(self, name: str) -> frozenset[IPv4Network]:

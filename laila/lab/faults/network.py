@@ -26,8 +26,18 @@ from laila.common.concurrency import in_parallel
 from laila.common.host_port import split_address
 from laila.errors import LabError
 from laila.lab.client_connection import AgentClient
-from laila.lab.drivers.base import Driver, unsupported_reason
-from laila.lab.drivers.capabilities import CONNECTED, RESET, TIMED_OUT, Agents, Dial, Links, Packets, Pipe
+from laila.lab.drivers.base import LOOPBACK, Driver, unsupported_reason
+from laila.lab.drivers.capabilities import (
+    CONNECTED,
+    REFUSED,
+    RESET,
+    TIMED_OUT,
+    Agents,
+    Dial,
+    Links,
+    Packets,
+    Pipe,
+)
 from laila.lab.drivers.linux import local_addresses
 from laila.lab.faults import packet_rules
 from laila.lab.faults.base import FaultContext
@@ -148,7 +158,23 @@ class PacketControl:
             matches = self._open_connections(node, routes, {**addresses, self._test: Addresses(ips)})
         else:
             matches = packet_rules.with_test(node, routes, ips)
+        if self._packets.forwards_ports:
+            matches += self._forwarded(node, routes, effect)
         return packet_rules.test_exemptions(link, ips, addresses) + effect.rules(matches)
+
+    def _forwarded(self, node: str, routes: Sequence[Route], effect: Effect) -> list[Match]:
+        """Match the test's connections through the node's forwarded ports."""
+        agent, ports = self._context.agent(node), self._packets.forwarded_ports(node)
+        if effect.once:
+            return [
+                match
+                for _, port, ip, peer_port in agent.must("connections")["connections"]
+                if ip_address(ip).is_loopback and port in (*ports, *PROBE_PORTS)
+                for match in packet_rules.of_connection((node, self._test), port, ip, peer_port)
+            ]
+        # A container runtime tries IPv6 when IPv4 fails, but not every kernel has it.
+        has_ipv6 = agent.must("probe", host="::1", port=1)["outcome"] in (CONNECTED, REFUSED)
+        return packet_rules.forwarded(node, routes, [LOOPBACK, "::1"] if has_ipv6 else [LOOPBACK], ports)
 
     def _expected_addresses(self, ends: Iterable[str]) -> dict[str, Addresses]:
         """Return the addresses of all nodes.
@@ -211,7 +237,7 @@ class PacketControl:
         """Send `count` messages in one direction. Returns the fraction that arrived, 0 to 1."""
         tag, host = secrets.token_hex(4), self._sink_host(route)
         self._probe_sink(route, "burst", count / 1000, tag=tag, count=count)
-        far, seen, changed = self._context.agent(route[1]), -1, time.monotonic()
+        far, seen, changed = self._agent_at(route[1], route), -1, time.monotonic()
         while time.monotonic() - changed < 0.3:  # until nothing has arrived for 0.3 s
             now = int(far.must("sink", tag=tag, host=host)["arrived"])
             if now != seen:
@@ -227,7 +253,7 @@ class PacketControl:
         Returns `answered`, or the failure.
         """
         if route not in self._kept:
-            self._kept[route] = self._context.agent(route[0]), 1 + secrets.randbits(48)
+            self._kept[route] = self._agent_at(route[0], route), 1 + secrets.randbits(48)
         agent, connection = self._kept[route]
         args = {"within": timeout, "trips": 1, "connection": connection, **self._target(route)}
         answer = agent.call("probe", timeout=2 * timeout + _MARGIN, **args)
@@ -244,6 +270,14 @@ class PacketControl:
             agent.call("hang_up", connection=connection)
 
     # -- inside
+
+    def _agent_at(self, end: str, route: Route) -> AgentClient:
+        """Return the agent that measures at one end of a route. A forwarded connection has both ends at the node."""
+        node = route[1] if route[0] == self._test else route[0]
+        only_forwarded = (
+            end == self._test and self._packets.forwards_ports and not self._packets.test_ips(node)
+        )
+        return self._context.agent(node if only_forwarded else end)
 
     def _call_agent(self, node: str, op: str, **args: Any) -> dict[str, Any]:
         return self._context.agent(node).must(op, fault=self._fault, timeout=30, **args)
@@ -286,6 +320,10 @@ class PacketControl:
         """Return the address of the far end, on the network by which the test reaches the node."""
         node = route[1] if route[0] == self._test else route[0]
         if self._alive([node]) or route not in self._working_address:
+            if self._packets.forwards_ports:
+                if clients := self._packets.test_ips(node):
+                    return self._packets.ips(node)[0] if node == route[1] else clients[0]
+                return LOOPBACK if node == route[1] else packet_rules.TEST_STAND_IN
             ip, _ = split_address(self._context.driver.reach(node, PROBE_PORTS[0]))
             try:
                 return ip if node == route[1] else local_addresses.source_for(ip)
@@ -297,12 +335,13 @@ class PacketControl:
 
     def _sink_host(self, route: Route) -> str:
         """The address on which the far end's sink listens: all at a node, but only one on the user's own machine."""
-        return self._address_on_test_link(route) if route[1] == self._test else ""
+        here = route[1] == self._test and not self._packets.forwards_ports
+        return self._address_on_test_link(route) if here else ""
 
     def _target(self, route: Route) -> dict[str, Any]:
         host = self._sink_host(route)
         agent, port = self._sinks.get((route[1], host), (None, PROBE_PORTS[0]))
-        if self._alive(route[1:]) and agent is not (now := self._context.agent(route[1])):
+        if self._alive(route[1:]) and agent is not (now := self._agent_at(route[1], route)):
             port = int(now.must("sink", host=host)["port"])
             self._sinks[route[1], host] = now, port
         return {"host": next(iter(self._addresses(route))), "port": port}
@@ -312,7 +351,7 @@ class PacketControl:
     ) -> dict[str, Any]:
         """Run an operation of the near end's agent against the sink of the far end."""
         fields = {**self._target(route), **args}
-        return self._context.agent(route[0]).must(
+        return self._agent_at(route[0], route).must(
             op, timeout=times * timeout + _MARGIN, within=timeout, **fields
         )
 

@@ -8,6 +8,7 @@ With a Kubernetes Service it is the other way round: the node that dials sees on
 pod answers. The rules for the ports behind a Service, in both directions, are therefore at the end that accepts.
 
 The lab changes nothing in the test's own network, so the rules for a link with the test are all at the node.
+A forwarded connection reaches a pod from the pod's own loopback address, so only the port tells its directions apart.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ from laila.lab.faults.probes import SOURCE_PORTS
 from laila.lab.remote.fault_agent import EXEMPT, PROBE_PORTS
 
 IN, OUT = "in", "out"
-_NOT_A_PROBE = f"-m multiport ! --ports {PROBE_PORTS[0]}:{PROBE_PORTS[-1]}"
+TEST_STAND_IN = "127.76.65.1"
+"""The loopback address to which a node sends its probes for the test, if the test only has forwarded ports."""
+_PROBES = f"{PROBE_PORTS[0]}:{PROBE_PORTS[-1]}"
+_NOT_A_PROBE = f"-m multiport ! --ports {_PROBES}"
 _FROM_OUTSIDE = "! -i lo"
 """A relay in the node's network passes packets on over loopback with their sender's address. They were already hit."""
 _PROTOCOLS = ("tcp", "udp")
@@ -144,6 +148,22 @@ def with_test(node: str, routes: Sequence[Route], test_ips: Sequence[str]) -> li
     ]
 
 
+def forwarded(
+    node: str, routes: Sequence[Route], loopbacks: Sequence[str], ports: Sequence[int]
+) -> list[Match]:
+    """Return the packets of these routes between a node and the test that use forwarded ports, and their probes."""
+    found = with_test(node, routes, [TEST_STAND_IN])
+    targets = [*(("tcp", str(port)) for port in ports), *((protocol, _PROBES) for protocol in _PROTOCOLS)]
+    for route in routes:
+        end, own, option = (OUT, "-s", "--sport") if node == route[0] else (IN, "-d", "--dport")
+        found += [
+            Match(route, f"{_remote(end, ip)} {own} {ip}", protocol, f"{option} {port}")
+            for ip in loopbacks
+            for protocol, port in targets
+        ]
+    return found
+
+
 def test_exemptions(link: Route, test_ips: Sequence[str], addresses: Mapping[str, Addresses]) -> list[str]:
     """Return the rules that spare packets with an address of the test that are not the test's. `link` is (node, test).
 
@@ -160,6 +180,8 @@ def test_exemptions(link: Route, test_ips: Sequence[str], addresses: Mapping[str
 
 def _remote(end: str, ip: str) -> str:
     """The packets that arrive from an address (IN), or leave for it (OUT)."""
+    if ip_address(ip).is_loopback:  # these leave and then arrive, and must match only once
+        return f"-s {ip} -i lo" if end == IN else f"-d {ip} -o lo"
     return f"-s {ip} {_FROM_OUTSIDE}" if end == IN else f"-d {ip}"
 
 

@@ -20,7 +20,7 @@ spec:
           image: laila-node:dev
           command: [/opt/laila/bin/python3, -uS, /code/server.py]
           env:
-            - {name: PATH, value: /nowhere} # as if the image had no shell
+            - {name: ANTITHESIS_SDK_LOCAL_OUTPUT, value: /tmp/assertions}
             - {name: TOKEN, valueFrom: {secretKeyRef: {name: access, key: token}}}
           ports: [{name: http, containerPort: 8000}]
           resources: {requests: {cpu: 100m}}
@@ -60,7 +60,7 @@ spec:
         - name: server
           image: laila-node:dev
           command: [/opt/laila/bin/python3, -uS, /code/server.py, store]
-          env: [{name: PATH, value: /nowhere}]
+          env: [{name: PATH, value: /nowhere}] # as if the image had no shell
           ports: [{name: http, containerPort: 8000}]
           resources: {requests: {cpu: 100m}}
           readinessProbe: {httpGet: {port: http}, periodSeconds: 1, timeoutSeconds: 5}

@@ -9,21 +9,35 @@ from laila.common.line_channel import LineChannel
 from laila.errors import LabError
 from laila.lab.drivers.capabilities import Agents, Packets, Relays
 from laila.lab.drivers.kubernetes import pod_status
+from laila.lab.drivers.kubernetes.clients import ClientPod
+from laila.lab.drivers.kubernetes.forwarding import PortForwards
 from laila.lab.drivers.kubernetes.machines import POLICY_PERMISSIONS, PROCESS_AGENT, MachineHelpers
 from laila.lab.drivers.kubernetes.pods import NodePods
 from laila.lab.drivers.supervised import AGENT_LEASE
+from laila.lab.topology import Topology
 
 _HOST_NETWORK = "{name} uses the network of its machine (hostNetwork), so a fault would affect others"
 
 
 class PodPackets(Packets):
-    def __init__(self, names: tuple[str, ...], pods: NodePods, machines: MachineHelpers) -> None:
-        self._names = names
+    forwards_ports = True
+
+    def __init__(
+        self,
+        topology: Topology,
+        pods: NodePods,
+        machines: MachineHelpers,
+        forwards: PortForwards,
+        clients: ClientPod | None,
+    ) -> None:
+        self._topology = topology
+        self._forwards = forwards
+        self._clients = clients
         self._pods = pods
         self._machines = machines
 
     def why_unusable(self) -> str:
-        for name in self._names:
+        for name in self._topology.names:
             if (pod := self._pods.find(name)) is not None and pod.spec.host_network:
                 return _HOST_NETWORK.format(name=name)
         return self._machines.why_unusable() or self._pods.denied(
@@ -32,6 +46,19 @@ class PodPackets(Packets):
 
     def ips(self, name: str) -> tuple[str, ...]:
         return self._pods.ips(name)
+
+    def require_test_links(self) -> None:
+        """They need no more than the links between nodes."""
+
+    def test_ips(self, name: str) -> tuple[str, ...]:
+        return pod_status.ips(self._clients.get()) if self._clients else ()
+
+    def forwarded_ports(self, name: str) -> tuple[int, ...]:
+        """The declared ports count too, because the test may first ask for one during a fault."""
+        ports = self._forwards.ports(name) | set(self._topology.node(name).ports.values())
+        if (client := self._topology.client) and client.port:
+            ports.add(client.port)
+        return tuple(sorted(ports))
 
     def service_ports(self, name: str) -> tuple[tuple[str, int], ...]:
         pod, found = self._pods.get(name), set()
@@ -69,19 +96,27 @@ class PodRelays(Relays):
 class PodAgents(Agents):
     """Agents with a lease, so that faults end if the controller dies."""
 
-    def __init__(self, pods: NodePods, machines: MachineHelpers) -> None:
+    def __init__(
+        self, test_name: str, pods: NodePods, machines: MachineHelpers, clients: ClientPod | None
+    ) -> None:
+        self._test_name = test_name
+        self._clients = clients
         self._pods = pods
         self._machines = machines
 
     def open(self, name: str) -> LineChannel:
-        helper, pod = self._machines.of(name), self._pods.get(name)
+        if self._clients and name == self._test_name:
+            pod = self._clients.get()
+            helper, ips = self._machines.on(pod.spec.node_name), pod_status.ips(pod)
+        else:
+            helper, pod, ips = self._machines.of(name), self._pods.get(name), self._pods.ips(name)
         if pod.spec.host_network:
             raise LabError(_HOST_NETWORK.format(name=name))
         argv = [
             *PROCESS_AGENT,
             "network",
             pod.metadata.uid,
-            self._pods.ips(name)[0],
+            ips[0],
             "--lease",
             f"{AGENT_LEASE:g}",
         ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from laila.common.host_port import format_address
 from laila.common.line_channel import LineChannel
@@ -60,6 +61,12 @@ class ClientPod(Clients):
         """Return the name of the pod, starting it if necessary. Raises LabError."""
         files = {f"files/{name}": data for name, data in read_files(self._spec).items()}
         return self._helpers.ensure(_PURPOSE, self._create, files)
+
+    def get(self) -> Any:
+        """Like `ensure`, but return the pod itself."""
+        if (pod := self._pods.named(self.ensure())) is None:
+            raise LabError("the pod of the clients has just been deleted")
+        return pod
 
     def open(self, name: str, number: int = 0) -> LineChannel:
         pod, dns_name = self.ensure(), self._pods.dns_name(name)

@@ -40,6 +40,7 @@ from laila.lab.drivers.capabilities import (
     Relays,
     ResourceLimits,
     Restarts,
+    SdkOutput,
     Shells,
     StateDisks,
 )
@@ -55,6 +56,7 @@ from laila.lab.drivers.kubernetes.machines import MachineHelpers
 from laila.lab.drivers.kubernetes.namespace import RunNamespace, default_name
 from laila.lab.drivers.kubernetes.placement import PodPlacement
 from laila.lab.drivers.kubernetes.pods import NodePods
+from laila.lab.drivers.kubernetes.sdk_output import PodSdkOutput
 from laila.lab.remote import supervisor
 from laila.lab.run_registry import Run
 from laila.lab.topology import BESIDE, POD, Topology
@@ -134,6 +136,7 @@ class KubernetesDriver(Driver):
         self.pods = pods = NodePods(self, self.cluster, self.namespace)
         self._own_namespace = RunNamespace(self, self.cluster, self.namespace)
         self._logs = PodLogs(self, pods)
+        self._sdk_output = PodSdkOutput(self, pods)
         self._forwards = PortForwards(pods)
         self._helpers = HelperPods(self, pods)
         self._machines = MachineHelpers(self, pods, self._helpers)
@@ -144,7 +147,7 @@ class KubernetesDriver(Driver):
             ClientPod(self, client, pods, self._helpers) if client and client.where == POD else None
         )
         signals = PodSignals(self._containers, self._machines)
-        packets = PodPackets(self.topology.names, pods, self._machines)
+        packets = PodPackets(self.topology, pods, self._machines, self._forwards, self._client_pod)
         self._capabilities = {
             Clients: self._client_pod
             or ProgramClients(self, self._local_clients, PodClientLauncher(self, pods)),
@@ -153,7 +156,8 @@ class KubernetesDriver(Driver):
             Pausing: signals,
             Shells: PodShells(self),
             Pods: self._placement,
-            Agents: PodAgents(pods, self._machines),
+            Agents: PodAgents(self.topology.test_name, pods, self._machines, self._client_pod),
+            SdkOutput: self._sdk_output,
             Packets: packets,
             Relays: PodRelays(packets),
             **_UNSUPPORTED,
@@ -215,6 +219,7 @@ class KubernetesDriver(Driver):
         self._containers.wait_ready(name, timeout)
 
     def stop(self, name: str, grace: float = 10.0) -> int:
+        self._sdk_output.save(name)
         code = self._containers.stop(name, grace)
         self._local_clients.kill(name)
         return code

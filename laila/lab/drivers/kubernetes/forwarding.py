@@ -41,6 +41,11 @@ class PortForwards:
                 self._pods.cluster.in_background(self._accept, listener, name, port)
             return self._addresses[name, port]
 
+    def ports(self, name: str) -> set[int]:
+        """Return the ports of a node that have been asked for."""
+        with self._lock:
+            return {port for node, port in self._addresses if node == name}
+
     def close(self) -> None:
         self._closed = True
         for client in self._clients.copy():

@@ -95,13 +95,14 @@ class MachineHelpers:
             raise Unsupported(f"cannot inject a fault into {name}: {reason}")
         if not self._started:  # all at once, so that a fault hits several nodes in quick succession
             pods = filter(pod_status.is_ready, map(self._pods.find, self._driver.topology.names))
-            in_parallel(self._on, {pod.spec.node_name for pod in pods if pod})
+            in_parallel(self.on, {pod.spec.node_name for pod in pods if pod})
             self._started = True
         if not (machine := self._pods.get(name).spec.node_name):
             raise LabError(f"the pod of {name} has no machine yet")
-        return self._on(machine)
+        return self.on(machine)
 
-    def _on(self, machine: str) -> str:
+    def on(self, machine: str) -> str:
+        """Return the helper on a machine."""
         return self.helpers.ensure(f"faults on {machine}", partial(self._create, machine), _scripts())
 
     def _template(self, machine: str) -> Object:
