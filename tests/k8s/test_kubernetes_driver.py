@@ -8,17 +8,19 @@ import json
 import os
 import secrets
 import shutil
+import socket
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from laila.common.concurrency import wait_until
+from laila.common.host_port import split_address
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab.drivers.capabilities import Clients, Pods
 from laila.lab.drivers.kubernetes.driver import KubernetesDriver
@@ -185,7 +187,12 @@ def test_network_faults_hit_forwarded_ports(notes: NotesSystem, tmp_path: Path) 
             began = time.monotonic()
             assert system.works("store-0")
             assert time.monotonic() - began > 1.5, "two round trips: the handshake and the request"
-        for fault in ("reset", "loss", "bandwidth"):
+        with socket.create_connection(split_address(lab.nodes["store-0"].address(8000)), 30) as connection:
+            assert system.works("store-0")  # by now, the older connection has reached the pod
+            with lab.fault("reset@test/store-0"), suppress(ConnectionError):
+                connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+                assert not connection.recv(1)
+        for fault in ("loss", "bandwidth"):
             with lab.fault(f"{fault}@test/store-0"):
                 pass  # it has been proven
 
@@ -209,6 +216,14 @@ def test_a_damaged_file_is_served_and_then_restored(notes: NotesSystem) -> None:
         with notes.lab.fault(f"{kind}:files={b'/damaged'.hex()}@store-0"):
             assert notes.call("store-0", "/damaged") != note
         assert notes.call("store-0", "/damaged") == note
+
+
+@pytest.mark.thorough
+def test_a_node_starts_on_a_damaged_file(notes: NotesSystem) -> None:
+    note = notes.call("store-0", "/damaged", b"a note of some length")
+    schedule = f"flip:files={b'/damaged'.hex()}@store-0+kill@store-0:delay=5"
+    notes.lab.run("register", faults=schedule, settle=0).check()
+    assert notes.call("store-0", "/damaged") == note
 
 
 def test_the_role_edit_is_enough_unless_pod_security_forbids_helpers(

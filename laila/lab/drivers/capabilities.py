@@ -49,6 +49,10 @@ class Shells(Capability):
 
     missing = ""
 
+    def why_missing(self, names: Sequence[str]) -> str:
+        """Say which of these nodes has no shell; empty if none is known to lack one."""
+        return ""
+
 
 class Pausing(Capability):
     """Freezes nodes."""

@@ -22,7 +22,7 @@ from laila.common.concurrency import in_parallel, wait_until
 from laila.errors import BadConfig, LabError
 from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
-from laila.lab.drivers.capabilities import Agents, Capability
+from laila.lab.drivers.capabilities import Agents, Capability, Shells
 from laila.lab.drivers.interception import Interception
 from laila.lab.faults.schedule import ALL, MOST, TIMING, FaultSpec
 
@@ -161,6 +161,13 @@ class FaultContext:
         agents = dict(self.agents)
         self.agents.clear()
         in_parallel(lambda node: agents[node].close(), agents)
+
+
+def missing_shell(driver: Driver, spec: FaultSpec | None) -> str:
+    """Why a fault cannot run scripts on its nodes; empty if it can. A role or a random choice can fall on any node."""
+    names = driver.topology.names
+    targets = [name for group in (spec.groups if spec else ()) for name in group]
+    return driver.require(Shells).why_missing(targets if targets and set(targets) <= set(names) else names)
 
 
 def undo_by_agents(driver: Driver, op: str, requests: Mapping[str, Mapping[str, Any]]) -> None:

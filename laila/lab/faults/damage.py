@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 from laila.common.concurrency import wait_until
 from laila.errors import BadConfig
 from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
-from laila.lab.drivers.capabilities import Pausing, Shells
-from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option
+from laila.lab.drivers.capabilities import Pausing
+from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option, missing_shell
 from laila.lab.faults.probes import run_script
 from laila.lab.faults.schedule import FaultSpec
 
@@ -190,7 +190,7 @@ class Damage(NodeFault):
     def unsupported_reason(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
         """The files must be named, by the fault or by the topology."""
         if spec is None or "files" in spec.options or driver.topology.data_files:
-            return unsupported_reason(driver, Shells)
+            return missing_shell(driver, spec)
         return f"the topology has no `data_files`; name the files: {cls.kind}:files=PATTERN"
 
     def _facts(self) -> dict[str, Any]:

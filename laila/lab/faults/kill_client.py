@@ -15,8 +15,7 @@ from typing import Any, ClassVar
 
 from laila.common.line_channel import LineChannel
 from laila.errors import LabError
-from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
-from laila.lab.drivers.capabilities import Shells
+from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.faults.base import (
     Fault,
     FaultContext,
@@ -24,6 +23,7 @@ from laila.lab.faults.base import (
     Option,
     Unrecovered,
     chosen,
+    missing_shell,
     start_exited,
 )
 from laila.lab.faults.probes import ProcessInfo
@@ -95,7 +95,7 @@ class KillClient(Fault, kind="kill-client"):
     def unsupported_reason(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
         if driver.topology.clients_outlive_nodes:
             return 'it kills clients on the nodes; give the client where = "beside"'
-        return unsupported_reason(driver, Shells)
+        return missing_shell(driver, spec)
 
     def inject(self) -> None:
         """Wait for busy clients and kill them. Raises FaultHadNoEffect if none can be caught in time."""

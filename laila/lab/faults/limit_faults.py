@@ -21,7 +21,7 @@ from typing import Any
 from laila.common.concurrency import in_parallel
 from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, ExitStatus, NodeState, require_state
-from laila.lab.drivers.capabilities import ResourceLimits, Shells
+from laila.lab.drivers.capabilities import ResourceLimits
 from laila.lab.drivers.linux.cgroups import Usage
 from laila.lab.faults.base import (
     FaultContext,
@@ -29,6 +29,7 @@ from laila.lab.faults.base import (
     NodeFault,
     NotHealed,
     Option,
+    missing_shell,
 )
 from laila.lab.faults.probes import KILLED, exit_message, incarnation, process_tree, reason, run_script, shell
 from laila.lab.faults.process_faults import NodeProcesses, restart_exited
@@ -246,11 +247,14 @@ class NoFiles(NodeFault, kind="nofile"):
     """Nodes cannot open any more files or connections."""
 
     may_stop_nodes = True
-    capability = Shells
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
         self._processes = NodeProcesses(self)
+
+    @classmethod
+    def unsupported_reason(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
+        return missing_shell(driver, spec)
 
     def _snapshot(self, name: str) -> list[OpenFiles]:
         self._processes.record(name)

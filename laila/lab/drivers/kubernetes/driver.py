@@ -276,9 +276,11 @@ class PodShells(Shells):
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
 
-    def why_unusable(self) -> str:
+    def why_missing(self, names: Sequence[str]) -> str:
         running = [
-            node for node in self._driver.topology.nodes if self._driver.state(node.name) is NodeState.RUNNING
+            self._driver.topology.node(name)
+            for name in names
+            if self._driver.state(name) is NodeState.RUNNING
         ]
         for node in {node.workload: node for node in running}.values():
             with contextlib.suppress(LabError):
@@ -321,7 +323,11 @@ class PodFiles(Files):
         write_file(self._pods.cluster, self._pods.location(name), f"{self.state_path(name)}/{path}", data)
 
     def exec_offline(self, name: str, argv: Sequence[str], *, timeout: float = 30.0) -> Output:
-        require_state(self._driver, name, ALIVE, "reach the files in the pod of")
+        if self._driver.state(name) not in ALIVE:
+            raise LabError(
+                f"cannot reach the files of {name} while its container is down; to start it on a damaged file, kill "
+                f"it afterwards: flip@{name}+kill@{name}:delay=5"
+            )
         return _exec(self._pods, name, argv, timeout)
 
 
