@@ -323,7 +323,7 @@ class PacketControl:
             if self._packets.forwards_ports:
                 if clients := self._packets.test_ips(node):
                     return self._packets.ips(node)[0] if node == route[1] else clients[0]
-                return LOOPBACK if node == route[1] else packet_rules.TEST_STAND_IN
+                return LOOPBACK if node == route[1] else packet_rules.TEST_LOOPBACK
             ip, _ = split_address(self._context.driver.reach(node, PROBE_PORTS[0]))
             try:
                 return ip if node == route[1] else local_addresses.source_for(ip)

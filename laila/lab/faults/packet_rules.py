@@ -24,7 +24,7 @@ from laila.lab.faults.probes import SOURCE_PORTS
 from laila.lab.remote.fault_agent import EXEMPT, PROBE_PORTS
 
 IN, OUT = "in", "out"
-TEST_STAND_IN = "127.76.65.1"
+TEST_LOOPBACK = "127.76.65.1"
 """The loopback address to which a node sends its probes for the test, if the test only has forwarded ports."""
 _PROBES = f"{PROBE_PORTS[0]}:{PROBE_PORTS[-1]}"
 _NOT_A_PROBE = f"-m multiport ! --ports {_PROBES}"
@@ -152,7 +152,7 @@ def forwarded(
     node: str, routes: Sequence[Route], loopbacks: Sequence[str], ports: Sequence[int]
 ) -> list[Match]:
     """Return the packets of these routes between a node and the test that use forwarded ports, and their probes."""
-    found = with_test(node, routes, [TEST_STAND_IN])
+    found = with_test(node, routes, [TEST_LOOPBACK])
     targets = [*(("tcp", str(port)) for port in ports), *((protocol, _PROBES) for protocol in _PROTOCOLS)]
     for route in routes:
         end, own, option = (OUT, "-s", "--sport") if node == route[0] else (IN, "-d", "--dport")
