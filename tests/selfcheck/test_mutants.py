@@ -16,7 +16,7 @@ import pytest
 from laila.lab.drivers import Choice
 from laila.lab.drivers.linux import disks
 from laila.lab.faults import KINDS
-from laila.lab.faults.process_faults import PodFault
+from laila.lab.faults.pods.base import PodFault
 from laila.lab.faults.requests.base import RequestFault
 from laila.lab.report.result import RunResult, RunVerdict
 from laila.lab.run import trial_steps as trials
