@@ -13,7 +13,7 @@ from laila.artifacts import Artifact, Finding, TrustSet, load_maif
 from laila.artifacts.contents import VALUE_TYPE
 from laila.cli.command import Command, command, group, option, trust_options
 from laila.cli.output import print_result, trust_set, when
-from laila.common.display.formatting import plain, size, table
+from laila.common.display.formatting import plain, quantity, size, table
 from laila.errors import ArtifactError, NotFound, StorageError
 from laila.stores.shared.certificate_file import CertificateFile
 
@@ -75,7 +75,7 @@ def _report_unreadable(arguments: argparse.Namespace, error: ArtifactError) -> i
 
 def _verdict(artifact: Artifact, findings: list[Finding], trust: TrustSet | None) -> str:
     if findings:
-        return f"{len(findings)} finding{'s' if len(findings) > 1 else ''}"
+        return quantity(len(findings), "finding")
     signer = f"{plain(artifact.signer_id)}, key {(artifact.signer or '')[:16]}…"
     return f"intact, signed by {signer}" + (", trusted" if trust is not None else " (no trust set was given)")
 

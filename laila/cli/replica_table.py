@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from laila.cli.output import when
-from laila.common.display.formatting import plain, size, span, table
+from laila.common.display.formatting import plain, quantity, size, span, table
 from laila.stores.replicated.model.configuration import Configuration, Member
 from laila.stores.replicated.model.quorum_call import accept_advice, with_location
 
@@ -62,7 +62,11 @@ def quorum_summary(report: Mapping[str, Any]) -> str:
     if report["quorum"]:
         spare = report["fit"] - needed
         more = f"{spare} more may fail" if spare else "no other may fail"
-        exception = f" (except for {_names(count)}, see below)" if (count := report["lost"]["count"]) else ""
+        exception = (
+            f" (except for {quantity(count, 'name')}, see below)"
+            if (count := report["lost"]["count"])
+            else ""
+        )
         return f"quorum: {summary}, {needed} are needed; saves and loads work{exception}, {more}"
     return (
         f"quorum LOST: {summary}, {needed} are needed; saves and loads fail, saved versions are kept: "
@@ -97,8 +101,8 @@ def verify_lines(report: Mapping[str, Mapping[str, Mapping[str, Any]]], agreeing
     if len(shown) > _MAX_ROWS:
         lines.append(f"and {len(shown) - _MAX_ROWS:,} more names; --json lists them")
     if len(agreed) == len(report):
-        return [*lines, f"all replicas agree on {_names(len(report))}"]
-    summary = f"replicas agree on {len(agreed):,} of {_names(len(report))}"
+        return [*lines, f"all replicas agree on {quantity(len(report), 'name')}"]
+    summary = f"replicas agree on {len(agreed):,} of {quantity(len(report), 'name')}"
     return [*lines, f"{summary}; {_remedy(shown)} brings the others up to date"]
 
 
@@ -139,7 +143,7 @@ def comparison_lines(report: Mapping[str, Any]) -> list[str]:
     if len(differing) > _MAX_ROWS:
         lines.append(f"and {len(differing) - _MAX_ROWS:,} more names; --json lists them")
     lines += [_replica_error(where, why) for where, why in report["unreachable"].items()]
-    names = _names(report["names"])
+    names = quantity(report["names"], "name")
     if differing:
         lines.append(f"{len(differing):,} of {names} differ; `laila replicas repair` brings them up to date")
     else:
@@ -207,10 +211,6 @@ def member_lines(report: Mapping[str, Any]) -> list[str]:
     return lines
 
 
-def _names(count: int) -> str:
-    return f"{count:,} {'name' if count == 1 else 'names'}"
-
-
 def _number(value: int | None) -> str:
     return "-" if value is None else f"{value:,}"
 
@@ -222,7 +222,7 @@ def _problem(item: Mapping[str, Any]) -> str:
 def repair_lines(report: Mapping[str, Any]) -> list[str]:
     """The results of a repair, and its failures."""
     lines = [
-        f"{_names(report['checked'])} compared, {report['repairs']:,} repaired, {size(report['bytes'])} moved "
+        f"{quantity(report['checked'], 'name')} compared, {report['repairs']:,} repaired, {size(report['bytes'])} moved "
         f"in {span(report['seconds'])}"
     ]
     lines += [f"{plain(where)}: was rebuilt, and counts again" for where in report["rebuilt"]]
@@ -232,7 +232,9 @@ def repair_lines(report: Mapping[str, Any]) -> list[str]:
     if (more := report["failures"] - min(len(failed), _MAX_ROWS)) > 0:
         lines.append(f"and {more:,} more that failed")
     lines += [
-        f"{plain(where)}: still {_names(count)} behind" for where, count in report["left"].items() if count
+        f"{plain(where)}: still {quantity(count, 'name')} behind"
+        for where, count in report["left"].items()
+        if count
     ]
     if report["ok"]:
         lines.append("every replica has the newest version of every name that was compared")

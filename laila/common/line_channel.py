@@ -401,6 +401,7 @@ def run_to_end(program: Program, timeout: float, what: str) -> Output:
     deadline = time.monotonic() + timeout
     outputs: dict[int, list[bytes]] = {STDOUT: [], STDERR: []}
     lost: list[LabError] = []
+    collected = threading.Event()  # after Ctrl-C interrupts `Thread.join`, the next one does not wait
 
     def collect() -> None:
         try:
@@ -408,20 +409,21 @@ def run_to_end(program: Program, timeout: float, what: str) -> Output:
                 outputs[read[0]].append(read[1])
         except LabError as error:
             lost.append(error)
+        finally:
+            collected.set()
 
-    reader = threading.Thread(target=collect, name=f"output of {what}", daemon=True)
-    reader.start()
+    threading.Thread(target=collect, name=f"output of {what}", daemon=True).start()
     try:
         program.end_input()
-        reader.join(timeout)
+        collected.wait(timeout)
         if lost:
             raise LabError(f"{what}: {lost[0]}")
-        if reader.is_alive() or not program.wait(max(5.0, deadline - time.monotonic())):
+        if not collected.is_set() or not program.wait(max(5.0, deadline - time.monotonic())):
             with contextlib.suppress(LabError):
                 program.end()
             raise DeadlineExceeded(f"waited {timeout:g} s for {what}")
         return Output(program.code(), b"".join(outputs[STDOUT]), b"".join(outputs[STDERR]))
     finally:
         program.unblock()
-        reader.join(1.0)
+        collected.wait(1.0)
         program.close()

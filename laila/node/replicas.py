@@ -237,6 +237,8 @@ class ServedReplica:
         """Called whenever the store has been opened."""
         self.create_store: Callable[[], None] | None = None
         """Creates the store. It is called while a call waits for it, if this replica and all peers are blank."""
+        self.will_join = False
+        """Whether the node's StatefulSet includes it, so that it becomes a member without an operator."""
         self._store: ReplicatedStore | None = None
         self._last_error: str | None = None
         self._member_id = ""

@@ -166,6 +166,7 @@ class Scaler:
         if count > MAX_MEMBERS:
             raise BadConfig(f"a store has at most {MAX_MEMBERS} members; scale the StatefulSet down")
         for served in self._replicas if count else ():  # no pods is a pause, and the members stay
+            served.will_join = self._pods.ordinal < count
             if (store := served.current_store) is not None:
                 self._reconcile(served, store, count)
 

@@ -22,6 +22,10 @@ _TIMEOUT_SHARE = 1 / 6
 """The part of `request_timeout` that a call waits for a quorum. Its caller should get QuorumLost rather than a timeout,
 even if the call first had to wait for a worker.
 """
+_JOIN_TIMEOUT_SHARE = 3 / 4
+"""The part that it waits for its pod to join the store. All pods of a new cluster are ready and get calls, but the store
+may be created on only some of them, and cluster DNS can hide the others for 30 seconds.
+"""
 
 
 class ServedPool(ReplicatedPool):
@@ -31,13 +35,14 @@ class ServedPool(ReplicatedPool):
         Pool.__init__(self)  # there is no store to pass on yet
         self._served = served
         self._timeout = request_timeout * _TIMEOUT_SHARE
+        self._join_timeout = request_timeout * _JOIN_TIMEOUT_SHARE
         self._where = served.name
         served.on_open = self._expiry.supervise  # not earlier, or its reads would create the store
 
     @property
     def store(self) -> ReplicatedStore:
         self._check_open()
-        return self._served.store(self._timeout)
+        return self._served.store(self._join_timeout if self._served.will_join else self._timeout)
 
     @property
     def _entries(self) -> Entries:

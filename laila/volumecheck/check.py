@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
+from laila.common.display.formatting import quantity
 from laila.common.system.mounts import Mount
 from laila.errors import BadValue, LailaError
 from laila.volumecheck.locking import FCNTL, FLOCK
@@ -123,14 +124,10 @@ def _connect_nodes(group: Participants) -> list[Evidence]:
         seen.setdefault(replace(member.mount, device="", root="", point=""), []).append(where)
     summary = "; ".join(f"{', '.join(names)}: {mount}" for mount, names in seen.items())
     numbers = {"nodes": len(group.members), "kernels": group.kernels, "clients": group.clients}
-    found = [Evidence("nodes", OK, f"{summary} ({_kernels(group)})", numbers)]
+    found = [Evidence("nodes", OK, f"{summary} ({quantity(group.kernels, 'kernel')})", numbers)]
     if known := dead_machine_note(member.mount for member in group.members):
         found.append(Evidence("dead machine", NOTE, known))
     return found
-
-
-def _kernels(group: Participants) -> str:
-    return "1 kernel" if group.kernels == 1 else f"{group.kernels} kernels"
 
 
 def _judge(group: Participants, evidence: list[Evidence]) -> VolumeVerdict:
@@ -152,7 +149,7 @@ def _judge(group: Participants, evidence: list[Evidence]) -> VolumeVerdict:
         remedy = "name nodes that mount the volume themselves"
         answer, reason = UNKNOWN, f"all nodes use one mount ({first}) of one kernel; {remedy}"
     else:
-        nodes = f"{len(mounts)} nodes ({group.clients} mounts on {_kernels(group)}, {first.fstype})"
+        nodes = f"{len(mounts)} nodes ({group.clients} mounts on {quantity(group.kernels, 'kernel')}, {first.fstype})"
         answer, reason = SAFE, f"locks excluded and every read was fresh between {nodes}"
     return VolumeVerdict(answer, reason, tuple(evidence), first, names, time.time(), one_kernel, mounts)
 

@@ -99,6 +99,13 @@ def test_what_it_cannot_rotate_stays_unchanged(files: list[Path]) -> None:
     assert files[0].read_text() == OLD
 
 
+def test_the_old_secret_is_not_saved_in_a_file_that_is_rewritten(files: list[Path]) -> None:
+    files[0].with_name("old").symlink_to(files[1])
+    with pytest.raises(BadConfig, match="the rotation rewrites"):
+        rotate(files)
+    assert list(map(read_secrets, files)) == [[OLD]] * 2
+
+
 def test_a_tool_that_echoes_the_secret_does_not_reveal_it() -> None:
     with pytest.raises(Unreachable, match=r"^bad \[secret\]$"):
         run_tool("sh", "-c", "cat >&2; exit 1", stdin=f"bad {OLD}", hide=[OLD])

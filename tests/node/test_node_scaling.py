@@ -6,6 +6,7 @@ import os
 import re
 import socket
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ import pytest
 from laila import Policy, constant, new_secret
 from laila.errors import BadConfig, QuorumLost, Unreachable
 from laila.maif import create_maif
-from laila.node import daemon, scaling, stopping
+from laila.node import daemon, scaling, served_pool, stopping
 from laila.node.config import load
 from laila.node.settings import ListenAddress
 from laila.peering.transport.identity import Identity
@@ -130,6 +131,28 @@ def test_members_join_leave_and_join_again_with_their_old_volumes(pods: Pods) ->
     pods.wait_for_members(5)
     pods.stop(0, 1)
     assert pods.policy(4).remember(nickname="kept").data == "second"
+
+
+@pytest.mark.real
+def test_a_call_waits_longer_for_its_pod_to_join_than_for_a_quorum(
+    pods: Pods, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(served_pool, "_TIMEOUT_SHARE", 0.0)
+    pods.start(3)
+    served, pool = pods.running[3].state.replicas[0], pods.policy(3).memory.alpha_pool
+    with pytest.raises(QuorumLost, match="is blank"):
+        pool.store.status()
+
+    for ordinal in range(3):
+        pods.running[ordinal].state.scaler.close()
+        pods.running[ordinal].state.scaler._thread.join()
+    pods.scale = 4
+    wait_until(lambda: served.will_join, "the new scale")
+    with ThreadPoolExecutor() as executor:
+        opened = executor.submit(lambda: pool.store)
+        wait_until(lambda: served._waiting or opened.done(), "the call")
+        pods.running[0].state.scaler.reconcile()
+        assert opened.result().view.store == pods.store(0).view.store
 
 
 @pytest.mark.real

@@ -13,6 +13,7 @@ from dataclasses import replace
 
 from laila import topologies
 from laila.cli.output import print_result
+from laila.common.display.formatting import quantity
 from laila.errors import BadConfig
 from laila.lab import drivers
 from laila.lab.campaign.search import SHRINK_SECONDS, Campaign, CampaignBudget, findings, prepare_for_campaign
@@ -146,7 +147,7 @@ def _display(
 ) -> progress.ProgressDisplay:
     """Create the progress display. With --json it goes to stderr."""
     driver = f"{choice.name} driver ({choice.reason})"
-    title = f"laila lab {command} {options.topology}: {len(topology.nodes)} nodes, {driver}"
+    title = f"laila lab {command} {options.topology}: {quantity(len(topology.nodes), 'node')}, {driver}"
     return progress.for_stream(sys.stderr if options.json else sys.stdout, title + more)
 
 

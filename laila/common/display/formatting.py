@@ -37,3 +37,8 @@ def size(count: float | None) -> str:
             return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
         count /= 1024
     return f"{count:.1f} TiB"
+
+
+def quantity(count: int, noun: str) -> str:
+    """A count with a noun that has a regular plural: "1 node", "1,200 names"."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"

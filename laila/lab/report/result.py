@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from laila.common.display.formatting import quantity
 from laila.lab import idle_links
 from laila.lab.history import assertions, client_errors
 
@@ -158,7 +159,8 @@ class RunResult:
         kinds = counted(str(one["what"]) for one in self.faults)
         operations = sum(int(one["operations"]) for one in self.judgements)
         during = f"under faults ({kinds})" if kinds else "without faults"
-        return f"{operations:,} operations through {len(self.nodes)} nodes were answered correctly {during}: {checks}."
+        nodes = quantity(len(self.nodes), "node")
+        return f"{operations:,} operations through {nodes} were answered correctly {during}: {checks}."
 
     @property
     def _caveats(self) -> str:

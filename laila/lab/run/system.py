@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, cast
 
+from laila.common.display.formatting import quantity
 from laila.errors import BadConfig
 from laila.lab import workloads
 from laila.lab.drivers.base import Driver
@@ -141,7 +142,7 @@ def start_nodes(context: StepContext) -> str:
         context.history.event("up", f"{name} started", node=name)
     context.set_status("waiting for nodes to be ready")
     context.each(context.session.wait_started)
-    return f"{len(context.names)} nodes are ready"
+    return f"{quantity(len(context.names), 'node')} ready"
 
 
 START = Step(

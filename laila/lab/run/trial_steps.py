@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 
+from laila.common.display.formatting import quantity
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab import idle_links, workloads
 from laila.lab.checkers.verdict import Verdict, format_excuses, format_remarks
@@ -238,7 +239,8 @@ def _summarize(trial: Trial) -> str:
         parts.append(f"not covered: {idle_links.listed(idle)}")
     counts = Counter(op.outcome for ops in trial.ops.values() for op in ops)
     return (
-        f"{counts.total()} operations of {len(trial.workloads)} workloads through {len(trial.context.names)} nodes, "
+        f"{counts.total()} operations of {quantity(len(trial.workloads), 'workload')} "
+        f"through {quantity(len(trial.context.names), 'node')}, "
         f"{counts['unknown']} of them without an answer{format_excuses(trial.judgements)}; {'; '.join(parts)}"
     )
 
