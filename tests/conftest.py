@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 import hypothesis
 import pytest
 
+from laila.peering.policy import policies
 from tests.support.effort import THOROUGH, slow_clients
 
 if TYPE_CHECKING:
@@ -75,6 +76,14 @@ def pytest_configure() -> None:
     """Let Ctrl-C reach the programs that tests start, which a shell's background jobs (`./tools/test &`) ignore."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def no_policy_outlives_its_module() -> Iterator[None]:
+    """Many calls create a default policy. The stores of whichever module runs next would dial through it."""
+    yield
+    for policy in policies():
+        policy.close()
 
 
 @pytest.fixture

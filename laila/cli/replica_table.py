@@ -222,8 +222,8 @@ def _problem(item: Mapping[str, Any]) -> str:
 def repair_lines(report: Mapping[str, Any]) -> list[str]:
     """The results of a repair, and its failures."""
     lines = [
-        f"{quantity(report['checked'], 'name')} compared, {report['repairs']:,} repaired, {size(report['bytes'])} moved "
-        f"in {span(report['seconds'])}"
+        f"{quantity(report['checked'], 'name')} compared, {report['repairs']:,} repaired, "
+        f"{size(report['bytes'])} moved in {span(report['seconds'])}"
     ]
     lines += [f"{plain(where)}: was rebuilt, and counts again" for where in report["rebuilt"]]
     lines += [_replica_error(where, reason) for where, reason in report["unreachable"].items()]

@@ -23,8 +23,8 @@ _TIMEOUT_SHARE = 1 / 6
 even if the call first had to wait for a worker.
 """
 _JOIN_TIMEOUT_SHARE = 3 / 4
-"""The part that it waits for its pod to join the store. All pods of a new cluster are ready and get calls, but the store
-may be created on only some of them, and cluster DNS can hide the others for 30 seconds.
+"""The part that it waits for its pod to join the store. All pods of a new cluster are ready and get calls, but the
+store may be created on only some of them, and cluster DNS can hide the others for 30 seconds.
 """
 
 

@@ -507,7 +507,7 @@ class Pods(Capability):
     A `workload` is written as in `NodeSpec.workload`. No method waits for the cluster to act on a request.
     """
 
-    missing = "nodes of the {driver} driver are not pods; use --driver kubernetes"
+    missing = "nodes of the {driver} driver are not pods; this needs a system that runs on Kubernetes"
     claims: VolumeClaims
 
     @abc.abstractmethod
