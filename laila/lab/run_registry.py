@@ -90,9 +90,17 @@ class Run:
     def save(self) -> None:
         """Write the record atomically."""
         text = json.dumps(dataclasses.asdict(self), indent=1)
-        with _home_locked(fcntl.LOCK_SH):  # `sweep` must not see the directory without a record
+        with _locked(home(), fcntl.LOCK_SH):  # `sweep` must not see the directory without a record
             self.path.mkdir(mode=0o700, exist_ok=True)
             replace_durably(self.path / "run.json", text.encode(), 0o600)
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[bool]:
+        """Exclude other processes that lock this run. Yields whether it is still registered."""
+        with contextlib.ExitStack() as stack:
+            with contextlib.suppress(FileNotFoundError):
+                stack.enter_context(_locked(self.path, fcntl.LOCK_EX))
+            yield self.path.exists()
 
     def forget(self) -> None:
         """Remove the record and all other files in the run's registry directory."""
@@ -126,7 +134,7 @@ def sweep() -> None:
 
     Does nothing while another process is saving a record.
     """
-    with _home_locked(fcntl.LOCK_EX | fcntl.LOCK_NB) as locked:
+    with _locked(home(), fcntl.LOCK_EX | fcntl.LOCK_NB) as locked:
         for path in home().glob(_RUN_IDS) if locked else ():
             with contextlib.suppress(OSError):  # the run may be ending right now
                 if all(file.match(f"run.json.*{TEMPORARY}") for file in path.iterdir()):
@@ -134,9 +142,9 @@ def sweep() -> None:
 
 
 @contextlib.contextmanager
-def _home_locked(operation: int) -> Iterator[bool]:
-    """Hold a flock on the registry's directory. Yields False if the lock is taken or not supported."""
-    with closing(os.open(home(), os.O_RDONLY | os.O_DIRECTORY)) as directory:
+def _locked(path: Path, operation: int) -> Iterator[bool]:
+    """Hold a flock on a directory. Yields False if the lock is taken or not supported."""
+    with closing(os.open(path, os.O_RDONLY | os.O_DIRECTORY)) as directory:
         try:
             fcntl.flock(directory, operation)
             locked = True

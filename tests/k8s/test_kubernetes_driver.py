@@ -26,6 +26,7 @@ from laila.lab.drivers.capabilities import Clients, Pods
 from laila.lab.drivers.kubernetes.driver import KubernetesDriver
 from laila.lab.drivers.kubernetes.namespace import ENFORCE
 from laila.testing import Lab, RuleBasedWorkload, always, operation, unique
+from tests.k8s.killed_lab import kill_lab, wait_for_watchdog
 
 NOTES = Path(__file__).parent / "notes"
 IMAGE = os.environ.get("LAILA_TEST_IMAGE", "laila-node:dev")
@@ -264,7 +265,9 @@ def test_the_role_edit_is_enough_unless_pod_security_forbids_helpers(
 
 CRASH = """
 import os, sys
+from laila.lab.drivers.kubernetes.driver import KubernetesDriver
 from laila.testing import Lab
+KubernetesDriver.needs_watchdog = False  # as if the whole machine died
 lab = Lab.start(sys.argv[1])
 with lab.fault("isolate@web-0"), lab.fault("pause@store-0"), lab.fault("kill@web-1"):
     os.kill(os.getpid(), 9)
@@ -432,6 +435,18 @@ def test_cluster_scoped_objects_that_others_own_or_use_stay(tmp_path: Path) -> N
         assert len(kubectl("get", *outside, "-o=name").split()) == 3
     finally:
         kubectl("delete", *outside, "--wait=false")
+
+
+@pytest.mark.parametrize("with_gc", [False, pytest.param(True, marks=pytest.mark.thorough)])
+def test_a_killed_lab_leaves_no_namespace_and_no_cluster_scoped_object(tmp_path: Path, with_gc: bool) -> None:
+    file, name = write_chart(tmp_path)
+    run_id = kill_lab(file, "pause@idle-0")
+    if with_gc:
+        laila_lab("gc")
+    else:
+        wait_for_watchdog(run_id)
+    created = f"namespace/laila-lab-{run_id}", f"clusterrole/{name}", f"crd/things.{name}"
+    assert not kubectl("get", *created, "--ignore-not-found")
 
 
 def test_a_chart_with_hooks_and_cluster_scoped_objects(tmp_path: Path) -> None:

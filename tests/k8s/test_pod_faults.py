@@ -23,6 +23,7 @@ from laila.lab.run import fault_selection
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan
 from laila.topologies import load
+from tests.k8s.killed_lab import kill_lab, wait_for_watchdog
 from tests.support.fault_conformance import holding, made
 
 NAMESPACE = f"pod-faults-{secrets.token_hex(3)}"
@@ -244,6 +245,14 @@ def test_a_claim_that_a_completed_pod_holds_is_refused(
         assert replaced(before) == set()
     finally:
         kubectl("delete", "pod/backup")
+
+
+def test_the_watchdog_undoes_a_scaling_and_a_drain(lab_home: Path) -> None:
+    before = cordoned()
+    wait_for_watchdog(kill_lab(lab_home / "app.toml", "scale@db-0", "drain@db-0"))
+    assert cordoned() == before
+    assert objects("statefulsets")["db"]["spec"]["replicas"] == 2
+    kubectl("rollout", "status", "statefulset/db", "deployment/web")
 
 
 def test_a_scaling_by_the_owner_after_a_crash_is_kept(attached: LabController) -> None:

@@ -91,6 +91,8 @@ class Driver(abc.ABC):
     """The kinds of volumes that a topology may have."""
     limitations: ClassVar[tuple[str, ...]] = ()
     """How the nodes differ from a real deployment, one sentence each, for the report."""
+    needs_watchdog: ClassVar[bool] = False
+    """Whether a crashed run is removed at once, because others would suffer from it until `laila lab gc`."""
     borrowed: bool = False
     """Whether the nodes' machines or containers outlive the run, along with any fault that could not be undone."""
 

@@ -11,7 +11,7 @@ import secrets
 import shutil
 import tempfile
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, closing
+from contextlib import AbstractContextManager, ExitStack, closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -30,7 +30,7 @@ from laila.lab.report import render, run_folder
 from laila.lab.report.evidence_page import causes_of
 from laila.lab.report.result import RunResult, StepResult
 from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, RESULT, SavedRun
-from laila.lab.run import fault_selection, trial_steps
+from laila.lab.run import fault_selection, persistent_labs, trial_steps
 from laila.lab.run.assertions import AssertionCollector
 from laila.lab.run.manual import ManualActions
 from laila.lab.run.node import Node
@@ -92,6 +92,7 @@ class LabController:
         self._run_count = 0
         self._environment: dict[str, Any] = {}
         self._left_behind: Sequence[str] = ()
+        self._watchdog = ExitStack()
         self._register(topology, mode)
 
     def _register(self, topology: Topology, mode: str) -> None:
@@ -102,6 +103,8 @@ class LabController:
         try:
             self.manual = ManualActions(self.driver, self.seed, self.wait_ready, self.interception)
             """Injects faults and controls nodes outside of a plan. Its actions appear in the reports of runs."""
+            if self.driver.needs_watchdog:
+                self._watchdog.callback(persistent_labs.start_watchdog(self.run_id).close)
         except BaseException:
             with closing(self.driver):
                 self.driver.run.forget()
@@ -195,7 +198,7 @@ class LabController:
             self.keep()
             return
         self._closed = True
-        with uninterruptible(), closing(self.driver):
+        with uninterruptible(), self._watchdog, closing(self.driver):
             self._assertions.close()
             self.manual.close()
             self.interception.close()
@@ -213,6 +216,7 @@ class LabController:
         self.interception.close()
         self.driver.run = run_registry.make_persistent(self.driver.run)
         self._closed = True
+        self._watchdog.close()
         self.driver.close()
 
     def __enter__(self) -> LabController:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from laila.common.concurrency import in_parallel
+from laila.common.concurrency import in_parallel, wait_until
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers, run_registry, topology_file
 from laila.lab.drivers.base import ALIVE, Driver
@@ -15,9 +16,12 @@ from laila.lab.faults import fault_journal, healing
 from laila.lab.process_id import ProcessId
 from laila.lab.signals import uninterruptible
 from laila.lab.topology import NodeSpec, Topology
+from laila.lab.watchdog import Watchdog
 
 _UNRECORDED = Topology("unrecorded", (NodeSpec("node"),))
 """Stands in for the topology of a run without a record. Removing a run needs only its labels."""
+_EXIT_TIMEOUT = 60.0
+"""Seconds that a dying controller may still exist after its watchdog has noticed."""
 
 
 def find(run_id: str | None) -> run_registry.Run:
@@ -98,7 +102,7 @@ def collect(*, everything: bool = False) -> list[Collected]:
         alive = not job_ended[run.run_id] if run.run_id in job_ended else run.controller.alive
         gone = abandoned(run) or (everything and not (run.state == "working" and alive))
         if gone or run.state == "persistent":
-            done += _collected(run, gone)
+            done += _collected_once(run) if gone else _collected(run, gone=False)
     orphans = {run.run_id for run in found if abandoned(run) and (run.mode == "check" or everything)}
     orphans -= {run.run_id for run in run_registry.runs()} | {one.run_id for one in done}
     # Listed again, because a controller may have removed its run and ended since the first time.
@@ -106,6 +110,25 @@ def collect(*, everything: bool = False) -> list[Collected]:
         if run.run_id in orphans:
             done += _collected(run)
     return done
+
+
+def start_watchdog(run_id: str) -> Watchdog:
+    """Remove a run if this process, its controller, dies before it has closed the result."""
+    program = f"from {__name__} import collect_after_crash; collect_after_crash({run_id!r})"
+    return Watchdog([sys.executable, "-P", "-c", program])
+
+
+def collect_after_crash(run_id: str) -> None:
+    """Remove one run as `collect` would. If that fails, its record stays for `laila lab gc`."""
+    run = run_registry.load(run_id)
+    if wait_until(lambda: run.abandoned, _EXIT_TIMEOUT):
+        _collected_once(run)
+
+
+def _collected_once(run: run_registry.Run) -> list[Collected]:
+    """Remove a registered run, or wait while its watchdog or another `gc` does so."""
+    with run.locked() as registered:
+        return _collected(run) if registered else []
 
 
 def _collected(run: run_registry.Run, gone: bool = True) -> list[Collected]:

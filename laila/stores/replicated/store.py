@@ -136,7 +136,7 @@ class ReplicatedStore(Closable):
         trust: The signers whose versions are accepted. Defaults to `identity` and everyone who knows `secret`.
         secret: The cluster's secret. It authenticates connections to nodes, and makes the processes that share it trust
             each other's signatures. Defaults to the content of `LAILA_SECRET_FILE`.
-        policy: The policy whose links and pools are used. Defaults to the active one, if there is one.
+        policy: The policy whose links and pools are used. Defaults to the oldest one of this process, if any.
         timeout: The deadline of a save or a load, in seconds, even while its bytes are flowing. By default there is no
             deadline, and a call fails after 30 seconds without progress.
         state: A private directory for saved indexes, and for hints about versions that replicas missed. Defaults to the

@@ -124,6 +124,7 @@ class KubernetesDriver(Driver):
     """Uses the pods of StatefulSets and Deployments as nodes."""
 
     name = "kubernetes"
+    needs_watchdog = True
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)

@@ -135,7 +135,7 @@ class MachineHelpers:
             record(self._driver, original_labels={ENFORCE: level})
             label = f"{ENFORCE}={level}" if level else f"{ENFORCE}-"
             restore = "label", "--overwrite", "namespace", self._pods.namespace, label
-            undo.enter_context(ClusterTools(self._cluster).kubectl_after_crash(*restore))
+            undo.callback(ClusterTools(self._cluster).kubectl_after_crash(*restore).close)
             undo.callback(self.restore_level)
             self._label({ENFORCE: "privileged"})
         wait_until(lambda: not self._refusal(), 10.0)

@@ -7,7 +7,6 @@ import json
 import os
 import re
 import shutil
-import subprocess
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -17,6 +16,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.drivers.kubernetes.cluster import Cluster
 from laila.lab.remote import supervisor
 from laila.lab.topology import KubernetesSpec, NodeSpec, node_name
+from laila.lab.watchdog import Watchdog
 
 Object = dict[str, Any]
 DEFAULT_CONTAINER = "kubectl.kubernetes.io/default-container"
@@ -59,22 +59,10 @@ class ClusterTools:
         """Run a command of kubectl on these objects, if there are any."""
         return self.run("kubectl", *arguments, file="\n".join(map(json.dumps, objects))) if objects else ""
 
-    @contextlib.contextmanager
-    def kubectl_after_crash(self, *arguments: str) -> Iterator[None]:
-        """Run a command of kubectl if this process dies inside the block. Its death closes the watchdog's input."""
-        command = ["kubectl", *arguments, *(["--context", self._context] if self._context else [])]
-        watchdog = subprocess.Popen(
-            ["/bin/sh", "-c", 'read -r _ || exec "$@"', "laila-watchdog", *command],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            env=self._environment,
-            start_new_session=True,
-        )
-        try:
-            yield
-        finally:
-            watchdog.communicate(b"\n")
+    def kubectl_after_crash(self, *arguments: str) -> Watchdog:
+        """Run a command of kubectl if this process dies before it has closed the result."""
+        context = ["--context", self._context] if self._context else []
+        return Watchdog(["kubectl", *arguments, *context], self._environment)
 
     def helm(self, command: str, spec: KubernetesSpec, namespace: str, *options: str) -> str:
         """Run a command of helm on the topology's release, with its values."""
