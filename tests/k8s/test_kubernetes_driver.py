@@ -143,7 +143,8 @@ def test_latency_hits_both_directions_through_a_service(notes: NotesSystem) -> N
         assert time.monotonic() - began > 1.9, "two round trips: the handshake and the request"
 
 
-def test_a_network_fault_follows_a_new_pod(notes: NotesSystem) -> None:
+def test_a_network_fault_follows_a_new_pod(notes: NotesSystem, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("laila.lab.faults.restarts.POLL_INTERVAL", 3600)  # a poll may come too late
     with notes.lab.fault("partition@web-0/store-0"):
         with notes.lab.fault("delete-pod@store-0"):
             pass

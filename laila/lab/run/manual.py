@@ -134,6 +134,9 @@ class ManualActions:
                 for node in record.nodes:
                     self.note("heal", f"{record.spec} is over", node, record.healed)
             self.refresh()
+        # The test relies on the faults of enclosing blocks, and their next poll may be too late for a replaced pod.
+        for watch in {record.watch for record in self.injected if not record.healed}:
+            watch.update()
 
     def refresh(self) -> None:
         """End kill and pause faults on running nodes, since healing a fault starts its nodes whoever stopped them."""
