@@ -1,4 +1,4 @@
-"""Runs a command if this process dies, even of SIGKILL."""
+"""Runs a command if this process dies, even from SIGKILL."""
 
 from __future__ import annotations
 

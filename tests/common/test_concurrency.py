@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import operator
+import subprocess
+import sys
 import threading
 from contextvars import ContextVar
 
@@ -78,3 +80,35 @@ def test_the_caller_does_the_work_when_no_thread_can_start(monkeypatch: pytest.M
 
     monkeypatch.setattr(threading.Thread, "start", refuse)
     assert in_parallel(abs, [-1, -2]) == {-1: 1, -2: 2}
+
+
+INTERRUPTED = """
+import signal, threading, time
+from unittest.mock import Mock
+from laila.common.concurrency import in_parallel
+from laila.common.line_channel import run_to_end
+started, finished = threading.Event(), threading.Event()
+
+def work(*_):
+    if threading.current_thread() is threading.main_thread():
+        return started.wait()
+    started.set()
+    time.sleep(0.1)
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+    time.sleep(0.05)
+    finished.set()
+    return 1, b""
+
+try:
+    {call}
+except KeyboardInterrupt:
+    print(finished.is_set())
+"""
+
+
+@pytest.mark.real
+@pytest.mark.thorough
+@pytest.mark.parametrize("call", ["in_parallel(work, [0, 1])", "run_to_end(Mock(read=work), 60, 'it')"])
+def test_ctrl_c_while_waiting_for_a_thread_still_waits_for_it(call: str) -> None:
+    argv = [sys.executable, "-c", INTERRUPTED.format(call=call)]
+    assert subprocess.check_output(argv, text=True, timeout=60) == "True\n"
