@@ -183,7 +183,7 @@ def test_a_node_without_the_service_refuses(at: Setup, monkeypatch: pytest.Monke
 @linked
 def test_the_access_rules_of_the_pool_apply(at: Setup) -> None:
     access = at.server.communication.access
-    access.add("deny client *", "allow client read alpha", "allow client write store")
+    access.add("deny client *", "allow * read alpha", "allow * write store")
     for pool in ("alpha", "store"):
         with pytest.raises(errors.AccessDenied):
             at.api.memorize(named(1), if_absent=True, pool=pool).wait()

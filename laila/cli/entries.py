@@ -11,7 +11,6 @@ import base64
 import contextlib
 import json
 import math
-import os
 import sys
 from collections import deque
 from collections.abc import Iterator
@@ -19,13 +18,13 @@ from pathlib import Path
 from typing import Any
 
 from laila.cli.command import command, option, timeout_option
+from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import address_of, print_result, show
 from laila.common.display import formatting
 from laila.common.ids import nickname_id
 from laila.common.keyring import command_keyring
 from laila.entries import constant
 from laila.errors import BadConfig
-from laila.peering.policy import Policy
 from laila.pools import EntryKey
 
 MAX_ARRAY = 10_000
@@ -110,6 +109,7 @@ The secret is read from --secret-file or LAILA_SECRET_FILE, by default /run/secr
 _COMMON = (
     option("--node HOST:PORT", "the node to connect to"),
     option("--secret-file FILE", "file that contains the node's secret"),
+    IDENTITY_OPTION,
     option("--pool NICK", "the pool's nickname (default: the node's default pool)"),
     option("--at PEER", "forward the request through the node to this peer (name or id)"),
     timeout_option(10.0),
@@ -128,7 +128,7 @@ def _peer(arguments: argparse.Namespace) -> Iterator[Any]:
     """A proxy for the node, or for its peer `--at`. The link is closed at the end of the block."""
     address = address_of("node", arguments.node, ("LAILA_NODE", "LAILA_LISTEN"), "127.0.0.1:7400").reachable()
     secret = command_keyring(arguments.secret_file)
-    policy = Policy(name=f"laila-cli-{os.getpid()}")
+    policy = command_policy(arguments)
     try:
         peer_id = policy.communication.add_tcpip_peer(
             address.host, address.port, secret, timeout=arguments.timeout

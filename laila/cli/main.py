@@ -34,6 +34,7 @@ Every command has its own --help with examples, and --json for scripts.
 COMMANDS = {
     "node": ("laila.cli.node.node", "run a node until it is stopped"),
     "secret": ("laila.cli.secret.GROUP", "generate or rotate the secret that nodes share"),
+    "id": ("laila.cli.identity.node_id", "print the node id of a key, for access rules"),
     "status": ("laila.cli.status.status", "show the state of a node"),
     "peers": ("laila.cli.status.peers", "show a node's links to its peers"),
     "health": ("laila.cli.status.health", "exit 0 if a node is ready, 1 if not"),

@@ -27,7 +27,7 @@ examples:
   laila node --name n1 --secret-file secret
   laila node --name n2 --secret-file secret --listen 127.0.0.1:7401 --status 127.0.0.1:7481 \\
              --peers 127.0.0.1:7400 --pools kept=sqlite:/var/lib/laila/kept.sqlite
-  LAILA_PEERS=dns:nodes:7400 LAILA_ACCESS='deny * *; allow n1 read kept' laila node --config node.toml
+  LAILA_PEERS=dns:nodes:7400 LAILA_ACCESS='deny * *; allow * read kept' laila node --config node.toml
   laila node --config node.toml --check        print the configuration, and exit
 
 node.toml:
@@ -37,7 +37,7 @@ node.toml:
   secret_file = "/run/secrets/laila_secret"
   state_dir = "/var/lib/laila"
   peers = ["n2.example.org:7400", "dns:more-nodes:7400"]
-  access = ["deny * *", "allow n2 read,write kept"]
+  access = ["deny * *", "allow * read,write kept"]
 
   [pools.kept]
   kind = "sqlite"

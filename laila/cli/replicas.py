@@ -15,6 +15,7 @@ from typing import Any
 from laila.artifacts import TrustSet
 from laila.cli import backups
 from laila.cli.command import Command, Option, Run, command, group, option, timeout_option, trust_options
+from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import ProgressBar, print_result, trust_set
 from laila.cli.replica_table import (
     agree,
@@ -77,6 +78,7 @@ def _action(
         examples,
         option("--replica WHERE", "a replica (see above); may be repeated", action="append", default=[]),
         *trust_options("file that contains the nodes' secret"),
+        IDENTITY_OPTION,
         timeout_option(None, "timeout of one request to a quorum (default: 30 s without progress)"),
         *own,
         summary=summary,
@@ -402,13 +404,14 @@ def _open_store(arguments: argparse.Namespace, *, create: bool = False) -> Itera
     trust = (trust_set(arguments, secret) if arguments.trust else None) or TrustSet.default(secret=secret)
     if create:  # this process may sign the membership, and the cluster may be rotating its secret
         trust = TrustSet.default(secret=secret).with_keys(*arguments.trust)
-    with warnings.catch_warnings():
+    with command_policy(arguments) as policy, warnings.catch_warnings():
         warnings.simplefilter("ignore", MembershipDiffers)  # some members are enough to find the others
         try:
             store = ReplicatedStore(
                 locations,
                 trust=trust,
                 secret=secret,
+                policy=policy,
                 timeout=arguments.timeout,
                 background=False,
                 create=create,

@@ -25,9 +25,11 @@ The node's status address comes from --status or LAILA_STATUS, and defaults to 1
 STATUS_OPTION = option("--status HOST:PORT", "the node's status port")
 
 
-def request(arguments: argparse.Namespace, path: str, method: str = "GET") -> HttpResponse:
+def request(
+    arguments: argparse.Namespace, path: str, method: str = "GET", authorization: str = ""
+) -> HttpResponse:
     address = address_of("status", arguments.status, ["LAILA_STATUS"], "127.0.0.1:7480")
-    return get(address, path, timeout=arguments.timeout, method=method)
+    return get(address, path, timeout=arguments.timeout, method=method, authorization=authorization)
 
 
 def _snapshot(arguments: argparse.Namespace) -> dict[str, Any]:
@@ -150,7 +152,9 @@ class HttpResponse:
             raise ProtocolError("the status port's answer is not JSON; is it a laila node?") from error
 
 
-def get(address: ListenAddress, path: str, *, timeout: float, method: str = "GET") -> HttpResponse:
+def get(
+    address: ListenAddress, path: str, *, timeout: float, method: str = "GET", authorization: str = ""
+) -> HttpResponse:
     """Request `path` within `timeout` seconds in total. Raises Unreachable, DeadlineExceeded or ProtocolError.
 
     It uses a plain socket, because `http.client` would import ssl and email, and `laila health` runs every few seconds.
@@ -159,9 +163,12 @@ def get(address: ListenAddress, path: str, *, timeout: float, method: str = "GET
     deadline = time.monotonic() + timeout
     # Python would encode a string with IDNA, which imports large tables.
     host = target.host.encode() if target.host.isascii() else target.host
+    head = f"{method} {path} HTTP/1.1\r\nHost: {target}\r\nConnection: close\r\n"
+    if authorization:
+        head += f"Authorization: {authorization}\r\n"
     try:
         with socket.create_connection((host, target.port), timeout) as sock:  # type: ignore[arg-type]
-            sock.sendall(f"{method} {path} HTTP/1.1\r\nHost: {target}\r\nConnection: close\r\n\r\n".encode())
+            sock.sendall(f"{head}\r\n".encode())
             return _receive(sock, deadline)
     except TimeoutError as error:
         raise DeadlineExceeded(f"{target} did not answer {path} within {timeout:g} s") from error

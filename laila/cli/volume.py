@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 from laila.cli.command import command, group, option
+from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import print_result
 from laila.errors import BadConfig
 from laila.volumecheck.verdict import SAFE, UNSAFE, VolumeVerdict, assess
@@ -64,6 +65,7 @@ _PATH = option("PATH", "the volume, or a directory on it")
         "total time of the repeated trials; the whole check takes longer, especially on a slow volume (default: 10)",
     ),
     option("--secret-file FILE", "file that contains the secret of the nodes given as HOST:PORT"),
+    IDENTITY_OPTION,
     summary="test a volume from several real nodes",
     failures=(),
 )
@@ -83,7 +85,9 @@ def check(arguments: argparse.Namespace) -> int:
         )
     specs = parse(arguments.nodes)
     here = () if arguments.not_here else (ParticipantSpec("here", LOCAL),)
-    with NodeLinks(lambda: command_keyring(arguments.secret_file)) as nodes:
+    with NodeLinks(
+        lambda: command_keyring(arguments.secret_file), lambda: command_policy(arguments)
+    ) as nodes:
         links = [nodes.open(spec) for spec in (*here, *specs)]
         return _print_verdict(
             arguments, run(str(path.absolute()), links, seconds=arguments.time, progress=_progress)

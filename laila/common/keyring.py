@@ -7,6 +7,7 @@ changed secret file without a restart.
 from __future__ import annotations
 
 import contextlib
+import hmac
 import os
 import stat
 import threading
@@ -42,6 +43,11 @@ class Keyring:
 
     def replace(self, secrets: Iterable[str]) -> None:
         self._secrets = tuple(dict.fromkeys(map(check_secret, secrets)))
+
+    def proofs(self, challenge: str) -> list[str]:
+        """Return each secret's answer to the challenge of a node's status port."""
+        message = b"laila status port, version 1\0" + challenge.encode()
+        return [hmac.digest(secret.encode(), message, "sha256").hex() for secret in self.secrets]
 
     def interchangeable(self, other: Keyring) -> bool:
         """Return whether both keyrings have the same secrets, now and later."""

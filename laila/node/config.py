@@ -172,7 +172,7 @@ class NodeConfig:
         (),
         settings.node_ids,
         "ID[,ID…]",
-        "ids of the only nodes that may link to this one; they also need the secret (default: any node)",
+        "ids of the only nodes that may have a link to this one; they also need the secret (default: any node)",
     )
     state_dir: Path | None = _key(
         None,
@@ -197,7 +197,7 @@ class NodeConfig:
         (),
         settings.access,
         "RULE[;RULE…]",
-        "access rules for peers; the last match wins, as in 'deny * *; allow node2 read,write durable' "
+        "access rules for peers; the last match wins, as in 'deny * *; allow NODE_ID read,write durable' "
         "(default: every peer may use every pool)",
     )
     volumes: tuple[Path, ...] = _key(

@@ -82,7 +82,7 @@ class Daemon:
         config, state, undo, secrets = self.config, self.state, self._undo, self._secrets
         with _attribute_errors(config, "status"):
             pages = routes(state) | {
-                "/may-stop": self._stop_guard.route(),
+                "/may-stop": self._stop_guard.route(secrets.keyring),
                 "/secret.json": secrets.route(state),
             }
             server = HttpServer(config.status.host, config.status.port, pages)
@@ -99,6 +99,7 @@ class Daemon:
         state.replicated_pools = dict(self._serve_replicated_pools(policy))
         with _attribute_errors(config, "access"):
             policy.communication.access.add(*config.access)
+        policy.communication.access.allowed_nodes = frozenset(config.allow_nodes) or None
         self._offer_volumes(policy)
         connection = self._listen(policy)
         state.policy = policy
@@ -253,7 +254,6 @@ class Daemon:
                 host=listen.host,
                 port=listen.port,
                 peer_secret_key=self._secrets.keyring,
-                allow=self.config.allow_nodes or None,
                 advertise=str(advertise) if advertise is not None else None,
             )
             policy.communication.add_connection(connection)

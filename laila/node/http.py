@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hmac
 import logging
 import re
+import secrets
 import socket
 import threading
 from collections.abc import Callable, Mapping
@@ -20,11 +22,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
 
+from laila.common.keyring import Keyring
 from laila.peering.transport.tcp import bind
 
 log = logging.getLogger("laila.node.http")
 
 _REQUEST_LINE = re.compile(rb"([A-Z]{1,16}) ([!-~]{1,2048}) HTTP/1\.[01]")
+_AUTHORIZATION = re.compile(rb"\r\nAuthorization: *Laila ([0-9a-f.]+)\r\n", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +59,9 @@ class Route:
     answer: Callable[[], Response]
     slow: bool = False
     post: Callable[[], Response] | None = None
-    """Answers a POST. The port has no authentication, so only clients on the node's own host may send one."""
+    """Answers a POST, whose client must be on the node's own host, because the port is not encrypted."""
+    keyring: Keyring | None = None
+    """The secrets of which the client of a POST must prove one."""
 
 
 @dataclass(slots=True)
@@ -83,6 +89,8 @@ class HttpServer:
         self._clients: dict[asyncio.Task[None], _Client] = {}  # the oldest first
         self._running: dict[str, tuple[threading.Thread, asyncio.Future[Response]]] = {}  # slow answers
         self._refusing = False
+        # New at each start, so a program that takes the port while the node is down collects no usable proof.
+        self._challenge = secrets.token_hex(16)
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run, name="laila-status", daemon=True)
         self._thread.start()
@@ -168,6 +176,8 @@ class HttpServer:
         if method == "POST" and route is not None and route.post is not None:
             if not client.local:
                 return _text(403, f"POST {path} is allowed only on the node's own host, or in its container")
+            if route.keyring is None or not self._is_authorized(head, route.keyring):
+                return _text(401, self._challenge, {"WWW-Authenticate": f"Laila {self._challenge}"})
             path, route = f"{path} (POST)", Route(route.post, route.slow)
         elif method not in ("GET", "HEAD"):
             return _text(405, "only GET and HEAD are allowed", {"Allow": "GET, HEAD"})
@@ -177,6 +187,13 @@ class HttpServer:
             return _safe_response(path, route)
         client.state = "waiting"
         return await self._computed(path, route)
+
+    def _is_authorized(self, head: bytes, keyring: Keyring) -> bool:
+        """Whether a request proves a secret. During a rotation, both sides have several."""
+        header = _AUTHORIZATION.search(head)
+        received = header[1].decode().split(".") if header else []
+        expected = keyring.proofs(self._challenge)
+        return any(hmac.compare_digest(theirs, ours) for theirs in received for ours in expected)
 
     async def _computed(self, path: str, route: Route) -> Response:
         """Return the response of a slow route, joining the computation in progress or starting a new one."""

@@ -247,7 +247,7 @@ def peers(value: Any, base: Path) -> tuple[PeerSource, ...]:
 
 
 def access(value: Any, base: Path) -> tuple[str, ...]:
-    what = 'a list of one-line rules, such as ["deny * *", "allow node2 read,write durable"]'
+    what = 'a list of one-line rules, such as ["deny * *", "allow * read,write durable"]'
     return tuple(items(value, what, ";"))
 
 

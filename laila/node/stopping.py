@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from laila.common.keyring import Keyring
 from laila.errors import LailaError
 from laila.node.http import Response, Route
 from laila.node.status import NodeStatus, disk_problems, json_response
@@ -100,8 +101,13 @@ class StopGuard:
         """When the last yes expires. A later refusal does not withdraw it, because its caller may stop the node."""
         self._logged = ""
 
-    def route(self) -> Route:
-        return Route(lambda: _response(self.check()), slow=True, post=lambda: _response(self.reserve()))
+    def route(self, keyring: Keyring) -> Route:
+        return Route(
+            lambda: _response(self.check()),
+            slow=True,
+            post=lambda: _response(self.reserve()),
+            keyring=keyring,
+        )
 
     def report(self, clients: Sequence[str]) -> dict[str, str]:
         """Return this node's intent, and why it cannot cover for a node with these clients, or ""."""

@@ -13,6 +13,7 @@ import time
 import weakref
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from typing import cast
 
 from laila.codec import Encoded
 from laila.common.buffers import ReceiveBudget, private
@@ -45,7 +46,7 @@ from laila.peering.request_handler import AnswerBudget, RequestHandler
 from laila.peering.services import AccessRules, Services
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.link import Link
-from laila.peering.transport.multiplexer import LinkState, finish_calls
+from laila.peering.transport.multiplexer import LinkState, Multiplexer, finish_calls
 from laila.peering.transport.reactor import Reactor
 from laila.peering.transport.tcp import ContextCache, Listener, ServerSocket, check_address
 from laila.peering.wire.messages import Hello
@@ -118,7 +119,9 @@ class Communication(Completable):
         self.services = Services(name)
         self.stats = Stats()
         self.events = Events()
-        self.peers = PeerTable(identity.node_id, name, lambda peer_id: Peer(self, peer_id))
+        self.peers = PeerTable(
+            identity.node_id, name, lambda peer_id: Peer(self, peer_id), self.access.trusts_name_of
+        )
         self.instance = secrets.token_hex(8)
         self._memory = memory
         self._executor = executor
@@ -134,6 +137,7 @@ class Communication(Completable):
             answers,
             self.peers,
             self.links,
+            self._admits,
         )
         self._budget = ReceiveBudget(limits.body_budget)
         self._reactor: Reactor | None = None
@@ -461,10 +465,15 @@ class Communication(Completable):
     # ---- links' owner ----
 
     def authenticated(self, link: Link) -> None:
-        source = self._links.get(link)
-        allow = source.protocol.allow if isinstance(source, ServerSocket) else None
-        if allow is not None and link.peer_id not in allow:
+        # A node that has dialed itself learns that from the hello.
+        if link.peer_id != self.identity.node_id and not self._admits(link, link.peer_id):
             raise AuthenticationFailed(f"node {link.peer_id} is not in this node's list of allowed nodes")
+
+    def _admits(self, link: Multiplexer, node_id: str) -> bool:
+        """Whether a node may use this link: as its peer, or with calls that the peer relays."""
+        source = self._links.get(cast("Link", link))
+        of_listener = source.protocol.allow if isinstance(source, ServerSocket) else None
+        return all(ids is None or node_id in ids for ids in (of_listener, self.access.allowed_nodes))
 
     def hello_received(self, link: Link, hello: Hello) -> None:
         source = self._links.get(link)

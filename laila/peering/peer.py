@@ -400,10 +400,13 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
 
     _unlisted = "admit attach clear detach expire may_close remove"
 
-    def __init__(self, own_id: str, name: str, make: Callable[[str], Peer]) -> None:
+    def __init__(
+        self, own_id: str, name: str, make: Callable[[str], Peer], trusts_name_of: Callable[[str], bool]
+    ) -> None:
         self._own_id = own_id
         self._name = name
         self._make = make
+        self._trusts_name_of = trusts_name_of
         self._peers: dict[str, Peer] = {}
         self._lock = new_mutex()
 
@@ -434,7 +437,13 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
         peer = self._peers.get(target)
         if peer is not None:
             return peer
-        matches = [peer for peer in list(self._peers.values()) if has_name(peer.name, target)]
+        claimants = [peer for peer in list(self._peers.values()) if has_name(peer.name, target)]
+        matches = [peer for peer in claimants if self._trusts_name_of(peer.global_id)]
+        if claimants and not matches:
+            raise UnknownPeer(
+                f"the peer that calls itself {target!r} is not among the ids that the access rules allow; "
+                f"if it is the right one, use its id {claimants[0].global_id}"
+            )
         matches = [peer for peer in matches if peer.connected] or matches  # a new start may have a new id
         if len(matches) > 1:
             raise UnknownPeer(f"{len(matches)} peers have the name {target!r}; give the id of one")

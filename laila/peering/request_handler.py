@@ -25,7 +25,16 @@ from laila.common.buffers import MAP_FROM, counted
 from laila.common.ids import resolve_ids
 from laila.common.limits import Limits
 from laila.common.stats import Stats
-from laila.errors import Busy, Closed, LailaError, LimitExceeded, PeerLost, ProtocolError, UnknownPeer
+from laila.errors import (
+    AccessDenied,
+    Busy,
+    Closed,
+    LailaError,
+    LimitExceeded,
+    PeerLost,
+    ProtocolError,
+    UnknownPeer,
+)
 from laila.futures import Future
 from laila.peering.keyed_executor import KeyedExecutor, Postponed, may_wait
 from laila.peering.long_poll import LongPoll, LongPolls
@@ -86,6 +95,7 @@ class RequestHandler:
     answers: AnswerBudget
     peers: PeerTable
     links: Callable[[], list[LinkInfo]]
+    admits: Callable[[Multiplexer, str], bool]
     long_polls: LongPolls = field(default_factory=LongPolls)
 
     def requested(self, link: Multiplexer, request: wire.Request) -> None:
@@ -94,6 +104,9 @@ class RequestHandler:
         op, _, route, _ = call
         if route is not None and route[0] == "to":
             self._relay(link, request, route[1], call)
+        elif route is not None and not self.admits(link, route[1]):
+            refusal = AccessDenied(f"node {route[1]} is not in this node's list of allowed nodes")
+            link.reply(request.request_id, refusal)
         elif op is PEERS:
             link.reply(request.request_id, pack([info.as_dict() for info in self.links()]))
         elif op is INVOKE and call[1] == SERVICE:

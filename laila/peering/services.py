@@ -5,9 +5,8 @@ Access rules say which pools a peer may read or write. There is one rule per lin
     allow PEER read,write POOL      allow * read durable
     deny PEER POOL                  deny * private
 
-PEER is a node id, a name, or `*`; POOL is a nickname or `*`. Without rules every peer may use every pool, since every
-peer knows the secret. A peer chooses its own name, so a holder of the secret can use any name: for a rule that must
-hold against such a peer, write its node id.
+PEER is a node id or `*`; POOL is a nickname or `*`. Without rules every peer may use every pool, since every peer knows
+the secret. A peer proves its id but chooses its name, so only `deny` accepts a name, as a guard against mistakes.
 
 A service is a function. It takes one map of plain values (the types of msgpack) and buffers, and returns the same;
 buffers are sent without a copy. Services run in their own worker threads, so that a slow service delays no pool. Access
@@ -22,6 +21,7 @@ from functools import lru_cache
 from typing import Any
 
 from laila.codec import Buffer
+from laila.common.ids import has_name, is_node_id
 from laila.common.mutex import new_mutex
 from laila.errors import AccessDenied, BadConfig, BadValue, UnknownService
 from laila.peering.keyed_executor import KeyedExecutor
@@ -57,10 +57,19 @@ class AccessRule:
     read: bool
     write: bool
 
+    def __post_init__(self) -> None:
+        if self.allow and self.peer != "*" and not is_node_id(self.peer):
+            raise BadConfig(
+                f"an access rule cannot allow the name {self.peer!r}, because any peer can choose it; "
+                "write the peer's node id, as `laila status` or `laila id` shows it"
+            )
+
     @classmethod
     def parse(cls, line: str) -> AccessRule:
         """Parse a line. Raises BadConfig."""
         parts = line.split()
+        if len(parts) > 1 and is_node_id(parts[1].lower()):
+            parts[1] = parts[1].lower()
         if len(parts) == 3 and parts[0] == "deny":
             return cls(False, parts[1], parts[2], True, True)
         if len(parts) == 4 and parts[0] in {"allow", "deny"}:
@@ -73,16 +82,21 @@ class AccessRule:
 
     def matches(self, peer_id: str, peer_name: str, pool: str, write: bool) -> bool:
         return (
-            self.peer in ("*", peer_id, peer_name)
+            (self.peer in ("*", peer_id) or has_name(peer_name, self.peer))
             and self.pool in ("*", pool)
             and (self.write if write else self.read)
         )
 
 
 class AccessRules:
-    """The access rules of one node."""
+    """The access rules of one node.
+
+    Attributes:
+        allowed_nodes: The ids of the only nodes that may have a link to this one, whichever side dials; None for any.
+    """
 
     def __init__(self) -> None:
+        self.allowed_nodes: frozenset[str] | None = None
         self.rules: tuple[AccessRule, ...] = ()
         self.add()
 
@@ -97,13 +111,19 @@ class AccessRules:
         last = [rule.allow for rule in self.rules if rule.matches(peer_id, peer_name, pool, write)][-1:]
         return last != [False]
 
+    def trusts_name_of(self, peer_id: str) -> bool:
+        """Whether calls to a name may go to this peer. Once rules allow specific ids, no other peer gets them."""
+        allowed_ids = {rule.peer for rule in self.rules if rule.allow} - {"*"}
+        return not allowed_ids or peer_id in allowed_ids
+
     def check(self, caller: Caller, pool: str, *, write: bool) -> None:
         """Check that the caller, and the node that it relays for, may make this access. Raises AccessDenied."""
         for peer_id, peer_name in filter(None, [(caller.node_id, caller.name), caller.origin]):
             if not self.allowed(peer_id, peer_name, pool, write):
                 verb = "write" if write else "read"
                 raise AccessDenied(
-                    f"{peer_name or peer_id} may not {verb} pool {pool!r} here, by this node's access rules"
+                    f"{peer_name or 'this peer'} may not {verb} pool {pool!r} here, by this node's access rules; "
+                    f"allow its id {peer_id}, or connect with an allowed identity (identity_dir, --identity-dir)"
                 )
 
 

@@ -211,12 +211,13 @@ def parse(texts: Sequence[str]) -> tuple[ParticipantSpec, ...]:
 class NodeLinks(ExitStack):
     """The links to all nodes of a check, closed together.
 
-    Links over peering share one policy and `secret`, which is called only when it is needed.
+    Links over peering share one policy and one secret. The functions that return them are called only when needed.
     """
 
-    def __init__(self, secret: Callable[[], Secret]) -> None:
+    def __init__(self, secret: Callable[[], Secret], new_policy: Callable[[], Policy]) -> None:
         super().__init__()
         self._secret = secret
+        self._new_policy = new_policy
         self._names: list[str] = []
         self._policy: Policy | None = None
 
@@ -231,11 +232,9 @@ class NodeLinks(ExitStack):
         return self.enter_context(link)
 
     def _dial(self, address: str) -> Peer:
-        from laila.peering.policy import Policy  # imports TLS, which only peering needs
-
         secret = self._secret()
         if self._policy is None:
-            self._policy = Policy(name="volume-check")
+            self._policy = self._new_policy()
             self.callback(self._policy.close)
         number = self._policy.communication.add_tcpip_peer(*split_address(address), secret)
         return self._policy.communication.peers[number]

@@ -37,7 +37,7 @@ def test_file_is_read_whole(tmp_path: Path) -> None:
         secret_file = "secret"
         state_dir = "/state"
         peers = ["n2:7000", "dns:nodes:7000", "n2:7000"]
-        access = ["deny * *", "allow n2 read kept"]
+        access = ["deny * *", "allow * read kept"]
         volumes = ["/mnt/shared", "/data/", "/data"]
         grace = 2
         resolve_every = 0.5
@@ -64,7 +64,7 @@ def test_file_is_read_whole(tmp_path: Path) -> None:
         secret_file=tmp_path / "secret",
         state_dir=Path("/state"),
         peers=(PeerSource(ListenAddress("n2", 7000)), PeerSource(ListenAddress("nodes", 7000), dns=True)),
-        access=("deny * *", "allow n2 read kept"),
+        access=("deny * *", "allow * read kept"),
         volumes=(Path("/mnt/shared"), Path("/data")),
         grace=2.0,
         resolve_every=0.5,
@@ -86,7 +86,7 @@ def test_environment_says_the_same() -> None:
             **SECRET,
             "LAILA_PEERS": "n2:7000, dns:nodes:7000,",
             "LAILA_POOLS": "scratch=memory,kept=sqlite:/data/kept.sqlite",
-            "LAILA_ACCESS": "deny * *; allow n2 read kept",
+            "LAILA_ACCESS": "deny * *; allow * read kept",
             "LAILA_VOLUMES": "/mnt/shared, /data",
             "LAILA_LIMITS": "max_links=7,max_body=1MiB,spin=0.00005",
         },
@@ -99,7 +99,7 @@ def test_environment_says_the_same() -> None:
         PoolConfig("scratch", "memory"),
         PoolConfig("kept", "sqlite", Path("/data/kept.sqlite")),
     )
-    assert config.access == ("deny * *", "allow n2 read kept")
+    assert config.access == ("deny * *", "allow * read kept")
     assert config.volumes == (Path("/mnt/shared"), Path("/data"))
     assert config.limits == Limits(max_links=7, max_body=1 << 20, spin=0.00005)
 

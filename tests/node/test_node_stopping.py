@@ -10,6 +10,9 @@ from typing import Any
 
 import pytest
 
+from laila.cli.status import get
+from laila.common.secret import new_secret
+from laila.node.settings import ListenAddress
 from laila.node.status import NodeStatus
 from laila.node.stopping import StopGuard, StopVerdict, judge
 from laila.stores.replicated.members.reachability import MemberSurvey
@@ -79,7 +82,8 @@ def test_a_refusal_does_not_withdraw_an_earlier_reservation(monkeypatch: pytest.
 
 
 def may_stop(node: Running, *flags: str) -> dict[str, Any]:
-    done = laila("may-stop", "--status", f"127.0.0.1:{node.status_port}", "--json", *flags, timeout=120)
+    settings = {"LAILA_STATUS": f"127.0.0.1:{node.status_port}", "LAILA_SECRET_FILE": str(node.secret_file)}
+    done = laila("may-stop", "--json", *flags, env=settings, timeout=120)
     answer: dict[str, Any] = json.loads(done.stdout)
     assert done.returncode == (not answer["may_stop"]), done
     return answer
@@ -132,9 +136,17 @@ def test_nodes_that_ask_at_once_restart_in_turn(cluster: list[Running]) -> None:
 
 
 @pytest.mark.real
-def test_only_the_nodes_own_host_can_reserve(nodes: Nodes) -> None:
+def test_a_reservation_needs_the_secret_and_the_nodes_own_host(nodes: Nodes) -> None:
     node = nodes.node("alone").start().ready()
+    port = ListenAddress("127.0.0.1", node.status_port)
+    assert get(port, "/may-stop", timeout=30, method="POST").status == 401
+    wrong_secret = ("--secret-file", str(nodes.file("other", new_secret())))
+    refused = laila("may-stop", "--wait", "--status", str(port), *wrong_secret)
+    assert (refused.returncode, b"does not accept this secret" in refused.stderr) == (2, True)
+    assert may_stop(node, "--hook", *wrong_secret)["may_stop"], "a hook still asks"
+    assert "may stop" not in node.log_text()
     assert may_stop(node, "--wait")["reason"] == "this node serves no replica"
+    wait_until(lambda: "may stop" in node.log_text(), "the reservation")
     with socket.create_connection(("127.0.0.1", node.status_port), 30, ("127.0.0.2", 0)) as other:
         other.sendall(b"POST /may-stop HTTP/1.1\r\n\r\n")
         assert other.recv(100).startswith(b"HTTP/1.1 403")

@@ -286,7 +286,7 @@ def test_relay_passes_bytes_on_and_never_decodes(poller: str) -> None:
 # ---- access rules ----
 
 
-def test_access_rules_by_name_and_default_open() -> None:
+def test_access_rules_by_id_and_default_open() -> None:
     with node("a") as (a, _), node("b") as (b, at_b):
         b.memory.extend(DefaultPool(), "private")
         proxy = a.peers[a.communication.add_tcpip_peer("127.0.0.1", at_b.port, SECRET)]
@@ -299,7 +299,7 @@ def test_access_rules_by_name_and_default_open() -> None:
         with pytest.raises(AccessDenied, match="write"):
             proxy.forget("x", pool_nickname="store").wait()
         assert proxy.keys("store").data == []
-        b.communication.access.add("allow a read,write private")
+        b.communication.access.add(f"allow {a.global_id} read,write private")
         assert proxy.remember(nickname="n", pool_nickname="private").data == 1
         shown = {pool["name"]: (pool["read"], pool["write"]) for pool in proxy.pools}
         assert shown == {"alpha": (True, True), "store": (True, False), "private": (True, True)}

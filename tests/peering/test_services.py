@@ -62,10 +62,10 @@ def test_access_rules_bind_services_as_writes() -> None:
     with node("server") as (server, protocol), node("client") as (client, _):
         server.services.offer("volume", lambda caller, q, buffers: {"done": True})
         peer = client.peers[client.communication.add_tcpip_peer("127.0.0.1", protocol.port, SECRET)]
-        server.communication.access.add("deny * *", "allow client read *")
+        server.communication.access.add("deny * *", f"allow {client.global_id} read *")
         with pytest.raises(AccessDenied, match="service:volume"):
             peer.ask("volume", {})
-        server.communication.access.add("allow client read,write service:volume")
+        server.communication.access.add(f"allow {client.global_id} read,write service:volume")
         assert peer.ask("volume", {}) == {"done": True}
 
 

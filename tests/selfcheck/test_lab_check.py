@@ -152,7 +152,7 @@ def test_a_node_that_lets_the_stranger_in_is_caught(tmp_path: Path) -> None:
 
 
 def test_a_node_that_refuses_its_peers_is_caught(tmp_path: Path) -> None:
-    grumpy = with_node(replicated(), "node2", access=("deny * *", "allow lab-client read,write *"))
+    grumpy = with_node(replicated(), "node2", access=("deny node1 *", "deny node3 *"))
     result, _ = run_check(grumpy, "process", tmp_path, steps=only("memory"))
     assert result.verdict is RunVerdict.FAILED
     assert states(result)["memory"] == "failed"

@@ -20,6 +20,7 @@ from laila.errors import (
     RemoteError,
     StorageError,
 )
+from laila.peering.policy import Policy
 from laila.volumecheck.nodes import LOCAL, PROBE, AgentNode, NodeLinks, ParticipantSpec, parse
 
 pytestmark = pytest.mark.real
@@ -63,12 +64,12 @@ def no_secret() -> str:
 
 
 def test_a_peer_needs_the_secret() -> None:
-    with NodeLinks(no_secret) as nodes, pytest.raises(BadConfig, match="--secret-file"):
+    with NodeLinks(no_secret, Policy) as nodes, pytest.raises(BadConfig, match="--secret-file"):
         nodes.open(ParticipantSpec.parse("127.0.0.1:1"))
 
 
 def test_one_node_named_twice_is_told_apart() -> None:
-    with NodeLinks(no_secret) as nodes:
+    with NodeLinks(no_secret, Policy) as nodes:
         assert [nodes.open(spec).name for spec in parse(["local,local=/x"])] == ["local", "local #2"]
 
 

@@ -22,7 +22,7 @@ from laila.selfcheck import values
 from laila.selfcheck.clients.base import ClientBase, Request, option, string_field
 
 CLIENT_NAME = "lab-client"
-"""The peer name of these programs, for access rules. They are not nodes, so lists of peers leave them out."""
+"""The peer name of these programs. They are not nodes, so lists of peers leave them out."""
 
 
 def own_address(variable: str = "LAILA_LISTEN", default_port: int = 7400) -> str:

@@ -490,7 +490,9 @@ def test_access_rules_say_who_may_ask(link: Served) -> None:
             with pytest.raises(AccessDenied, match="service:replica/store"):
                 call()
         assert not asked
-        link.server.communication.access.add("allow client read,write service:replica/store")
+        link.server.communication.access.add(
+            f"allow {link.client.global_id} read,write service:replica/store"
+        )
         assert link.peer.put(small, 0) == small.info
 
 

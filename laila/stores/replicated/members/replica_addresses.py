@@ -28,11 +28,12 @@ from urllib.parse import quote, unquote
 
 from laila.artifacts import TrustSet
 from laila.common.host_port import format_address, split_address
+from laila.common.ids import has_name
 from laila.common.keyring import Secret, cluster_keyring
 from laila.common.name_rules import check_name
 from laila.common.system import forks
 from laila.common.system.home import expanded
-from laila.errors import BadConfig, LailaError, UnknownPeer, Unreachable
+from laila.errors import BadConfig, LailaError, Unreachable
 from laila.peering.call_future import left_to_parent
 from laila.pools import Pool
 from laila.stores.replicated.model.replica import Replica
@@ -268,13 +269,12 @@ def _dial(dialers: Iterable[Dialer], timeouts: Timeouts) -> None:
 
 
 def _node_named(policy: Policy, node: str, timeouts: Timeouts) -> Peer | OwnNode:
-    """Return the peer with this name or id, or else the process's own node if it matches. Raises UnknownPeer."""
-    try:
-        peer = policy.communication.peers.named(node)
-    except UnknownPeer:
-        if node in (policy.name, policy.global_id):
-            return OwnNode(policy)
-        raise
+    """Return the process's own node if it has this name or id, or else that peer. Raises UnknownPeer."""
+    if node == policy.global_id or has_name(
+        policy.name, node
+    ):  # first, since a peer can choose the same name
+        return OwnNode(policy)
+    peer = policy.communication.peers.named(node)
     if peer.connected:
         return peer
     _dial([dialer for dialer in policy.communication.dialers if dialer.peer_id == peer.global_id], timeouts)

@@ -1,0 +1,36 @@
+"""Nodes that admit only certain ids, and the commands that connect to them."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.node.test_node_replicated_pool import configure, run
+from tests.support.running_nodes import Nodes, laila
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.real
+
+
+def test_commands_pass_rules_by_id_with_their_own_key(nodes: Nodes) -> None:
+    cluster, key = configure(nodes), nodes.folder / "backup-key"
+    ids = [run(nodes, "id", str(directory)).strip() for directory in (key, *(node.state for node in cluster))]
+    rules = ";".join(["deny * *", *(f"allow {id} read,write *" for id in ids)])
+    for node in cluster:
+        node.start("--access", rules)
+    first, *_ = [node.ready() for node in cluster]
+    run(nodes, "memorize", "1", "--node", first.address, "--identity-dir", str(key))
+
+    backup = ("replicas", "backup", f"{nodes.folder}/backups/", "--replica", f"laila://{first.address}/store")
+    assert "entries: 1," in run(nodes, *backup, "--identity-dir", str(key))
+    settings = {"LAILA_SECRET_FILE": str(nodes.secret_file), "LAILA_STATE_DIR": str(first.state)}
+    assert laila(*backup, env=settings | {"LAILA_IDENTITY_DIR": str(key)}).returncode == 0
+    assert b"--identity-dir" in laila(*backup, env=settings).stderr
+    assert b"has no key" in laila(*backup, "--identity-dir", f"{key}-typo", env=settings).stderr
+
+
+def test_allow_nodes_applies_to_the_addresses_that_a_node_dials(nodes: Nodes) -> None:
+    known, stranger = (nodes.node(name).start().ready() for name in ("known", "stranger"))
+    guarded = nodes.node("guarded", "--allow-nodes", known.status()["id"])
+    guarded.start("--peers", f"{known.address},{stranger.address}").ready()
+    wait_until(lambda: "list of allowed nodes" in str(guarded.status()["dialers"]), "the refusal")
+    wait_until(lambda: set(guarded.links()) == {"known"}, "the link to the known node")
