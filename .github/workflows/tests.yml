@@ -33,7 +33,6 @@ jobs:
         python: ["3.11", "3.12", "3.13", "3.14"]
     env:
       CI: "true" # container tests must run
-      LAILA_TEST_THOROUGH: ${{ github.event_name == 'schedule' && '1' || '' }} # as ./tools/test --thorough
       PYTHON: python${{ matrix.python }}
     steps:
       - uses: actions/checkout@v5

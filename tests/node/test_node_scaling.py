@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -190,6 +191,30 @@ def test_another_node_finishes_or_undoes_an_interrupted_change(
     pods.stop(0)
     pods.scale = scale
     pods.wait_for_members(members)
+
+
+@pytest.mark.real
+def test_an_interrupted_change_is_cancelled_if_the_scale_has_gone_back(pods: Pods) -> None:
+    """Finishing it first would end with the same members, but only while the unwanted pod still runs."""
+    for node in pods.running.values():
+        node.state.scaler.close()
+        node.state.scaler._thread.join()
+    store, scaler = pods.store(0), pods.running[0].state.scaler
+    before = store.view.members
+    pods.start(3)
+    pods.running[3].state.scaler.close()
+    pods.scale = 4
+    with (
+        mock.patch.object(store, "_catch_up", side_effect=QuorumLost("interrupted")),
+        pytest.raises(QuorumLost, match="interrupted"),
+    ):
+        scaler.reconcile()
+    assert len(store.view.next) == 4
+
+    pods.scale = 3
+    scaler.reconcile()
+    assert store.view.members == before
+    assert not store.view.next
 
 
 @pytest.mark.real

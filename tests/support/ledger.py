@@ -9,10 +9,13 @@ APP = Path(__file__).parents[1] / "applications/ledger/app.py"
 PORT = 9000
 
 
-def write_topology(directory: Path, *, dedupe: bool, more: str = "") -> str:
+def write_topology(directory: Path, *, dedupe: bool, fragile: bool = False, more: str = "") -> str:
     """Write `ledger.toml`, and return its path."""
     text = f'workloads = ["{__file__}:Ledger"]\nkeep_alive = ["store"]\nduration = 0.2\n{more}\n'
-    for name, options in (("store", ["dedupe"] * dedupe), ("gateway", ["{address:store}"])):
+    for name, options in (
+        ("store", ["dedupe"] * dedupe),
+        ("gateway", ["{address:store}"] + ["fragile"] * fragile),
+    ):
         command = ["{python}", "-IS", "{files}/app.py", "{host}", "{port}", name, *options]
         text += (
             f'[[nodes]]\nname = "{name}"\ncommand = {command}\nports = {{api = {PORT}}}\nfiles = ["{APP}"]\n'

@@ -45,7 +45,14 @@ def scripts(workflow: str) -> str:
 
 
 def test_there_is_a_workflow_for_each_purpose() -> None:
-    assert set(WORKFLOWS) == {"tests", "kubernetes", "images", "release"}
+    assert set(WORKFLOWS) == {"tests", "thorough", "kubernetes", "images", "release"}
+
+
+def test_the_thorough_suite_and_the_mutants_are_scheduled() -> None:
+    workflow = WORKFLOWS["thorough"]
+    commands = [job["command"] for job in workflow["jobs"]["thorough"]["strategy"]["matrix"]["include"]]
+    assert "schedule" in workflow[True]
+    assert commands == ["./tools/test --thorough", "./tools/mutants"]
 
 
 @pytest.mark.real
@@ -129,7 +136,7 @@ def test_a_release_publishes_nothing_before_the_tests_have_passed() -> None:
         "publish": "build",
     }
     triggers = {name: content[True] for name, content in WORKFLOWS.items()}
-    assert [name for name, on in triggers.items() if "tags" in on["push"]] == ["release"]
+    assert [name for name, on in triggers.items() if "tags" in on.get("push", ())] == ["release"]
     assert [name for name, on in triggers.items() if "workflow_call" in on] == ["images", "tests"]
 
 

@@ -1,8 +1,10 @@
 """A ledger behind a gateway that retries: `app.py HOST PORT store [dedupe]`, or `app.py HOST PORT gateway ADDRESS`.
 
 Requests and replies are lines. Without `dedupe`, a retried entry is booked twice. It needs no container.
+With `fragile` after its address, the gateway exits instead of retrying.
 """
 
+import os
 import socket
 import socketserver
 import sys
@@ -30,6 +32,8 @@ def gateway(line, peer):
                     return reply.strip()
         except OSError as error:
             print("retrying after", error, flush=True)
+        if "fragile" in options:
+            os._exit(1)
     raise ConnectionError("the store does not answer")
 
 

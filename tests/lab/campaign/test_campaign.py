@@ -110,6 +110,13 @@ def test_state_that_leaks_between_trials_is_not_blamed_on_a_fault(tmp_path: Path
         assert "keeps its data under self.key" in lab.campaign(Leaky, time=600, shrink=0).error
 
 
+def test_a_fault_that_the_system_does_not_recover_from_is_a_violation(tmp_path: Path) -> None:
+    with Lab.start(write_topology(tmp_path, dedupe=True, fragile=True, more=ONLY_DROPS), out=tmp_path) as lab:
+        result = lab.campaign(Ledger, time=600, shrink=0)
+    assert result.verdict == "illegal"
+    assert "violates the system recovers" in str(result)
+
+
 def test_the_pytest_option_turns_a_run_into_a_campaign(tmp_path: Path) -> None:
     write_topology(tmp_path, dedupe=False, more=ONLY_DROPS)
     (tmp_path / "test_it.py").write_text(
