@@ -550,7 +550,7 @@ def test_a_value_that_contains_itself_is_too_deep() -> None:
         ([np.float32(1), range(5), Colour.RED, Right.READ], 4 + 3 + 4 + 3 + 3),
         ([b"x" * 65536], 4),
     ],
-    ids=str,
+    ids=lambda value: str(value)[:40],
 )
 def test_items_have_a_limit(value: Any, items: int) -> None:
     """A list counts its elements, a dict two for each pair, a mark or a name one."""

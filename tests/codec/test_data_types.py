@@ -349,14 +349,15 @@ def test_frames_and_series_come_back_the_same(pd: Any, pa: Any) -> None:
     frame = pd.DataFrame(columns(pd, pa))
     frame.attrs["unit"] = ("m", 2)
     grid = pd.DataFrame(np.arange(6.0 * N).reshape(N, 6))
+    wide = pd.DataFrame(grid.to_numpy().reshape(200, -1)).T
     frames = [
         frame,
         frame.iloc[:0],
         frame.iloc[::-2, [0, 0, 9]],
         frame.set_index(["str", "zoned", "category"]),
         grid,
-        grid.T.set_flags(allows_duplicate_labels=False),
-        grid.T.iloc[:0],
+        wide.set_flags(allows_duplicate_labels=False),
+        wide.iloc[:0],
         grid.set_axis(pd.MultiIndex.from_product([range(2), ["a", "b", "c"]], names=[None, 1]), axis=1),
         pd.DataFrame(),
         pd.DataFrame(index=pd.RangeIndex(10**12)),

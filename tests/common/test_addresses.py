@@ -77,7 +77,9 @@ def test_no_part_of_a_secret_is_shown() -> None:
 )
 def test_every_login_is_read_as_it_is_meant_or_refused(kind: Any, address: str) -> None:
     read = 0
-    marks = [one for one in product(("", *"@/?#:%"), repeat=3) if amount("" in one, True)]
+    # All kinds share one parser, so one of them tries the combinations.
+    min_plain = 0 if address.startswith("unix:") else amount(2, 0)
+    marks = [three for three in product(("", *"@/?#:%"), repeat=3) if three.count("") >= min_plain]
     for one, two, three in marks:
         user, secret = f"me{one}Us", f"7654321{two}Qy{three}Zx"
         shown = []

@@ -74,12 +74,16 @@ def template(values: Thing, release: str = "laila", major: int = 4, chart: Path 
     done = subprocess.run(argv, input=yaml.safe_dump(values), capture_output=True, text=True, timeout=60)
     if done.returncode:
         raise ValueError(done.stderr)
-    return Manifests([thing for thing in yaml.safe_load_all(done.stdout) if thing])
+    return Manifests(_objects(done.stdout))
 
 
 def render(directory: Path) -> list[Thing]:
     """By a real kustomize."""
-    return [thing for thing in yaml.safe_load_all(tool("kustomize", directory)) if thing]
+    return _objects(tool("kustomize", directory))
+
+
+def _objects(text: str) -> list[Thing]:
+    return [thing for thing in yaml.load_all(text, yaml.CSafeLoader) if thing]
 
 
 class Manifests:

@@ -12,7 +12,8 @@ from rendering import CHART, CLUSTERS, OBSERVABILITY, ROOT, Manifests, Thing, ot
 
 pytestmark = pytest.mark.real
 
-VERSIONS = ("1.27", "1.30", "1.33", "1.36")
+VERSIONS = ("1.27", "1.36")
+"""The oldest and the newest. A field that both know is in every version between them."""
 FOREIGN = {
     "external-secrets": {"ExternalSecret"},
     OBSERVABILITY: {"ServiceMonitor", "PrometheusRule"},
@@ -45,7 +46,7 @@ def test_every_object_is_valid(everything: dict[str, Manifests], name: str, vers
     assert set(foreign) == FOREIGN.get(name, set())
 
 
-@pytest.mark.parametrize("version", [VERSIONS[0], VERSIONS[-1]])
+@pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("file", ["all-options", "shared-volume"])
 def test_every_object_of_the_chart_is_valid(file: str, version: str) -> None:
     for thing in template(yaml.safe_load((CHART / f"ci/{file}-values.yaml").read_text())).things:

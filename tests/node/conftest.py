@@ -29,9 +29,9 @@ def browser(window: Browser) -> Iterator[Browser]:
     window.errors()
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def window(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
-    """One browser for a file of tests. In CI there must be one."""
+    """One browser for the tests of the xdist group `browser`. In CI there must be one."""
     if (reason := missing()) is not None:
         if os.environ.get("CI"):
             pytest.fail(reason)

@@ -52,7 +52,7 @@ def test_a_rolling_restart_fails_no_call(nodes: Nodes, program: DefaultPolicy) -
     done, over = {"small": 0, "large": 0}, threading.Event()
 
     def write(name: str, size: int) -> None:
-        while not over.wait(0.02):
+        while not over.wait(0.1 if size else 0.02):
             store.save(name, artifact(str(done[name]), size))
             assert text(store, name) == str(done[name])
             done[name] += 1

@@ -20,6 +20,7 @@ from laila.common.secret import new_secret, read_secret, read_secrets
 from laila.errors import AuthenticationFailed, UntrustedSigner
 from laila.peering.transport.identity import Identity
 from laila.pools import ReplicatedPool
+from tests.support.effort import amount
 from tests.support.running_nodes import Nodes, Running, laila
 from tests.support.waiting import wait_until
 
@@ -70,7 +71,7 @@ def writing(write: Callable[[str], object]) -> Iterator[list[str]]:
     stop = threading.Event()
 
     def run() -> None:
-        while not stop.wait(0.05):
+        while not stop.wait(amount(0.15, 0.05)):
             write(name := f"name{len(names)}")
             names.append(name)
 

@@ -19,7 +19,8 @@ from laila.stores.replicated.members.reachability import MemberSurvey
 from laila.stores.replicated.model.configuration import Configuration, Member
 from laila.stores.replicated.model.replica import NodeReport
 from tests.node.test_node_replicated_pool import configure, run
-from tests.support.running_nodes import Nodes, Running, laila
+from tests.support.effort import amount
+from tests.support.running_nodes import Nodes, Running, laila, laila_with
 from tests.support.waiting import wait_until
 
 REPORTS = {
@@ -81,6 +82,13 @@ def test_a_refusal_does_not_withdraw_an_earlier_reservation(monkeypatch: pytest.
         assert guard.report([])["intent"] == intent
 
 
+def test_a_node_that_has_just_started_covers_for_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+    guard = StopGuard(NodeStatus("node", "1"))
+    for uptime, problem in (3600, "it has been up for less than 3600 s"), (0, ""):
+        monkeypatch.setattr("laila.node.stopping.MIN_UPTIME", uptime)
+        assert guard.report([])["problem"] == problem
+
+
 def may_stop(node: Running, *flags: str) -> dict[str, Any]:
     settings = {"LAILA_STATUS": f"127.0.0.1:{node.status_port}", "LAILA_SECRET_FILE": str(node.secret_file)}
     done = laila("may-stop", "--json", *flags, env=settings, timeout=120)
@@ -91,7 +99,10 @@ def may_stop(node: Running, *flags: str) -> dict[str, Any]:
 
 @pytest.fixture
 def cluster(nodes: Nodes) -> list[Running]:
-    started = [node.start() for node in configure(nodes)]
+    started = configure(nodes)
+    for node in started:
+        node.program = laila_with({"laila.node.stopping.MIN_UPTIME": amount(0.0, 3.0)})
+        node.start()
     for node in started:
         node.ready()
     run(nodes, "memorize", "1", "--node", started[0].address)

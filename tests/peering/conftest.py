@@ -1,4 +1,4 @@
-"""Each test runs with the fastest poller of this system, and again with the portable one forced on."""
+"""The tests of sockets and waiting run with the fastest poller of this system, and again with the portable one."""
 
 from __future__ import annotations
 
@@ -9,20 +9,27 @@ import pytest
 
 from laila.peering.transport.pollers import FORCE
 
-ALWAYS = ("calls", "claims", "connections", "liveness", "peering", "slow_links")
-"""The other files run with the portable poller only with `--thorough`."""
+BOTH_POLLERS = ("calls", "claims", "connections", "liveness", "slow_links")
+"""The other files test the layers above. They use the portable poller on macOS, and in tests/platforms."""
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line(
+        "markers", "one_poller: does not depend on the poller, unlike the rest of its file"
+    )
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    if hasattr(select, "epoll"):
-        marks = () if metafunc.definition.path.stem.removeprefix("test_") in ALWAYS else pytest.mark.thorough
-        metafunc.parametrize("poller", ["epoll", pytest.param("selectors", marks=marks)], indirect=True)
+    test = metafunc.definition
+    both = test.path.stem.removeprefix("test_") in BOTH_POLLERS and not test.get_closest_marker("one_poller")
+    if both and hasattr(select, "epoll"):
+        metafunc.parametrize("poller", ["epoll", "selectors"], indirect=True)
 
 
 @pytest.fixture(autouse=True)
 def poller(request: pytest.FixtureRequest) -> Iterator[str]:
     """The poller of all nodes that the test starts, also in other processes."""
-    chosen = getattr(request, "param", "selectors")
+    chosen = getattr(request, "param", "epoll" if hasattr(select, "epoll") else "selectors")
     with pytest.MonkeyPatch.context() as patch:  # some tests undo their own `monkeypatch`
         patch.setenv(FORCE, "1" if chosen == "selectors" else "0")
         yield chosen

@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from laila.common.limits import Limits
 from laila.macros.defaults import DefaultPolicy, DefaultPool, DefaultTCPIPProtocol
+from tests.support.forked import Forked
 
 SECRET = "4f1c9a7e0b2d4c8f9e3a6b5d7c1f0e2a"  # noqa: S105  of nodes that live for seconds
 OTHER_SECRET = "a2e0f1c7d5b6a3e9f8c4d2b0e7a9c1f4"  # noqa: S105  as above
@@ -56,7 +57,7 @@ def child(
     dead_after: float = FAST.dead_after,
 ) -> Iterator[tuple[subprocess.Popen[str], int]]:
     """A node in a process of its own: the process and its port."""
-    process = subprocess.Popen(
+    process = Forked(
         [sys.executable, "-c", CHILD, secret, str(port), state, durable, str(dead_after)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,

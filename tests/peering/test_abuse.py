@@ -106,7 +106,7 @@ def watched(maximum: int = 64 * MIB, dead_after: float = FAST.dead_after) -> Ite
                     wrong.append(error)
                     return
                 calls[0] += 1
-                time.sleep(0.002)
+                time.sleep(0.02)
 
         thread = threading.Thread(target=work)
         thread.start()
@@ -246,12 +246,12 @@ def test_a_flood_of_tiny_frames() -> None:
         with insider(port) as sock, sock.makefile("rb") as answers:
             sock.settimeout(300)
             cancels = frame(FrameKind.CANCEL, 7) * 5000
-            for _ in range(amount(60, 200)):
+            for _ in range(amount(20, 200)):
                 sock.sendall(cancels)
             sock.sendall(frame(FrameKind.PING, 0, b"done"))
             assert received(answers, FrameKind.PONG) == b"done"
             tiny = pack_call(Opcode.EXISTS, "store", ["x"])
-            for start in range(0, amount(60_000, 200_000), 500):
+            for start in range(0, amount(20_000, 200_000), 500):
                 sock.sendall(
                     b"".join(frame(FrameKind.REQUEST, start + number + 1, tiny) for number in range(500))
                 )

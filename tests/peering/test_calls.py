@@ -42,6 +42,7 @@ from laila.peering.transport import multiplexer
 from laila.peering.transport.reactor import Reactor
 from laila.peering.wire.messages import Opcode, pack
 from laila.pools import MemoryPool
+from tests.support.effort import amount
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -143,6 +144,7 @@ LARGE = {
 """The data of an entry, or of several; all of them are more than one frame holds."""
 
 
+@pytest.mark.one_poller
 @pytest.mark.parametrize("pool", ["store", "durable"])
 @pytest.mark.parametrize("kind", LARGE)
 def test_a_small_call_does_not_overtake_a_large_one_on_the_same_entry(
@@ -290,8 +292,8 @@ def test_interrupts_lose_nothing_for_ever(peer: Peer, monkeypatch: pytest.Monkey
     before = signal.signal(signal.SIGALRM, interrupted)
     signal.setitimer(signal.ITIMER_REAL, 0.01, 0.0101)
     try:
-        end = time.monotonic() + 2.0
-        while time.monotonic() < end:
+        end = time.monotonic() + 120
+        while interrupts < amount(30, 150) and time.monotonic() < end:
             call = ask(peer)
             calls.append(call)
             try:

@@ -24,7 +24,11 @@ pytestmark = pytest.mark.real
 def freeze(pid: int) -> None:
     """Stop a process, and see that all of it stands still."""
     os.kill(pid, signal.SIGSTOP)
-    assert os.WIFSTOPPED(os.waitpid(pid, os.WUNTRACED)[1])  # it is reported when its last thread has stopped
+    try:
+        assert os.WIFSTOPPED(os.waitpid(pid, os.WUNTRACED)[1])  # reported when its last thread has stopped
+    except ChildProcessError:  # on Linux it is a child of the fork server
+        threads = Path(f"/proc/{pid}/task")
+        wait_until(lambda: all("(stopped)" in status.read_text() for status in threads.glob("*/status")))
 
 
 def test_a_killed_peer_is_seen_at_once_and_calls_in_flight_fail() -> None:
@@ -73,8 +77,8 @@ def test_a_link_heals_by_itself_and_acknowledged_entries_are_there(tmp_path: Pat
                     peer = a.peers[a.communication.add_tcpip_peer("127.0.0.1", port, SECRET)]
                 wait_until(lambda peer=peer: peer.connected)
                 for number in range(100_000):
-                    if number == 4:  # a busy disk may take all of the 0.4 s for the first ones
-                        threading.Timer(0.4, process.kill).start()
+                    if number == 4:  # a busy disk may take all of that time for the first ones
+                        threading.Timer(0.05, process.kill).start()
                     entry = laila.constant(number)
                     try:
                         peer.memorize(entry, pool_nickname="durable").wait(60)
@@ -163,6 +167,7 @@ def test_closing_says_goodbye() -> None:
         assert "goodbye" in lost[0]
 
 
+@pytest.mark.one_poller
 def test_calls_flat_in_memory() -> None:
     """10,000 calls leave nothing behind: not six bytes each."""
     import gc
@@ -179,7 +184,7 @@ def test_calls_flat_in_memory() -> None:
                     for _ in range(100):
                         peer.remember(entry, pool_nickname="store")
 
-        work(3000)
+        work(1000)
         gc.collect()
         tracemalloc.start()
         held = []

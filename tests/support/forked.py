@@ -2,12 +2,14 @@
 
 A new interpreter needs 0.4 s of processor time for its imports, which a fork saves. The program is a real process
 with its own arguments, environment, directory and streams. Use `subprocess` where the start itself matters: imports,
-resident memory, the command line in /proc, variables that Python or the loader read.
+resident memory, the command line in /proc, variables that Python or the loader read. The same goes for the end: a
+forked program joins its threads and runs its exit handlers, but does not finalize the objects that are left.
 """
 
 from __future__ import annotations
 
 import atexit
+import contextlib
 import functools
 import gc
 import importlib
@@ -24,13 +26,26 @@ from collections.abc import Sequence
 from typing import Any
 
 MODULES = (
+    "encodings.idna",
+    "pkgutil",
+    "prometheus_client",
     "laila.cli.entries",
+    "laila.cli.main",
+    "laila.cli.node",
     "laila.cli.replicas",
     "laila.locks.flock",
+    "laila.macros.defaults",
     "laila.node.daemon",
+    "laila.node.served_pool",
+    "laila.peering.communication",
+    "laila.pools.filesystem",
+    "laila.pools.sqlite",
     "laila.stores.agents",
+    "laila.stores.replicated.remote.replica_service",
+    "laila.stores.replicated.storage.directory_replica",
     "laila.stores.replicated.store",
     "laila.stores.shared",
+    "laila.volumecheck.verdict",
 )
 _starting = threading.Lock()
 
@@ -172,5 +187,21 @@ def _become(words: list[str], cwd: str, env: dict[str, str]) -> None:
         runpy.run_path(words[0], run_name="__main__")
 
 
+def _exit(code: int) -> None:
+    """Exit without freeing the modules, which would copy every page that is shared with the server."""
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    for stream in sys.stdout, sys.stderr:
+        with contextlib.suppress(OSError, ValueError):
+            stream.flush()
+    os._exit(code)
+
+
 if __name__ == "__main__":
-    _become(*_serve())
+    try:
+        _become(*_serve())
+    except SystemExit as end:
+        if not isinstance(end.code, int):
+            raise
+        _exit(end.code)
+    _exit(0)

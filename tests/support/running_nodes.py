@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,14 @@ from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
 LAILA = (sys.executable, "-m", "laila.cli.main")
+
+
+def laila_with(constants: Mapping[str, float]) -> tuple[str, ...]:
+    """Return the command with other values for constants such as "laila.node.stopping.MIN_UPTIME"."""
+    lines = [
+        f"import {name.rpartition('.')[0]}; {name}; {name} = {value}" for name, value in constants.items()
+    ]
+    return sys.executable, "-c", "\n".join([*lines, "import laila.cli.main; laila.cli.main.program()"])
 
 
 def environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
@@ -45,6 +53,7 @@ class Running:
         self.state = folder / f"{name}-state"
         self.secret_file = secret_file
         self.flags = flags
+        self.program: Sequence[str] = LAILA
         self.fresh = False
         """Whether it starts in a new interpreter: see tests/support/forked.py."""
         self.process: subprocess.Popen[bytes] | None = None
@@ -56,7 +65,7 @@ class Running:
     def start(self, *flags: str, env: Mapping[str, str] | None = None) -> Running:
         """Start the process; does not wait for anything."""
         command = [
-            *LAILA, "node", "--name", self.name, "--listen", self.address,
+            *self.program, "node", "--name", self.name, "--listen", self.address,
             "--status", f"127.0.0.1:{self.status_port}", "--secret-file", str(self.secret_file),
             "--state-dir", str(self.state), *self.flags, *flags,
         ]  # fmt: skip

@@ -17,6 +17,7 @@ TESTS = Path(__file__).parents[1] / "container" / "test_docker_driver.py"
 @pytest.mark.parametrize(("ci", "code", "word"), [("", 0, "skipped"), ("true", 1, "must run in CI")])
 def test_without_an_engine(tmp_path: Path, ci: str, code: int, word: str) -> None:
     environment = {**os.environ, "DOCKER_HOST": f"unix://{tmp_path}/no-engine.sock", "CI": ci}
+    environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
     words = [sys.executable, "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", str(TESTS), "-k", "absent"]
     # Otherwise it ends by deleting the folders of earlier full runs.
     words.append(f"--basetemp={tmp_path / 'tmp'}")
