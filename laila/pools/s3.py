@@ -15,6 +15,7 @@ Rules
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import io
 import secrets
@@ -537,15 +538,26 @@ class S3Pool(StoredPool):
         self._clients = {}
 
 
+@functools.cache
+def _model_loader(data_path: str | None) -> Any:
+    """Return one loader for all clients. Otherwise each would parse the same megabytes of JSON again."""
+    from botocore.loaders import create_loader
+
+    return create_loader(data_path)
+
+
 def new_client(options: Mapping[str, str], login: tuple[str, str] | None, timeout: float, tries: int) -> Any:
     """Return a boto3 client for the `OPTIONS` of an address. Raises BotoCoreError and ValueError."""
     import boto3
     from botocore.config import Config
+    from botocore.session import get_session
 
     keys = dict(zip(("aws_access_key_id", "aws_secret_access_key"), login or (), strict=False))
+    core = get_session()
     session = boto3.session.Session(
-        **keys, region_name=options.get("region"), profile_name=options.get("profile")
+        **keys, region_name=options.get("region"), profile_name=options.get("profile"), botocore_session=core
     )
+    core.register_component("data_loader", _model_loader(core.get_config_variable("data_path")))
     endpoint = options.get("endpoint")
     return session.client(
         "s3",

@@ -106,7 +106,7 @@ class LeaseApi(KubeServer):
     def command(self) -> list[str]:
         tls = [str(self.certificate), str(self.key)] if self.certificate else []
         program = str(Path(__file__).with_name("lease_api.py"))
-        return [sys.executable, program, str(self.port), str(self.folder), PASSWORD, *tls]
+        return [sys.executable, "-IS", program, str(self.port), str(self.folder), PASSWORD, *tls]
 
     def behavior(self, **change: Any) -> dict[str, Any]:
         """Change what it does; what it thinks then."""

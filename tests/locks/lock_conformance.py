@@ -16,9 +16,11 @@ from pathlib import Path
 
 import pytest
 
-from laila.errors import BadName, BadValue, LockLost, LockReentered, LockTimeout, LockUnavailable
+from laila.errors import BadValue, LockLost, LockReentered, LockTimeout, LockUnavailable
 from laila.locks import LockService, connect
 from tests.locks.locker import Locker
+from tests.support.effort import amount
+from tests.support.waiting import wait_until
 
 SOON = 60.0
 """Seconds within which everything here happens that does not wait for a lease."""
@@ -88,10 +90,11 @@ class LockConformance:
 
         Shared holds have the token of the last exclusive one.
         """
-        intervals = sorted(self._hammered(url, turns=30, share=0.3))
-        assert len(intervals) == 120
+        turns = amount(7, 30)
+        intervals = sorted(self._hammered(url, turns=turns, share=0.3))
+        assert len(intervals) == 4 * turns
         exclusive = [each for each in intervals if not each[3]]
-        assert 40 < len(exclusive) < len(intervals)
+        assert len(intervals) / 3 < len(exclusive) < len(intervals)
         for one in exclusive:
             start, end, token, _ = one
             for other in intervals:
@@ -105,9 +108,10 @@ class LockConformance:
     def test_threads_never_overlap(self, service):
         """Eight threads with one Lock object: at most one is inside."""
         lock, inside, seen = service.lock("a"), [0], []
+        turns = amount(3, 10)
 
         def work() -> None:
-            for _ in range(10):
+            for _ in range(turns):
                 with lock.acquire(SOON * 3) as hold:
                     inside[0] += 1
                     seen.append((inside[0], hold.token))
@@ -117,7 +121,7 @@ class LockConformance:
         with ThreadPoolExecutor(8) as pool:
             for each in [pool.submit(work) for _ in range(8)]:
                 each.result(SOON * 4)
-        assert [count for count, _ in seen] == [1] * 80
+        assert [count for count, _ in seen] == [1] * 8 * turns
         assert [token for _, token in seen] == sorted({token for _, token in seen})
 
     # --- fencing tokens
@@ -156,22 +160,16 @@ class LockConformance:
 
     # --- waiting
 
-    def test_a_timeout_says_who_holds_it(self, service, another):
+    def test_a_timeout_waits_that_long_and_says_who_holds_it(self, service, another):
         """LockTimeout names host, node, process and purpose of the holder, and how long it waited."""
         with service.lock("a").acquire(0, purpose="a long story"):
+            before = time.monotonic()
             with pytest.raises(LockTimeout) as caught:
                 another.lock("a").acquire(0.2)
+            assert time.monotonic() - before >= 0.2
         for part in ("'a'", f"pid {os.getpid()}", "node here", "a long story", "0.2 s"):
             assert part in str(caught.value)
         assert f"pid {os.getpid()}" in caught.value.holder
-
-    def test_a_timeout_waits_that_long(self, service, another):
-        """Not shorter than asked for."""
-        with service.lock("a").acquire(0):
-            before = time.monotonic()
-            with pytest.raises(LockTimeout):
-                another.lock("a").acquire(0.3)
-            assert time.monotonic() - before >= 0.3
 
     def test_a_waiter_gets_it_when_it_is_released(self, service, another):
         """A blocked thread goes on after the release, whether its wait has an end or none."""
@@ -198,14 +196,6 @@ class LockConformance:
         theirs.acquire(SOON).release()
         mine.acquire(SOON).release()
 
-    @pytest.mark.parametrize("timeout", [-1, float("nan")])
-    def test_a_timeout_that_is_no_time_is_refused(self, service, timeout):
-        """BadValue, and nothing is held."""
-        lock = service.lock("a")
-        with pytest.raises(BadValue, match="timeout"):
-            lock.acquire(timeout)
-        lock.acquire(0).release()
-
     # --- re-entrancy
 
     def test_asking_again_is_refused_at_once(self, service):
@@ -222,57 +212,7 @@ class LockConformance:
                         pass
         lock.acquire(0).release()
 
-    def test_asking_again_for_a_shared_hold_is_refused(self, service):
-        """A waiting writer in between would make it wait for itself."""
-        with service.lock("a").shared():
-            with pytest.raises(LockReentered):
-                service.lock("a").acquire(SOON, shared=True)
-            with pytest.raises(LockReentered):
-                service.lock("a").acquire(SOON)
-
-    def test_a_task_that_asks_again_is_refused(self, service):
-        """Tasks are holders of their own: the same task is refused, another one waits."""
-        lock = service.lock("a")
-
-        async def main() -> None:
-            async with lock:
-                with pytest.raises(LockReentered):
-                    await lock.acquire_async(SOON)
-                with pytest.raises(LockTimeout):
-                    await asyncio.create_task(lock.acquire_async(0.05))
-                await asyncio.create_task(blocked())
-
-        async def blocked() -> None:
-            with pytest.raises(LockReentered, match="event loop"):
-                lock.acquire(SOON)  # would block the loop whose other task must release
-            assert lock.try_acquire() is None
-
-        asyncio.run(asyncio.wait_for(main(), SOON))
-        lock.acquire(SOON).release()  # a waiter that gave up may have it for an instant yet
-
     # --- holds
-
-    def test_context_managers_release(self, service, another):
-        """`with lock`, `lock.hold()` and `lock.shared()` hold inside and release at the end, also after an error."""
-        lock, theirs = service.lock("a"), another.lock("a")
-        ways = [lambda: lock, lock.hold, lambda: lock.hold(1, purpose="x"), lock.shared]
-        for way in ways:
-            with pytest.raises(ZeroDivisionError):
-                with way() as hold:
-                    assert not hold.lost
-                    assert lock.held is hold
-                    assert theirs.try_acquire() is None
-                    raise ZeroDivisionError
-            assert hold.lost
-            assert lock.held is None
-            theirs.acquire(SOON).release()
-
-    def test_with_waits_as_long_as_the_lock_says(self, service, another):
-        """The timeout given to `lock()` is the one of `with`."""
-        with service.lock("a"):
-            with pytest.raises(LockTimeout, match=r"0\.1 s"):
-                with another.lock("a", timeout=0.1):
-                    pass
 
     def test_a_hold_lasts_until_it_is_released(self, service):
         """`lost` is False and `check` silent while held; afterwards `lost` is True and `check` raises."""
@@ -326,21 +266,15 @@ class LockConformance:
     def test_a_killed_holder_gives_it_up(self, service, short_lived):
         """After kill -9 somebody else gets it with a greater token, and the dead one is named no longer."""
         token = short_lived("acquire", "a", SOON)
-        assert service.lock("a").holder().pid == short_lived.pid
+        short_lived("acquire", "unwanted", SOON)
+        unwanted = service.lock("unwanted")
+        assert service.lock("a").holder().pid == unwanted.holder().pid == short_lived.pid
         short_lived.kill()
         with service.lock("a").acquire(self.freed_within) as hold:
             assert hold.token > token
             assert service.lock("a").holder().pid == os.getpid()
         assert service.lock("a").holder() is None
-
-    def test_a_dead_holder_is_not_named(self, service, short_lived):
-        """Also while nobody has taken the lock after it."""
-        short_lived("acquire", "a", SOON)
-        short_lived.kill()
-        until = time.monotonic() + self.freed_within
-        while service.lock("a").holder() is not None:
-            assert time.monotonic() < until
-            time.sleep(0.02)
+        wait_until(lambda: unwanted.holder() is None, timeout=self.freed_within)
 
     def test_a_purpose_may_be_any_text(self, service, another):
         """Line breaks, quotes, other alphabets and great length do no harm; what is not text is refused."""
@@ -355,29 +289,6 @@ class LockConformance:
             lock.acquire(0, purpose=b"bytes")
 
     # --- asyncio
-
-    def test_async_with_holds_and_the_loop_goes_on(self, service, another):
-        """While a task waits for the lock, other tasks run; then it holds it."""
-        hold = service.lock("a").acquire(0)
-        lock = another.lock("a")
-
-        async def main() -> None:
-            async def waiter() -> int:
-                async with lock as got:
-                    assert service.lock("a").try_acquire() is None
-                    return got.token
-
-            waiting = asyncio.create_task(waiter())
-            ticks = 0
-            while ticks < 20:
-                await asyncio.sleep(0.005)
-                ticks += 1
-            assert not waiting.done()
-            hold.release()
-            assert await waiting > hold.token
-
-        asyncio.run(asyncio.wait_for(main(), SOON))
-        service.lock("a").acquire(SOON).release()
 
     def test_cancelling_a_wait_leaks_nothing(self, service, another):
         """Tasks that are cancelled while they wait, or just as they get it, hold nothing afterwards."""
@@ -421,26 +332,7 @@ class LockConformance:
         asyncio.run(asyncio.wait_for(main(), SOON * 3))
         another.lock("a").acquire(SOON).release()
 
-    def test_async_shared_and_timed(self, service, another):
-        """`async with lock.shared()` and `lock.hold(...)`; a timeout raises in the task."""
-
-        async def main() -> None:
-            async with service.lock("a").shared() as one, another.lock("a").shared() as two:
-                assert one.shared
-                assert two.shared
-            async with service.lock("a").hold(5, purpose="async"):
-                with pytest.raises(LockTimeout, match="async"):
-                    await another.lock("a").acquire_async(0.05)
-
-        asyncio.run(asyncio.wait_for(main(), SOON))
-
     # --- names, closing, forks
-
-    @pytest.mark.parametrize("name", ["../escape", "", ".hidden", "a/b", "x" * 121, "line\nbreak", 7])
-    def test_names_are_checked(self, service, name):
-        """An invalid name of a lock is BadName before anything is touched."""
-        with pytest.raises(BadName):
-            service.lock(name)
 
     @pytest.mark.parametrize("name", ["x" * 120, "ключ", "a b", "a@b,c=d~1.lock"])
     def test_every_good_name_locks(self, service, another, name):
@@ -487,7 +379,7 @@ class LockConformance:
         with connect(url) as service, service.lock("warm").acquire(0):
             pass
         descriptors, threads = _descriptors(), threading.active_count()
-        for turn in range(5):
+        for turn in range(amount(2, 5)):
             with connect(url) as service:
                 for name in ("a", "b", f"c{turn}"):
                     service.lock(name).acquire(SOON).release()

@@ -20,7 +20,12 @@ from tests.support.forked import Forked
 WAIT_TIMEOUT = 60.0
 """Seconds after which an answer of another process is overdue."""
 ROOT = Path(__file__).resolve().parents[2]
-CLIENTS = {"etcd": ["etcd3gw.client"], "postgresql": ["psycopg"], "redis": ["redis"]}
+CLIENTS = {
+    "etcd": ["etcd3gw.client"],
+    "kubernetes": ["kubernetes.client.api.custom_objects_api", "kubernetes.config"],
+    "postgresql": ["psycopg"],
+    "redis": ["redis"],
+}
 
 
 class Locker:

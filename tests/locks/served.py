@@ -25,6 +25,7 @@ from servers import PASSWORD, Server, running
 from laila.errors import BadConfig, LockTimeout, LockUnavailable
 from laila.locks import LockService, connect
 from tests.locks.locker import Locker
+from tests.support.effort import amount
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
@@ -68,7 +69,7 @@ class ServedLock(LockConformance):
 
     def brief(self, server: Server) -> LockService:
         """A service that does not wait long for its server."""
-        return connect(server.at(ttl=TTL, timeout=1))
+        return connect(server.at(ttl=TTL, timeout=0.5))
 
     @contextmanager
     def patient(self, service: Any) -> Iterator[None]:
@@ -87,21 +88,21 @@ class ServedLock(LockConformance):
     # --- holders and waiters
 
     @short_leases
-    def test_a_hold_outlives_many_leases(self, service, another):
+    def test_a_hold_outlives_its_lease(self, service, another):
         """A hold lasts for longer than a dead holder would block others."""
         with service.lock("a").acquire(0) as hold, another.lock("r").acquire(0, shared=True) as reader:
-            time.sleep(TTL * 2.5)
+            time.sleep(TTL * amount(1.5, 2.5))
             assert not hold.lost
             assert not reader.lost
             assert another.lock("a").try_acquire() is None
             assert service.lock("r").try_acquire() is None
 
     @short_leases
-    def test_a_dead_waiter_blocks_nobody(self, service, another, short_lived):
+    def test_a_dead_waiter_blocks_nobody(self, server, service, another, short_lived):
         """A waiter that is killed loses its place in the queue."""
         hold = service.lock("a").acquire(0)
         short_lived.send("acquire", "a", SOON)
-        time.sleep(0.5)
+        wait_until(lambda: self.waiters(server, service) == 1)
         short_lived.kill()
         with ThreadPoolExecutor(1) as pool:
             waiting = pool.submit(another.lock("a").acquire, self.freed_within)
@@ -242,7 +243,7 @@ class ServedLock(LockConformance):
     def test_what_was_taken_unknowingly_is_given_back(self, own):
         """A request that was carried out, and whose answer came too late, blocks nobody; here no lease ends in time."""
         with (
-            connect(own.at(ttl=600, timeout=1)) as service,
+            connect(own.at(ttl=600, timeout=0.3)) as service,
             connect(own.at(ttl=600, timeout=SOON)) as another,
         ):
             with self.patient(service):
@@ -256,7 +257,7 @@ class ServedLock(LockConformance):
     def test_a_release_that_failed_is_made_up_for(self, own):
         """The server was away when it was released; here no lease ends in time."""
         with (
-            connect(own.at(ttl=600, timeout=1)) as service,
+            connect(own.at(ttl=600, timeout=0.3)) as service,
             connect(own.at(ttl=600, timeout=SOON)) as another,
         ):
             with self.patient(service):
@@ -330,24 +331,21 @@ class ServedLock(LockConformance):
 class LeasedLock(ServedLock):
     """Those whose holds end by themselves."""
 
-    def test_a_paused_holder_is_overtaken_and_learns_it(self, service, short_lived):
+    def test_a_paused_writer_or_reader_is_overtaken_and_learns_it(self, service, short_lived):
         """SIGSTOP for longer than its lease: the next one has a greater token, and the first one sees its loss."""
         token = short_lived("acquire", "a", SOON)
+        short_lived("acquire", "read", SOON, True)
         short_lived.stop()
-        with service.lock("a").acquire(self.freed_within) as hold:
+        with ThreadPoolExecutor(2) as pool:
+            hold, over_reader = pool.map(
+                lambda name: service.lock(name).acquire(self.freed_within), ("a", "read")
+            )
+        with hold, over_reader:
             assert hold.token > token
             short_lived.go_on()
-            assert "lease" in short_lived("loss", "a")
-            assert short_lived("release", "a") == "released"
+            for name in ("a", "read"):
+                assert "lease" in short_lived("loss", name)
+                assert short_lived("release", name) == "released"
+            assert not over_reader.lost
             assert not hold.lost
             assert service.lock("b").try_acquire() is not None
-
-    def test_a_paused_reader_is_overtaken_and_learns_it(self, service, short_lived):
-        """The same for a shared hold."""
-        short_lived("acquire", "a", SOON, True)
-        short_lived.stop()
-        with service.lock("a").acquire(self.freed_within) as hold:
-            short_lived.go_on()
-            assert "lease" in short_lived("loss", "a")
-            short_lived("release", "a")
-            assert not hold.lost

@@ -1,7 +1,7 @@
 """Real lock servers for tests: redis-server, etcd and PostgreSQL from Debian's packages.
 
-Each runs on free loopback ports in a directory of its own under the temporary directory, and ends with its test run: by
-`close`, or by the kernel when the tests themselves are killed. The services that those packages install are neither
+Each runs on free loopback ports in a temporary directory of its own, if possible in memory, and ends with its test run:
+by `close`, or by the kernel when the tests themselves are killed. The services that those packages install are neither
 used nor needed. Without a package a test says which one to install; in CI that is a failure.
 """
 
@@ -18,7 +18,6 @@ import signal
 import socket
 import ssl
 import subprocess
-import tempfile
 import time
 import urllib.request
 from collections.abc import Iterator
@@ -33,6 +32,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
+from tests.support.memory_disk import memory_directory
 from tests.support.ports import free_port
 
 WAIT_TIMEOUT = 60.0
@@ -50,7 +50,7 @@ class Server:
 
     def __init__(self, *, tls: bool = False) -> None:
         self.port = free_port()
-        self.folder = Path(tempfile.mkdtemp(prefix=f"laila-{self.package}-"))
+        self.folder = memory_directory(f"laila-{self.package}-")
         self.certificate, self.key = certify(self.folder) if tls else (None, None)
         self.log = self.folder / "log"
         self.process: subprocess.Popen[bytes] | None = None
@@ -196,7 +196,7 @@ class EtcdServer(Server):
             "etcd", "--name", "one", "--data-dir", str(self.folder / "data"), "--logger", "zap",
             "--listen-client-urls", here, "--advertise-client-urls", here,
             "--listen-peer-urls", peers, "--initial-advertise-peer-urls", peers, "--initial-cluster", f"one={peers}",
-            "--heartbeat-interval", "50", "--election-timeout", "500", *tls,
+            "--heartbeat-interval", "20", "--election-timeout", "100", "--bcrypt-cost", "4", *tls,
         ]  # fmt: skip
 
     def answers(self) -> bool:
@@ -256,6 +256,7 @@ class PostgresServer(Server):
         return [
             self.program() or "postgres", "-D", str(self.folder / "data"), "-p", str(self.port),
             "-c", "listen_addresses=127.0.0.1", "-c", "unix_socket_directories=", "-c", f"fsync={self.fsync}",
+            "-c", "shared_buffers=16MB",
         ]  # fmt: skip
 
     def start(self) -> None:
@@ -277,6 +278,7 @@ class PostgresServer(Server):
             [
                 str(Path(self.program() or "postgres").with_name("initdb")), "-D", str(self.folder / "data"),
                 "-U", "laila", "-A", "scram-sha-256", "--pwfile", str(secret), "--no-sync", "-E", "UTF8",
+                "--wal-segsize", "1",
             ],
             check=True, cwd=self.folder, capture_output=True, timeout=WAIT_TIMEOUT, **identity,
         )  # fmt: skip

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
 import json
 import os
@@ -18,17 +19,120 @@ from typing import Any
 import pytest
 from lock_conformance import SOON, LockConformance
 
-from laila.errors import LockLost, LockTimeout, LockUnavailable
+from laila.errors import BadName, BadValue, LockLost, LockReentered, LockTimeout, LockUnavailable
 from laila.locks import FlockService, LockService, connect
 from tests.locks.locker import ROOT, Locker
+from tests.support.effort import amount
 
 pytestmark = pytest.mark.real
 
 
 class TestFlock(LockConformance):
+    """The suite, and the behaviour of `Lock` that is the same for every service."""
+
     @pytest.fixture
     def url(self, tmp_path: Path) -> str:
         return f"flock:{tmp_path}/locks"
+
+    @pytest.mark.parametrize("timeout", [-1, float("nan")])
+    def test_a_timeout_that_is_no_time_is_refused(self, service, timeout):
+        """BadValue, and nothing is held."""
+        lock = service.lock("a")
+        with pytest.raises(BadValue, match="timeout"):
+            lock.acquire(timeout)
+        lock.acquire(0).release()
+
+    def test_asking_again_for_a_shared_hold_is_refused(self, service):
+        """A waiting writer in between would make it wait for itself."""
+        with service.lock("a").shared():
+            with pytest.raises(LockReentered):
+                service.lock("a").acquire(SOON, shared=True)
+            with pytest.raises(LockReentered):
+                service.lock("a").acquire(SOON)
+
+    def test_a_task_that_asks_again_is_refused(self, service):
+        """Tasks are holders of their own: the same task is refused, another one waits."""
+        lock = service.lock("a")
+
+        async def main() -> None:
+            async with lock:
+                with pytest.raises(LockReentered):
+                    await lock.acquire_async(SOON)
+                with pytest.raises(LockTimeout):
+                    await asyncio.create_task(lock.acquire_async(0.05))
+                await asyncio.create_task(blocked())
+
+        async def blocked() -> None:
+            with pytest.raises(LockReentered, match="event loop"):
+                lock.acquire(SOON)  # would block the loop whose other task must release
+            assert lock.try_acquire() is None
+
+        asyncio.run(asyncio.wait_for(main(), SOON))
+        lock.acquire(SOON).release()  # a waiter that gave up may have it for an instant yet
+
+    def test_context_managers_release(self, service, another):
+        """`with lock`, `lock.hold()` and `lock.shared()` hold inside and release at the end, also after an error."""
+        lock, theirs = service.lock("a"), another.lock("a")
+        ways = [lambda: lock, lock.hold, lambda: lock.hold(1, purpose="x"), lock.shared]
+        for way in ways:
+            with pytest.raises(ZeroDivisionError):
+                with way() as hold:
+                    assert not hold.lost
+                    assert lock.held is hold
+                    assert theirs.try_acquire() is None
+                    raise ZeroDivisionError
+            assert hold.lost
+            assert lock.held is None
+            theirs.acquire(SOON).release()
+
+    def test_with_waits_as_long_as_the_lock_says(self, service, another):
+        """The timeout given to `lock()` is the one of `with`."""
+        with service.lock("a"):
+            with pytest.raises(LockTimeout, match=r"0\.1 s"):
+                with another.lock("a", timeout=0.1):
+                    pass
+
+    def test_async_with_holds_and_the_loop_goes_on(self, service, another):
+        """While a task waits for the lock, other tasks run; then it holds it."""
+        hold = service.lock("a").acquire(0)
+        lock = another.lock("a")
+
+        async def main() -> None:
+            async def waiter() -> int:
+                async with lock as got:
+                    assert service.lock("a").try_acquire() is None
+                    return got.token
+
+            waiting = asyncio.create_task(waiter())
+            ticks = 0
+            while ticks < 20:
+                await asyncio.sleep(0.005)
+                ticks += 1
+            assert not waiting.done()
+            hold.release()
+            assert await waiting > hold.token
+
+        asyncio.run(asyncio.wait_for(main(), SOON))
+        service.lock("a").acquire(SOON).release()
+
+    def test_async_shared_and_timed(self, service, another):
+        """`async with lock.shared()` and `lock.hold(...)`; a timeout raises in the task."""
+
+        async def main() -> None:
+            async with service.lock("a").shared() as one, another.lock("a").shared() as two:
+                assert one.shared
+                assert two.shared
+            async with service.lock("a").hold(5, purpose="async"):
+                with pytest.raises(LockTimeout, match="async"):
+                    await another.lock("a").acquire_async(0.05)
+
+        asyncio.run(asyncio.wait_for(main(), SOON))
+
+    @pytest.mark.parametrize("name", ["../escape", "", ".hidden", "a/b", "x" * 121, "line\nbreak", 7])
+    def test_names_are_checked(self, service, name):
+        """An invalid name of a lock is BadName before anything is touched."""
+        with pytest.raises(BadName):
+            service.lock(name)
 
 
 @pytest.fixture
@@ -326,7 +430,7 @@ class TestQueue:
     def test_a_killed_holder_never_lowers_a_token(self, service: FlockService, place: Path) -> None:
         """kill -9 at any moment of a busy holder: the lock is free, and the next token is greater than all before."""
         last = 0
-        for turn in range(12):
+        for turn in range(amount(4, 12)):
             with Locker(str(place)) as other:
                 other("acquire", "a", SOON)
                 other("release", "a")

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -38,7 +38,6 @@ from laila.locks.kubernetes_queue import (
 )
 from laila.locks.lease_cache import LeaseCache
 from laila.selfcheck.clients.base import RequestRefused
-from tests.locks.locker import Locker
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -92,29 +91,6 @@ class TestKubernetesLock(LeasedLock):
 
     def waiters(self, server: Any, service: Any) -> int:
         return len(state_of(self.lease(server, "a", service), f"{service.settings.prefix}a").queue) - 1
-
-    # --- other processes: they import a client that takes seconds to load, which must not count
-
-    @pytest.fixture
-    def other(self, url: str) -> Iterator[Locker]:
-        with Locker(url) as locker:
-            warm([locker])
-            yield locker
-
-    @pytest.fixture
-    def short_lived(self, server: Any, prefix: str) -> Iterator[Locker]:
-        with Locker(server.at(ttl=TTL, timeout=SOON, prefix=prefix)) as locker:
-            warm([locker])
-            yield locker
-
-    @staticmethod
-    def _hammered(url: str, *, turns: int, share: float) -> list[list[float]]:
-        with ExitStack() as stack:
-            lockers = [stack.enter_context(Locker(url, node=f"n{i}")) for i in range(4)]
-            warm(lockers)
-            for each in lockers:
-                each.send("hammer", "a", turns, 0.001, share)
-            return [interval for each in lockers for interval in each.answer(120)]
 
     # --- what the others have in an address is in the kubeconfig here
 
@@ -548,15 +524,6 @@ def test_the_role_allows_what_is_done() -> None:
     assert binding["roleRef"]["name"] == role["metadata"]["name"]
     resources = yaml.safe_load((ROLES / "kustomization.yaml").read_text())["resources"]
     assert all((ROLES / each).is_file() for each in resources)
-
-
-def warm(lockers: list[Locker]) -> None:
-    """They have loaded what they need."""
-    for command in (("acquire", "warm", None, True), ("release", "warm")):
-        for each in lockers:
-            each.send(*command)
-        for each in lockers:
-            each.answer(120)
 
 
 def _allowed(work: Callable[[], Any]) -> bool:

@@ -18,6 +18,7 @@ from servers import PASSWORD, RedisServer, running, started
 from laila.errors import BadConfig, LockUnavailable
 from laila.locks import connect
 from laila.locks.redis_lock import RedisService
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -93,7 +94,7 @@ class TestRedisLock(LeasedLock):
         with connect(url) as service, connect(url) as another, ThreadPoolExecutor(70) as pool:
             with service.lock("a").acquire(0):
                 reading = [pool.submit(another.lock("a").acquire, 40, shared=True) for _ in range(70)]
-                time.sleep(1)
+                wait_until(lambda: self.waiters(server, service) == 70)
             for hold in [each.result(20) for each in reading]:
                 hold.release()
 

@@ -22,6 +22,7 @@ from laila import Policy, errors
 from laila.common.concurrency import wait_until
 from laila.peering import versioned_calls
 from laila.pools import Pool
+from tests.support.effort import amount
 from tests.support.forked import Forked
 
 PROCESSES = 4
@@ -54,8 +55,8 @@ class SharedPoolConformance(PoolConformance):
     atomic_batches: ClassVar[bool]
     imports: tuple[str, ...] = ()
     """The client library, which all writers then share."""
-    kills: ClassVar[int] = 20
-    entries_each: ClassVar[int] = 40
+    kills: ClassVar[int] = amount(6, 20)
+    entries_each: ClassVar[int] = amount(10, 40)
 
     def address(self, path: Path) -> str:
         """What the pool is opened with; each path is a store of its own."""

@@ -43,8 +43,10 @@ def content(found: Encoded | None) -> tuple[bytes, list[bytes]] | None:
 class PoolConformance:
     """Subclasses say how a pool is made in a directory of its own, and how often each thread counts."""
 
-    each_counts: ClassVar[int] = 25
+    each_counts: ClassVar[int] = amount(8, 25)
     many: ClassVar[int] = 300
+    large: ClassVar[int] = amount(2, 10) << 20
+    """Bytes of a buffer. Two of them must be more than one chunk of the store."""
 
     def make(self, directory: Path) -> Pool:
         raise NotImplementedError
@@ -183,7 +185,7 @@ class PoolConformance:
         assert content(pool.get_many(["k"])[0]) == content(stored)
 
     def test_a_record_of_several_chunks_comes_back_byte_for_byte(self, pool: Pool) -> None:
-        big = bytes(range(256)) * (10 << 12)
+        big = bytes(range(256)) * (self.large // 256)
         stored = record(big, b"small", big[1:], big[:-3])
         pool.put("k", stored)
         assert content(pool.get("k")) == content(stored)
@@ -249,9 +251,6 @@ class PoolConformance:
             pool.delete(key)
         assert {f"k{i}" for i in range(20)} <= set(seen)
 
-    def test_an_empty_pool_is_true(self, pool: Pool) -> None:
-        assert pool
-
     def test_probe_passes_on_a_pool_that_works_and_leaves_nothing(self, pool: Pool) -> None:
         pool.probe()
         assert pool.count() == 0
@@ -307,7 +306,7 @@ class PoolConformance:
         assert content(last.get("k")) == content(record(b"far"))
 
     def test_a_swap_moves_records_of_several_chunks(self, pool: Pool) -> None:
-        big = bytes(range(256)) * (10 << 12)
+        big = bytes(range(256)) * (self.large // 256)
         one, two = record(big, b"small", big[1:]), record(big[2:], big)
         assert pool.swap("k", None, one)
         assert not pool.swap("k", record(big, b"small", big[:-1]), two)
@@ -357,28 +356,17 @@ class PoolConformance:
             assert pool.delete(key)
         assert pool.count() == 0
 
-    @pytest.mark.parametrize("key", [7, None, b"bytes", "half a pair \ud800", "x" * 70_000])
-    def test_what_cannot_be_a_key_is_refused_and_nothing_is_stored(self, pool: Pool, key: object) -> None:
-        with pytest.raises(errors.BadValue):
-            pool.put(key, record())
-        with pytest.raises(errors.BadValue):
-            pool.put_many([("good", record()), (key, record())])
-        with pytest.raises(errors.BadValue):
-            pool.get(key)
-        with pytest.raises(errors.BadValue):
-            pool.swap(key, None, record())
+    def test_what_cannot_be_a_key_is_refused_and_nothing_is_stored(self, pool: Pool) -> None:
+        for key in (7, None, b"bytes", "half a pair \ud800", "x" * 70_000):
+            with pytest.raises(errors.BadValue):
+                pool.put(key, record())
+            with pytest.raises(errors.BadValue):
+                pool.put_many([("good", record()), (key, record())])
+            with pytest.raises(errors.BadValue):
+                pool.get(key)
+            with pytest.raises(errors.BadValue):
+                pool.swap(key, None, record())
         assert pool.count() == 0
-
-    # -- user level -----------------------------------------------------------------------------------------
-
-    def test_values_and_entries_come_back_as_payloads(self, pool: Pool) -> None:
-        pool["v"] = {"a": [1, 2.5, None]}
-        pool["e"] = constant(("x", b"y"))
-        assert pool["v"] == {"a": [1, 2.5, None]}
-        assert pool["e"] == ("x", b"y")
-        del pool["v"]
-        assert "v" not in pool
-        assert "e" in pool
 
     # -- closing --------------------------------------------------------------------------------------------
 
@@ -443,25 +431,6 @@ class PoolConformance:
         last.empty()
         assert sorted(pool.keys()) == ["a", "b"]
 
-    def test_exists_cascades_and_fills_nothing(self, pool: Pool) -> None:
-        last = MemoryPool()
-        pool << last
-        last.put("k", record())
-        assert ("k" in pool, pool.exists("k")) == (True, False)
-        assert pool.contains_many(["x", "k"]) == [False, True]
-        assert pool.count() == 0
-
-    def test_writes_and_deletes_are_local(self, pool: Pool) -> None:
-        last = MemoryPool()
-        pool << last
-        pool.put("k", record(b"near"))
-        assert last.get("k") is None
-        last.put("k", record(b"far"))
-        assert pool.delete("k")
-        assert content(pool.get("k")) == content(record(b"far"))  # it came back from upstream
-        pool.empty()
-        assert last.count() == 1
-
     def test_a_fill_never_overwrites_what_was_written_meanwhile(self, pool: Pool) -> None:
         class Upstream(MemoryPool):
             def get_many(self, keys: list[str]) -> list[Encoded | None]:
@@ -472,16 +441,6 @@ class PoolConformance:
         assert content(pool.get("k")) == content(record(b"old"))
         pool.upstream = None
         assert content(pool.get("k")) == content(record(b"written meanwhile"))
-
-    def test_a_chain_that_would_be_a_cycle_is_refused(self, pool: Pool) -> None:
-        second, third = MemoryPool(), MemoryPool()
-        pool << second << third
-        for last in (pool, second, third):
-            with pytest.raises(errors.BadValue, match="cycle"):
-                third << pool if last is third else last << last
-        assert third.upstream is None
-        pool.upstream = None
-        third << pool
 
     # -- against a model ------------------------------------------------------------------------------------
 

@@ -55,11 +55,11 @@ class S3Server(Server):
 
 def serve(port: int, bucket: str) -> None:
     from moto.s3.models import s3_backends
-    from moto.server import DomainDispatcherApplication, create_backend_app
+    from moto.server import create_backend_app
     from werkzeug.serving import WSGIRequestHandler, make_server
 
     WSGIRequestHandler.protocol_version = "HTTP/1.1"
-    application = DomainDispatcherApplication(create_backend_app)
+    application = create_backend_app("s3")
     mutex = threading.Lock()
 
     def one_at_a_time(environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:

@@ -28,6 +28,7 @@ from laila.common.limits import MIB, Limits
 from laila.peering.request_handler import AnswerBudget
 from laila.pools import Pool
 from tests.locks.servers import Server, started
+from tests.support.effort import amount
 from tests.support.ports import free_port
 
 CALL_TIMEOUT = 60.0
@@ -44,7 +45,7 @@ class ServedPoolConformance(SharedPoolConformance):
     """Whether the test server has its data again after a restart."""
     secret: ClassVar[str]
     kills = 4
-    each_counts = 15
+    each_counts = amount(5, 15)
 
     @pytest.fixture(autouse=True)
     def _addressed(self, server: Server) -> None:
@@ -147,7 +148,7 @@ class ServedPoolConformance(SharedPoolConformance):
                 use()
 
     def test_a_server_that_does_not_answer_is_etimedout_within_the_timeout(self, own: Any) -> None:
-        with self.make_at(own.at(timeout=0.7)) as pool, self.make_at(own.url) as other_pool:
+        with self.make_at(own.at(timeout=0.3)) as pool, self.make_at(own.url) as other_pool:
             other_pool.put("k", record(b"old"))
             self.warm(pool)
             own.signal(signal.SIGSTOP)
@@ -164,7 +165,7 @@ class ServedPoolConformance(SharedPoolConformance):
             self.warm(pool)
 
     def test_a_swap_without_an_answer_says_that_it_may_have_been_done(self, own: Any) -> None:
-        with self.make_at(own.at(timeout=0.7)) as pool:
+        with self.make_at(own.at(timeout=0.3)) as pool:
             self.warm(pool)
             own.signal(signal.SIGSTOP)
             try:
@@ -225,6 +226,7 @@ class ServedPoolConformance(SharedPoolConformance):
         seen: list[Any] = []
         with closing(server), caplog.at_level(logging.DEBUG):
             assert self.secret in right
+            seen += self.refused(wrong)
             with self.make_at(right) as pool:
                 pool.put("k", record())
                 seen += [pool, pool.server, pool.timeout]
@@ -232,8 +234,6 @@ class ServedPoolConformance(SharedPoolConformance):
                 with pytest.raises(errors.StorageError) as caught:
                     pool.get("k")
                 seen += traceback.format_exception(caught.value)
-            server.start()
-            seen += self.refused(wrong)
             with pytest.raises(errors.BadConfig) as bad:
                 self.make_at(right.replace("@", "@["))
             seen += traceback.format_exception(bad.value)

@@ -23,7 +23,7 @@ from laila.common.buffers import MAP_FROM
 from laila.pools import FilesystemPool
 from laila.pools import filesystem as filesystem_module
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.disk]
 
 
 class TestFilesystemPool(DurablePoolConformance):

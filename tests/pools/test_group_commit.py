@@ -28,6 +28,8 @@ from laila.peering.call_future import CallFuture
 from laila.peering.memory_api import MemoryApi
 from laila.pools import FilesystemPool, filesystem
 
+pytestmark = pytest.mark.disk
+
 COUNT = 100
 KEYS = [f"key{number}" for number in range(COUNT)]
 needs_disks = pytest.mark.skipif(

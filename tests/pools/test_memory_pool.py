@@ -9,13 +9,58 @@ from pathlib import Path
 import pytest
 from pool_conformance import PoolConformance, content, record
 
+from laila import errors
+from laila.entries import constant
 from laila.errors import LimitExceeded
-from laila.pools import DefaultPool, MemoryPool
+from laila.pools import DefaultPool, MemoryPool, Pool
 
 
 class TestMemoryPool(PoolConformance):
+    """The suite, and the behaviour of `Pool` that is the same for every store."""
+
     def make(self, directory: Path) -> MemoryPool:
         return MemoryPool()
+
+    def test_an_empty_pool_is_true(self, pool: Pool) -> None:
+        assert pool
+
+    def test_values_and_entries_come_back_as_payloads(self, pool: Pool) -> None:
+        pool["v"] = {"a": [1, 2.5, None]}
+        pool["e"] = constant(("x", b"y"))
+        assert pool["v"] == {"a": [1, 2.5, None]}
+        assert pool["e"] == ("x", b"y")
+        del pool["v"]
+        assert "v" not in pool
+        assert "e" in pool
+
+    def test_exists_cascades_and_fills_nothing(self, pool: Pool) -> None:
+        last = MemoryPool()
+        pool << last
+        last.put("k", record())
+        assert ("k" in pool, pool.exists("k")) == (True, False)
+        assert pool.contains_many(["x", "k"]) == [False, True]
+        assert pool.count() == 0
+
+    def test_writes_and_deletes_are_local(self, pool: Pool) -> None:
+        last = MemoryPool()
+        pool << last
+        pool.put("k", record(b"near"))
+        assert last.get("k") is None
+        last.put("k", record(b"far"))
+        assert pool.delete("k")
+        assert content(pool.get("k")) == content(record(b"far"))  # it came back from upstream
+        pool.empty()
+        assert last.count() == 1
+
+    def test_a_chain_that_would_be_a_cycle_is_refused(self, pool: Pool) -> None:
+        second, third = MemoryPool(), MemoryPool()
+        pool << second << third
+        for last in (pool, second, third):
+            with pytest.raises(errors.BadValue, match="cycle"):
+                third << pool if last is third else last << last
+        assert third.upstream is None
+        pool.upstream = None
+        third << pool
 
 
 def test_the_default_pool_is_in_memory() -> None:

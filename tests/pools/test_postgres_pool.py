@@ -18,6 +18,7 @@ from laila import errors
 from laila.pools import PostgresPool
 from laila.pools import postgres as postgres_module
 from tests.locks.servers import PASSWORD, DurablePostgresServer, PostgresServer, running, started
+from tests.support.effort import amount
 
 pytestmark = pytest.mark.real
 
@@ -42,6 +43,10 @@ class TestPostgresPool(ServedPoolConformance):
     extra = "postgres"
     keeps = True
     secret = PASSWORD
+
+    @pytest.fixture(autouse=True)
+    def _small_chunks(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(postgres_module, "CHUNK", amount(3 << 20, postgres_module.CHUNK))
 
     def protected(self) -> tuple[Any, str, str]:
         server = started(DurablePostgresServer)

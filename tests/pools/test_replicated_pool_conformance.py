@@ -10,11 +10,12 @@ from pool_conformance import PoolConformance
 import laila
 from laila.errors import Busy
 from laila.pools import Pool, ReplicatedPool
+from tests.support.effort import amount
 from tests.support.waiting import wait_until
 
 
 class TestReplicatedPool(PoolConformance):
-    each_counts = 5
+    each_counts = amount(3, 5)
     many = 70
 
     def make(self, directory: Path) -> Pool:

@@ -51,7 +51,7 @@ class TestS3Pool(ServedPoolConformance):
     kills = 2
     each_counts = amount(2, 4)
     entries_each = amount(4, 10)
-    many = amount(30, 300)
+    many = amount(30, 100)
 
     # It starts moto's server three times, and the test before it shows one restart.
     test_connections_that_ended_while_idle_do_not_show = amount(

@@ -74,7 +74,7 @@ def small_server(*, lost: int = 0, conditions: str = "kept", whole_checksum: boo
         def log_message(self, *arguments: object) -> None: ...
 
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        serving = threading.Thread(target=server.serve_forever)
+        serving = threading.Thread(target=server.serve_forever, args=(0.02,))
         serving.start()
         try:
             yield f"s3://tester:secretword@bucket?endpoint=http://127.0.0.1:{server.server_port}"

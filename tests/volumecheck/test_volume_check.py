@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +41,18 @@ def checked(path: Path, links: Sequence[NodeLink], **options: object) -> VolumeV
     finally:
         for link in links:
             link.close()
+
+
+@pytest.fixture
+def only(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    """`only(*names)` limits a check to these trials."""
+
+    def select(*names: str) -> None:
+        trials = [trial for trial in volume_trials.TRIALS if trial[0] in names]
+        assert len(trials) == len(names)
+        monkeypatch.setattr("laila.volumecheck.check.TRIALS", trials)
+
+    return select
 
 
 def outcomes(verdict: VolumeVerdict) -> dict[str, str]:
@@ -146,6 +158,7 @@ MUTANTS = {
 @pytest.mark.parametrize("how", MUTANTS)
 def test_a_broken_volume_is_unsafe(how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each way of being broken is caught, by the checks that are about it, and named in the reason."""
+    monkeypatch.setattr("laila.volumecheck.participants.RACE_LEAD_TIME", 0.02)
     monkeypatch.setattr(volume_trials, "TAKEOVER_TIMEOUT", 0.3)
     monkeypatch.setattr(volume_trials, "MAX_WAIT", 0.3)
     caught, expected_text = MUTANTS[how]
@@ -162,7 +175,8 @@ def test_a_broken_volume_is_unsafe(how: str, tmp_path: Path, monkeypatch: pytest
     assert left(tmp_path) == []
 
 
-def test_no_hard_links_are_no_fault(tmp_path: Path) -> None:
+def test_no_hard_links_are_no_fault(tmp_path: Path, only: Callable[..., None]) -> None:
+    only("link")
     verdict = checked(tmp_path, agents(None, None, argv=(sys.executable, str(BROKEN), "no_link")))
     assert verdict.answer == "SAFE"
     assert "the volume does not support hard links (ENOTSUP)" in [line.text for line in verdict.evidence]
@@ -188,9 +202,10 @@ FAILING = {
 
 @pytest.mark.parametrize("how", FAILING)
 def test_a_node_that_fails_in_the_middle_leaves_it_unknown(
-    how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, only: Callable[..., None]
 ) -> None:
     """Bounded, with the reason, and the directory is gone."""
+    only("flock", "flock hammer", "flock read-after-write")
     what, expected_text = FAILING[how]
     ask = AgentNode.ask
 
@@ -221,8 +236,9 @@ def test_a_node_with_another_laila_leaves_it_unknown(tmp_path: Path) -> None:
     assert left(tmp_path) == []
 
 
-def test_unsafe_stays_unsafe_when_a_node_dies_later(tmp_path: Path) -> None:
+def test_unsafe_stays_unsafe_when_a_node_dies_later(tmp_path: Path, only: Callable[..., None]) -> None:
     """The evidence from before its death still counts."""
+    only("flock", "O_EXCL")
     argv = (sys.executable, "-c", "import sys; sys.argv = ['', 'no_lock']; import runpy; "
             f"broken = runpy.run_path({str(BROKEN)!r}); broken['break_it']('no_lock'); import os; "
             "from laila.volumecheck import service, steps; "
@@ -238,7 +254,8 @@ def test_a_place_that_cannot_be_written_leaves_it_unknown(tmp_path: Path) -> Non
     assert "No such file or directory (ENOENT)" in verdict.reason
 
 
-def test_a_verdict_that_cannot_be_kept_is_still_given(tmp_path: Path) -> None:
+def test_a_verdict_that_cannot_be_kept_is_still_given(tmp_path: Path, only: Callable[..., None]) -> None:
+    only("flock")
     (tmp_path / ".laila" / "volume.json").mkdir(parents=True)
     verdict = checked(tmp_path, agents(None, None))
     assert verdict.answer == "SAFE"
@@ -247,8 +264,11 @@ def test_a_verdict_that_cannot_be_kept_is_still_given(tmp_path: Path) -> None:
     assert "EISDIR" in verdict.evidence[-1].text
 
 
-def test_a_node_that_did_not_store_an_unsafe_verdict_is_named(tmp_path: Path) -> None:
+def test_a_node_that_did_not_store_an_unsafe_verdict_is_named(
+    tmp_path: Path, only: Callable[..., None]
+) -> None:
     """It may see another directory than the nodes that stored it."""
+    only("flock")
     without = "steps.STEPS = {name: step for name, step in steps.STEPS.items() if name != 'keep'}"
     deaf = (sys.executable, "-c", f"from laila.volumecheck import service, steps; {without}; service.run()")
     verdict = checked(
@@ -257,7 +277,10 @@ def test_a_node_that_did_not_store_an_unsafe_verdict_is_named(tmp_path: Path) ->
     assert (verdict.answer, verdict.evidence[-1].check) == ("UNSAFE", "kept")
 
 
-def test_leftovers_of_killed_checks_are_removed_after_an_hour(tmp_path: Path) -> None:
+def test_leftovers_of_killed_checks_are_removed_after_an_hour(
+    tmp_path: Path, only: Callable[..., None]
+) -> None:
+    only("flock")
     old, fresh, other = (
         tmp_path / ".laila" / name for name in ("probe-" + "0" * 16, "probe-" + "1" * 16, "keep")
     )
@@ -287,7 +310,7 @@ def test_ctrl_c_leaves_nothing(tmp_path: Path) -> None:
         "--with",
         "local",
         "--time",
-        "20",
+        "5",
     ]
     process = subprocess.Popen(command, stderr=subprocess.PIPE, stdout=subprocess.PIPE)
     assert process.stderr is not None

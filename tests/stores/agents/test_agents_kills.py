@@ -3,24 +3,24 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
 from tests.stores.agents.support import ROOT
+from tests.support import forked
 from tests.support.effort import amount
 
 pytestmark = pytest.mark.real
 
 
-@pytest.mark.parametrize(("how", "kills"), [("lines", amount(30, 60)), ("moments", 30)])
+@pytest.mark.parametrize(("how", "kills"), [("lines", amount(18, 60)), ("moments", 30)])
 def test_killed_anywhere(shared: Path, how: str, kills: int) -> None:
     """After each kill our reader and the seed's find every acknowledged registration and result, whole."""
-    done = subprocess.run(
+    done = forked.run(
         [sys.executable, "-m", "tests.stores.agents.killing", how, str(shared), str(kills)],
-        cwd=ROOT, capture_output=True, text=True, timeout=1200,
+        cwd=ROOT, text=True, timeout=1200,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr[-3000:]
     found = [json.loads(line) for line in done.stdout.splitlines()]

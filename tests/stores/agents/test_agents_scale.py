@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -17,28 +14,19 @@ from tests.support.effort import amount
 AGENTS = amount(100, 500)
 
 
-@pytest.fixture
-def memory_directory(tmp_path: Path) -> Iterator[Path]:
-    """A directory in memory, where there is one: what is counted here are bytes, not how fast a disk is."""
-    memory = Path("/dev/shm")  # noqa: S108  # a fresh directory is made in it
-    path = Path(tempfile.mkdtemp(dir=memory if memory.is_dir() else tmp_path))
-    yield path
-    shutil.rmtree(path)
-
-
 def written() -> int:
     """Bytes that this process has handed to the kernel so far."""
     lines = Path("/proc/self/io").read_text().splitlines()
     return int(next(line for line in lines if line.startswith("wchar:")).split()[1])
 
 
-def test_many_agents_and_results(memory_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_agents_and_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """All are listed, and a late one costs what an early one did."""
     monkeypatch.setattr(summary, "IMMEDIATE_LIMIT", summary.IMMEDIATE_LIMIT * AGENTS // 500)
     marks = {0: written()}
     for number in range(1, AGENTS + 1):
         name, can = f"worker-{number:05}", [f"c{number % 10}"]
-        with DistributedAgent(name, memory_directory, capabilities=can, expiry=3600) as agent:
+        with DistributedAgent(name, tmp_path, capabilities=can, expiry=3600) as agent:
             agent.register()
         if number in (AGENTS // 4, AGENTS // 2, AGENTS):
             marks[number] = written()
@@ -46,7 +34,7 @@ def test_many_agents_and_results(memory_directory: Path, monkeypatch: pytest.Mon
     each_late = (marks[AGENTS] - marks[AGENTS // 2]) / (AGENTS // 2)
     assert each_late < 2 * each_early
     assert marks[AGENTS] - marks[0] < 25_000 * AGENTS + 150 * AGENTS**2, "one rewrite for each is more"
-    with DistributedAgent("publisher", memory_directory) as agent:
+    with DistributedAgent("publisher", tmp_path) as agent:
         before = written()
         for number in range(AGENTS):
             agent.publish_result(f"task-{number:05}", {"n": number})
@@ -55,7 +43,7 @@ def test_many_agents_and_results(memory_directory: Path, monkeypatch: pytest.Mon
         results = agent.results()
         assert (len(results), {one["status"] for one in results}) == (AGENTS, {"ok"})
         assert agent.get_result(f"task-{AGENTS - 1:05}")["result"] == {"n": AGENTS - 1}  # type: ignore[index]
-        fresh = AgentDirectory(memory_directory, agent.trust)
+        fresh = AgentDirectory(tmp_path, agent.trust)
         assert len(fresh.get_active_agents()) == len(fresh.agents()) == AGENTS
-    listed = len(seed_class()("r", str(memory_directory)).get_active_agents())
+    listed = len(seed_class()("r", str(tmp_path)).get_active_agents())
     assert AGENTS * 3 // 4 <= listed <= AGENTS, "the summary may lag by a quarter, and by no more"

@@ -51,7 +51,7 @@ def test_the_seed_loses_registrations(shared: Path) -> None:
 @pytest.mark.real
 def test_ours_loses_none(shared: Path, make: Make) -> None:
     """The same with ours: all are there, for our reader and for the seed's."""
-    done = register_at_once("ours", shared, amount(8, 25))
+    done = register_at_once("ours", shared, amount(4, 25))
     assert set(ids(make("reader").get_active_agents())) == done
     listed = ids(seed_class()("reader", str(shared)).get_active_agents())
     assert (len(listed), set(listed)) == (len(done), done)

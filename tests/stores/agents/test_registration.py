@@ -38,6 +38,7 @@ from laila.volumecheck.verdict import UNSAFE, VolumeVerdict, assess, keep
 from tests.stores.agents.conftest import Nodes
 from tests.stores.agents.support import flip, ids, mounts, seed_class
 from tests.stores.shared.child import at_once, run
+from tests.stores.shared.mounts import mounted
 from tests.support.waiting import wait_until
 
 Make = Callable[..., DistributedAgent]
@@ -447,14 +448,7 @@ agent.publish_result("task-2", {"n": 2})
 print(names(), agent.get_result("task-2")["result"])
 """,
         shared,
-        before=[
-            "unshare",
-            "-m",
-            "sh",
-            "-c",
-            'mount -t tmpfs -o size=128k none "$0" && shift 0 && exec "$@"',
-            str(shared),
-        ],
+        before=mounted(shared, "size=128k"),
     )
     assert said.splitlines() == [
         "No space left on device",
@@ -495,7 +489,7 @@ for name, call in calls.items():
 print(os.listdir(shared))
 """,
         shared,
-        before=["unshare", "-m", "sh", "-c", 'mount -t tmpfs none "$0" && exec "$@"', str(shared)],
+        before=mounted(shared),
     )
     names = ["register", "agents", "get", "results", "publish", "wait"]
     assert said.splitlines() == [*(f"{name} ESTALE" for name in names), "[]"]

@@ -34,6 +34,7 @@ from laila.stores.agents.signed_files import MAX_FILE
 from tests.stores.agents.conftest import Nodes
 from tests.stores.agents.support import flip, mounts, seed_class
 from tests.stores.shared.child import Child, at_once, run
+from tests.stores.shared.mounts import with_mounts
 
 Make = Callable[..., DistributedAgent]
 
@@ -367,9 +368,8 @@ for call in (agent.register, lambda: agent.publish_result("task-2", {})):
 agent.close()
 """,
         shared,
-        before=["unshare", "-m", "sh", "-c",
-                'mount --bind "$0" "$0" && mount -o remount,ro,bind "$0" && exec "$@"', str(shared)],
-    )  # fmt: skip
+        before=with_mounts(["--bind", str(shared), str(shared)], ["-o", "remount,ro,bind", str(shared)]),
+    )
     assert said.splitlines() == [
         "['worker-1'] 1 1", "{'n': 1} {'n': 1} 1", "StorageError EROFS", "StorageError EROFS",
     ]  # fmt: skip

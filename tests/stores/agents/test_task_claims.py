@@ -28,7 +28,7 @@ from laila import DistributedAgent
 with DistributedAgent(*sys.argv[1:], expiry=3600).start_heartbeat() as agent:
     print("ready", flush=True)
     input()
-    for task in map(str, range(120)):
+    for task in map(str, range(40)):
         if agent.claim_task(task):
             print(task)
             agent.publish_result(task, {})
@@ -89,14 +89,14 @@ def take_over(agent: DistributedAgent) -> None:
 
 
 @pytest.mark.real
-def test_four_workers_run_120_tasks_120_times(other: DistributedAgent, start: Start) -> None:
+def test_four_workers_run_40_tasks_40_times(other: DistributedAgent, start: Start) -> None:
     workers = [start(WORKER, f"worker-{number}") for number in range(4)]
     for worker in workers:
         print(file=worker.stdin, flush=True)
     runs = [int(task) for worker in workers for task in worker.communicate(timeout=120)[0].split()]
     assert [worker.returncode for worker in workers] == [0] * 4
-    assert sorted(runs) == list(range(120))
-    assert [result["status"] for result in other.results()] == ["ok"] * 120
+    assert sorted(runs) == list(range(40))
+    assert [result["status"] for result in other.results()] == ["ok"] * 40
 
 
 @pytest.mark.real

@@ -235,7 +235,7 @@ class Checker:
             (Disk(),) * 3, tuple(Running(Client(ops, number)) for number, ops in enumerate(programs))
         )
         self._reader = Client([READ], len(programs))
-        self._last_reads = functools.cache(self._read_each_quorum)
+        self._last_read = functools.cache(self._read_quorum)
         self._linearizable = functools.cache(self._search)
         self.outcomes = set[tuple[tuple[object, ...], ...]]()
         """The results of the clients, in all states."""
@@ -275,22 +275,20 @@ class Checker:
         results = tuple(tuple(one.client.results) for one in state.running)
         began = tuple(one.began for one in state.running)
         self.outcomes.add(results)
-        for last in self._last_reads(state.disks):
+        for last in set(map(self._last_read, combinations(state.disks, 2))):
             done = (0,) * len(results)
             assert self._linearizable(results, began, last, done, (0, None)), f"{results}, and then {last}"
 
-    def _read_each_quorum(self, before: tuple[Disk, ...]) -> set[object]:
-        found = set()
-        for quorum in combinations(IDS, 2):
-            client, disks = self._reader, dict(zip(IDS, before, strict=True))
-            while client.requests:
-                assert len(client.rounds) < 30, "a read without competitors does not end"
-                answers = {}
-                for id in client.requests.keys() & quorum:
-                    disks[id], answers[id] = client.deliver(id, disks[id])
-                client = client.after(frozenset(answers.items()))
-            found.add(client.results[0])
-        return found
+    def _read_quorum(self, quorum: tuple[Disk, Disk]) -> object:
+        """Return what a read finds on these two disks. The replicas are interchangeable, so they are the first two."""
+        client, disks = self._reader, dict(zip(IDS[:2], quorum, strict=True))
+        while client.requests:
+            assert len(client.rounds) < 30, "a read without competitors does not end"
+            answers = {}
+            for id in client.requests.keys() & disks.keys():
+                disks[id], answers[id] = client.deliver(id, disks[id])
+            client = client.after(frozenset(answers.items()))
+        return client.results[0]
 
     def _search(self, results: Any, began: Any, last: object, done: tuple[int, ...], register: Any) -> bool:
         """Return whether the operations after the `done` ones have a legal order that ends with `last`."""

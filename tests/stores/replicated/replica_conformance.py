@@ -252,7 +252,7 @@ class ReplicaConformance:
 
     def test_a_large_one_comes_back_byte_for_byte(self, replica, open_replica, author):
         """More than is kept in memory (4 MiB), and several chunks."""
-        with author.version("doc", 1, size=amount(7, 20) << 20) as copy:
+        with author.version("doc", 1, size=amount(5, 20) << 20) as copy:
             assert replica.put(copy, 0) == copy.info
             expected = bytes_of(copy)
         assert held(replica) == held(open_replica()) == expected
@@ -262,7 +262,7 @@ class ReplicaConformance:
         """Eight writers of one name: each sees nothing go down, and in the end the greatest is there."""
         with ThreadPoolExecutor(8) as pool:
             work = [
-                pool.submit(put_versions, replica, who, "doc", first, 10, 4)
+                pool.submit(put_versions, replica, who, "doc", first, amount(5, 10), 4)
                 for first in range(1, 5)
                 for who in (author, another)
             ]

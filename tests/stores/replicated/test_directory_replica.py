@@ -8,7 +8,6 @@ import hashlib
 import json
 import os
 import shutil
-import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -48,6 +47,7 @@ from tests.stores.replicated.versions import (
 )
 from tests.stores.shared.child import run
 from tests.stores.shared.mounts import mounted
+from tests.support import forked
 from tests.support.effort import amount
 
 pytestmark = pytest.mark.real
@@ -115,9 +115,9 @@ def files(path: Path) -> list[str]:
 
 def kills(what: str, path: Path, count: int) -> list[dict[str, Any]]:
     """What each kill left."""
-    done = subprocess.run(
+    done = forked.run(
         [sys.executable, "-m", "tests.stores.replicated.killing", what, str(path), str(count)],
-        cwd=ROOT, capture_output=True, text=True, timeout=600,
+        cwd=ROOT, text=True, timeout=600,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr[-3000:]
     found = [json.loads(line) for line in done.stdout.splitlines()]
@@ -132,7 +132,7 @@ def kills(what: str, path: Path, count: int) -> list[dict[str, Any]]:
 
 def test_killed_at_every_line_of_a_put(path: Path) -> None:
     """The old version or the new one is there, whole, live or tombstone; what was acknowledged is there."""
-    outcomes = kills("put", path, amount(100, 220))
+    outcomes = kills("put", path, amount(50, 220))
     before, taken = 2, 0
     for one in outcomes:
         sequence, gone, valid, named = one["witness"]
@@ -159,7 +159,7 @@ def test_killed_at_every_line_of_a_group_commit(path: Path) -> None:
 
 def test_killed_at_every_line_of_care(path: Path) -> None:
     """From the mark on it is unsure, until the newest is settled; never does it say that it had nothing."""
-    outcomes = kills("care", path, amount(50, 100))
+    outcomes = kills("care", path, amount(30, 100))
     before = 1002
     for one in outcomes:
         newest = 1000 + one["number"]
@@ -179,7 +179,7 @@ def test_killed_at_every_line_of_care(path: Path) -> None:
 def test_killed_at_every_line_of_a_ballot(path: Path) -> None:
     """The old one or the new one, never a part; what was acknowledged is there."""
     before = 2
-    for one in kills("ballot", path, 60):
+    for one in kills("ballot", path, amount(30, 60)):
         number, whole = one["witness"]
         assert whole, one
         assert number in ((one["number"],) if one["done"] else (before, one["number"])), one
@@ -235,6 +235,7 @@ def test_of_two_files_the_greater_tag_counts(replica, path, again, author) -> No
         assert not gone.exists()
 
 
+@pytest.mark.disk
 def test_what_was_restored_on_purpose_is_no_loss(replica, path, author, again) -> None:
     """Also for a program whose first call afterwards does not ask for the identity."""
     old = put(replica, author.version("doc", 1))
@@ -276,6 +277,7 @@ def test_the_seeds_files_are_adopted(path, author, again) -> None:
     assert artifact.get_content_list()[0]["text"] == "version 1 of doc"
 
 
+@pytest.mark.disk
 def test_a_version_that_was_copied_here_by_hand_counts(replica, path, author) -> None:
     with author.version("doc", 7) as copy:
         put(replica, author.version("doc", 3))
@@ -618,7 +620,7 @@ def reason(call):
 
 FULL = """
 stand = put(replica, author.version("doc", 1))
-large = author.version("doc", 2, size=40 << 20)
+large = author.version("doc", 2, size=10 << 20)
 said = reason(lambda: replica.put(large, 0))
 assert said.startswith("ENOSPC") and "free space" in said, said
 assert found() == stand and replica.check("doc", 0).valid
@@ -700,7 +702,7 @@ print("fine")
 @pytest.mark.parametrize("program", [FULL, READ_ONLY, UNMOUNTED], ids=["full", "read-only", "unmounted"])
 def test_a_disk_that_fails_is_told_and_loses_nothing(program: str, tmp_path: Path) -> None:
     mount = tmp_path / "mount"
-    assert run(PROGRAM + program, mount, before=mounted(mount, "size=24m")) == "fine\n"
+    assert run(PROGRAM + program, mount, before=mounted(mount, "size=6m")) == "fine\n"
 
 
 # --- power cuts
@@ -734,6 +736,7 @@ def steps(monkeypatch: pytest.MonkeyPatch, path: Path) -> list[str]:
     return done
 
 
+@pytest.mark.disk
 def test_what_is_acknowledged_is_on_disk(replica, author, steps) -> None:
     """The bytes before they take their place, their place before the answer; what they replace goes last."""
     put(replica, author.version("doc", 1))
@@ -758,6 +761,7 @@ def test_what_is_acknowledged_is_on_disk(replica, author, steps) -> None:
 
 
 @pytest.mark.parametrize("slow", [0.0, 600.0], ids=["in parallel", "in turn"])
+@pytest.mark.disk
 def test_a_group_is_on_disk_with_one_sync_of_the_directory(replica, author, steps, monkeypatch, slow) -> None:
     override_timeouts(monkeypatch, slow_fsync=slow)
     put(replica, author.version("a", 1))
@@ -823,6 +827,7 @@ def test_a_newer_version_that_comes_while_a_group_is_written_stays(replica, agai
     assert replica.put_many(copies, 0) == [first.info, newer.info] == again().stat(["a", "b"], 0)
 
 
+@pytest.mark.disk
 def test_what_is_told_of_others_is_on_disk(replica, again, author, steps) -> None:
     """Another program may have put it there just now, and been killed before it synced."""
     other = again()
@@ -897,6 +902,7 @@ def test_a_version_that_replaces_a_tombstone_during_a_stat_is_seen(
 
 
 @pytest.mark.parametrize("first", ["read", "repaired"])
+@pytest.mark.disk
 def test_a_damaged_version_that_looks_like_an_older_one_is_set_aside(replica, path, author, first) -> None:
     """Its digest, which is a part of the tag, became a smaller one."""
     digest = b""

@@ -13,6 +13,7 @@ import pytest
 
 from laila.errors import BadName
 from laila.stores.replicated.repair.hinted_handoff import EVERYTHING, Hint, Hints
+from tests.support.forked import Forked
 
 A, B = "a" * 32, "b" * 32
 RECORDING = """
@@ -189,9 +190,7 @@ def test_threads_that_owe_and_pay_at_the_same_time_lose_nothing(hints: Hints) ->
 
 
 def run(program: str, hints: Hints) -> subprocess.Popen[str]:
-    return subprocess.Popen(
-        [sys.executable, "-c", program, str(hints.directory)], stdout=subprocess.PIPE, text=True
-    )
+    return Forked([sys.executable, "-c", program, str(hints.directory)], stdout=subprocess.PIPE, text=True)
 
 
 @pytest.mark.real

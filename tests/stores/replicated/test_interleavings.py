@@ -50,15 +50,15 @@ def test_all_interleavings_of_two_clients(programs: tuple[list[Op], ...], outcom
 
 
 def walk_four_clients(runs: int) -> None:
+    checker = Checker(
+        [write(b"x", 0), write(b"y", 1)], [write(b"z"), write(None)], [write(b"w", 0)], [READ] * 3
+    )
     for seed in range(runs):
-        checker = Checker(
-            [write(b"x", 0), write(b"y", 1)], [write(b"z"), write(None)], [write(b"w", 0)], [READ] * 3
-        )
         checker.walk(random.Random(seed))  # noqa: S311  repeatable on purpose
 
 
 def test_random_runs_of_four_clients_with_repairs_and_late_requests() -> None:
-    walk_four_clients(amount(8, 300))
+    walk_four_clients(amount(6, 100))
 
 
 def test_the_checker_finds_an_acceptor_that_breaks_its_promise(monkeypatch: pytest.MonkeyPatch) -> None:

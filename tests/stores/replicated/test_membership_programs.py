@@ -170,7 +170,9 @@ def test_killed_changers_lose_nothing(tmp_path: Path) -> None:
         store.save("kept", artifact)  # and not read meanwhile: only catching up brings it to other members
         present = wheres[:3]
         rounds = killed = resumed = 0
-        while rounds < 8 or (rounds < 60 and not (killed and resumed and present[0] not in wheres[:3])):
+        while rounds < amount(3, 8) or (
+            rounds < 60 and not (killed and resumed and present[0] not in wheres[:3])
+        ):
             rounds += 1
             present = sorted((member.where for member in store.view.members), key=wheres.index)
             listed, oldest = ",".join(present), present[0]

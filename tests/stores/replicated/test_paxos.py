@@ -36,6 +36,7 @@ from laila.stores.replicated.model.paxos import (
 )
 from laila.stores.replicated.model.quorum_call import ReplicaGroup
 from tests.stores.replicated.memory_replica import MemoryReplica
+from tests.support.effort import amount
 
 # -- a world of proposers and acceptors, in which every message may be late or lost -------------------------
 
@@ -209,7 +210,8 @@ def test_no_interleaving_lets_two_documents_be_chosen() -> None:
 @pytest.mark.parametrize("groups", [FIVE, JOINT], ids=["five", "joint"])
 def test_long_random_runs_choose_one_document(groups: Groups) -> None:
     """Three proposers and up to eighteen ballots; of one group of five, and of two groups that share one replica."""
-    assert sum(wander(seed, groups, respond) for seed in range(150)) > 50
+    runs = amount(45, 150)
+    assert sum(wander(seed, groups, respond) for seed in range(runs)) > runs / 3
 
 
 class Stubborn(Proposer):

@@ -58,6 +58,7 @@ from tests.stores.replicated.served_replica import (
 )
 from tests.stores.replicated.timing import override_timeouts
 from tests.stores.replicated.versions import clear_suspect
+from tests.support.forked import Forked
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -197,7 +198,7 @@ def private():
     status = Path("/proc/self/status").read_text()
     return int(status.partition("RssAnon:")[2].split()[0]) / 1024
 
-copy = version("big", size=160 * MIB)
+copy = version("big", size=96 * MIB)
 with served(Path({path!r})) as link, copy:
     with version("small", size=9 * MIB) as small:
         link.peer.put(small, 0)
@@ -222,15 +223,15 @@ with served(Path({path!r})) as link, copy:
 
 
 def test_memory_is_bounded_to_a_few_pieces_on_both_sides(tmp_path: Path) -> None:
-    """160 MiB go there and back, both sides in one process, which needs a fraction of that."""
+    """96 MiB go there and back, both sides in one process, which needs a fraction of that."""
     script = MEMORY.format(root=str(ROOT), path=str(tmp_path / "replica"))
     done = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, timeout=600, check=False
     )
     assert done.returncode == 0, done.stderr
     up, down = map(float, done.stdout.split())
-    assert up < 64, f"{up} MiB to send 160"
-    assert down < 64, f"{down} MiB to fetch 160"
+    assert up < 64, f"{up} MiB to send 96"
+    assert down < 64, f"{down} MiB to fetch 96"
 
 
 def test_several_copies_are_one_request(link: Served) -> None:
@@ -421,7 +422,7 @@ def test_a_peer_that_is_killed_in_the_middle_of_an_upload_leaves_nothing(tmp_pat
         link.before("piece", third)
         files = sorted(path for path in link.directory.rglob("*") if path.is_file())
         script = CHILD.format(root=str(ROOT), port=link.port)
-        child = subprocess.Popen([sys.executable, "-c", script])
+        child = Forked([sys.executable, "-c", script])
         try:
             assert arrived.wait(150)
             assert len(link.service.transfers._items) == 1

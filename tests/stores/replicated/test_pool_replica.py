@@ -33,6 +33,7 @@ from tests.stores.replicated.hammer import put_versions
 from tests.stores.replicated.replica_conformance import ROOT, TIMEOUT, ReplicaConformance, found, held
 from tests.stores.replicated.timing import override_timeouts
 from tests.stores.replicated.versions import IDENTITY, ME, Author, bytes_of, clear_suspect, put, trust_of
+from tests.support.forked import Forked
 
 pytestmark = pytest.mark.real
 
@@ -393,9 +394,9 @@ def test_what_was_acknowledged_survives_kill_9(tmp_path, trust, author):
     with contextlib.closing(in_sqlite(place, trust)) as replica:
         replica.set_identity(IDENTITY)
         for seed in range(6):
-            with subprocess.Popen(
+            with Forked(
                 [sys.executable, "-m", "tests.stores.replicated.test_pool_replica", place, str(acknowledged + 1)],
-                cwd=ROOT, stdout=subprocess.PIPE,
+                cwd=ROOT, stdout=subprocess.PIPE, imports=["pytest"],
             ) as process:  # fmt: skip
                 first = process.stdout.readline()
                 time.sleep(random.Random(seed).uniform(0, 0.05))  # noqa: S311  # repeatable, not secret

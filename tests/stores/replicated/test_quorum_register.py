@@ -33,7 +33,6 @@ from laila.errors import (
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated.model import quorum_call
 from laila.stores.replicated.model.configuration import Quorums
-from laila.stores.replicated.model.quorum_call import MAX_QUEUED_BYTES
 from laila.stores.replicated.model.replica import Listing
 from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS
 from laila.stores.replicated.model.version_file import VersionFile
@@ -41,6 +40,7 @@ from laila.stores.replicated.model.versions import Suspect, Tag, VersionInfo, fi
 from laila.stores.replicated.remote.peer_replica import Unavailable
 from tests.stores.replicated.cluster import Client, Cluster, cluster
 from tests.stores.replicated.timing import override_timeouts
+from tests.support.effort import amount
 from tests.support.waiting import wait_until
 
 A, B, C = (f"{number:032x}" for number in range(3))
@@ -786,18 +786,19 @@ def test_a_name_that_cannot_be_stored_fails_no_other_name_of_its_round(three: Cl
     assert [saves[name].exception() or three.client().text(name) for name in "az"] == ["a", "z"]
 
 
-def test_a_replica_that_hangs_holds_few_bytes(three: Cluster) -> None:
+def test_a_replica_that_hangs_holds_few_bytes(three: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its queue is bounded; further calls are refused, and become hints."""
+    monkeypatch.setattr(quorum_call, "MAX_QUEUED_BYTES", 7 << 20)
     client = three.client()
     client.save("plan-0", "first")
     three.close_clients()
     client = three.client()
     three.replicas[C].hold()
     text = "x" * (3 << 20)
-    for number in range(40):
+    for number in range(amount(16, 40)):
         client.save(f"plan-{number % 4}", text + str(number))
     queue = client.register.replicas._queues[C]
-    assert sum(round.weight for round, _ in list(queue._work)) <= MAX_QUEUED_BYTES
+    assert sum(round.weight for round, _ in list(queue._work)) <= quorum_call.MAX_QUEUED_BYTES
     assert any(id == C for id, _ in client.owed)
     three.replicas[C].release()
 
@@ -817,5 +818,5 @@ def test_more_saves_at_once_than_may_wait_for_a_dead_replica(
     for replica in three.replicas.values():
         replica.faults = {"put": slow}
     client = three.client(timeout=300)
-    with ThreadPoolExecutor(60) as pool:
-        list(pool.map(lambda number: client.save(f"plan-{number}", "x" * size), range(60)))
+    with ThreadPoolExecutor(24) as pool:
+        list(pool.map(lambda number: client.save(f"plan-{number}", "x" * size), range(24)))

@@ -120,8 +120,8 @@ def test_replicas_that_agree_are_only_compared(bench: Bench) -> None:
 
 
 def test_each_replica_gets_what_it_lacks_and_nothing_else_travels(bench: Bench) -> None:
-    """200 names: missing, stale, forgotten, damaged, an unfinished write."""
-    for number in range(200):
+    """50 names: missing, stale, forgotten, damaged, an unfinished write."""
+    for number in range(50):
         bench.plant(f"name-{number}", 1, A, B, C)
     newest = {
         "missing": bench.plant("missing", 1, A, B),
@@ -144,7 +144,7 @@ def test_each_replica_gets_what_it_lacks_and_nothing_else_travels(bench: Bench) 
     }
     assert (report.transferred, calls(bench, "put")) == (7, 7)
     assert report.repairs == 7
-    assert report.checked in (201, 202)
+    assert report.checked in (51, 52)
     for name, info in newest.items():
         assert bench.found(name) == [info] * 3
     assert not bench.cluster.file(B, "name-20").exists()

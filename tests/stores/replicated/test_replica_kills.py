@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 import math
-import subprocess
+import shutil
 import sys
 from collections import defaultdict
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -18,11 +19,13 @@ from laila.lab.checkers.atomic import judge_all
 from laila.lab.checkers.operations import OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Verdict
 from tests.stores.replicated.fleet import NODES, trust_of
+from tests.support import forked
 from tests.support.effort import amount
+from tests.support.memory_disk import memory_directory
 
 pytestmark = pytest.mark.real
 
-KILLS = amount(40, 80)
+KILLS = amount(16, 80)
 ROOT = Path(__file__).resolve().parents[3]
 
 
@@ -68,10 +71,16 @@ def got(client: str, name: str, value: str | None, began: float, ended: float) -
 
 
 @pytest.fixture(scope="module")
-def run(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, Any], Told]:
-    root = tmp_path_factory.mktemp("fleet")
+def root() -> Iterator[Path]:
+    path = memory_directory("laila-fleet-")
+    yield path
+    shutil.rmtree(path)
+
+
+@pytest.fixture(scope="module")
+def run(root: Path) -> tuple[Path, dict[str, Any], Told]:
     argv = [sys.executable, "-m", "tests.stores.replicated.fleet", str(root), str(KILLS), "4"]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=400, cwd=ROOT)
+    done = forked.run(argv, text=True, timeout=400, cwd=ROOT)
     assert done.returncode == 0, done.stderr[-4000:]
     told = Told()
     for path in sorted((root / "logs").iterdir()):

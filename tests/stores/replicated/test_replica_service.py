@@ -37,6 +37,7 @@ from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from tests.stores.replicated.served_replica import STORE, TRUST, bytes_of, membership, version
 from tests.stores.replicated.timing import override_timeouts
 from tests.support.clock import ManualClock
+from tests.support.effort import amount
 from tests.support.waiting import wait_until
 
 PEER = Caller("11111111-1111-5111-8111-111111111111", "one")
@@ -170,7 +171,7 @@ PLAIN = st.recursive(
 
 
 @settings(
-    max_examples=200,
+    max_examples=amount(60, 200),
     deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
@@ -324,7 +325,8 @@ def test_what_nobody_touches_is_dropped_by_itself(replica: DirectoryReplica) -> 
 
 def test_what_a_peer_leaves_is_dropped_when_it_is_gone(replica: DirectoryReplica) -> None:
     here = {PEER.node_id, OTHER.node_id}
-    service = ReplicaService(replica, TRUST, alive=here.__contains__)
+    timeouts = Timeouts(clock=ManualClock(), transfer_idle=0.1)  # frequent sweeps, but nothing becomes idle
+    service = ReplicaService(replica, TRUST, timeouts=timeouts, alive=here.__contains__)
     with version("a", size=3 * CHUNK) as copy:
         pending(service, copy)
         token = sent(service, copy, OTHER)

@@ -31,6 +31,8 @@ from tests.stores.replicated.versions import (
 )
 from tests.support.homeless import lose_home
 
+pytestmark = pytest.mark.disk
+
 Start = Callable[..., tuple[dict[str, Found], int]]
 NAMES = [f"name-{number}" for number in range(12)]
 

@@ -694,7 +694,7 @@ def test_a_version_is_never_missing_during_its_checkpoint(
 def test_killed_at_every_line_of_logged_puts_and_their_checkpoint(path: Path) -> None:
     """Each name has an old version or its new one, whole; all have the new one if the put was acknowledged."""
     before, taken = 2, 0
-    for one in test_directory_replica.kills("logged", path, amount(50, 200)):
+    for one in test_directory_replica.kills("logged", path, amount(30, 200)):
         (sequence,) = set(one["witness"])
         assert sequence in ((one["number"],) if one["acknowledged"] else (before, one["number"])), one
         taken += one["killed"] and one["acknowledged"]

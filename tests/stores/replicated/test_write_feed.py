@@ -145,7 +145,7 @@ with ReplicatedPool(places, secret=secret, background=False) as pool:
 
 @pytest.mark.real
 def test_updates_of_several_processes_are_stored_once_each(cluster: Cluster) -> None:
-    count = amount(15, 150)
+    count = amount(8, 60)
     processes = [
         Forked(
             [sys.executable, "-c", APPEND, name, count, SECRET, *cluster.places],

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from laila.artifacts import Signer, TrustSet
@@ -48,7 +50,7 @@ class Author:
         """A version that says `text`, or a tombstone, or one with `size` bytes of content that do not repeat."""
         artifact = new_artifact("tester")
         if size:
-            artifact.add_binary(b"".join(number.to_bytes(8, "big") for number in range(size // 8)))
+            artifact.add_binary(random.Random(size).randbytes(size))  # noqa: S311  repeatable on purpose
         elif not gone:
             artifact.add_text(text or f"version {sequence} of {name}")
         artifact.name_as(name, sequence=sequence, tombstone=gone)

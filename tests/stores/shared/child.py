@@ -20,9 +20,9 @@ WAIT_TIMEOUT = 60.0
 class Child:
     """A program in its own process. `say` gives it a line on stdin, `hear` takes one from its stdout."""
 
-    def __init__(self, code: str, *arguments: object, before: list[str] | None = None) -> None:
-        self.process = (subprocess.Popen if before else Forked)(
-            [*(before or []), sys.executable, "-c", code, *map(str, arguments)],
+    def __init__(self, code: str, *arguments: object) -> None:
+        self.process = Forked(
+            [sys.executable, "-c", code, *map(str, arguments)],
             cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
         )  # fmt: skip
 
@@ -59,14 +59,10 @@ class Child:
         self.process.communicate(timeout=WAIT_TIMEOUT)
 
 
-def run(code: str, *arguments: object, before: list[str] | None = None) -> str:
-    """What it prints. Raises AssertionError with what it says when it fails."""
-    done = subprocess.run(
-        [*(before or []), sys.executable, "-c", code, *map(str, arguments)],
-        cwd=ROOT, capture_output=True, text=True, timeout=2 * WAIT_TIMEOUT,
-    )  # fmt: skip
-    assert done.returncode == 0, done.stderr[-3000:]
-    return done.stdout
+def run(code: str, *arguments: object, before: str = "") -> str:
+    """What it prints. Raises AssertionError with what it says when it fails. `before` is code that runs first."""
+    with Child(before + code, *arguments) as child:
+        return child.end()
 
 
 def at_once(code: str, *arguments: Sequence[object]) -> list[str]:

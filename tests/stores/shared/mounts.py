@@ -10,8 +10,20 @@ from pathlib import Path
 import pytest
 
 
-def mounted(directory: Path, options: str = "size=16m", fstype: str = "tmpfs") -> list[str]:
-    """What to put before a program, so that a file system is mounted at `directory` for it alone.
+def with_mounts(*mounts: list[str]) -> str:
+    """The code that moves a program into a new mount namespace, and calls `mount` there with each list of arguments."""
+    return f"""
+import ctypes, subprocess
+CLONE_NEWNS = 0x20000
+if ctypes.CDLL(None).unshare(CLONE_NEWNS):
+    raise SystemExit("cannot create a mount namespace")
+for arguments in {[["--make-rprivate", "/"], *mounts]!r}:
+    subprocess.run(["mount", *arguments], check=True)
+"""
+
+
+def mounted(directory: Path, options: str = "size=16m", fstype: str = "tmpfs") -> str:
+    """The code to put before a program, so that a file system is mounted at `directory` for it alone.
 
     Skips where that is impossible.
     """
@@ -24,5 +36,4 @@ def mounted(directory: Path, options: str = "size=16m", fstype: str = "tmpfs") -
             pytest.fail(f"these tests must run in CI, but {why_not}")
         pytest.skip(why_not)
     directory.mkdir(exist_ok=True)
-    script = 'mount -t "$1" -o "$2" none "$3"; shift 3; exec "$@"'
-    return ["unshare", "-m", "sh", "-euc", script, "sh", fstype, options, str(directory)]
+    return with_mounts(["-t", fstype, "-o", options, "none", str(directory)])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import multiprocessing
 import threading
 import time
 from collections.abc import Callable
@@ -14,6 +13,7 @@ import pytest
 from laila.errors import ArtifactNotFound, RolledBack, StorageError
 from laila.stores.shared import SharedArtifactStore
 from laila.stores.shared.rollback_guard import HighWaterMark, RollbackGuard
+from tests.stores.shared.child import at_once
 
 ROOT_A, ROOT_B = "aa" * 32, "bb" * 32
 
@@ -88,20 +88,21 @@ def test_a_memory_that_cannot_be_kept_is_an_error(tmp_path: Path) -> None:
         RollbackGuard(tmp_path).highest("doc")
 
 
-def _note(directory: str, start: int) -> None:
-    seen = RollbackGuard(Path(directory))
-    for sequence in range(start, 400, 4):
-        seen.record("doc", HighWaterMark(sequence, ROOT_A))
+RECORDING = f"""
+import sys
+from pathlib import Path
+from {RollbackGuard.__module__} import HighWaterMark, RollbackGuard
+guard = RollbackGuard(Path(sys.argv[1]))
+print("ready", flush=True)
+sys.stdin.readline()
+for sequence in range(int(sys.argv[2]), 400, 4):
+    guard.record("doc", HighWaterMark(sequence, {ROOT_A!r}))
+"""
 
 
+@pytest.mark.real
 def test_many_processes_at_once(tmp_path: Path) -> None:
-    context = multiprocessing.get_context("spawn")
-    processes = [context.Process(target=_note, args=(str(tmp_path), start)) for start in range(1, 5)]
-    for process in processes:
-        process.start()
-    for process in processes:
-        process.join(60)
-        assert process.exitcode == 0
+    at_once(RECORDING, *((tmp_path, start) for start in range(1, 5)))
     assert RollbackGuard(tmp_path).highest("doc") == mark(399)
 
 

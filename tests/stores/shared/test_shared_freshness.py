@@ -18,6 +18,9 @@ from laila.peering.transport.identity import Identity
 from laila.stores.shared import SharedArtifactStore
 from tests.stores.shared.child import Child
 from tests.stores.shared.seed import naive_store
+from tests.support.effort import amount
+
+pytestmark = pytest.mark.disk
 
 Open = Callable[..., SharedArtifactStore]
 HOUR = 3600.0
@@ -142,7 +145,7 @@ def test_what_was_acknowledged_is_seen_by_the_next_reader(
 ) -> None:
     """A writer in another process; two readers, which load in turns as fast as they can."""
     store.create("doc", "0")
-    acknowledged, total = [0], 200
+    acknowledged, total = [0], amount(50, 200)
     problems: list[str] = []
 
     def read(load: Callable[[str], Any]) -> None:

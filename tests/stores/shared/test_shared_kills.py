@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -11,19 +10,20 @@ from typing import Any
 import pytest
 
 from laila.stores.shared import SharedArtifactStore
+from tests.support import forked
 from tests.support.effort import amount
 
 pytestmark = pytest.mark.real
 
 ROOT = Path(__file__).parents[3]
-LINES, CRASH_TIMES = amount(250, 1100), amount(80, 200)
+LINES, CRASH_TIMES = amount(80, 1100), amount(24, 200)
 
 
 def kills(how: str, shared: Path, count: int) -> list[dict[str, Any]]:
     """What each kill left."""
-    done = subprocess.run(
+    done = forked.run(
         [sys.executable, "-m", "tests.stores.shared.killing", how, str(shared), str(count)],
-        cwd=ROOT, capture_output=True, text=True, timeout=1800,
+        cwd=ROOT, text=True, timeout=1800,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr[-3000:]
     found = [json.loads(line) for line in done.stdout.splitlines()]

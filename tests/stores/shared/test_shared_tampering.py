@@ -25,6 +25,7 @@ from laila.errors import (
 from laila.maif import create_maif
 from laila.peering.transport.identity import Identity
 from laila.stores.shared import SharedArtifactStore
+from tests.support.effort import amount
 
 Open = Callable[..., SharedArtifactStore]
 
@@ -49,7 +50,7 @@ def test_no_flipped_byte_is_served(
     path = shared / "doc.maif"
     whole = path.read_bytes()
     served = 0
-    for at in range(0, len(whole), 11):
+    for at in range(0, len(whole), amount(31, 11)):
         path.write_bytes(whole[:at] + bytes([whole[at] ^ 0x10]) + whole[at + 1 :])
         with pytest.raises(ArtifactError):
             another.load("doc")

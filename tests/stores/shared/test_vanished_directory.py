@@ -16,6 +16,8 @@ from laila.stores.shared.certificate_file import CertificateFile
 from laila.stores.shared.store_directory import StoreDirectory
 from laila.stores.shared.store_locks import StoreLocks
 
+pytestmark = pytest.mark.disk
+
 Write = Callable[[], object]
 
 
