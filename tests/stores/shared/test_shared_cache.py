@@ -285,6 +285,7 @@ def test_what_killed_fillers_left_is_removed(store: SharedArtifactStore) -> None
 
 
 @pytest.mark.real
+@pytest.mark.disk
 def test_filling_at_once_from_several_processes(
     store: SharedArtifactStore, shared: Path, tmp_path: Path
 ) -> None:
