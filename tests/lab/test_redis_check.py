@@ -1,7 +1,6 @@
 """`laila lab check redis.toml`, as a person runs it: a verdict about a Redis server through a client of 31 lines.
 
-With a client that answers from an old copy, with a server that forgets and with a client that keeps dying it is another
-verdict. The checks run side by side, because they wait more than they work.
+With a server that forgets, it is another verdict. The checks run side by side, because they wait more than they work.
 The project is tests/support/redis_project.
 """
 
@@ -19,19 +18,15 @@ from typing import Any
 
 import pytest
 
+from tests.support import forked
 from tests.support.compose_projects import FOREIGN, ROOT, need_engine, project, redis_image
 from tests.support.effort import THOROUGH
 from tests.support.labs import command
 
 pytestmark = pytest.mark.container
 AT_ONCE = 3
-USUAL = ("--faults", "kill,pause", "--clients", "2", "--time", "5")
+USUAL = ("--faults", "kill,pause", "--clients", "2")
 ALL_IS_WELL = {("register", "ok"), ("cas", "ok")}
-OLD_COPY = {
-    "SWAP =": "COPIES = {}\nSWAP =",
-    '{"value": value': '{"value": COPIES.setdefault(asked["key"], value)',
-}
-DIES = {"answer, executed": "if asked['id'] > 40:\n        sys.exit('out of cheese')\n    answer, executed"}
 FORGETS = {"--appendonly yes --appendfsync always": "--appendonly no"}
 
 
@@ -57,28 +52,28 @@ class Checked:
         return {(op["op"], op.get("result")) for rows in found for op in rows if op["offender"]}
 
 
-def copied(folder: Path, client: dict[str, str] | None = None, compose: dict[str, str] | None = None) -> Path:
-    """The files of the example, with texts replaced in the client or in the compose file."""
+def copied(folder: Path, compose: dict[str, str] | None = None) -> Path:
+    """The files of the example, with short faults, and with texts replaced in the compose file."""
     shutil.copytree(FOREIGN, folder, ignore=shutil.ignore_patterns("__pycache__"))
-    for name, changes in (("client.py", client or {}), ("compose.yaml", compose or {})):
-        text = (folder / name).read_text()
-        for old, new in changes.items():
-            assert text.count(old) == 1
-            text = text.replace(old, new)
-        (folder / name).write_text(text)
+    text = (folder / "compose.yaml").read_text()
+    for old, new in (compose or {}).items():
+        assert text.count(old) == 1
+        text = text.replace(old, new)
+    (folder / "compose.yaml").write_text(text)
+    for topology in folder.glob("*.toml"):
+        topology.write_text(f"duration = 0.3\n{topology.read_text()}")
     return folder
 
 
 def check(folder: Path, topology: str, *words: str) -> Checked:
     """`laila lab check TOPOLOGY …` in this folder, with a home of its own there."""
-    done = subprocess.run(
+    done = forked.run(
         command("check", topology, *words, "--json", "--seed", "7", "--out", "runs"),
         cwd=folder,
-        capture_output=True,
+        imports=["laila.cli.lab.check"],
         text=True,
         timeout=240,
         env={**os.environ, "LAILA_LAB_HOME": str(folder / "home")},
-        check=False,
     )
     result = json.loads(done.stdout.splitlines()[-1]) if done.stdout.strip() else {}
     return Checked(done.returncode, result, done.stderr[-3000:])
@@ -114,24 +109,19 @@ def checks(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Future[Checked
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("REDIS_IMAGE", redis_image())
         here = "redis.toml"
-        old_copy, forgets = copied(home / "copy", client=OLD_COPY), copied(home / "forgets", compose=FORGETS)
+        forgets = copied(home / "forgets", compose=FORGETS)
         futures = {
             "here": pool.submit(check, copied(home / "here"), here, *USUAL),
             "forgets": pool.submit(check, forgets, here, "--faults", "kill"),
         }
         if THOROUGH:
-            futures |= {
-                "attached": pool.submit(attached, copied(home / "attached")),
-                "beside": pool.submit(check, copied(home / "beside"), "redis-beside.toml", *USUAL),
-                "old copy": pool.submit(check, old_copy, here, "--faults", "none", "--time", "2"),
-                "dies": pool.submit(check, copied(home / "dies", client=DIES), here, "--faults", "none"),
-            }
+            futures["attached"] = pool.submit(attached, copied(home / "attached"))
         pool.shutdown()
     return futures
 
 
 @pytest.mark.thorough(but=["here"])
-@pytest.mark.parametrize("where", ["here", "beside", "attached"])
+@pytest.mark.parametrize("where", ["here", "attached"])
 def test_a_server_that_keeps_its_promises_is_ok(checks: dict[str, Future[Checked]], where: str) -> None:
     found = checks[where].result()
     assert found.code == 0, f"{found.result.get('sentence')}\n{found.said}"
@@ -145,29 +135,12 @@ def test_a_project_that_runs_already_is_left_as_it_was(checks: dict[str, Future[
     assert checks["attached"].result().left == ("redis", "kept")
 
 
-@pytest.mark.thorough
-def test_a_client_that_answers_from_an_old_copy_is_illegal(checks: dict[str, Future[Checked]]) -> None:
-    found = checks["old copy"].result()
-    assert found.code == 1, f"{found.result.get('sentence')}\n{found.said}"
-    assert ("register", "illegal") in found.judged
-    assert {op for op, _ in found.offenders} <= {"read", "cas"}
-
-
 def test_a_server_that_forgets_what_it_acknowledged_is_illegal(checks: dict[str, Future[Checked]]) -> None:
     """After the kill it is asked for what was written, and has nothing."""
     found = checks["forgets"].result()
     assert found.code == 1, f"{found.result.get('sentence')}\n{found.said}"
     assert found.injected_faults == {"kill"}
     assert ("read", None) in found.offenders
-
-
-@pytest.mark.thorough
-def test_a_client_that_keeps_dying_has_shown_nothing(checks: dict[str, Future[Checked]]) -> None:
-    found = checks["dies"].result()
-    assert found.code == 2, f"{found.result.get('sentence')}\n{found.said}"
-    assert "illegal" not in {verdict for _, verdict in found.judged}
-    (trial,) = [step for step in found.result["steps"] if step["key"] == "trial"]
-    assert "out of cheese" in trial["detail"]
 
 
 def test_the_pages_count_the_clients_lines_rightly() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import io
 import json
@@ -33,6 +34,7 @@ IMAGE = replicated().image
 REDIS_IMAGE = "laila-lab-redis:dev"
 
 
+@functools.cache
 def need_engine(image: str = IMAGE) -> None:
     """Skip, in CI fail, where no engine has this image or there is no compose."""
     why = engine.unavailable_reason(image) or compose_file.unavailable_reason()
@@ -51,6 +53,7 @@ def need_testcontainers(image: str = IMAGE) -> None:
     testcontainers_config.ryuk_disabled = True
 
 
+@functools.cache
 def engine_access() -> dict[str, dict[str, str]]:
     """The mounts by which a container uses this machine's engine: its socket, `docker` and the compose plugin."""
     words = ["docker", "info", "--format", "{{json .ClientInfo.Plugins}}"]
@@ -96,7 +99,7 @@ def project(file: Path) -> Iterator[str]:
         subprocess.run([*words, "up", "--detach"], check=True, timeout=120)
         yield name
     finally:
-        subprocess.run([*words, "down", "--volumes", "--timeout", "1"], check=False, timeout=120)
+        subprocess.run([*words, "down", "--volumes", "--timeout", "0"], check=False, timeout=120)
 
 
 def write(folder: Path, services: str, topology: str = "", name: str = "app") -> Path:
@@ -107,6 +110,7 @@ def write(folder: Path, services: str, topology: str = "", name: str = "app") ->
     return path
 
 
+@functools.cache
 def redis_image() -> str:
     """The name of an image with Debian's redis-server of this machine, its libraries, and Python. Made in seconds, of
     what is here; the label says what it was made of.

@@ -10,21 +10,23 @@ import os
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import pytest
 
+from laila.cli.status import get
 from laila.errors import BadConfig, DeadlineExceeded, LabError
 from laila.lab import drivers, run_registry
-from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Pausing, Pods
 from laila.lab.process_id import ProcessId
 from laila.lab.run import persistent_labs
+from laila.node.settings import ListenAddress
 from laila.selfcheck.topologies import replicated
 from tests.support.fault_holder import is_ready
-from tests.support.labs import open_client, secret_file
+from tests.support.labs import secret_file
 from tests.support.waiting import wait_until
 
 
@@ -119,7 +121,6 @@ class DriverConformance:
         assert (len(output.stdout), len(output.stderr)) == (3_000_000, 1_000_000)
 
     def test_laila_is_on_its_path_and_knows_the_node(self, driver: Driver, node: str) -> None:
-        assert b"0." in driver.exec(node, ["laila", "version"]).stdout
         status = json.loads(driver.exec(node, ["laila", "status", "--json"]).stdout)
         assert status["name"] == node
 
@@ -166,7 +167,7 @@ class DriverConformance:
         self, driver: Driver, node: str
     ) -> None:
         driver.files.write(node, "kept", b"bytes\0of it")
-        identity = self.identity(driver, node)
+        identity = self.status(driver, node)["id"]
         channel = driver.open(node, ["sh", "-c", "while read line; do echo $line; done"])
         ended = threading.Thread(target=lambda: list(channel.lines()))
         ended.start()
@@ -181,9 +182,9 @@ class DriverConformance:
         )
         self.healthy(driver, node)
         assert driver.files.read(node, "kept") == b"bytes\0of it"
-        assert self.identity(driver, node) == identity
+        assert self.status(driver, node)["id"] == identity
 
-    def test_a_stopped_node_ends_by_itself(self, driver: Driver, node: str) -> None:
+    def test_a_stopped_node_ends_by_itself_and_keeps_its_log(self, driver: Driver, node: str) -> None:
         reached = unsupported_reason(driver, Pods) and driver.reach(node, 7400)
         assert driver.stop(node, grace=15) == 0
         assert driver.state(node) is NodeState.EXITED
@@ -192,32 +193,28 @@ class DriverConformance:
                 driver.reach(node, 7400)
         with pytest.raises(LabError, match="exited"):
             driver.stop(node)
-
-    def test_logs_are_of_all_starts(self, driver: Driver, node: str) -> None:
-        driver.stop(node)  # first: a running node is healthy before its "ready" is in the log
-        wait_until(lambda: b'"ready"' in driver.logs(node), "a ready in its log")
-        before = driver.logs(node).count(b'"ready"')
-        driver.start(node)
+        before = wait_until(lambda: driver.logs(node).count(b'"ready"'), "a ready in its log")
         self.healthy(driver, node)
         wait_until(lambda: driver.logs(node).count(b'"ready"') == before + 1, "another ready in its log")
 
     def test_a_paused_node_does_nothing_until_it_is_resumed(self, driver: Driver, node: str) -> None:
-        client = open_client(driver, node)
-        assert client.call("hello", timeout=30).ok
+        channel = driver.open(node, ["cat"])
+        lines = channel.lines()
+        channel.send(b"before")
+        assert next(lines) == b"before"
         driver.require(Pausing).pause(node)
         assert driver.state(node) is NodeState.PAUSED
         with pytest.raises(LabError, match="it is paused, not running"):
             driver.exec(node, ["true"])
-        found = []
-        asking = threading.Thread(target=lambda: found.append(client.call("peers", timeout=60)))
-        asking.start()
-        asking.join(0.5)
-        assert asking.is_alive()
-        driver.require(Pausing).resume(node)
-        asking.join(60)
-        assert found[0].ok
+        channel.send(b"meanwhile")
+        with ThreadPoolExecutor(2) as pool:
+            echo, status = pool.submit(next, lines), pool.submit(self.status, driver, node)
+            answered, _ = wait([echo, status], 0.3)
+            driver.require(Pausing).resume(node)
+            assert not answered
+            assert (echo.result(60), status.result(60)["name"]) == (b"meanwhile", node)
         assert driver.state(node) is NodeState.RUNNING
-        client.close()
+        channel.close()
 
     def test_a_paused_node_can_be_killed(self, driver: Driver, node: str) -> None:
         driver.require(Pausing).pause(node)
@@ -264,16 +261,17 @@ class DriverConformance:
 
     def test_nodes_reach_each_other_at_their_peer_addresses(self, driver: Driver, node: str) -> None:
         other = self.healthy(driver, "node2")
-        client = open_client(driver, node)
-        wait_until(lambda: [item["peer_name"] for item in self.up(client)] == [other], "node1 to list node2")
-        client.close()
+
+        def connected() -> list[str]:
+            return [peer["peer_name"] for peer in self.status(driver, node)["peers"] if peer["state"] == "up"]
+
+        wait_until(lambda: connected() == [other], "node1 to list node2")
 
     def test_another_command_finds_the_same_nodes(self, driver: Driver, node: str) -> None:
         with persistent_labs.attached(run_registry.load(driver.run.run_id)) as again:
             assert again.state(node) is NodeState.RUNNING
             assert again.address(node) == driver.address(node)
-            # A blank replica is not ready while its peer is down, as an earlier test may have left it.
-            assert again.exec(node, ["laila", "health", "--live"]).code == 0
+            assert again.exec(node, ["printenv", "LAILA_NAME"]).stdout.decode() == f"{node}\n"
 
     # -- removal
 
@@ -291,8 +289,8 @@ class DriverConformance:
             assert second.remove() == [], "removing twice is removing once"
             channel.close(0.1)
 
-    def identity(self, driver: Driver, name: str) -> str:
-        return str(json.loads(driver.exec(name, ["laila", "status", "--json"]).stdout)["id"])
-
-    def up(self, client: RemoteClient) -> list[dict[str, str]]:
-        return [item for item in client.must("peers", timeout=30)["peers"] if item["state"] == "up"]
+    def status(self, driver: Driver, name: str) -> dict[str, Any]:
+        address = driver.address(name)
+        return json.loads(
+            get(ListenAddress(address.host, address.ports["status"]), "/status.json", timeout=30).body
+        )

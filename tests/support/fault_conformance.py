@@ -9,7 +9,7 @@ that nothing was done to, and its proofs of healing while it lasts. Besides, who
 
         @classmethod
         def shape(cls) -> Topology:
-            return replace(replicated(3), state_mib=64)
+            return tiny(3, state_mib=64)
 
 A fault's proofs are asked of new objects too, of the same spec and seed, in another process than the one that did it.
 """
@@ -37,13 +37,13 @@ from laila.lab.faults.base import Fault, FaultHadNoEffect, NotHealed
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology
-from laila.selfcheck.topologies import replicated
-from tests.support import fault_holder
+from tests.support import fault_holder, forked
 from tests.support.labs import processes_of
+from tests.support.tiny_labs import shorten_waits, tiny
 
 SEED = 11
 ROOT = Path(__file__).parents[2]
-SHORT = 0.5
+SHORT = 0.05
 """Seconds that a proof may take which is expected to fail."""
 
 
@@ -63,7 +63,7 @@ class FaultConformance:
 
     @classmethod
     def shape(cls) -> Topology:
-        return replicated(3)
+        return tiny(3)
 
     @classmethod
     def make(cls) -> Driver:
@@ -117,6 +117,10 @@ class FaultConformance:
                 left = made.remove()
                 made.close()
         assert left == []
+
+    @pytest.fixture(autouse=True)
+    def _short_waits(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        shorten_waits(monkeypatch.setattr)
 
     @pytest.fixture(autouse=True)
     def _healthy(self, driver: Driver, _same_home: None) -> Iterator[None]:
@@ -229,14 +233,14 @@ def short_timeout(fault: Fault) -> Iterator[None]:
 def beginning(driver: Driver, turn: str, *holder: object) -> Iterator[subprocess.Popen[str]]:
     """Another controller that is about to do these faults; `fault_holder` says what it prints when."""
     argv = [sys.executable, "-m", fault_holder.__name__, driver.run.run_id, turn, SEED, *holder]
-    with subprocess.Popen(
-        [str(word) for word in argv],
+    with forked.Forked(
+        argv,
+        imports=[fault_holder.__name__, type(driver).__module__],
         cwd=ROOT,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
-        start_new_session=True,
     ) as holder:
         try:
             yield holder

@@ -8,11 +8,14 @@ the second time it prints a line and waits for its end.
 from __future__ import annotations
 
 import contextlib
+import os
 import random
 import signal
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
+
+import pytest
 
 from laila.cli.status import get
 from laila.common.concurrency import wait_until
@@ -25,6 +28,7 @@ from laila.lab.faults.base import Fault, FaultContext
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.run import persistent_labs
 from laila.node.settings import ListenAddress
+from tests.support.tiny_labs import shorten_waits
 
 BLANK = b"is blank, and"
 
@@ -55,7 +59,7 @@ def is_ready(driver: Driver, node: str, path: str = "/readyz") -> bool:
     try:
         answer = get(ListenAddress(address.host, address.ports["status"]), path, timeout=5)
     except LailaError:
-        time.sleep(0.1)
+        time.sleep(0.03)
         return False
     return answer.status == 200 or BLANK in answer.body
 
@@ -107,4 +111,6 @@ def main(run_id: str, text: str, seed: str, *holder: str) -> None:
 if __name__ == "__main__":
     # A shell's background jobs inherit that it is ignored.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    os.setsid()  # the tests signal its process group, as a terminal does
+    shorten_waits(pytest.MonkeyPatch().setattr)
     main(*sys.argv[1:])

@@ -17,6 +17,7 @@ from laila.lab import run_registry
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.capabilities import Packets
 from laila.lab.faults import fault_journal
+from tests.support import forked
 from tests.support.fault_conformance import kill_agents_of
 from tests.support.labs import lab
 from tests.support.waiting import wait_until
@@ -52,12 +53,12 @@ def silent(driver: Driver, name: str, other: str, port: int = 7400) -> bool:
 @contextmanager
 def breaking(*words: str) -> Iterator[subprocess.Popen[str]]:
     """`laila lab …`, which will not live to its end."""
-    with subprocess.Popen(
+    with forked.Forked(
         [sys.executable, "-c", UNFINISHED, "lab", *words],
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        start_new_session=True,
+        imports=["laila.cli.lab.persistent"],
     ) as controller:
         try:
             yield controller

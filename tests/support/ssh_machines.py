@@ -26,12 +26,14 @@ from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.engine import CONTROLLER_LABEL, MODE_LABEL, RUN_LABEL, tar_of
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import HostSpec, Topology
-from laila.selfcheck.topologies import replicated
+from tests.support.tiny_labs import tiny
 from tests.support.waiting import wait_until
 
 IMAGE = "laila-sshd:dev"
 PYTHON = "/opt/laila/bin/python"
 CHECKOUT = "/opt/checkout"
+MAX_SESSIONS = 3
+"""The sessions that sshd allows on one connection. Its default of 10 takes many programs to exceed."""
 USERS = ("root", "lab")
 
 
@@ -92,8 +94,11 @@ class Machines:
         return replace(HostSpec(address, user=user, python=PYTHON, **files), **changes)
 
     def topology(self, nodes: int = 3, user: str = "root") -> Topology:
-        """`replicated`, node1 on the first machine and so on."""
-        shape = replicated(nodes)
+        """Tiny nodes on these machines."""
+        return self.place(tiny(nodes), user)
+
+    def place(self, shape: Topology, user: str = "root") -> Topology:
+        """The topology with node1 on the first machine, and so on."""
         placed = [replace(node, host=self.host(number, user)) for number, node in enumerate(shape.nodes)]
         return replace(shape, nodes=tuple(placed))
 
@@ -118,7 +123,6 @@ def machines(folder: Path, count: int = 3, mounts: dict[str, Any] | None = None)
         made[0].put_archive(CHECKOUT, _package())
         for machine in found.each:
             _start(machine, found.key)
-        _compile(found.each[0])
         _write_keys(found)
         yield found
     finally:
@@ -132,6 +136,7 @@ def machines(folder: Path, count: int = 3, mounts: dict[str, Any] | None = None)
 def _create(client: Any, name: str, network: str, volumes: dict[str, Any], labels: dict[str, str]) -> Any:
     return client.containers.create(
         IMAGE,
+        ["/usr/sbin/sshd", "-D", "-e", "-o", f"MaxSessions={MAX_SESSIONS}"],
         name=name,
         hostname=name.rpartition("-")[2],
         network=network,
@@ -171,11 +176,6 @@ def _package() -> bytes:
             filter=lambda entry: None if "__pycache__" in entry.name else entry,
         )
     return buffer.getvalue()
-
-
-def _compile(machine: Machine) -> None:
-    """Once for all, so that not every start of a node does it."""
-    machine.run(PYTHON, "-m", "compileall", "-q", "--invalidation-mode", "unchecked-hash", CHECKOUT)
 
 
 def _write_keys(found: Machines) -> None:

@@ -7,7 +7,6 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -17,7 +16,7 @@ from laila.lab.checkers import atomic
 from laila.lab.report import evidence_page, run_folder
 from laila.lab.run.plan import Plan
 from tests.support.compose_projects import ROOT, need_engine, need_testcontainers, redis_image
-from tests.support.effort import amount
+from tests.support.inner_pytest import run_pytest
 
 EXAMPLE = ROOT / "docs" / "examples" / "keyvalue"
 SENTINEL = ROOT / "docs" / "examples" / "sentinel"
@@ -27,22 +26,13 @@ IMAGE = "laila-base:3.13"
 def run(folder: Path, reads: str) -> subprocess.CompletedProcess[str]:
     """The example's tests as its owner runs them, with evidence in `folder`."""
     shutil.copytree(EXAMPLE, folder / "keyvalue", ignore=shutil.ignore_patterns("__pycache__", "lab-runs"))
-    if reads == "leader":  # each fault strikes once in any case
-        test = folder / "keyvalue" / "test_app.py"
-        test.write_text(test.read_text().replace("time=20", amount("time=1, duration=2", "time=20")))
+    test = folder / "keyvalue" / "test_app.py"
+    test.write_text(test.read_text().replace("time=20", "time=1, duration=2"))  # each fault strikes once
     return pytest_in(folder / "keyvalue", PYTHON_IMAGE=IMAGE, READS=reads)
 
 
 def pytest_in(example: Path, timeout: float = 240, **variables: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-W", "error", "--rootdir", "."],
-        cwd=example,
-        env={**os.environ, **variables},
-        capture_output=True,
-        text=True,
-        timeout=timeout,
-        check=False,
-    )
+    return run_pytest(example, "-W", "error", "--rootdir", ".", timeout=timeout, **variables)
 
 
 @pytest.mark.container
@@ -91,7 +81,7 @@ def test_sentinel_loses_acknowledged_writes_in_a_failover(tmp_path: Path) -> Non
     """The example of docs/lab/faults.md. Sentinel waits 2 s here, and 30 s by default."""
     need_engine(IMAGE)
     shutil.copytree(SENTINEL, tmp_path, dirs_exist_ok=True)
-    done = pytest_in(tmp_path, REDIS_IMAGE=redis_image(), DOWN_AFTER_MS=amount("2000", "30000"))
+    done = pytest_in(tmp_path, REDIS_IMAGE=redis_image(), DOWN_AFTER_MS="2000")
     assert "verdict: illegal" in done.stdout, done.stdout
     (result,) = tmp_path.glob("lab-runs/*/result.json")
     (record,) = json.loads(result.read_text())["faults"]

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from dataclasses import replace
 
 import pytest
 
 from laila.errors import BadConfig
-from laila.selfcheck.topologies import shared_volume
 from laila.testing import Lab, Node, TrialResult
+from tests.support.tiny_labs import tiny_with_clients
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.usefixtures("paced")]
+pytestmark = pytest.mark.real
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -28,11 +27,9 @@ def lab_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     """Two nodes. The one that the file `leader` names has that role, and the hook `elect` writes the file."""
     folder = tmp_path_factory.mktemp("by-hand")
-    topology = replace(
-        shared_volume(2),
-        duration=0.2,
-        roles={"leader": f'test "$LAILA_NAME" = "$(cat {folder}/leader)"'},
-        hooks={"elect": f'echo "$LAILA_NAME" | tee {folder}/leader'},
+    topology = tiny_with_clients(
+        roles={"leader": f'test "$LAILA_LAB_NODE" = "$(cat {folder}/leader)"'},
+        hooks={"elect": f'echo "$LAILA_LAB_NODE" | tee {folder}/leader'},
     )
     with Lab.start(topology, driver="process", out=folder / "out") as lab:
         yield lab
@@ -117,6 +114,7 @@ def test_an_operator_replaces_the_leader_while_it_is_down(lab: Lab) -> None:
 
 
 def test_roles_are_recorded_although_no_fault_names_them(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("laila.lab.run.role_watch.INTERVAL", 0.1)
     chosen, confirmed = ["node1"], set()
 
     def is_chosen(node: Node) -> bool:

@@ -23,34 +23,36 @@ from laila.lab.report.result import RunResult
 from laila.lab.run.client import ObjectClient
 from laila.lab.workloads.base import Invocation
 from laila.testing import ClientResult, Lab, Node, TrialResult, ok
+from tests.support import forked
+from tests.support.compose_projects import ROOT
+from tests.support.inner_pytest import IMPORTS, PYTEST, run_pytest
 from tests.support.labs import lab as laila_lab
 from tests.support.labs import processes_of
+from tests.support.tiny_labs import tiny_toml, tiny_with_clients
 
 pytestmark = pytest.mark.real
 
-SHARED = 'pytest.mark.lab("shared-volume", nodes=2, driver="process")'
-HEAD = f"""
+HEAD = """
 import pathlib
-import pytest
-from laila.lab.run.client import ClientProcess
-from laila.lab.report.result import RunResult
-from laila.testing import Lab
 
-pytestmark = {SHARED}
-pause = ClientProcess._pause  # as the fixture `paced`
-ClientProcess._pause = lambda client, seconds, refused: pause(client, seconds + 0.07, True)
+import pytest
+
+from tests.support.tiny_labs import shorten_waits
+
+pytestmark = pytest.mark.lab("tiny.toml")
+shorten_waits(pytest.MonkeyPatch().setattr)
 
 def note(lab, what):
     with pathlib.Path("notes").open("a") as file:
-        file.write(f"{{what}} {{lab.driver.run.run_id}}\\n")
+        file.write(f"{what} {lab.driver.run.run_id}\\n")
 """
 ONE = f"""{HEAD}
 @pytest.mark.faults("kill@node1")
 def test_trial(lab, history):
     assert history() == []
-    ran = lab.run("register", "lock").check()
+    ran = lab.run("register", "sessions").check()
     assert [record["spec"] for record in ran.faults] == ["kill@node1"]
-    assert {{op.op for op in history()}} >= {{"read", "write", "acquire"}}
+    assert {{op.client.split("/")[1] for op in history()}} == {{"register", "sessions"}}
     note(lab, "trial")
 
 def test_same_lab(lab, nodes, faults):
@@ -76,6 +78,8 @@ def test_fresh(lab):
     note(lab, "fresh")
 """
 TWO = f"""{HEAD}
+pytestmark = pytest.mark.lab("shared-volume", nodes=2, driver="process")
+
 def test_side_by_side(lab):
     with lab.fault("pause@node1"):
         note(lab, "beside")
@@ -113,14 +117,18 @@ def test_what_cannot_be_done(lab):
 """
 
 
-def run(folder: Path, *words: str, timeout: float = 150, **files: str) -> subprocess.CompletedProcess[str]:
-    """pytest in a folder with these test files. Its environment is this one's, with this test's home of labs."""
+def write_project(folder: Path, **files: str) -> None:
     for name, text in files.items():
         (folder / f"{name}.py").write_text(text)
-    (folder / "pytest.ini").write_text("[pytest]\nfilterwarnings = error\n")
-    argv = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-p", "no:hypothesispytest", *words]
-    argv.append(f"--basetemp={folder / 'tmp'}")  # else it ends by deleting the folders of earlier full runs
-    return subprocess.run(argv, cwd=folder, capture_output=True, text=True, timeout=timeout, check=False)
+    (folder / "tiny.toml").write_text(tiny_toml())
+    (folder / "pytest.ini").write_text(f'[pytest]\nfilterwarnings = error\npythonpath = "{ROOT}"\n')
+
+
+def run(folder: Path, *words: str, timeout: float = 150, **files: str) -> subprocess.CompletedProcess[str]:
+    """pytest in a folder with these test files. Its environment is this one's, with this test's home of labs."""
+    write_project(folder, **files)
+    # Without its own base directory, it ends by deleting the folders of earlier full runs.
+    return run_pytest(folder, *words, f"--basetemp={folder / 'tmp'}", timeout=timeout, LAILA_LAB_SETTLE="0.1")
 
 
 def cases(folder: Path) -> dict[str, tuple[str, str]]:
@@ -261,10 +269,12 @@ def test_well(lab, nodes, faults):
 BROKEN = """
 [[nodes]]
 name = "left"
+command = ["sleep", "600"]
 
 [[nodes]]
 name = "right"
-pools = [{name = "durable", kind = "sqlite", path = "/dev/null/no.sqlite"}]
+command = ["cat", "/dev/null/no.sqlite"]
+ports = {api = 7400}
 """
 
 
@@ -333,7 +343,7 @@ def test_what_went_well_by_hand_leaves_nothing(by_hand: tuple[Path, str]) -> Non
 
 def test_a_lab_without_the_fixture_leaves_the_same(tmp_path: Path) -> None:
     with pytest.raises(AssertionError, match="mine") as caught:
-        with Lab.start("shared-volume", nodes=2, driver="process", out=tmp_path) as lab:
+        with Lab.start(tiny_with_clients(), driver="process", out=tmp_path) as lab:
             with lab.fault("pause@node1"):
                 raise AssertionError("mine")
     (left,) = tmp_path.iterdir()
@@ -405,7 +415,7 @@ def test_clients_that_never_work_name_their_port(tmp_path: Path) -> None:
             self.node.address(7400)
             raise TypeError("on purpose")
 
-    with Lab.start("shared-volume", nodes=2, driver="process", out=tmp_path) as lab:
+    with Lab.start(tiny_with_clients(), driver="process", out=tmp_path) as lab:
         assert re.search(
             r"the clients asked for port 7400 of node\d", lab.run("register", client=Mistaken).error
         )
@@ -455,9 +465,10 @@ def test_a_test_that_passes_when_it_runs_again_leaves_only_its_errors(tmp_path: 
 
 def test_an_interrupted_session_leaves_nothing(tmp_path: Path) -> None:
     text = f"{HEAD}\ndef test_it(lab):\n    note(lab, 'up')\n    import time\n    time.sleep(60)\n"
-    (tmp_path / "test_it.py").write_text(text)
-    argv = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider"]
-    with subprocess.Popen(argv, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
+    write_project(tmp_path, test_it=text)
+    with forked.Forked(
+        PYTEST, imports=IMPORTS, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+    ) as process:
         deadline = time.monotonic() + 60
         # The file is there before its line is.
         while not ((tmp_path / "notes").exists() and notes(tmp_path)) and time.monotonic() < deadline:
@@ -476,10 +487,9 @@ def test_the_plugin_imports_nothing_heavy() -> None:
     assert done.stdout == "[]\n"
 
 
-@pytest.mark.usefixtures("paced")
 @pytest.mark.thorough
 def test_a_seed_repeats_its_choices(tmp_path: Path) -> None:
-    with Lab.start("shared-volume", nodes=2, driver="process", seed=5, out=tmp_path) as lab:
+    with Lab.start(tiny_with_clients(), driver="process", seed=5, out=tmp_path) as lab:
 
         def chosen() -> list[str]:
             found = []

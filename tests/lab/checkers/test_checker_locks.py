@@ -244,7 +244,7 @@ def test_holds_in_turn_need_no_search() -> None:
     ("bounds", "given_up"),
     [
         (Bounds(seconds=60, points=3000), "gave up after 3,001 points"),
-        (Bounds(seconds=0.5, points=10**9), "gave up after 0.5 s of CPU time"),
+        (Bounds(seconds=0.1, points=10**9), "gave up after 0.1 s of CPU time"),
     ],
 )
 def test_forty_holds_at_once_that_nobody_let_go_of_do_not_run_away(bounds: Bounds, given_up: str) -> None:

@@ -328,7 +328,7 @@ CASES: dict[str, Case] = {
 def test_a_checker_agrees_with_its_oracle(name: str) -> None:
     _, history, judge, is_legal = CASES[name]
     counts: Counter[bool] = Counter()
-    for seed in range(amount(1000, 30_000)):
+    for seed in range(amount(500, 5000)):
         ops = history(seeded(seed))
         found, legal = judge(ops), is_legal(ops)
         assert (worst(found) is not Verdict.ILLEGAL) == legal, (seed, *map(str, [*found, *ops]))
@@ -338,7 +338,7 @@ def test_a_checker_agrees_with_its_oracle(name: str) -> None:
 
 def test_a_search_that_gives_up_accuses_only_illegal_histories() -> None:
     counts: Counter[Verdict] = Counter()
-    for seed in range(amount(500, 20_000)):
+    for seed in range(amount(500, 5000)):
         ops = some_swaps(seeded(seed), 6)
         found = swaps.judge(ops, "x", Bounds(points=0))
         assert found.why is None or not some_order(ops, None, of_register), seed

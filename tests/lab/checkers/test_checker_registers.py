@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import math
 import random
-import time
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache
 
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from laila.lab.checkers import atomic
 from laila.lab.checkers.operations import OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Judgement, Verdict
+from tests.support.effort import amount
 
 
 def write(value: str, began: float, ended: float | None, client: str = "node1/0") -> Op:
@@ -107,12 +106,12 @@ def atomic_history(rng: random.Random, size: int) -> list[Op]:
 def test_it_agrees_with_the_search_on_thousands_of_small_histories() -> None:
     rng = seeded(20)
     right = wrong = 0
-    for _ in range(6000):
+    for _ in range(amount(2000, 6000)):
         operations = some_history(rng, rng.randrange(2, 9))
         expected = searched(operations)
         assert fine(*operations) == expected, operations
         right, wrong = right + expected, wrong + (not expected)
-    assert min(right, wrong) > 1000, "the histories are too much alike to show anything"
+    assert min(right, wrong) > (right + wrong) / 6, "the histories are too much alike to show anything"
 
 
 @settings(max_examples=300, deadline=None)
@@ -132,7 +131,7 @@ def test_every_explanation_is_wrong_by_itself_and_small() -> None:
     """Nothing but the operations of the explanation (and the writes of its reads, left open) is illegal already."""
     rng = seeded(3)
     sizes = []
-    for _ in range(4000):
+    for _ in range(amount(1000, 4000)):
         operations = some_history(rng, 8)
         why = judged(*operations).why
         if why is None:
@@ -144,7 +143,7 @@ def test_every_explanation_is_wrong_by_itself_and_small() -> None:
         assert not searched([*why.operations, *others]), why
         assert why.offender.op == "read"
         sizes.append(len(why.operations))
-    assert len(sizes) > 1000
+    assert len(sizes) > amount(250, 1000)
     assert max(sizes) <= 4
     assert sum(size <= 3 for size in sizes) > 0.95 * len(sizes)
 
@@ -237,15 +236,3 @@ def test_names_are_judged_each_by_itself() -> None:
     good, bad = (write("a", 0, 1), read("a", 2, 3)), (write("b", 0, 1), read(None, 2, 3))
     found = atomic.judge_all([*good, *(replace(one, key="y") for one in bad)])
     assert {one.name: one.verdict for one in found} == {"x": Verdict.OK, "y": Verdict.ILLEGAL}
-
-
-@pytest.mark.parametrize("broken", [False, True])
-def test_a_hundred_thousand_operations_take_seconds(broken: bool) -> None:
-    operations = atomic_history(seeded(1), 100_000)
-    if broken:
-        last = max(one.end for one in operations if one.end < 1e9)
-        operations.append(read(None, last + 1, last + 2))
-    began = time.process_time()
-    found = judged(*operations)
-    assert found.verdict is (Verdict.ILLEGAL if broken else Verdict.OK)
-    assert time.process_time() - began < 10

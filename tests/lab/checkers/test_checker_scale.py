@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import cache
@@ -15,9 +16,10 @@ from laila.lab.checkers.integrity import with_checksum
 from laila.lab.checkers.operations import INVOKED, OK, Op
 from laila.lab.checkers.verdict import Verdict, worst
 from laila.lab.history.read import judge_history
+from tests.support.effort import amount
 from tests.support.histories import done, kind_of, read, real_register, seeded
 
-SIZE = 100_000
+SIZE = amount(25_000, 100_000)
 
 
 @cache
@@ -29,13 +31,15 @@ def end_of(ops: tuple[Op, ...]) -> float:
     return max(op.end for op in ops if op.end < math.inf)
 
 
-def test_a_hundred_thousand_operations_are_right() -> None:
-    found = atomic.judge(long_register(), "x")
+def test_a_long_history_is_judged_in_seconds() -> None:
+    ops, began = long_register(), time.thread_time()
+    found = atomic.judge(ops, "x")
+    assert time.thread_time() - began < SIZE / 10_000
     assert (found.verdict, found.operations) == (Verdict.OK, SIZE)
 
 
 @pytest.mark.parametrize("where", [0.001, 0.5, 1.0])
-def test_one_wrong_read_among_a_hundred_thousand_operations_is_found(where: float) -> None:
+def test_one_wrong_read_in_a_long_history_is_found(where: float) -> None:
     """A read of the first value, at some time after it was replaced."""
     ops = long_register()
     first = next(op for op in ops if op.op == "write" and op.outcome == OK)
@@ -50,29 +54,29 @@ def test_one_wrong_read_among_a_hundred_thousand_operations_is_found(where: floa
 def test_a_register_that_answers_anything_is_explained_in_few_words() -> None:
     """Nearly every read contradicts others: all are counted, and the smallest is told."""
     rng = seeded(2)
-    ops = real_register(rng, 20_000)
+    ops = real_register(rng, SIZE // 5)
     values = [op.value for op in ops if op.op == "write" and op.outcome == OK]
     wild = [replace(op, result=rng.choice(values)) if op.op == "read" else op for op in ops]
     found = atomic.judge(wild, "x")
-    assert found.violations > 5000
+    assert found.violations > SIZE // 20
     assert found.why is not None
     assert len(found.why.operations) <= 2
 
 
 def test_one_value_that_is_read_by_everybody_forever_is_explained() -> None:
-    """A register that stopped: one value has a hundred thousand reads, and twenty thousand later writes are lost."""
+    """A register that stopped: one value has all reads, and thousands of later writes are lost."""
     ops = [done("write", 0, 1, value="first")]
-    ops += [done("write", 2 + n, 2.5 + n, value=f"v{n}") for n in range(20_000)]
-    ops += [read("first", 2 + n / 5, 2.1 + n / 5) for n in range(100_000)]
+    ops += [done("write", 2 + n, 2.5 + n, value=f"v{n}") for n in range(SIZE // 5)]
+    ops += [read("first", 2 + n / 5, 2.1 + n / 5) for n in range(SIZE)]
     found = atomic.judge(ops, "x")
-    assert found.violations >= 19_999
+    assert found.violations >= SIZE // 5 - 1
     assert found.why is not None
     assert (found.why.kind, len(found.why.operations)) == (atomic.STALE, 3)
 
 
 def test_a_long_saved_history_is_judged_from_its_lines() -> None:
     def lines() -> Iterator[str]:
-        for op in long_register()[:30_000]:
+        for op in long_register()[: SIZE // 4]:
             value, result = (None if one is None else with_checksum(one) for one in (op.value, op.result))
             kept = replace(op, value=value, result=result)
             yield json.dumps({"what": INVOKED, "workload": "register", **kept.to_record()})
@@ -80,11 +84,11 @@ def test_a_long_saved_history_is_judged_from_its_lines() -> None:
     found = judge_history(lines())
     assert [one.check for one in found] == ["linearizable register", "integrity"]
     assert worst(found) is Verdict.OK
-    assert found[0].operations == 30_000
+    assert found[0].operations == SIZE // 4
 
 
 def test_long_histories_of_swaps_are_searched_and_a_contradiction_at_the_end_is_small() -> None:
-    ops = tuple(real_register(seeded(3), 20_000, swaps=True, unknown=0.002))
+    ops = tuple(real_register(seeded(3), SIZE // 5, swaps=True, unknown=0.002))
     assert kind_of(swaps.judge(ops, "x")) == "ok"
     last = end_of(ops)
     final = next(op for op in reversed(ops) if op.op == "read").result

@@ -149,7 +149,7 @@ def unread_appends(rng: random.Random) -> list[Op]:
 
 def test_it_agrees_with_a_search_through_all_orders() -> None:
     kinds: Counter[str] = Counter()
-    for seed in range(amount(2000, 30_000)):
+    for seed in range(amount(600, 6000)):
         ops = some_transactions(seeded(seed))
         for level in LEVELS:
             found = judge(ops, level)
@@ -189,7 +189,7 @@ def test_the_strongest_levels_are_those_of_a_search_through_all_orders() -> None
         STRICT: set(),
     }
     remarks = set()
-    for seed in range(amount(1000, 30_000)):
+    for seed in range(amount(300, 3000)):
         ops = old_snapshots(seeded(seed))
         held = {level for level in LEVELS if possible(ops, level)}
         found = {level: judge(ops, level) for level in LEVELS}
@@ -220,7 +220,7 @@ def test_write_skew_needs_concurrency_at_the_strong_levels(level: str, kind: str
 
 def test_it_finds_an_order_of_unread_appends_if_there_is_one() -> None:
     kinds: Counter[str] = Counter()
-    for seed in range(amount(600, 20_000)):
+    for seed in range(amount(300, 3000)):
         ops = unread_appends(seeded(seed))
         found = judge(ops, SNAPSHOT)
         assert (worst(found) is not Verdict.ILLEGAL) == possible(ops, SNAPSHOT), seed

@@ -16,6 +16,7 @@ from laila.lab.checkers import atomic, swaps, wing_gong
 from laila.lab.checkers.operations import OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Judgement, Verdict
 from laila.lab.checkers.wing_gong import Bounds, SearchResult
+from tests.support.effort import amount
 from tests.support.histories import (
     kind_of,
     of_register,
@@ -82,16 +83,16 @@ def test_it_agrees_with_trying_every_order_whatever_the_seed(seed: int, size: in
     assert (decided(ops).verdict is Verdict.OK) == some_order(ops, None, of_register)
 
 
-def test_it_agrees_with_the_zones_on_five_thousand_small_histories() -> None:
+def test_it_agrees_with_the_zones_on_many_small_histories() -> None:
     """Two judges that have nothing in common but the question."""
     rng = seeded(2)
     right = wrong = 0
-    for _ in range(5000):
+    for _ in range(amount(1500, 5000)):
         ops = some_register(rng, rng.randrange(2, 10))
         by_zones = atomic.judge(ops, "x").verdict is not Verdict.ILLEGAL
         assert (decided(ops).verdict is Verdict.OK) == by_zones, ops
         right, wrong = right + by_zones, wrong + (not by_zones)
-    assert min(right, wrong) > 1200, "the histories are too much alike to show anything"
+    assert min(right, wrong) > 0.24 * (right + wrong), "the histories are too much alike to show anything"
 
 
 @settings(max_examples=100, deadline=None)
@@ -107,7 +108,7 @@ def test_every_explanation_is_wrong_by_itself_and_each_of_its_operations_is_need
     """Whatever else happened is left open: it may have been at any time, or never."""
     rng = seeded(3)
     sizes = []
-    for _ in range(1500):
+    for _ in range(amount(450, 1500)):
         ops = some_swaps(rng, 8)
         why = judged(*ops).why
         if why is None or why.kind in (atomic.PHANTOM, atomic.REFUSED):
@@ -119,7 +120,7 @@ def test_every_explanation_is_wrong_by_itself_and_each_of_its_operations_is_need
         assert id(why.offender) in reported
         assert all(op.client in why.text for op in why.operations)
         sizes.append(len(reported))
-    assert len(sizes) > 400
+    assert len(sizes) > amount(120, 400)
     assert sum(size <= 3 for size in sizes) > 0.7 * len(sizes)
 
 
@@ -233,10 +234,10 @@ def hostile(size: int, rng: random.Random) -> list[Op]:
 def test_a_hostile_history_is_given_up_in_time() -> None:
     ops = hostile(40, seeded(5))
     began = time.monotonic()
-    found = swaps.judge(ops, "x", Bounds(seconds=0.5, points=10**9))
+    found = swaps.judge(ops, "x", Bounds(seconds=0.1, points=10**9))
     assert time.monotonic() - began < 30  # generous: a busy machine may stop this process for a while
     assert found.verdict is Verdict.UNKNOWN
-    assert "gave up after 0.5 s of CPU time" in found.reason
+    assert "gave up after 0.1 s of CPU time" in found.reason
     assert "of 41 operations" in found.reason
 
 

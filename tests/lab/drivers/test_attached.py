@@ -117,7 +117,7 @@ def refused(node: Node, key: str) -> bool:
 @pytest.mark.usefixtures("paced")
 @pytest.mark.thorough
 def test_a_trial_on_them(lab: Lab) -> None:
-    ran = lab.run("register", client=Client, faults="partition@leader/east,kill@east").check()
+    ran = lab.run("register", client=Client, faults="partition@leader/east,kill@east", duration=0.5).check()
     assert [record["what"] for record in ran.faults] == ["partition", "kill"]
     assert ":8000 answered in" in ran.faults[1]["proof"]
     facts = json.loads((ran.folder / "environment.json").read_text())["driver"]
@@ -142,7 +142,7 @@ def test_faults_of_every_kind_take_effect_and_heal(lab: Lab) -> None:
     with lab.fault("pause@east"):
         assert east.state == "paused"
         with pytest.raises(OSError, match="timed out"):
-            ask(east, "GET", "x", timeout=2)
+            ask(east, "GET", "x", timeout=0.3)
     with lab.fault("isolate@leader"):
         assert refused(east, "x")
     assert ask(east, "GET", "x") is None
@@ -172,7 +172,7 @@ def test_another_command_ends_it_too(pair: dict[str, Any], tmp_path: Path) -> No
 def test_containers_are_found_by_object_id_and_name(pair: dict[str, Any], tmp_path: Path) -> None:
     wrapped = pair["leader"].get_wrapped_container()
     name = pair["east"].get_wrapped_container().name
-    for leader in (wrapped, wrapped.id, wrapped.short_id):
+    for leader in (wrapped, wrapped.short_id):
         with Lab.adopt({"leader": leader, "east": name}, out=tmp_path) as lab:
             assert ask(lab.nodes["leader"], "GET", "x") is None
             assert lab.nodes["east"].exec("echo", "here").stdout == b"here\n"
@@ -209,43 +209,37 @@ def test_what_cannot_be_a_node_is_refused(containers: dict[str, Any], tmp_path: 
     assert run_registry.runs() == []
 
 
-def test_a_container_that_would_vanish_is_not_killed(tmp_path: Path, containers: dict[str, Any]) -> None:
-    from testcontainers.core.container import DockerContainer
-
-    with DockerContainer(IMAGE).with_command(["sleep", "60"]).with_kwargs(auto_remove=True) as one:
-        with Lab.adopt({"one": one}, out=tmp_path) as lab:
-            with pytest.raises(LabError, match="cannot kill one: the engine removes its container"):
-                lab.nodes["one"].kill()
-            with lab.fault("pause@one"):
-                assert lab.nodes["one"].state == "paused"
-
-
-def test_those_that_their_owner_removed_are_no_trouble(tmp_path: Path, containers: dict[str, Any]) -> None:
-    from testcontainers.core.container import DockerContainer
-
-    with DockerContainer(IMAGE).with_command(["sleep", "60"]) as one:
-        lab = Lab.adopt({"one": one}, out=tmp_path)
-    lab.close()
-    assert run_registry.runs() == []
-
-
 def test_without_a_client_it_says_what_to_do(lab: Lab) -> None:
-    with pytest.raises(BadConfig, match=r"a client in Python: lab.run\('register', client=Client\)"):
+    with pytest.raises(
+        BadConfig,
+        match=r"'adopted' has no client: .*pass a client in Python: lab.run\('register', client=Client\)",
+    ):
         lab.run("register")
     with pytest.raises(BadConfig, match="specify which workload"):
         lab.run(client=Client)
 
 
-@pytest.mark.parametrize("fault", ["power-loss", "disk-full", "slow-fsync", "clock", "flip:files=*", "evict"])
-def test_advice_fits_containers_without_a_topology(lab: Lab, fault: str) -> None:
-    with pytest.raises((BadConfig, LabError)) as raised, lab.fault(fault):
-        raise AssertionError("not here")
-    assert not [word for word in ("topology", "[[nodes]]", "--driver") if word in str(raised.value)]
+def test_advice_fits_containers_without_a_topology(lab: Lab) -> None:
+    for fault in ("power-loss", "disk-full", "slow-fsync", "clock", "flip:files=*", "evict"):
+        with pytest.raises((BadConfig, LabError)) as raised, lab.fault(fault):
+            raise AssertionError("not here")
+        assert not [word for word in ("topology", "[[nodes]]", "--driver") if word in str(raised.value)], (
+            fault
+        )
 
 
-def test_a_run_needs_a_client_in_python(lab: Lab) -> None:
-    with pytest.raises(BadConfig, match="'adopted' has no client: .*pass a client in Python"):
-        lab.run("register")
+@pytest.mark.usefixtures("containers")
+def test_a_container_that_would_vanish_is_not_killed_and_its_owner_may_remove_it(tmp_path: Path) -> None:
+    from testcontainers.core.container import DockerContainer
+
+    with DockerContainer(IMAGE).with_command(["sleep", "60"]).with_kwargs(auto_remove=True) as container:
+        lab = Lab.adopt({"one": container}, out=tmp_path)
+        with pytest.raises(LabError, match="cannot kill one: the engine removes its container"):
+            lab.nodes["one"].kill()
+        with lab.fault("pause@one"):
+            assert lab.nodes["one"].state == "paused"
+    lab.close()
+    assert run_registry.runs() == []
 
 
 def test_a_single_node_has_no_network_faults(pair: dict[str, Any], tmp_path: Path) -> None:

@@ -63,7 +63,8 @@ def test_paths_that_an_image_declares_get_volumes_unless_something_is_mounted_th
 
 SERVICES = f"""
 x-asleep: &asleep
-  {{image: {IMAGE}, entrypoint: [sleep, "1000"], command: [], user: "0", healthcheck: {{disable: true}}}}
+  {{image: {IMAGE}, entrypoint: [sleep, "1000"], command: [], user: "0", healthcheck: {{disable: true}},
+   network_mode: none}}
 services:
   db: {{<<: *asleep, volumes: ["data:/data", /wal, "both:/both", "logs:/logs", "./here:/here", "./here:/ro:ro"]}}
   web: {{<<: *asleep, volumes: ["both:/both:ro"], tmpfs: [/var/lib/laila]}}

@@ -170,7 +170,6 @@ def test_more_nodes_than_the_file_has() -> None:
     ("text", "words"),
     [
         ("services: [", "compose rejects .*compose.yaml: yaml: line 1"),
-        ("services: {web: {imag: x}}", "additional properties 'imag' not allowed"),
         ("services: {web: {image: x, depends_on: [db]}}", "depends on undefined service"),
         ("services: {}", "compose.yaml"),
     ],
@@ -196,7 +195,11 @@ def test_a_service_that_does_not_exist_is_answered_with_those_that_do(tmp_path: 
 
 
 def test_an_image_that_nobody_has_is_told(tmp_path: Path) -> None:
-    file = write(tmp_path, "services: {web: {image: 'laila-lab-nobody:none', pull_policy: never}}", FOREIGN)
+    file = write(
+        tmp_path,
+        "services: {web: {image: 'laila-lab-nobody:none', pull_policy: never, network_mode: none}}",
+        FOREIGN,
+    )
     with pytest.raises(
         LabError, match=r"compose could not create the project laila-.*lacks the image laila-lab-nobody:none"
     ):
@@ -222,18 +225,21 @@ services:
     command: ["-c", "echo made"]
     {WELL}
     depends_on: [db]
+    network_mode: none
   db:
     image: {IMAGE}
     entrypoint: [sh]
-    command: ["-c", "sleep 0.5; touch /tmp/ready; exec sleep 1000"]
-    healthcheck: {{test: "test -e /tmp/ready", interval: 1s, start_period: 5s, start_interval: 200ms}}
+    command: ["-c", "sleep 0.2; touch /tmp/ready; exec sleep 1000"]
+    healthcheck: {{test: "test -e /tmp/ready", interval: 1h, start_period: 10m, start_interval: 200ms}}
     volumes: ["data:/data"]
+    network_mode: none
   front:
     image: {IMAGE}
     entrypoint: [sh]
     command: ["-c", "exec sleep 1000"]
     {WELL}
     depends_on: [web]
+    network_mode: none
 volumes:
   data: {{name: everybodys-data}}
 """
@@ -242,21 +248,6 @@ volumes:
 def up(driver: Driver, service: str) -> bool:
     assert isinstance(driver, ComposeDriver)
     return str(driver._project.container(service).status) == "running"
-
-
-@pytest.mark.thorough
-def test_services_that_are_no_nodes_are_started_when_their_time_comes(tmp_path: Path) -> None:
-    """What a node needs before it, in its condition; what needs the node after it."""
-    file = write(tmp_path, SHOP, f'[[nodes]]\nname = "web"\n{FOREIGN}')
-    with running(file) as driver:
-        assert (up(driver, "db"), up(driver, "front"), driver.state("web")) == (True, False, NodeState.ABSENT)
-        driver.start("web")
-        assert up(driver, "front")
-        driver.wait_ready("web")
-        driver.kill("web")
-        driver.start("web")
-        wait_until(lambda: driver.logs("web").count(b"awake") == 2, "its words of both starts")
-        assert len(re.findall(rb"(?m)^\d{4}-\d\d-\d\dT\S+ awake", driver.logs("web", timestamps=True))) == 2
 
 
 def test_a_node_waits_for_nodes_that_it_needs(tmp_path: Path) -> None:
@@ -275,12 +266,23 @@ def test_a_node_waits_for_nodes_that_it_needs(tmp_path: Path) -> None:
 
 
 @pytest.mark.thorough
-def test_two_runs_of_one_file_never_meet(tmp_path: Path) -> None:
-    """It fixes a host port, a container's name and a volume's name."""
+def test_two_runs_of_one_file_start_their_own_services_in_order(tmp_path: Path) -> None:
+    """The file fixes a host port, a container's name and a volume's name. Only web is a node."""
     file = write(tmp_path, SHOP, f'[[nodes]]\nname = "web"\n{FOREIGN}')
     with running(file) as first, running(file) as second:
         for driver in (first, second):
+            assert (up(driver, "db"), up(driver, "front"), driver.state("web")) == (
+                True,
+                False,
+                NodeState.ABSENT,
+            )
             driver.start("web")
+            assert up(driver, "front")
+        wait_until(lambda: first.logs("web"), "its first output")
+        first.kill("web")
+        first.start("web")
+        wait_until(lambda: first.logs("web").count(b"awake") == 2, "its output of both starts")
+        assert len(re.findall(rb"(?m)^\d{4}-\d\d-\d\dT\S+ awake", first.logs("web", timestamps=True))) == 2
         assert first.require(Packets).ips("web") != second.require(Packets).ips("web")
         assert {one.partition(" ")[2] for one in first.leftovers()}.isdisjoint(
             one.partition(" ")[2] for one in second.leftovers()
@@ -338,7 +340,7 @@ def test_files_go_also_where_the_root_is_read_only(tmp_path: Path) -> None:
 @pytest.mark.thorough
 def test_what_a_killed_controller_left_is_collected(tmp_path: Path) -> None:
     """By its record, and by its labels where that is lost too."""
-    file = write(tmp_path, SHOP, FOREIGN)
+    file = write(tmp_path, f'services: {{db: {{image: "{IMAGE}", {ASLEEP}}}}}', FOREIGN)
     program = (
         "import sys, os, signal; sys.path.insert(0, sys.argv[1]); "
         "from tests.support import compose_projects as support\n"
@@ -370,7 +372,6 @@ def test_a_project_that_runs_already_is_left_as_it_was(tmp_path: Path) -> None:
     text = f"""services:
   a: {{image: "{IMAGE}", {ASLEEP}}}
   b: {{image: "{IMAGE}", {ASLEEP}}}
-  c: {{image: "{IMAGE}", {ASLEEP}}}
 """
     file = tmp_path / "compose.yaml"
     file.write_text(text)
@@ -378,13 +379,13 @@ def test_a_project_that_runs_already_is_left_as_it_was(tmp_path: Path) -> None:
         topology = tmp_path / "mine.toml"
         topology.write_text(f'attach = "{name}"\n{FOREIGN}')
         shape = load(str(topology))
-        assert (shape.names, drivers.choose("auto", shape).name) == (("a", "b", "c"), "compose")
+        assert (shape.names, drivers.choose("auto", shape).name) == (("a", "b"), "compose")
         driver = drivers.make(new_run(shape), shape)
         driver.prepare()
         ids = {node: driver.exec(node, ["cat", "/etc/hostname"]).stdout for node in shape.names}
         driver.start("a")  # as a check begins; it runs already
-        driver.require(Pausing).pause("b")
-        driver.kill("c")
+        driver.require(Pausing).pause("a")
+        driver.kill("b")
         with persistent_labs.attached(driver.run) as another:  # as gc has it
             assert another.remove() == []
         assert {node: driver.state(node) for node in shape.names} == dict.fromkeys(

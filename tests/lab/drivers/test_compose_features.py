@@ -34,7 +34,7 @@ SHOP = """
 name: shop
 include: [parts/workers.yaml]
 x-base: &base {extends: {file: base.yaml, service: base}}
-x-slow: &slow {start_period: 10m, start_interval: 300ms, interval: 1h}
+x-slow: &slow {start_period: 10m, start_interval: 1s, interval: 1h}
 services:
   db:  # healthy only when a node runs that comes after all others, as in a cluster that needs a quorum
     <<: *base
@@ -43,8 +43,9 @@ services:
   migrate:
     <<: *base
     command: [test -e /data/zebra; echo once >> /data/schema]
+    network_mode: none
     depends_on: {db: {condition: service_healthy}}
-  broken: {<<: *base, command: [exit 3]}
+  broken: {<<: *base, command: [exit 3], network_mode: none}
   unused: {<<: *base, profiles: [debug]}
   retry:
     <<: *base

@@ -11,7 +11,6 @@ import pytest
 
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers
-from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.file import (
     BY_COMPOSE,
     COMPLETED,
@@ -288,8 +287,7 @@ def test_profiles_need_a_compose_file() -> None:
         from_toml('profiles = ["x"]\n[[nodes]]\nname = "a"\n[[nodes]]\nname = "b"\n')
 
 
-def test_a_topology_that_names_no_file_is_not_for_compose(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compose_file, "unavailable_reason", lambda: "")
+def test_a_topology_that_names_no_file_is_not_for_compose() -> None:
     shape = from_toml('name = "pair"\n[[nodes]]\nname = "a"\n[[nodes]]\nname = "b"\n')
     with pytest.raises(BadConfig, match='names no compose file: add `compose = "FILE"` to it'):
         drivers.choose("compose", shape)
@@ -311,6 +309,7 @@ class TestPrograms:
         program.write_text(f"#!/bin/sh\n{script}\n")
         program.chmod(0o755)
 
+    @pytest.mark.real
     def test_without_docker(self, bin: Path) -> None:
         with pytest.raises(
             LabError, match="the program `docker` was not found: install .*docker-compose-plugin"
@@ -325,7 +324,7 @@ class TestPrograms:
 
     @pytest.mark.real
     def test_with_the_old_one(self, bin: Path) -> None:
-        self.docker(bin, "echo 1.29.2")
+        self.docker(bin, 'test "$2" = version && echo 1.29.2')
         with pytest.raises(LabError, match="compose 1.29.2 is too old: install"):
             drivers.choose("compose", replicated())
 

@@ -17,7 +17,7 @@ from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.ssh_engine import ssh_command
 from laila.testing import Lab
 from tests.support.compose_projects import IMAGE, engine_access, write
-from tests.support.ssh_machines import Machines, machines, need_image
+from tests.support.ssh_machines import MAX_SESSIONS, Machines, machines, need_image
 
 
 @pytest.fixture(scope="module")
@@ -50,15 +50,15 @@ def over_ssh(server: Machines, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.usefixtures("over_ssh")
 class TestOverSsh:
     def test_a_partition_with_more_programs_than_sshd_allows_sessions(self, tmp_path: Path) -> None:
-        node = f"{{image: {IMAGE}, entrypoint: [python3, -m, http.server], init: true, healthcheck: {{disable: true}}}}"
+        node = f"{{image: {IMAGE}, entrypoint: [sleep, infinity], command: [], healthcheck: {{disable: true}}}}"
         with Lab.start(str(write(tmp_path, f"services: {{a: {node}, b: {node}}}")), out=tmp_path) as lab:
             driver = lab.driver
-            channels = [driver.open("a", ["cat"]) for _ in range(12)]
+            channels = [driver.open("a", ["cat"]) for _ in range(MAX_SESSIONS + 1)]
             with lab.fault("partition@a/b"):
                 for channel in channels:
                     channel.send(b"hello")
                     assert next(channel.lines()) == b"hello"
-            assert [channel.close(30) for channel in channels] == [0] * 12
+            assert [channel.close(30) for channel in channels] == [0] * len(channels)
         with closing(engine.connect()) as client:
             assert list(engine.labelled(client, f"{engine.RUN_LABEL}={driver.run.run_id}")) == []
 
@@ -67,7 +67,7 @@ class TestOverSsh:
         words = ["lab", "check", "--driver", "docker", "--workloads", "register", "--out", str(tmp_path)]
         command = [str(Path(sys.executable).with_name("laila"))]
         done = subprocess.run(
-            [*command, *words, "--faults", "partition,kill", "--time", "1"],
+            [*command, *words, "--nodes", "2", "--clients", "1", "--faults", "kill:for=0.5"],
             capture_output=True,
             text=True,
             timeout=500,

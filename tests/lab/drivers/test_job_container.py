@@ -56,18 +56,23 @@ def client() -> Iterator[Any]:
 
 
 @pytest.fixture
-def start_job(client: Any, tmp_path: Path) -> Iterator[StartJob]:
+def start_job(client: Any, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[StartJob]:
     """Starts containers that stay. The test's folder is at /workspace; /job exists only in the container."""
     jobs = []
+    # Compiling takes a job longer than its work, so all tests and workers share the bytecode.
+    base = tmp_path_factory.getbasetemp()
+    bytecode = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / "job-bytecode"
+    bytecode.mkdir(exist_ok=True)
     volumes = {
         **engine_access(),
         str(ROOT / "laila"): {"bind": "/checkout/laila", "mode": "ro"},
         sysconfig.get_path("purelib"): {"bind": "/packages", "mode": "ro"},
+        str(bytecode): {"bind": "/bytecode", "mode": "rw"},
         str(tmp_path): {"bind": "/workspace", "mode": "rw"},
     }
     environment = {
         "HOME": "/job",
-        "PYTHONPYCACHEPREFIX": "/workspace/bytecode",
+        "PYTHONPYCACHEPREFIX": "/bytecode",
         "PYTHONDONTWRITEBYTECODE": "",
     }
 
@@ -269,7 +274,7 @@ def test_gc_takes_the_run_of_a_job_when_that_job_has_ended(client: Any, start_jo
         from laila.lab.run import persistent_labs
         print(json.dumps({one.run_id: one.left for one in persistent_labs.collect()}))
         """
-    assert run(start_job(), collect) == {run_id: []}
+    assert run(start_job(network_mode="none"), collect) == {run_id: []}
     wait_until(
         lambda: not list(engine.labelled(client, f"{engine.RUN_LABEL}={run_id}")), "nothing to be left"
     )

@@ -137,7 +137,7 @@ def links(program: Carried) -> Iterator[Carried]:
     assert program.process.poll() is None, (program.place / "log").read_text()
 
 
-def silent(sock: socket.socket, seconds: float = 0.4) -> bool:
+def silent(sock: socket.socket, seconds: float = 0.15) -> bool:
     """Nothing comes, and the connection does not end either."""
     sock.settimeout(seconds)
     try:
@@ -275,7 +275,7 @@ def resident(pid: int) -> int:
 
 def sent_until_it_stops(sock: socket.socket, most: int = 200 << 20) -> int:
     chunk, sent = bytes(1 << 20), 0
-    sock.settimeout(1.0)
+    sock.settimeout(0.3)
     with contextlib.suppress(TimeoutError):
         while sent < most:
             sent += sock.send(chunk)
@@ -369,10 +369,10 @@ def test_a_connection_that_is_made_as_the_link_is_cut_is_not_read(links: Carried
 
 def test_one_direction_is_dropped_and_the_other_is_not(links: Carried) -> None:
     links.rule("one way", [("a", "b")], drop=True)
-    assert not links.control.flow("a", "b", timeout=0.4)
+    assert not links.control.flow("a", "b", timeout=0.15)
     for _ in range(3):
         assert links.control.flow("b", "a")
-    assert not links.control.flow("a", "b", timeout=0.4)
+    assert not links.control.flow("a", "b", timeout=0.15)
     links.control.clear("one way")
     assert links.control.flow("a", "b")
 

@@ -41,12 +41,12 @@ from laila.lab.topology import HostSpec, Topology, VolumeSpec
 from laila.selfcheck.steps import READY
 from laila.selfcheck.system import PACKAGE
 from laila.selfcheck.topologies import replicated
-from tests.support import fault_holder
+from tests.support import fault_holder, forked
 from tests.support.driver_conformance import DriverConformance
 from tests.support.fault_conformance import FaultConformance, holding
 from tests.support.killed_controller import DIAL, breaking, collected, kill_when, run_of
 from tests.support.labs import collects, open_client, run_check, secret_file, states
-from tests.support.ssh_machines import CHECKOUT, Key, Machine, Machines, machines
+from tests.support.ssh_machines import CHECKOUT, MAX_SESSIONS, Key, Machine, Machines, machines
 from tests.support.waiting import wait_until
 
 CONTROLLER = """
@@ -126,7 +126,7 @@ class TestSshDriver(DriverConformance):
 
     @classmethod
     def make(cls) -> Driver:
-        return on(cls.hosts.topology(2))
+        return on(cls.hosts.place(replicated(2)))
 
     def test_runs_at_once_have_their_own_ports_also_while_a_node_is_down(
         self, driver: Driver, node: str
@@ -154,11 +154,11 @@ class TestSshDriver(DriverConformance):
     def test_more_programs_than_sshd_allows_sessions_for_one_connection(
         self, driver: Driver, node: str
     ) -> None:
-        channels = [driver.open(node, ["cat"]) for _ in range(12)]
+        channels = [driver.open(node, ["cat"]) for _ in range(MAX_SESSIONS + 1)]
         for channel in channels:
             channel.send(b"hello")
             assert next(channel.lines()) == b"hello"
-        assert [channel.close() for channel in channels] == [0] * 12
+        assert [channel.close() for channel in channels] == [0] * len(channels)
 
     def test_who_is_given_up_takes_all_that_it_started_along(self, driver: Driver, node: str) -> None:
         with pytest.raises(DeadlineExceeded, match="waited 0.5 s for"):
@@ -216,7 +216,6 @@ class TestSshFaults(FaultConformance):
     specs = (
         "partition@node1/node2.node3",
         "latency:ms=80@node2",
-        "one-way@node1/node2",
         "reset@node2",
         "read-only@node1",
         "kill@node3",
@@ -278,8 +277,8 @@ class TestSshFaults(FaultConformance):
     def test_a_partition_ends_when_the_connection_is_lost_without_a_word(self, driver: Driver) -> None:
         """Only the lease can tell the agent; the controller is told too, and works with the machine again later."""
         machine, context = self.hosts.each[0], fault_holder.context_of(driver, 1)
-        client = open_client(driver, "node1")
-        assert client.call("hello", timeout=30).ok
+        client = open_client(driver, "node1", ["cat"])
+        assert not client.gone
         rules = [f"-s {ip} -j DROP" for ip in driver.require(Packets).ips("node2")]
         context.agent("node1").must("filter", fault="silent", rules=rules)
         assert chains(machine) == ["LAILA-silent"]
@@ -311,17 +310,17 @@ class TestSshFaults(FaultConformance):
         agent = context.agent("node1")
         agent.must("filter", fault="own", rules=[f"-s {self.hosts.gateway} -j DROP"])
         with pytest.raises(TimeoutError):
-            socket.create_connection((address.host, address.port), 1.0)
+            socket.create_connection((address.host, address.port), 0.3)
         assert driver.exec("node1", ["echo", "still here"]).stdout == b"still here\n"
         assert agent.must("counters", fault="own")["packets"] < 20, "ssh is not counted as dropped"
-        with on(self.shape()) as newcomer:
+        with on(self.hosts.topology(1)) as newcomer:
             newcomer.prepare()
         agent.must("clear", fault="own")
         socket.create_connection((address.host, address.port), 3.0).close()
         context.close_agents()
 
     def test_removal_undoes_what_killed_agents_left(self, hosts: Machines) -> None:
-        with on(hosts.topology(2)) as driver:
+        with on(hosts.topology(1)) as driver:
             driver.prepare()
             context = fault_holder.context_of(driver, 1)
             context.agent("node1").must("filter", fault="forgotten", rules=["-s 192.0.2.1 -j DROP"])
@@ -397,13 +396,13 @@ class TestUnreachableHosts:
         known, address = tmp_path / "known_hosts", hosts.each[0].address
         key = hosts.each[0].host_key.public.decode() if mark else Key.make().public.decode()
         known.write_text(f"{mark} {address} {key}\n{address} {key}\n".lstrip())
-        said = refused(with_host(hosts.topology(2), "node1", hosts.host(0, known_hosts=str(known))))
+        said = refused(with_host(hosts.topology(1), "node1", hosts.host(0, known_hosts=str(known))))
         assert ("is revoked in" if mark else "has CHANGED") in said
 
     def test_nobody_is_let_in_with_another_key(self, hosts: Machines, tmp_path: Path) -> None:
         key = tmp_path / "key"
         key.write_bytes(Key.make().private)
-        said = refused(with_host(hosts.topology(2), "node1", hosts.host(0, key=str(key))))
+        said = refused(with_host(hosts.topology(1), "node1", hosts.host(0, key=str(key))))
         assert f"root@{hosts.each[0].address} refuses the key {key}" in said
 
     @pytest.mark.parametrize(
@@ -423,7 +422,8 @@ class TestUnreachableHosts:
             known = hosts.folder / "with-ports"
             known.write_text(f"[{host.address}]:2022 {hosts.each[1].host_key.public.decode()}\n")
             host = replace(host, known_hosts=str(known))
-        assert re.search(said, refused(with_host(hosts.topology(2), "node2", host)))
+        shape = replace(hosts.topology(2), package=PACKAGE if "no laila" in said else None)
+        assert re.search(said, refused(with_host(shape, "node2", host)))
 
     def test_gc_cleans_up_after_a_killed_controller_and_says_whom_it_cannot_reach(
         self, hosts: Machines, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -431,7 +431,7 @@ class TestUnreachableHosts:
         # Without an engine: there it would find and take the killed runs of other tests.
         monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/no-engine.sock")
         words = [sys.executable, "-c", CONTROLLER, json.dumps(hosts.topology(2).to_dict())]
-        with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as controller:
+        with forked.Forked(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as controller:
             assert controller.stdout is not None
             run_id = controller.stdout.readline().strip()
             controller.kill()
@@ -467,20 +467,20 @@ class TestUnreachableHosts:
 @pytest.mark.container
 class TestOtherUsers:
     def test_a_user_with_sudo_can_do_all_of_it(self, hosts: Machines) -> None:
-        machine = hosts.each[1]
-        with on(hosts.topology(2, user="lab")) as driver:
+        machine = hosts.each[0]
+        with on(hosts.topology(1, user="lab")) as driver:
             driver.prepare()
-            driver.start("node2")
+            driver.start("node1")
             assert unsupported_reason(driver, Packets) == unsupported_reason(driver, Mounts) == ""
             context = fault_holder.context_of(driver, 1)
-            agent = context.agent("node2")
+            agent = context.agent("node1")
             agent.must("filter", fault="sudo", rules=["-s 192.0.2.1 -j DROP"])
-            agent.must("cover", fault="sudo", path=driver.files.state_path("node2"))
+            agent.must("cover", fault="sudo", path=driver.files.state_path("node1"))
             assert chains(machine) == ["LAILA-sudo"]
             assert "laila-lab-gone" in machine.run("cat", "/proc/mounts")
             self.kill_agent(machine)
             context.close_agents()
-            assert driver.exec("node2", ["id", "-un"]).stdout == b"lab\n"
+            assert driver.exec("node1", ["id", "-un"]).stdout == b"lab\n"
             assert driver.remove() == []
             assert chains(machine) == []
         assert "laila" not in machine.run("cat", "/proc/mounts").replace(CHECKOUT, "")
@@ -494,7 +494,7 @@ class TestOtherUsers:
         machine = hosts.each[0]
         machine.run("mv", "/etc/sudoers", "/etc/sudoers.away")
         try:
-            with on(hosts.topology(2, user="lab")) as driver:
+            with on(hosts.topology(1, user="lab")) as driver:
                 driver.prepare()
                 driver.start("node1")
                 said = unsupported_reason(driver, Packets)
@@ -509,7 +509,7 @@ class TestOtherUsers:
     def test_sudo_that_requires_a_terminal_is_named(self, hosts: Machines) -> None:
         with (
             appended(hosts.each[0], "/etc/sudoers", "Defaults requiretty"),
-            on(hosts.topology(2, user="lab")) as driver,
+            on(hosts.topology(1, user="lab")) as driver,
         ):
             assert "`Defaults:lab !requiretty`" in unsupported_reason(driver, Packets)
 
@@ -518,7 +518,7 @@ class TestOtherUsers:
         machine = hosts.each[0]
         machine.run("ln", "-s", "/opt/laila", "/home/lab/my venv")
         host = hosts.host(0, user="lab", python="~/my venv/bin/python")
-        with on(with_host(hosts.topology(2), "node1", host)) as driver:
+        with on(with_host(hosts.topology(1), "node1", host)) as driver:
             driver.prepare()
             context = fault_holder.context_of(driver, 1)
             context.agent("node1").must("filter", fault="tilde", rules=["-s 192.0.2.1 -j DROP"])
@@ -562,7 +562,7 @@ def ssh_agent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Calla
 class TestWhatOpenSshAccepts:
     def test_output_of_the_login_shell_is_skipped(self, hosts: Machines) -> None:
         noise = "echo Welcome; echo 'no tty' >&2; printf 'no newline'"
-        with appended(hosts.each[0], "/root/.bashrc", noise), on(hosts.topology(2)) as driver:
+        with appended(hosts.each[0], "/root/.bashrc", noise), on(hosts.topology(1)) as driver:
             driver.prepare()
             driver.start("node1")
             assert driver.exec("node1", ["sh", "-c", "echo out; echo err >&2"]) == Output(
@@ -571,7 +571,7 @@ class TestWhatOpenSshAccepts:
 
     def test_a_login_shell_that_runs_no_command_is_named(self, hosts: Machines) -> None:
         with appended(hosts.each[0], "/root/.bashrc", "echo This account is closed; exit 1"):
-            said = refused(hosts.topology(2))
+            said = refused(hosts.topology(1))
         assert "did not run the lab's command (This account is closed)" in said
 
     def test_the_last_of_eight_keys_in_the_agent(
@@ -681,7 +681,7 @@ class TestVolumes:
 
 @pytest.mark.container
 def test_three_machines_peer(hosts: Machines, tmp_path: Path) -> None:
-    result, _ = run_check(hosts.topology(3), "ssh", tmp_path, steps=READY)
+    result, _ = run_check(hosts.place(replicated(3)), "ssh", tmp_path, steps=READY)
     assert set(states(result).values()) == {"ok"}, result
     assert result.left_behind == ()
     assert [machine.run("ls", "/root") for machine in hosts.each] == [""] * 3

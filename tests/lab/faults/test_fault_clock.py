@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import replace
-from datetime import datetime
 from pathlib import Path
 from typing import ClassVar
 
@@ -25,9 +22,10 @@ from laila.lab.faults import fault_journal
 from laila.lab.faults.base import Fault, FaultHadNoEffect
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology
-from laila.selfcheck.topologies import replicated
 from tests.support import fault_holder
+from tests.support.effort import amount
 from tests.support.fault_conformance import SEED, FaultConformance
+from tests.support.tiny_labs import tiny
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -41,7 +39,7 @@ class ClockFaults(FaultConformance):
 
     @classmethod
     def shape(cls) -> Topology:
-        return replace(replicated(2), clocks=True)
+        return tiny(2, clocks=True)
 
     def fault(self, driver: Driver, text: str) -> Fault:
         return faults.make(fault_holder.context_of(driver, SEED), FaultSpec.parse(text))
@@ -53,12 +51,8 @@ class ClockFaults(FaultConformance):
         before = len(driver.logs("node1"))
         driver.stop("node1")
         driver.start("node1")
-        wait_until(
-            lambda: b'"event": "ready"' in driver.logs("node1")[before:], "node1 to say that it is ready"
-        )
-        lines = [json.loads(line) for line in driver.logs("node1")[before:].splitlines()]
-        (ready,) = [line["time"] for line in lines if line["event"] == "ready"]
-        assert datetime.fromisoformat(ready).timestamp() - time.time() == pytest.approx(86400, abs=600)
+        ready = wait_until(lambda: driver.logs("node1")[before:], "node1 to say when it is ready")
+        assert float(ready.split()[-1]) - time.time() == pytest.approx(86400, abs=600)
         days = [
             int(driver.exec(node, ["date", "+%s"]).stdout) - time.time() for node in driver.topology.names
         ]
@@ -91,7 +85,7 @@ class TestClocksOfProcesses(ClockFaults):
 
     def test_a_jump_that_is_too_small_to_be_seen_has_no_effect(self, driver: Driver) -> None:
         fault = self.fault(driver, "clock:seconds=0.000001@node1")
-        fault.context.proof_timeout = 0.5
+        fault.context.proof_timeout = 0.1
         entry = fault_journal.inject(fault)
         with pytest.raises(FaultHadNoEffect, match="the clock of node1 to change"):
             fault.prove()
@@ -140,7 +134,7 @@ def test_nodes_that_were_not_started_for_it_have_no_such_clock(lab_home: Path) -
 
         @classmethod
         def shape(cls) -> Topology:
-            return replicated(2)
+            return tiny(2)
 
     with Plain.make() as driver:
         driver.prepare()
@@ -186,7 +180,7 @@ def run(library: Path, tmp_path: Path) -> Run:
         if shift is not None:
             file.write_bytes(shift)
         environment = {**os.environ, **clock_shift.environment(str(library), str(file))}
-        args = [sys.executable, "-c", f"import time, sys\n{program}", str(file)]
+        args = [sys.executable, "-ISc", f"import time, sys\n{program}", str(file)]
         done = subprocess.run(args, env=environment, capture_output=True, text=True, timeout=60, check=True)
         assert done.stderr == ""
         return [float(word) for word in done.stdout.split()]
@@ -240,10 +234,10 @@ def test_threads_never_see_half_a_shift(run: Run) -> None:
         "import ctypes, pathlib, struct, threading\n"
         "file, c, real = pathlib.Path(sys.argv[1]), ctypes.CDLL(None), time.time()\n"
         "both = [struct.pack('=qqq', 0, ppm, since) for ppm, since in ((0, 0), (10**6, round(real * 10**9)))]\n"
-        "until, wrong, reads = time.monotonic() + 1.5, [], []\n"
+        f"turn, turns, wrong, reads = 0, {amount(100, 600)}, [], []\n"
         "def read():\n"
         "    count = 0\n"
-        "    while time.monotonic() < until:\n"
+        "    while turn < turns or count <= 1000:\n"
         "        for _ in range(200):\n"
         "            if abs((now := c.time(None)) - real) > 60: wrong.append(now)\n"
         "        count += 200\n"
@@ -251,16 +245,14 @@ def test_threads_never_see_half_a_shift(run: Run) -> None:
         "c.time.restype = ctypes.c_longlong\n"
         "threads = [threading.Thread(target=read) for _ in range(4)]\n"
         "for thread in threads: thread.start()\n"
-        "turn = 0\n"
-        "while time.monotonic() < until:\n"
+        "while turn < turns:\n"
         "    new = file.with_name('new'); new.write_bytes(both[turn % 2]); new.replace(file); turn += 1\n"
         "    time.sleep(0.002)\n"
         "for thread in threads: thread.join()\n"
-        "print(len(wrong), turn, sum(reads))\n"
+        "print(len(wrong), sum(reads))\n"
     )
-    wrong, turns, reads = run(program, None)
+    wrong, reads = run(program, None)
     assert wrong == 0
-    assert turns > 5
     assert reads > 1000
 
 

@@ -21,10 +21,10 @@ from laila.lab.faults import damage, fault_journal, healing
 from laila.lab.faults.base import Fault, FaultHadNoEffect, NotHealed
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology
-from laila.selfcheck.topologies import replicated
 from laila.testing import Lab
 from tests.support import fault_holder
 from tests.support.fault_conformance import SEED, FaultConformance, beginning, interrupt, short_timeout
+from tests.support.tiny_labs import tiny
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -45,7 +45,7 @@ class DamageFaults(FaultConformance):
 
     @classmethod
     def shape(cls) -> Topology:
-        return replicated(2)
+        return tiny(2)
 
     @pytest.fixture(autouse=True)
     def originals(self, driver: Driver, _healthy: None) -> Iterator[dict[str, bytes]]:

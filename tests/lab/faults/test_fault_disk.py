@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import random
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -20,10 +19,9 @@ from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, NotHeal
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology, VolumeSpec
-from laila.selfcheck.topologies import replicated, shared_volume
-from tests.support.effort import amount
-from tests.support.fault_conformance import FaultConformance
+from tests.support.fault_conformance import FaultConformance, short_timeout
 from tests.support.fault_holder import is_ready
+from tests.support.tiny_labs import tiny
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -37,14 +35,12 @@ needs_disks = pytest.mark.skipif(
 class TestDiskFaultsOfProcesses(FaultConformance):
     driver_name = "process"
     specs = ("power-loss", "disk-full", "read-only", "volume-gone", "slow-fsync")
-    turns = amount(
-        ("power-loss", "disk-full@node1+slow-fsync@node2", "read-only@node1+volume-gone@node2"), specs
-    )
+    turns = ("power-loss", "disk-full@node1+slow-fsync@node2", "read-only@node1+volume-gone@node2")
     test_it_heals_when_its_controller_is_killed = None  # the test that also kills the agents does the same
 
     @classmethod
     def shape(cls) -> Topology:
-        return replace(replicated(2), state_mib=32)
+        return tiny(2, state_mib=32)
 
 
 RNG = random.Random(1)  # noqa: S311  repeatable on purpose
@@ -73,11 +69,11 @@ def volumes() -> Iterator[FaultContext]:
         VolumeSpec("small", "/mnt/small", size_mib=4),
         VolumeSpec("again", "/mnt/again", read_only_of="shared"),
     )
-    with made(replace(shared_volume(2), volumes=several)) as driver:
+    with made(tiny(2, volumes=several)) as driver:
         driver.prepare()
         for name in driver.topology.names:
             driver.start(name)
-        yield FaultContext(driver, driver.topology.names, RNG, proof_timeout=1.0)
+        yield FaultContext(driver, driver.topology.names, RNG, proof_timeout=60.0)
 
 
 def fault(context: FaultContext, text: str) -> Fault:
@@ -89,7 +85,7 @@ def goes(context: FaultContext, text: str) -> tuple[str, str]:
     one = fault(context, text)
     entry = fault_journal.inject(one)
     proof = one.prove()
-    with pytest.raises(NotHealed):
+    with short_timeout(one), pytest.raises(NotHealed):
         one.prove_healed()
     fault_journal.heal(one, entry)
     return proof, one.prove_healed()
@@ -115,7 +111,7 @@ def test_nobody_elses_disk_is_filled(volumes: FaultContext) -> None:
             fault(volumes, text)
     with pytest.raises(BadConfig, match=r"node2 mounts no volume 'mine'; it has shared, small, again"):
         fault(volumes, "disk-full:volume=mine@node2")
-    with made(replicated(2)) as plain:
+    with made(tiny(2)) as plain:
         with pytest.raises(BadConfig, match=r"is not on a dedicated disk \(.*state_mib"):
             fault(FaultContext(plain, ("node1", "node2"), RNG), "disk-full@node1")
         kind = faults.KINDS["disk-full"]
@@ -161,7 +157,7 @@ def test_what_needs_disks_says_so_where_there_are_none(volumes: FaultContext) ->
 
 @needs_disks
 def test_a_full_disk_is_healed_also_when_the_node_is_down() -> None:
-    with made(replace(replicated(2), state_mib=16)) as driver:
+    with made(tiny(2, state_mib=16)) as driver:
         driver.prepare()
         started(driver, "node1")
         context = FaultContext(driver, ("node1",), RNG)
@@ -180,7 +176,7 @@ def test_a_full_disk_is_healed_also_when_the_node_is_down() -> None:
 @needs_disks
 def test_a_power_failure_that_was_broken_off_ends_with_a_node_that_works() -> None:
     """Whatever was reached: frozen, without a disk, dead."""
-    with made(replace(replicated(2), state_mib=16)) as driver:
+    with made(tiny(2, state_mib=16)) as driver:
         driver.prepare()
         context = FaultContext(driver, ("node1",), RNG)
         for reached in range(4):
@@ -202,14 +198,14 @@ def test_a_power_failure_that_was_broken_off_ends_with_a_node_that_works() -> No
 
 @needs_disks
 def test_disks_that_cannot_be_are_memory_which_can_be_full_and_keeps_nothing(tmp_path: Path) -> None:
-    driver = made(replace(replicated(2), state_mib=16))
+    driver = made(tiny(2, state_mib=16))
     (driver.run.path / "disks").write_text("in the way")
     with driver:
         driver.prepare()
         assert driver.run.facts[disks.FACT]["kind"] == disks.TMPFS
         started(driver, "node1")
         assert "File exists" in unsupported_reason(driver, Disks)
-        context = FaultContext(driver, ("node1",), RNG, proof_timeout=1.0)
+        context = FaultContext(driver, ("node1",), RNG, proof_timeout=60.0)
         assert "of 16384 KiB free" in goes(context, "disk-full")[1]
         for kind in ("power-loss", "slow-fsync"):
             assert "File exists" in faults.KINDS[kind].unsupported_reason(driver)

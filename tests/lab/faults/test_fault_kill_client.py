@@ -21,16 +21,12 @@ from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, Unrecov
 from laila.lab.faults.kill_client import KillHolder
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology
-from laila.selfcheck.topologies import shared_volume
 from tests.support.fault_conformance import SEED, FaultConformance, holding, interrupt
 from tests.support.labs import open_client
+from tests.support.tiny_labs import CLIENT, tiny_with_clients
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
-
-
-def locks_on(place: str) -> list[str]:
-    return ["laila", "lab", "client", "locks", "--set", f"service={place}"]
 
 
 class Contenders:
@@ -40,10 +36,7 @@ class Contenders:
         self.holders: dict[str, tuple[str, int]] = {}
         self._over = threading.Event()
         self._clients = {
-            f"client of {node}": open_client(
-                driver, node, argv=locks_on(driver.files.volume_path(node, "shared"))
-            )
-            for node in driver.topology.names
+            f"client of {node}": open_client(driver, node, CLIENT) for node in driver.topology.names
         }
         self.pids = {name: client.must("hello", timeout=60)["pid"] for name, client in self._clients.items()}
         self._threads = [threading.Thread(target=self._contend, args=pair) for pair in self._clients.items()]
@@ -59,6 +52,7 @@ class Contenders:
             self._over.wait(0.1)
             del self.holders[name]
             client.call("release", key="the lock")
+            self._over.wait(0.01)  # flock is not fair
 
     def gone(self) -> list[str]:
         return [name for name, client in self._clients.items() if client.gone]
@@ -76,7 +70,7 @@ class KillsOfHolders(FaultConformance):
 
     @classmethod
     def shape(cls) -> Topology:
-        return shared_volume(2)
+        return tiny_with_clients(2)
 
     def pytest_generate_tests(self, metafunc: pytest.Metafunc) -> None:
         """The promises of the suite do not fit: there is nothing to be healed, and who holds is known here alone."""
@@ -140,7 +134,7 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
 
     @pytest.fixture
     def client(self, driver: Driver) -> Iterator[tuple[RemoteClient, int]]:
-        made = open_client(driver, "node1", argv=locks_on(driver.files.volume_path("node1", "shared")))
+        made = open_client(driver, "node1", CLIENT)
         yield made, made.must("hello", timeout=60)["pid"]
         made.close()
 
@@ -183,7 +177,7 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
         with pytest.raises(
             FaultHadNoEffect, match="no client on node1, node2 was stopped .*; made 0 attempts"
         ):
-            self.fault(driver, dict, within=1.0).inject()
+            self.fault(driver, dict, within=0.1).inject()
 
     def test_others_get_nothing_after_a_holder_died(
         self, driver: Driver, client: tuple[RemoteClient, int]

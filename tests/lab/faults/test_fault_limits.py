@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 from typing import ClassVar
 
@@ -16,11 +15,10 @@ from laila.lab.drivers.linux import cgroups
 from laila.lab.faults import fault_journal
 from laila.lab.faults.limit_faults import open_files
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.topology import ClientSpec, Topology
-from laila.selfcheck.topologies import replicated
+from laila.lab.topology import Topology
 from tests.support import fault_holder
 from tests.support.fault_conformance import SEED, FaultConformance
-from tests.support.waiting import wait_until
+from tests.support.tiny_labs import tiny
 
 pytestmark = pytest.mark.real
 
@@ -32,7 +30,7 @@ class LimitFaults(FaultConformance):
 
     @classmethod
     def shape(cls) -> Topology:
-        return replicated(2)
+        return tiny(2)
 
     def test_limits_are_what_they_were(self, driver: Driver) -> None:
         """Also those that the driver set itself, and the numbers of files of every process."""
@@ -53,19 +51,12 @@ class LimitFaults(FaultConformance):
 
 
 class ProcessLimits(FaultConformance):
-    """Nodes of which nothing is asked but to live: laila's own page needs a thread for an answer."""
-
     specs: ClassVar[tuple[str, ...]] = ("pids@*",)
     test_it_heals_when_its_controller_and_its_agents_are_killed = None
 
     @classmethod
     def shape(cls) -> Topology:
-        return replace(replicated(2), client=ClientSpec(("true",)))
-
-    def ready(self, driver: Driver) -> None:
-        super().ready(driver)
-        for name in driver.topology.names:
-            wait_until(lambda: b'"event": "ready"' in driver.logs(name), f"{name} to have all its threads")  # noqa: B023  asked at once
+        return tiny(2)
 
 
 class TestLimitsOfProcesses(LimitFaults):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import random
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import ClassVar
@@ -20,8 +21,8 @@ from laila.lab.faults.base import FaultContext
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology
-from laila.selfcheck.topologies import replicated
 from tests.support.fault_conformance import FaultConformance, made
+from tests.support.tiny_labs import tiny
 
 pytestmark = pytest.mark.real
 
@@ -67,7 +68,7 @@ class TestShapesOfPartitions(FaultConformance):
 
     @classmethod
     def shape(cls) -> Topology:
-        return replicated(5)
+        return tiny(5)
 
     @pytest.mark.parametrize("shape", link_selection.SHAPES)
     def test_a_shape_cuts_what_it_says_and_nothing_else(self, driver: Driver, shape: str) -> None:
@@ -85,15 +86,15 @@ class TestShapesOfPartitions(FaultConformance):
 
 
 DIALS = """
-import concurrent.futures, socket, sys
-def dial(door):
-    try:
-        socket.create_connection(door.rsplit(":", 1), 1.0).close()
-    except OSError:
-        return False
-    return True
-with concurrent.futures.ThreadPoolExecutor(8) as pool:
-    print(*map(int, pool.map(dial, sys.argv[1:])))
+import select, socket, sys, time
+connections = [socket.socket() for _ in sys.argv[1:]]
+for connection, address in zip(connections, sys.argv[1:]):
+    host, port = address.rsplit(":", 1)
+    connection.setblocking(False)
+    connection.connect_ex((host, int(port)))
+time.sleep(0.2)  # the kernel completes a connection on loopback at once, whatever the proxy is doing
+done = select.select([], connections, [], 0)[1]
+print(*(int(each in done and not each.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)) for each in connections))
 """
 
 
@@ -103,7 +104,7 @@ def connected(driver: Driver) -> set[tuple[str, str]]:
     def seen_from(name: str) -> set[tuple[str, str]]:
         others = [other for other in driver.topology.names if other != name]
         doors = [driver.peer_address(other, seen_from=name) for other in others]
-        reported = driver.exec(name, ["python", "-c", DIALS, *doors], timeout=60)
+        reported = driver.exec(name, [sys.executable, "-ISc", DIALS, *doors], timeout=60)
         assert reported.code == 0, reported.stderr
         return {
             (name, other) for other, got in zip(others, reported.stdout.split(), strict=True) if got == b"1"
@@ -116,7 +117,7 @@ def connected(driver: Driver) -> set[tuple[str, str]]:
 @pytest.fixture
 def driver() -> Iterator[Driver]:
     """Of a run in which nothing was made."""
-    shape = replicated(5)
+    shape = tiny(5)
     run = run_registry.Run(
         run_registry.new_run_id(), "process", shape.to_dict(), "check", ProcessId.of(os.getpid())
     )
@@ -238,7 +239,7 @@ def test_what_makes_no_sense_is_refused_with_what_does(driver: Driver, text: str
 
 
 def test_a_small_lab_has_no_ring() -> None:
-    shape = replicated(3)
+    shape = tiny(3)
     run = run_registry.Run(
         run_registry.new_run_id(), "process", shape.to_dict(), "check", ProcessId.of(os.getpid())
     )

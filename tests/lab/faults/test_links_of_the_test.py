@@ -26,6 +26,7 @@ from laila.lab.faults.base import FaultHadNoEffect
 from laila.lab.faults.probes import PeerProbe
 from laila.testing import ClientResult, Invocation, Lab, Node, ok
 from tests.support.compose_projects import ROOT, need_testcontainers
+from tests.support.tiny_labs import tiny
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("paced")]
@@ -167,7 +168,7 @@ def test_a_remote_engine_is_refused(
 
 
 def test_processes_are_refused(tmp_path: Path) -> None:
-    with Lab.start("replicated", driver="process", nodes=2, out=tmp_path) as lab:
+    with Lab.start(tiny(2), driver="process", out=tmp_path) as lab:
         with (
             pytest.raises(LabError, match="only to containers; use --driver docker"),
             lab.fault("reset@test"),
@@ -216,12 +217,12 @@ def test_new_connections_fail(lab: Lab, paths: dict[str, Address], spec: str, op
     with socket.create_connection(paths["docker-proxy"]) as kept:
         assert ask(kept)
         with lab.fault(spec):
-            assert [name for name, path in paths.items() if answers(path, 0.5)] == []
+            assert [name for name, path in paths.items() if answers(path, 0.2)] == []
             if open_ones_work:
                 assert ask(kept)
             else:
                 with pytest.raises(TimeoutError):
-                    ask(kept, timeout=0.5)
+                    ask(kept, timeout=0.2)
 
 
 @pytest.mark.thorough
@@ -264,9 +265,10 @@ class Client:
 
 
 @pytest.mark.thorough
-def test_a_trial_passes_only_if_the_fault_hit_its_clients(lab: Lab) -> None:
+def test_a_trial_passes_only_if_the_fault_hit_its_clients(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     hit = lab.run("register", client=Client, faults="partition@test/db+kill@api:delay=1", duration=1).check()
     assert hit.faults[0]["traffic"][0]["link"] == ["db", "test"]
+    monkeypatch.setattr("laila.lab.run.trial._TRAFFIC_WAIT", 0.0)
     missed = lab.run("register", client=Client, faults="partition@test/api+kill@api:delay=1", duration=1)
     assert missed.verdict == "unknown"
     assert "no network fault met the system's own traffic (partition on api-test)" in missed.error

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import threading
+from dataclasses import replace
 from pathlib import Path
 from typing import ClassVar
 
@@ -19,9 +20,9 @@ from laila.lab.faults.base import Fault, FaultHadNoEffect
 from laila.lab.faults.probes import PeerProbe, process_tree
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology
-from laila.selfcheck.topologies import replicated
 from tests.support import fault_holder
 from tests.support.fault_conformance import SEED, FaultConformance, beginning
+from tests.support.tiny_labs import tiny
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -34,7 +35,8 @@ class LifeFaults(FaultConformance):
 
     @classmethod
     def shape(cls) -> Topology:
-        return replicated(2)
+        shape = tiny(2)
+        return replace(shape, extra_nodes=(replace(shape.nodes[0], name="stranger"),))
 
     def fault(self, driver: Driver, text: str, seed: int = SEED) -> Fault:
         return faults.make(fault_holder.context_of(driver, seed), FaultSpec.parse(text))
@@ -149,7 +151,7 @@ class TestLifeOfProcesses(LifeFaults):
         )
         entry = fault_journal.inject(fault)
         assert driver.state("node1") is NodeState.PAUSED
-        fault.context.proof_timeout = 1.0
+        fault.context.proof_timeout = 0.1
         with pytest.raises(FaultHadNoEffect, match="the port of node1 to stop answering"):
             fault.prove()
         fault_journal.heal(fault, entry)

@@ -84,9 +84,9 @@ def reaches(lab: Lab, name: str, address: str) -> bool:
 
 def published(lab: Lab, name: str, host: str = "outer") -> str:
     """The address of a node's published port. `outer` is the host's address on Docker's default bridge."""
-    args = ["docker", "compose", "-p", lab.topology.attach, "port", name, str(PORT)]
+    args = ["docker", "port", f"{lab.topology.attach}-{name}-1", str(PORT)]
     mapped = subprocess.run(args, capture_output=True, text=True, check=True, timeout=60).stdout
-    return f"{host}:{mapped.strip().rpartition(':')[2]}"
+    return f"{host}:{mapped.split()[0].rpartition(':')[2]}"
 
 
 class Client:
@@ -122,7 +122,7 @@ def test_a_partition_cuts_published_ports_at_every_address_of_the_host(lab: Lab)
 def test_a_broken_store_behind_published_ports_does_not_pass(lab: Lab) -> None:
     request(lab.nodes["leader"], "PUT", "follower", [published(lab, "follower"), 0.2])
     with lab.fault("partition@leader"):
-        ran = lab.run("register", client=Client)
+        ran = lab.run("register", client=Client, clients=1)
     assert ran.verdict == "illegal"
     assert ran.result.idle_links == {"partition": [["leader", "spare"]]}
 
@@ -130,7 +130,7 @@ def test_a_broken_store_behind_published_ports_does_not_pass(lab: Lab) -> None:
 def test_a_partition_that_a_proxy_bypasses_shows_nothing(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("laila.lab.run.trial._TRAFFIC_WAIT", 0.0)
     request(lab.nodes["leader"], "PUT", "follower", [f"proxy:{PORT}/via/follower:{PORT}", 30])
-    ran = lab.run("register", client=Client, faults="partition@leader/follower", duration=0.1)
+    ran = lab.run("register", client=Client, faults="partition@leader/follower", duration=0.1, clients=1)
     assert ran.verdict == "unknown"
     assert "no network fault met the system's own traffic (partition on follower-leader)" in ran.error
     again = recheck(ran.folder)

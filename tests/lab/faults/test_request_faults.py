@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from tests.support.ledger import APP, PORT, Ledger, ask, connect, exchange
 
 pytestmark = pytest.mark.container
 IMAGE = "laila-base:3.13"
+with_both_kinds_of_agent = pytest.mark.parametrize("lab", amount(["host"], ["host", "side"]), indirect=True)
 
 
 @pytest.fixture(scope="module")
@@ -53,17 +54,18 @@ def answers(address: str) -> bool:
         return False
 
 
-@pytest.fixture(params=amount(["host"], ["host", "side"]))
+@pytest.fixture
 def lab(
     containers: dict[str, Any], request: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Lab]:
-    monkeypatch.setenv("LAILA_LAB_AGENTS", request.param)
+    monkeypatch.setenv("LAILA_LAB_AGENTS", getattr(request, "param", "host"))
     assert wait_until(lambda: answers(published(containers["gateway"])), 60)
     with Lab.adopt(containers, out=tmp_path) as lab:
         yield lab
     assert wait_until(lambda: answers(published(containers["gateway"])), 60)
 
 
+@with_both_kinds_of_agent
 def test_the_proxy_is_transparent_and_hits_only_the_named_link(lab: Lab, containers: dict[str, Any]) -> None:
     store, gateway = published(containers["store"]), published(containers["gateway"])
     peers = ask(store, "WHOAMI"), ask(gateway, "WHOAMI")
@@ -90,22 +92,26 @@ def test_the_proxy_is_transparent_and_hits_only_the_named_link(lab: Lab, contain
 
 @pytest.mark.thorough(but=["reply"])
 @pytest.mark.parametrize("moment", ["request", "reply"])
+@with_both_kinds_of_agent
 def test_a_node_dies_at_the_selected_message(lab: Lab, moment: str) -> None:
     store, entry = lab.nodes["store"], lab.controller.run_id
     with lab.fault(f"kill-on-{moment}:match=book@test/store"):
         assert ask(store.address(PORT), "PING") == "done"
-        with pytest.raises((ConnectionError, TimeoutError)):
-            ask(store.address(PORT), f"BOOK {entry}")
+        with connect(store.address(PORT)) as connection:
+            connection.sendall(f"BOOK {entry}\n".encode())
+            assert wait_until(lambda: store.state == "exited", 60)
+            connection.settimeout(0.2)
+            with suppress(ConnectionError, TimeoutError):
+                assert connection.recv(100) == b""
     assert (f"booked {entry}" in store.logs()) == (moment == "reply")
     assert "held back during the kill; store has exited" in lab.manual.injected[-1].last_proof
     assert store.state == "running"
 
 
 def test_closing_the_lab_cleans_up_after_a_killed_proxy(lab: Lab) -> None:
-    if os.environ["LAILA_LAB_AGENTS"] == "host":
-        lab.controller.interception.begin(["store"])
-        os.kill(lab.controller.interception._agents["store"].must("hello")["pid"], signal.SIGKILL)
-        assert wait_until(lambda: not answers(lab.nodes["store"].address(PORT)), 30)
+    lab.controller.interception.begin(["store"])
+    os.kill(lab.controller.interception._agents["store"].must("hello")["pid"], signal.SIGKILL)
+    assert wait_until(lambda: not answers(lab.nodes["store"].address(PORT)), 30)
 
 
 @pytest.mark.thorough

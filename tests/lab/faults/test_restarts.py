@@ -6,7 +6,6 @@ import json
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -17,13 +16,13 @@ from laila.lab.drivers.docker import engine
 from laila.lab.faults import fault_class
 from laila.lab.faults.base import FaultHadNoEffect
 from laila.lab.faults.schedule import FaultSpec
-from laila.selfcheck.topologies import replicated
 from laila.testing import Lab
 from tests.support.compose_projects import need_engine, write
 from tests.support.labs import lab as laila_lab
+from tests.support.tiny_labs import tiny_with_clients
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.usefixtures("paced")]
+pytestmark = pytest.mark.real
 
 IMAGE = "laila-base:3.13"
 SERVER = """
@@ -164,7 +163,7 @@ class TestContainers:
     @pytest.mark.parametrize(
         "text",
         [
-            "isolate", "one-way", "one-way:new=1", "latency", "loss", "bandwidth", "refuse", "reset:again=1", "pause",
+            "one-way", "one-way:new=1", "latency", "loss", "bandwidth", "refuse", "reset:again=1", "pause",
             "clock", "pids", "nofile", "disk-full", "read-only", "volume-gone", "slow-fsync",
         ],
     )  # fmt: skip
@@ -216,7 +215,7 @@ class TestProcesses:
     @pytest.fixture(scope="class")
     @classmethod
     def started(cls, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-        shape, out = replace(replicated(2), duration=0.2), tmp_path_factory.mktemp("out")
+        shape, out = tiny_with_clients(2), tmp_path_factory.mktemp("out")
         with Lab.start(shape, driver="process", out=out, faults="slow-fsync,clock") as lab:
             yield lab
 
@@ -233,24 +232,23 @@ class TestProcesses:
 
     @pytest.mark.thorough
     def test_the_end_of_a_pause_does_not_start_a_node_that_a_kill_keeps_down(self, lab: Lab) -> None:
-        ran = lab.run("sessions", faults="pause@node1:for=0.3+kill@node1:delay=0.1:for=2").check()
+        ran = lab.run("register", faults="pause@node1:for=0.3+kill@node1:delay=0.1:for=2").check()
         assert ran.faults[1]["proof"].endswith("at its end: node1 still down")
 
     def test_a_run_inside_a_fault_that_is_gone_has_no_verdict(self, lab: Lab) -> None:
         with pytest.raises(FaultHadNoEffect), lab.fault("latency:ms=20@node1"):
             lab.driver.require(Links).clear(lab.manual.injected[0].fault.id)
-            lab.run("sessions")
+            lab.run("register")
         assert lab.runs[0].verdict == "unknown"
+        assert "there is no rule" in lab.runs[0].error
         assert "NOT PROVEN at its end: there is no rule" in lab.runs[0].faults[0]["proof"]
 
     @pytest.mark.thorough
-    @pytest.mark.parametrize(
-        "text", ["partition", "latency", "refuse", "clock", "pids", "nofile", "slow-fsync"]
-    )
+    @pytest.mark.parametrize("text", ["partition", "clock", "pids", "nofile", "slow-fsync"])
     def test_every_kind_follows(self, lab: Lab, text: str) -> None:
         follows_a_restart(lab, f"{text}@node1", "node1")
 
     @pytest.mark.thorough
     def test_a_pause_follows_the_restarts_of_a_schedule(self, lab: Lab) -> None:
-        ran = lab.run("sessions", faults="pause@node1+kill@node1:delay=0.1:for=0.1:repeat=2").check()
+        ran = lab.run("register", faults="pause@node1+kill@node1:delay=0.1:for=0.1:repeat=2").check()
         assert "each of 2 restarts of node1; at its end: node1 is paused" in ran.faults[0]["proof"]

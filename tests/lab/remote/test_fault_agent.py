@@ -6,6 +6,7 @@ import itertools
 import json
 import math
 import os
+import re
 import shutil
 import signal
 import statistics
@@ -80,9 +81,8 @@ class Place:
 
     def rules(self) -> str:
         """All that faults can leave in this network."""
-        tables = [self.run(program, "-t", table, "-S") for program in ("iptables", "ip6tables")
-                  for table in ("filter", "mangle")]  # fmt: skip
-        return "".join(tables)
+        lines = self.run("sh", "-ec", "iptables-save; ip6tables-save").splitlines()
+        return "\n".join(line for line in lines if re.match(r"-A |:\S+ - ", line))  # rules, and added chains
 
     def end(self) -> None:
         self.process.kill()
@@ -94,9 +94,9 @@ class Place:
 class Agent(RemoteClient):
     """An agent in a place, on this host as the drivers start it."""
 
-    def __init__(self, place: Place, *, lease: float = 0.0) -> None:
+    def __init__(self, place: Place, *, lease: float = 0.0, run: str = RUN) -> None:
         self.place = place
-        self.channel: Any = fault_agents.start_on_host(place.pid, RUN, lease=lease)
+        self.channel: Any = fault_agents.start_on_host(place.pid, run, lease=lease)
         super().__init__(self.channel, "a place")
         self.pid = int(self.must("hello")["pid"])
 
@@ -109,13 +109,13 @@ class Agent(RemoteClient):
     def sink(self) -> int:
         return int(self.must("sink")["port"])
 
-    def dials(self, other: Agent, within: float = 0.6, **args: Any) -> str:
+    def dials(self, other: Agent, within: float = 0.2, **args: Any) -> str:
         aim = {"host": other.place.ip, "port": other.sink(), "trips": 1, "within": within, **args}
         return str(self.must("probe", **aim)["outcome"])
 
     def trip(self, other: Agent) -> float:
         """The mean of some round trips, in milliseconds."""
-        args = {"host": other.place.ip, "port": other.sink(), "trips": 8, "within": 5}
+        args = {"host": other.place.ip, "port": other.sink(), "trips": 3, "within": 5}
         return statistics.fmean(self.must("probe", timeout=30, **args)["trips"]) * 1000
 
     def kbit(self, other: Agent, nbytes: int) -> float:
@@ -157,21 +157,29 @@ def places() -> Iterator[list[Place]]:
 
 
 @pytest.fixture
-def clean(places: list[Place]) -> Iterator[list[str]]:
-    """A test leaves the networks as it found them."""
-    before = [place.rules() for place in places]
-    yield before
+def clean(places: list[Place]) -> Iterator[None]:
+    """A test leaves no rules."""
+    yield
     supervisor.end_agents(RUN)
-    assert [place.rules() for place in places] == before
+    assert [place.rules() for place in places] == [""] * len(places)
+
+
+@pytest.fixture(scope="module")
+def shared_agents(places: list[Place]) -> Iterator[list[Agent]]:
+    """They belong to another run than the agents that tests start and end."""
+    agents = [Agent(place, run=f"{RUN}-shared") for place in places]
+    yield agents
+    for agent in agents:
+        agent.close()
 
 
 @pytest.fixture
-def crew(places: list[Place], clean: list[str]) -> Iterator[list[Agent]]:
+def crew(shared_agents: list[Agent], clean: None) -> Iterator[list[Agent]]:
     """An agent in each place."""
-    opened = [Agent(place) for place in places]
-    yield opened
-    for agent in opened:
-        agent.close()
+    yield shared_agents
+    for agent in shared_agents:
+        for fault in agent.must("hello")["faults"]:
+            agent.must("clear", fault=fault)
 
 
 # -- what it does to packets
@@ -220,7 +228,7 @@ def arrived(near: Agent, far: Agent, tag: str, count: int = 100, least: Callable
     seen = -1
     while (now := int(far.must("sink", tag=tag)["arrived"])) != seen:
         seen = now
-        time.sleep(0.2)
+        time.sleep(0.1)
     return seen
 
 
@@ -236,7 +244,7 @@ def test_new_connections_are_refused_and_open_ones_keep_working(crew: list[Agent
     a, b, _ = crew
     assert a.dials(b, 5, connection=1) == "connected"
     b.filter("no", f"-s {a.place.ip} -p tcp {NEW} {REJECT}")
-    assert a.dials(b) == "refused"
+    assert a.dials(b, 5) == "refused"
     assert b.dials(a, 5) == "connected"
     assert a.dials(b, 5, connection=1) == "connected"
     a.must("hang_up", connection=1)
@@ -244,6 +252,7 @@ def test_new_connections_are_refused_and_open_ones_keep_working(crew: list[Agent
 
 def test_one_connection_is_reset_at_both_ends_by_its_ports(crew: list[Agent]) -> None:
     a, b, _ = crew
+    wait_until(lambda: not b.must("connections")["connections"], "earlier connections to close")
     assert [a.dials(b, 5, connection=number) for number in (1, 2)] == ["connected"] * 2
     standing = b.must("connections")["connections"]
     assert [(own, port, peer) for own, port, peer, _ in standing] == [(b.place.ip, b.sink(), a.place.ip)] * 2
@@ -254,6 +263,8 @@ def test_one_connection_is_reset_at_both_ends_by_its_ports(crew: list[Agent]) ->
         f"-d {a.place.ip} -p tcp --sport {near} --dport {far} {rule}",
     )
     message = [a.dials(b, 5, connection=number) for number in (1, 2)]
+    for number in (1, 2):
+        a.call("hang_up", connection=number)
     assert sorted(message) == ["connected", "connected, then reset"]
     assert a.dials(b, 5) == "connected"
 
@@ -265,7 +276,7 @@ def test_packets_from_one_peer_are_late_and_those_from_another_are_not(crew: lis
     assert b.trip(a) > 75, "what asks is late too"
     wait_until(lambda: max(a.trip(b), b.trip(a)) < 400, "round trips without a further delay")
     wait_until(lambda: max(a.trip(c), c.trip(a), b.trip(c)) < 40, "the others to be quick")
-    assert a.packets("late") > 16
+    assert a.packets("late") > 12
     a.must("clear", fault="late")
     wait_until(lambda: a.trip(b) < 40, "it to be over")
 
@@ -302,8 +313,8 @@ def test_a_flow_with_jitter_keeps_its_order(crew: list[Agent], places: list[Plac
 
 def test_traffic_flows_again_when_the_holder_of_packets_dies(crew: list[Agent]) -> None:
     a, b, _ = crew
-    did = a.must("hold", fault="late", rules=[f"-s {b.place.ip} {HOLD}"], ms=300)
-    assert a.trip(b) > 290
+    did = a.must("hold", fault="late", rules=[f"-s {b.place.ip} {HOLD}"], ms=150)
+    assert a.trip(b) > 145
     os.kill(did["holder"], signal.SIGKILL)
     wait_until(lambda: a.trip(b) < 100, "packets to pass")
 
@@ -386,18 +397,20 @@ def test_a_directory_is_read_only_until_it_is_cleared(
 
 @pytest.mark.parametrize("act", ["cover", "remount"])
 def test_what_is_mounted_goes_with_the_agent(
-    crew: list[Agent], places: list[Place], directory: str, act: str
+    clean: None, places: list[Place], directory: str, act: str
 ) -> None:
-    crew[0].must(act, fault="m1", path=directory)
-    crew[0].close()
+    agent = Agent(places[0])
+    agent.must(act, fault="m1", path=directory)
+    agent.close()
     places[0].run("touch", f"{directory}/new")
 
 
 def test_another_agent_uncovers_what_a_killed_one_left(
-    crew: list[Agent], places: list[Place], directory: str
+    clean: None, places: list[Place], directory: str
 ) -> None:
-    crew[0].must("cover", fault="m2", path=directory)
-    crew[0].end(signal.SIGKILL)
+    first = Agent(places[0])
+    first.must("cover", fault="m2", path=directory)
+    first.end(signal.SIGKILL)
     assert places[0].run("ls", directory) == ""
     second = Agent(places[0])
     assert second.must("uncover", path=directory, depth=1)["depth"] == 1
@@ -417,21 +430,21 @@ def break_all(agent: Agent, peer: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["end of input", "SIGTERM", "SIGHUP", "SIGINT", "lease"])
-def test_everything_is_undone_at_its_end(places: list[Place], clean: list[str], how: str) -> None:
+def test_everything_is_undone_at_its_end(places: list[Place], clean: None, how: str) -> None:
     agent = Agent(places[0], lease=60.0 if how == "lease" else 0.0)
     break_all(agent, places[1].ip)
-    assert places[0].rules() != clean[0]
+    assert places[0].rules() != ""
     if how == "lease":
         agent.must("lease", seconds=0.1)
     if how.startswith("SIG"):
         os.kill(agent.pid, signal.Signals[how])
     if how == "end of input":
         agent.close()
-    wait_until(lambda: places[0].rules() == clean[0], "it to undo everything")
+    wait_until(lambda: places[0].rules() == "", "it to undo everything")
     agent.close()
 
 
-def test_a_lease_that_is_renewed_does_not_run_out(places: list[Place], clean: list[str]) -> None:
+def test_a_lease_that_is_renewed_does_not_run_out(places: list[Place], clean: None) -> None:
     agent = Agent(places[0], lease=2.0)
     assert agent.must("lease", seconds=60.0)["seconds"] == 60.0
     agent.drop("kept", places[1].ip)
@@ -442,8 +455,8 @@ def test_a_lease_that_is_renewed_does_not_run_out(places: list[Place], clean: li
     agent.close()
 
 
-def test_a_detached_agent_goes_on_until_its_time(places: list[Place], clean: list[str]) -> None:
-    for seconds in (3, 12, 48):  # a busy machine may not look before the first of them are over
+def test_a_detached_agent_goes_on_until_its_time(places: list[Place], clean: None) -> None:
+    for seconds in (1, 6, 48):  # a busy machine may not look before the first of them are over
         agent = Agent(places[0])
         break_all(agent, places[1].ip)
         agent.must("detach", seconds=seconds)
@@ -451,16 +464,14 @@ def test_a_detached_agent_goes_on_until_its_time(places: list[Place], clean: lis
         agent.close()  # does not wait for it
         goes_on = "LAILA-e3" in places[0].rules() and len(supervisor.agents_of(RUN)) >= 1
         looked = time.monotonic() - began
-        wait_until(lambda: places[0].rules() == clean[0], "its time to be over", 60)
+        wait_until(lambda: places[0].rules() == "", "its time to be over", 60)
         wait_until(lambda: not supervisor.agents_of(RUN), "it to end")
         if looked < seconds:
             break
     assert goes_on
 
 
-def test_a_detached_agent_ends_when_somebody_else_has_undone_it(
-    places: list[Place], clean: list[str]
-) -> None:
+def test_a_detached_agent_ends_when_somebody_else_has_undone_it(places: list[Place], clean: None) -> None:
     agent = Agent(places[0])
     break_all(agent, places[1].ip)
     agent.must("detach", seconds=600)
@@ -469,20 +480,20 @@ def test_a_detached_agent_ends_when_somebody_else_has_undone_it(
     for fault in second.must("left")["faults"]:
         second.must("clear", fault=fault)
     second.close()
-    assert places[0].rules() == clean[0]
+    assert places[0].rules() == ""
     wait_until(lambda: not supervisor.agents_of(RUN), "the first one to see it")
 
 
-def test_another_agent_clears_what_a_killed_one_left(places: list[Place], clean: list[str]) -> None:
+def test_another_agent_clears_what_a_killed_one_left(places: list[Place], clean: None) -> None:
     agent = Agent(places[0])
     break_all(agent, places[1].ip)
     agent.end(signal.SIGKILL)
-    assert places[0].rules() != clean[0], "nobody has undone it"
+    assert places[0].rules() != "", "nobody has undone it"
     second = Agent(places[0])
     assert second.must("left")["faults"] == ["e1", "e2", "e3"]
     for fault in ("e1", "e2", "e3"):
         assert second.must("clear", fault=fault) == {"found": True}
-    assert places[0].rules() == clean[0]
+    assert places[0].rules() == ""
     second.close()
 
 
@@ -541,7 +552,7 @@ BAD: tuple[Any, ...] = (
 )
 
 
-def test_bad_requests_are_answered_and_change_nothing(places: list[Place], clean: list[str]) -> None:
+def test_bad_requests_are_answered_and_change_nothing(places: list[Place], clean: None) -> None:
     channel = fault_agents.start_on_host(places[0].pid, RUN)
     lines = channel.lines()
     for request in BAD:
@@ -553,7 +564,7 @@ def test_bad_requests_are_answered_and_change_nothing(places: list[Place], clean
     for garbage in (b"\xff\xfe garbage", b"{", b"[" * 100_000, b"x" * 3_000_000, b""):
         channel.send(garbage)
         assert json.loads(next(lines))["ok"] is False
-    assert places[0].rules() == clean[0]
+    assert places[0].rules() == ""
     channel.send(b'{"id": 5, "op": "hello"}')
     assert json.loads(next(lines))["id"] == 5
     assert channel.close() == 0

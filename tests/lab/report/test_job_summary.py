@@ -13,6 +13,7 @@ from laila.lab.report import job_summary
 from laila.lab.report.result import StepResult
 from tests.support.labs import lab
 from tests.support.reports import campaign
+from tests.support.tiny_labs import tiny_toml
 
 
 @pytest.fixture
@@ -61,7 +62,7 @@ def test_a_file_that_cannot_be_written_is_reported(summary: Path, capsys: pytest
 
 @pytest.mark.real
 def test_the_command_writes_a_summary(tmp_path: Path, summary: Path) -> None:
-    options = ("--driver=process", "--nodes=2", "--workloads=register", "--faults=none", f"--out={tmp_path}")
-    done = lab("check", "shared-volume", *options)
+    (tmp_path / "tiny.toml").write_text(tiny_toml())
+    done = lab("check", str(tmp_path / "tiny.toml"), "--faults=none", f"--out={tmp_path}")
     assert done.returncode == 0, done.stdout + done.stderr
-    assert re.findall("<h3>(.*)</h3>", summary.read_text()) == ["✅ OK: laila lab check shared-volume"]
+    assert re.findall("<h3>(.*)</h3>", summary.read_text()) == ["✅ OK: laila lab check tiny"]

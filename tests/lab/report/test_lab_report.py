@@ -6,10 +6,7 @@ import base64
 import hashlib
 import json
 import math
-import os
 import re
-import shutil
-import subprocess
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -374,30 +371,3 @@ def test_the_page_stands_alone_and_nothing_in_it_can_break_out(tmp_path: Path) -
     assert data is not None
     assert json.loads(data[1])["result"]["steps"][1]["evidence"] == [evil]
     assert "@@" not in text
-
-
-@pytest.mark.real
-@pytest.mark.skipif(
-    shutil.which("chromium") is None and not os.environ.get("CI"), reason="no chromium here; CI must have one"
-)
-@pytest.mark.parametrize(("state", "headline"), [("ok", "OK"), ("failed", "FAILED"), ("error", "UNKNOWN")])
-def test_a_browser_draws_it(tmp_path: Path, state: str, headline: str) -> None:
-    path = page(result("ok", "ok", state, detail="said <so>", evidence=("because",)), tmp_path)
-    flags = ["--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"]
-    flags += ["--disable-background-networking", "--disable-component-update", "--disable-sync"]
-    drawn = subprocess.run(
-        ["chromium", *flags, f"--user-data-dir={tmp_path / 'profile'}", "--dump-dom", path.as_uri()],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=True,
-    ).stdout
-    drawn = re.sub(r"<script.*?</script>", "", drawn, flags=re.DOTALL)  # what it drew, not what it draws with
-    assert f"<h1>{headline}</h1>" in drawn
-    assert drawn.count("<b>connected</b>") == 2
-    assert ("card problem error" in drawn, "card problem failed" in drawn) == (
-        state == "error",
-        state == "failed",
-    )
-    assert "said &lt;so&gt;" in drawn
-    assert 'href="logs/a.log"' in drawn

@@ -16,6 +16,9 @@ from laila.lab.history.record import History
 from laila.lab.report import render as report
 from laila.lab.report.result import RunResult, StepResult
 from laila.lab.report.run_folder import SavedRun
+from tests.lab.report import test_lab_report as plain_runs
+from tests.lab.report import test_lab_volume_page as volume_runs
+from tests.support.effort import amount
 from tests.support.reports import (
     CUT,
     NODES,
@@ -33,6 +36,7 @@ pytestmark = pytest.mark.real
 
 SECONDS = 30.0
 LONG = 60.0
+MANY = amount(20_000, 100_000)
 
 
 @pytest.fixture(scope="module")
@@ -60,15 +64,8 @@ def bad(tmp_path_factory: pytest.TempPathFactory) -> Made:
 
 @pytest.fixture(scope="module")
 def big_and_bad(tmp_path_factory: pytest.TempPathFactory) -> Made:
-    ops = with_a_stale_read(clients_at_work(100_000, LONG), LONG / 2)
+    ops = with_a_stale_read(clients_at_work(MANY, LONG), LONG / 2)
     return run_folder(tmp_path_factory.mktemp("runs") / "bigandbad", ops, LONG)
-
-
-@pytest.fixture(scope="module")
-def big(tmp_path_factory: pytest.TempPathFactory) -> Made:
-    ops = clients_at_work(100_000, LONG)
-    assert len(ops) >= 95_000
-    return run_folder(tmp_path_factory.mktemp("runs") / "big", ops, LONG)
 
 
 def view(window: Window) -> tuple[float, float, str]:
@@ -481,11 +478,11 @@ def test_a_check_without_a_trial_has_the_same_picture(window: Window, tmp_path: 
 
 
 @pytest.mark.thorough
-def test_a_hundred_thousand_operations_stay_fluent(window: Window, big: Made) -> None:
+def test_a_hundred_thousand_operations_stay_fluent(window: Window, big_and_bad: Made) -> None:
     """Bounds are generous: a busy machine is no failure, a page that counts in the wrong way is."""
-    assert (big.path / "report.html").stat().st_size < 60 * len(big.ops) + 200_000
-    window.open(big.page)
-    assert window.text("#count") == f"{len(big.ops):,} operations"
+    assert (big_and_bad.path / "report.html").stat().st_size < 60 * len(big_and_bad.ops) + 200_000
+    window.open(big_and_bad.page)
+    assert window.text("#count") == f"{len(big_and_bad.ops):,} operations"
     paints = window.run("return performance.getEntriesByType('paint').map(one => one.startTime)")
     assert paints[0] < 60_000, "milliseconds until there is something to see"
     zoom = (
@@ -501,12 +498,12 @@ def test_a_hundred_thousand_operations_stay_fluent(window: Window, big: Made) ->
     assert window.errors() == []
 
 
-def test_what_is_wrong_among_a_hundred_thousand_operations_stands_first_and_is_found(
+def test_what_is_wrong_among_many_operations_stands_first_and_is_found(
     window: Window, big_and_bad: Made
 ) -> None:
     """The few operations that contradict each other are told before anything else; one click shows them."""
     why = next(one.why for one in big_and_bad.judgements if one.why is not None)
-    assert len(big_and_bad.ops) >= 95_000
+    assert len(big_and_bad.ops) >= 0.95 * MANY
     window.open(big_and_bad.page)
     assert window.text("h1") == "FAILED"
     assert window.text("#count") == f"{len(big_and_bad.ops):,} operations"
@@ -560,3 +557,33 @@ def test_the_command_can_be_copied_and_what_the_run_left_is_linked(window: Windo
     )
     assert {"history.jsonl", "result.json", "junit.xml", "logs/node1.log"} <= set(links)
     assert all((good.path / link).is_file() for link in links)
+
+
+def drawn_html(window: Window, path: Path) -> str:
+    """What a page has drawn, without the scripts that draw it."""
+    window.open(path.as_uri())
+    return re.sub(r"<script.*?</script>", "", window.run("return document.body.outerHTML"), flags=re.DOTALL)
+
+
+@pytest.mark.parametrize(("state", "headline"), [("ok", "OK"), ("failed", "FAILED"), ("error", "UNKNOWN")])
+def test_steps_and_links_are_drawn(window: Window, tmp_path: Path, state: str, headline: str) -> None:
+    result = plain_runs.result("ok", "ok", state, detail="said <so>", evidence=("because",))
+    drawn = drawn_html(window, plain_runs.page(result, tmp_path))
+    assert f"<h1>{headline}</h1>" in drawn
+    assert drawn.count("<b>connected</b>") == 2
+    for problem in ("error", "failed"):
+        assert (f"card problem {problem}" in drawn) == (state == problem)
+    assert "said &lt;so&gt;" in drawn
+    assert 'href="logs/a.log"' in drawn
+
+
+def test_the_findings_about_a_volume_are_drawn(window: Window, tmp_path: Path) -> None:
+    facts = {**volume_runs.FACTS, "damage": {"cases": [volume_runs.CASE], "wrong": 1}}
+    with History(tmp_path / "history.jsonl") as history:
+        page = report.render(SavedRun(tmp_path, volume_runs.result(**facts), history, {}))
+    assert not re.search(r'(src|href)="', page)
+    (tmp_path / "report.html").write_text(page, encoding="utf-8")
+    drawn = drawn_html(window, tmp_path / "report.html")
+    assert '<span class="chip SAFE">SAFE</span>' in drawn
+    assert "refused &lt;while&gt; held" in drawn
+    assert '<div class="bad"><small>load</small><b>served: other content</b></div>' in drawn

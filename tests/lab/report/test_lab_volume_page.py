@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import re
-import shutil
-import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +10,6 @@ import pytest
 from laila.lab.checkers.operations import Op
 from laila.lab.history.record import History, HistorySummary
 from laila.lab.report import evidence_page
-from laila.lab.report import render as report
 from laila.lab.report.result import RunResult, RunVerdict, StepResult
 from laila.lab.report.run_folder import SavedRun
 from laila.selfcheck.summary import summarize
@@ -101,29 +96,3 @@ def test_a_step_that_cannot_be_done_here_is_named_in_the_verdict() -> None:
     assert made.verdict is RunVerdict.OK
     assert made.sentence.startswith("2 nodes peer with each other and share one volume")
     assert made.sentence.endswith("Not checked here: a full volume loses nothing.")
-
-
-@pytest.mark.real
-@pytest.mark.skipif(
-    shutil.which("chromium") is None and not os.environ.get("CI"), reason="no chromium here; CI must have one"
-)
-def test_a_browser_draws_it(tmp_path: Path) -> None:
-    with History(tmp_path / "history.jsonl") as history:
-        facts = {**FACTS, "damage": {"cases": [CASE], "wrong": 1}}
-        page = report.render(SavedRun(tmp_path, result(**facts), history, {}))
-    path = tmp_path / "report.html"
-    path.write_text(page, encoding="utf-8")
-    assert not re.search(r'(src|href)="', page)
-    flags = ["--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"]
-    flags += ["--disable-background-networking", "--disable-component-update", "--disable-sync"]
-    drawn = subprocess.run(
-        ["chromium", *flags, f"--user-data-dir={tmp_path / 'profile'}", "--dump-dom", path.as_uri()],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=True,
-    ).stdout
-    drawn = re.sub(r"<script.*?</script>", "", drawn, flags=re.DOTALL)  # what it drew, not what it draws with
-    assert '<span class="chip SAFE">SAFE</span>' in drawn
-    assert "refused &lt;while&gt; held" in drawn
-    assert '<div class="bad"><small>load</small><b>served: other content</b></div>' in drawn

@@ -1,22 +1,18 @@
 """`laila lab check` of a project in which a node exits when another one is killed.
 
-Both nodes serve one register: `store` keeps it in a file, and `web` passes everything on to it. The checks run side by
-side, because they wait more than they work.
+Both nodes serve one register: `store` keeps it in a file, and `web` passes everything on to it.
 """
 
 from __future__ import annotations
 
 import json
-import subprocess
-from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from laila.testing import ClientResult, Invocation, Lab, ok
 from tests.support.compose_projects import need_engine, write
-from tests.support.effort import amount
-from tests.support.labs import command
+from tests.support.labs import lab as laila_lab
 
 pytestmark = pytest.mark.container
 IMAGE = "laila-base:3.13"
@@ -100,43 +96,26 @@ workloads = ["register"]
 
 def check(folder: Path, policy: str) -> tuple[int, str]:
     """The exit code of a check, and its verdict in words."""
-    folder.mkdir()
+    need_engine(IMAGE)
     compose = COMPOSE.replace("IMAGE", IMAGE).replace("POLICY", f'"{policy}"')
     files = {"store.py": STORE, "web.py": WEB, "client.py": CLIENT, "compose.yaml": compose}
     for name, text in {**files, "app.toml": TOPOLOGY}.items():
         (folder / name).write_text(text)
-    done = subprocess.run(
-        command("check", "app.toml", "--faults", "kill@store", "--json", "--seed", "7", "--out", "runs"),
-        cwd=folder,
-        capture_output=True,
-        text=True,
-        timeout=300,
-        check=False,
-    )
+    options = ("--faults", "kill@store:for=0.3", "--clients", "1", "--json", "--seed", "7")
+    done = laila_lab("check", str(folder / "app.toml"), *options, "--out", str(folder / "runs"))
     return done.returncode, json.loads(done.stdout.splitlines()[-1])["sentence"]
 
 
-@pytest.fixture(scope="module")
-def checks(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Future[tuple[int, str]]]:
-    need_engine(IMAGE)
-    home = tmp_path_factory.mktemp("dead")
-    policies = amount(["always"], ["always", "no"])
-    with ThreadPoolExecutor(2) as pool:
-        return {policy: pool.submit(check, home / policy, policy) for policy in policies}
-
-
-def test_a_node_that_exits_is_restarted_by_its_policy_and_named(
-    checks: dict[str, Future[tuple[int, str]]],
-) -> None:
-    code, output = checks["always"].result()
+def test_a_node_that_exits_is_restarted_by_its_policy_and_named(tmp_path: Path) -> None:
+    code, output = check(tmp_path, "always")
     assert code == 0, output
     assert "web exited by itself with code 3 (out of reach" in output
     assert "restarted by its policy" in output
 
 
 @pytest.mark.thorough
-def test_a_node_that_exits_and_stays_down_is_no_pass(checks: dict[str, Future[tuple[int, str]]]) -> None:
-    code, output = checks["no"].result()
+def test_a_node_that_exits_and_stays_down_is_no_pass(tmp_path: Path) -> None:
+    code, output = check(tmp_path, "no")
     assert code == 1, output
     assert "web exited by itself with code 3 (out of reach" in output
     assert "nothing restarts it" in output

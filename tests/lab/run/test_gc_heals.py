@@ -15,21 +15,24 @@ from laila.lab.faults import fault_journal
 from laila.lab.process_id import ProcessId
 from laila.lab.run import persistent_labs
 from tests.support.compose_projects import IMAGE, need_engine, project
+from tests.support.fault_holder import is_ready
 from tests.support.killed_controller import breaking, collected, kill_when, run_of, silent
-from tests.support.labs import collects, lab, processes_of, typed
+from tests.support.labs import collects, lab, processes_of
+from tests.support.tiny_labs import tiny_toml
 
 pytestmark = pytest.mark.real
 
 
-def up(driver: str, nodes: int) -> run_registry.Run:
-    made = typed("up", "replicated", "--driver", driver, "--nodes", str(nodes), "--json")
+def up(folder: Path, driver: str, nodes: int) -> run_registry.Run:
+    (folder / "tiny.toml").write_text(f'image = "{IMAGE}"\n{tiny_toml(nodes)}')
+    made = lab("up", str(folder / "tiny.toml"), "--driver", driver, "--json")
     assert made.returncode == 0, made.stderr
     return run_registry.load(json.loads(made.stdout)["run_id"])
 
 
 @collects
-def test_a_lab_of_processes_works_again_and_what_was_broken_to_stay_stays() -> None:
-    run = up("process", 3)
+def test_a_lab_of_processes_works_again_and_what_was_broken_to_stay_stays(tmp_path: Path) -> None:
+    run = up(tmp_path, "process", 3)
     try:
         with persistent_labs.attached(run) as driver:
             first, second = driver.main_pid("node1"), driver.main_pid("node2")
@@ -48,7 +51,7 @@ def test_a_lab_of_processes_works_again_and_what_was_broken_to_stay_stays() -> N
             assert not stands(first)
             assert files(second) == limit
             for name in ("node1", "node2"):
-                assert driver.exec(name, ["laila", "health", "--live"]).code == 0
+                assert is_ready(driver, name)
             assert driver.state("node3") is NodeState.PAUSED
             assert [entry.spec for entry in fault_journal.open_entries(run)] == ["pause@node3"]
             assert collected() == []
@@ -62,9 +65,9 @@ def test_a_lab_of_processes_works_again_and_what_was_broken_to_stay_stays() -> N
 @collects
 @pytest.mark.container
 @pytest.mark.thorough
-def test_containers_that_stay_reach_each_other_again() -> None:
+def test_containers_that_stay_reach_each_other_again(tmp_path: Path) -> None:
     need_engine()
-    run = up("docker", 2)
+    run = up(tmp_path, "docker", 2)
     try:
         with persistent_labs.attached(run) as driver:
             with breaking("fault", "inject", "partition@node1/node2") as controller:

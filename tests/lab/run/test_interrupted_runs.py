@@ -20,25 +20,27 @@ from pathlib import Path
 import pytest
 
 from laila.lab.drivers.linux import cgroups, disks
+from tests.support import forked
 from tests.support.effort import amount
 from tests.support.labs import command
+from tests.support.tiny_labs import tiny_toml
 
 pytestmark = pytest.mark.real
 
 RUNS = int(os.environ.get("LAILA_INTERRUPTED_RUNS", amount(3, 6)))
 AT_ONCE = 3
-LONGEST = 10.0
+LONGEST = 3.0
 """Seconds after which a run is interrupted at the latest that does not wait for a fault."""
 FAULTS = (
-    ("replicated", "kill,pause"),
-    ("replicated", "partition,latency"),
-    ("shared-volume", "pids,oom"),
-    ("shared-volume", "clock,isolate"),
-    ("replicated", "power-loss,disk-full"),
-    ("replicated", "flip:files=*,nofile"),
-    ("replicated", "slow-fsync,read-only"),
-    ("replicated", "oom,pids"),
-    ("shared-volume", "restart,one-way"),
+    "kill,pause",
+    "partition,latency",
+    "pids,oom",
+    "clock,isolate",
+    "power-loss,disk-full",
+    "flip:files=*,nofile",
+    "slow-fsync,read-only",
+    "oom,pids",
+    "restart,one-way",
 )
 """Of which the first strikes soon."""
 HOW = (signal.SIGINT, signal.SIGTERM, signal.SIGKILL)
@@ -79,13 +81,11 @@ class Ended:
 
 def interrupted_run(number: int, home: Path) -> Ended:
     rng = random.Random(number)  # noqa: S311  repeatable on purpose
-    topology, faults = FAULTS[number % len(FAULTS)]
+    topology = home.parent / "tiny.toml"
+    topology.write_text(tiny_toml())
+    faults = FAULTS[number % len(FAULTS)]
     how = HOW[number % len(HOW)]
-    words = ["check", topology, "--driver", "process", "--faults", faults, "--time", "600"]
-    words += [
-        "--workloads",
-        "register",
-    ]  # all workloads are 18 client programs, whose start took a busy machine 50 s
+    words = ["check", str(topology), "--driver", "process", "--faults", faults, "--time", "600"]
     environment = {**os.environ, "LAILA_LAB_HOME": str(home)}
     output = home.parent / "output"
     with output.open("wb") as file:
@@ -200,7 +200,7 @@ def test_a_signal_before_the_first_step_leaves_no_record(
         f"raise SystemExit(main({words}))"
     )
     environment = {**os.environ, "LAILA_LAB_HOME": str(tmp_path / "home")}
-    done = subprocess.run([sys.executable, "-c", program], env=environment, cwd=tmp_path, timeout=GRACE)
+    done = forked.run([sys.executable, "-c", program], env=environment, cwd=tmp_path, timeout=GRACE)
     assert (done.returncode, list((tmp_path / "home").iterdir())) == (2, [])
 
 

@@ -17,8 +17,8 @@ from laila.lab.run.plan import Plan, RunOptions
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import System
 from laila.lab.topology import NodeSpec, Topology
-from laila.selfcheck.topologies import replicated
 from tests.support.labs import processes_of, states
+from tests.support.tiny_labs import tiny
 
 pytestmark = pytest.mark.real
 
@@ -31,12 +31,12 @@ def test_the_first_plan_starts_the_nodes_and_the_last_one_removes_them(tmp_path:
         return "noted"
 
     plan = Plan(steps=(Step("pid", "note the pid", note_pid),), trial=False)
-    with LabController(replicated(2), RunOptions(directory=tmp_path, driver="process")) as lab:
+    with LabController(tiny(2), RunOptions(directory=tmp_path, driver="process")) as lab:
         first, last = lab.run(plan), lab.run(plan, last=True)
         assert (run_registry.runs(), processes_of(lab.run_id)) == ([], [])
         with pytest.raises(LabError, match="the lab is closed"):
             lab.run(plan)
-    assert list(states(first)) == ["prepare", "start", "links", "pid", "detach"]
+    assert list(states(first)) == ["prepare", "start", "pid", "detach"]
     assert list(states(last)) == ["attach", "pid", "remove"]
     assert (first.verdict, last.verdict, len(set(pids))) == (RunVerdict.OK, RunVerdict.OK, 1)
     assert sorted(tmp_path.iterdir()) == [first.directory, last.directory]

@@ -126,7 +126,7 @@ def trial(
     tmp_path: Path,
     start: Callable[[Workload, ClientId], Client],
     *names: str,
-    seconds: float = 0.5,
+    seconds: float = 0.3,
     **more: Any,
 ) -> Iterator[Trial]:
     """One without faults, which no driver is needed for."""
@@ -392,7 +392,7 @@ def test_a_trial_goes_on_until_clients_have_waited_for_a_lock_often_enough(tmp_p
     for made in trial(
         tmp_path, lambda workload, client_id: ObjectClient(system), seconds=0, progress_timeout=60.0
     ):
-        made.workloads = (workloads.make("lock", waits=60, counter=False, pause=0.0),)
+        made.workloads = (workloads.make("lock", waits=30, counter=False, pause=0.0),)
         made.run()
     assert [one.verdict for one in made.judgements] == [Verdict.OK]
 
@@ -435,12 +435,15 @@ def test_an_answer_that_is_none_is_unknown_and_told(tmp_path: Path) -> None:
     ],
     ids=["right", "dies", "rubbish", "lies", "text", "ok is text", "deep", "other words", "hangs"],
 )
-def test_client_programs_of_all_sorts(tmp_path: Path, wrong: str, output: str) -> None:
+def test_client_programs_of_all_sorts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wrong: str, output: str
+) -> None:
     """One process is the whole system, so that it is right as long as it works."""
+    monkeypatch.setattr(trials, "_SHORT_FINAL_READS", 0.1)
     script = tmp_path / "client.py"
     script.write_text(PROGRAM.replace("WRONG", wrong or "pass"))
     programs = LocalPrograms("a-test")
-    program = RemoteClient(programs.open("east", [sys.executable, str(script)], {}), "east")
+    program = RemoteClient(programs.open("east", [sys.executable, "-IS", str(script)], {}), "east")
     progress_timeout = 60.0 if not output else 5.0 if "sleep" in wrong else 1.5
 
     def start(workload: Workload, client_id: ClientId) -> Client:

@@ -46,6 +46,7 @@ from laila.lab.workloads import protocol
 from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
 from laila.selfcheck.system import LailaSystem
 from laila.selfcheck.topologies import replicated
+from tests.support.effort import amount
 from tests.support.histories import kind_of, seeded
 
 NODES = ("node1", "node2", "node3")
@@ -307,7 +308,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("name", workloads.WORKLOADS)
 def test_a_right_system_passes_whatever_the_seed(name: str) -> None:
-    for seed in range(3):
+    for seed in range(amount(1, 3)):
         found = judged(name, "", seed, **OPTIONS.get(name, {}))
         assert found
         assert verdict.worst(found) is Verdict.OK, [str(one) for one in found]
@@ -351,7 +352,7 @@ def test_a_right_system_passes_whatever_the_seed(name: str) -> None:
     ],
 )
 def test_a_broken_system_is_found(name: str, wrong: str, kinds: set[str]) -> None:
-    for seed in range(2):
+    for seed in range(amount(1, 2)):
         found = judged(name, wrong, seed, **OPTIONS.get(name, {}))
         illegal = {one.why.kind for one in found if one.why is not None}
         assert illegal, [str(one) for one in found]

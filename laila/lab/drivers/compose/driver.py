@@ -15,7 +15,6 @@ from laila.lab.drivers.base import Driver, ExitStatus, Files, NodeAddress, NodeS
 from laila.lab.drivers.capabilities import Clients, Clocks, Disks, DiskThrottling, SdkOutput, StateDisks
 from laila.lab.drivers.clients import LocalPrograms, ProgramClients
 from laila.lab.drivers.compose import attached
-from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.health import READY_TIMEOUT
 from laila.lab.drivers.compose.lifecycle import OwnedServices
 from laila.lab.drivers.compose.nodes import compose_files, peer_address
@@ -42,8 +41,6 @@ def check(topology: Topology) -> None:
                 "the nodes of a running project cannot have a `command`, an `environment` or `files`"
             )
         running_services(topology.attach)
-    elif reason := compose_file.unavailable_reason():
-        raise LabError(f"the compose driver cannot work here: {reason}")
     else:
         read_services(compose_files(topology), topology)
     images = () if topology.compose or topology.attach else topology.images

@@ -117,6 +117,8 @@ def _handshake(spec: HostSpec, known: KnownKeys) -> Any:
     transport = library().Transport(sock)
     try:
         _enable_keepalive(sock)
+        # Otherwise the second of two small messages waits for a delayed ACK, which takes 40 ms.
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         transport.banner_timeout = transport.auth_timeout = transport.channel_timeout = CONNECT_TIMEOUT
         # A host has keys of several types, and shows the one that the client prefers.
         options, wanted = transport.get_security_options(), set(known.trusted.values())
