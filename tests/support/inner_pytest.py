@@ -9,7 +9,9 @@ from pathlib import Path
 
 from tests.support import forked
 
-PYTEST = [sys.executable, "-m", "pytest", "-pno:cacheprovider", "-pno:hypothesispytest", "-pno:anyio"]
+_UNUSED_PLUGINS = ("cacheprovider", "hypothesispytest", "anyio")
+# To rewrite assertions, pytest would have to be the first to import laila.
+PYTEST = [sys.executable, "-m", "pytest", "--assert=plain", *(f"-pno:{name}" for name in _UNUSED_PLUGINS)]
 IMPORTS = ("pytest", "laila.testing.lab")
 
 

@@ -5,7 +5,6 @@ so until `laila lab gc`.
 from __future__ import annotations
 
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -17,6 +16,7 @@ from laila.lab import run_registry
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.capabilities import Packets
 from laila.lab.faults import fault_journal
+from laila.lab.remote.supervisor import stat_of
 from tests.support import forked
 from tests.support.fault_conformance import kill_agents_of
 from tests.support.labs import lab
@@ -88,7 +88,7 @@ def kill_when(
         if len(fault_journal.open_entries(run)) >= faults:
             controller.send_signal(signal.SIGSTOP)
             # The signal takes effect later, and until then it may heal.
-            os.waitid(os.P_PID, controller.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+            wait_until(lambda: (stat_of(controller.pid) or "T")[0] == "T", "it to stop or exit")
             if len(fault_journal.open_entries(run)) >= faults and broken():
                 break
             controller.send_signal(signal.SIGCONT)

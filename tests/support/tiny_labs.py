@@ -38,6 +38,7 @@ def tiny_toml(nodes: int = 2) -> str:
             files = ["{NODE}", "{NODE.with_name("tiny_client.py")}"]
             ports = {{status = 7400}}
             probe = "status"
+            state = "/var/lib/laila"  # in laila's image, its user owns this directory
             """
     return text
 

@@ -220,7 +220,7 @@ def test_write_skew_needs_concurrency_at_the_strong_levels(level: str, kind: str
 
 def test_it_finds_an_order_of_unread_appends_if_there_is_one() -> None:
     kinds: Counter[str] = Counter()
-    for seed in range(amount(300, 3000)):
+    for seed in range(amount(600, 3000)):
         ops = unread_appends(seeded(seed))
         found = judge(ops, SNAPSHOT)
         assert (worst(found) is not Verdict.ILLEGAL) == possible(ops, SNAPSHOT), seed

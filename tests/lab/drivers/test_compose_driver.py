@@ -232,14 +232,12 @@ services:
     command: ["-c", "sleep 0.2; touch /tmp/ready; exec sleep 1000"]
     healthcheck: {{test: "test -e /tmp/ready", interval: 1h, start_period: 10m, start_interval: 200ms}}
     volumes: ["data:/data"]
-    network_mode: none
   front:
     image: {IMAGE}
     entrypoint: [sh]
     command: ["-c", "exec sleep 1000"]
     {WELL}
     depends_on: [web]
-    network_mode: none
 volumes:
   data: {{name: everybodys-data}}
 """

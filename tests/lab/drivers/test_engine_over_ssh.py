@@ -50,7 +50,9 @@ def over_ssh(server: Machines, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.usefixtures("over_ssh")
 class TestOverSsh:
     def test_a_partition_with_more_programs_than_sshd_allows_sessions(self, tmp_path: Path) -> None:
-        node = f"{{image: {IMAGE}, entrypoint: [sleep, infinity], command: [], healthcheck: {{disable: true}}}}"
+        node = (
+            f"{{image: {IMAGE}, entrypoint: [sleep, infinity], command: [], healthcheck: {{disable: true}}}}"
+        )
         with Lab.start(str(write(tmp_path, f"services: {{a: {node}, b: {node}}}")), out=tmp_path) as lab:
             driver = lab.driver
             channels = [driver.open("a", ["cat"]) for _ in range(MAX_SESSIONS + 1)]

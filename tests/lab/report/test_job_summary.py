@@ -65,4 +65,6 @@ def test_the_command_writes_a_summary(tmp_path: Path, summary: Path) -> None:
     (tmp_path / "tiny.toml").write_text(tiny_toml())
     done = lab("check", str(tmp_path / "tiny.toml"), "--faults=none", f"--out={tmp_path}")
     assert done.returncode == 0, done.stdout + done.stderr
-    assert re.findall("<h3>(.*)</h3>", summary.read_text()) == ["✅ OK: laila lab check tiny"]
+    assert re.findall("<h3>(.*)</h3>", summary.read_text()) == [
+        f"✅ OK: laila lab check {tmp_path}/tiny.toml"
+    ]
