@@ -145,8 +145,8 @@ def end(find: Callable[[], list[int]], timeout: float = SIGNAL_TIMEOUT) -> list[
     """
 
     def gone() -> bool:
-        signal_all(find(), signal.SIGKILL)
-        return not find()
+        signal_all(pids := find(), signal.SIGKILL)
+        return not pids
 
     return [] if until(gone, timeout) else find()
 
@@ -158,9 +158,9 @@ def agents_of(run: str, token: str = "") -> list[int]:
 
 def end_agents(run: str, token: str = "") -> None:
     """Stop fault agents: send SIGTERM, give them time to undo their faults, then send SIGKILL."""
-    signal_all(agents_of(run, token), signal.SIGTERM)
-    until(lambda: not agents_of(run, token), 5.0)
-    end(lambda: agents_of(run, token))
+    signal_all(agents := agents_of(run, token), signal.SIGTERM)
+    if agents and not until(lambda: not agents_of(run, token), 5.0):
+        end(lambda: agents_of(run, token))
 
 
 # -- files

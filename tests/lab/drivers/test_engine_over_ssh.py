@@ -69,7 +69,7 @@ class TestOverSsh:
         words = ["lab", "check", "--driver", "docker", "--workloads", "register", "--out", str(tmp_path)]
         command = [str(Path(sys.executable).with_name("laila"))]
         done = subprocess.run(
-            [*command, *words, "--nodes", "2", "--clients", "1", "--faults", "kill:for=0.5"],
+            [*command, *words, "--clients", "1", "--faults", "partition:for=0.5,kill:for=0.5"],
             capture_output=True,
             text=True,
             timeout=500,
