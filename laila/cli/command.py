@@ -9,6 +9,7 @@ import argparse
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
+from laila.common.display.formatting import MAX_WIDTH
 from laila.errors import BadConfig, LailaError
 
 Run = Callable[[argparse.Namespace], int | None]
@@ -24,11 +25,17 @@ class UsageError(BadConfig):
     """The command line cannot be understood."""
 
 
+class _HelpFormatter(argparse.RawDescriptionHelpFormatter):
+    def __init__(self, prog: str) -> None:
+        super().__init__(prog)
+        self._width = min(self._width, MAX_WIDTH)
+
+
 class Parser(argparse.ArgumentParser):
     """An argument parser that keeps line breaks in examples, rejects abbreviations, and reports one-line errors."""
 
     def __init__(self, **options: Any) -> None:
-        options.setdefault("formatter_class", argparse.RawDescriptionHelpFormatter)
+        options.setdefault("formatter_class", _HelpFormatter)
         super().__init__(allow_abbrev=False, **options)
 
     def error(self, message: str) -> NoReturn:

@@ -79,6 +79,10 @@ def main(argv: Sequence[str] | None = None) -> int:
             line = json.dumps({"error": {"kind": type(error).__name__, "message": str(error)}})
         else:
             line = "laila: " + " ".join(str(error).split())
+            if args[:1] == ["lab"]:
+                from laila.lab import terminal
+
+                line = terminal.fit(line, terminal.width_of(sys.stderr))
         print(line, file=sys.stderr)
         if arguments.failures is not None:
             return 1 if isinstance(error, arguments.failures) else 2

@@ -10,7 +10,7 @@ import operator
 from collections.abc import Sequence
 from typing import Any
 
-from laila.common.concurrency import wait_until
+from laila.common.concurrency import in_parallel, wait_until
 from laila.errors import LabError
 from laila.lab.client_connection import Outcome, RemoteClient
 from laila.lab.report.result import Summary
@@ -91,8 +91,7 @@ class LailaSession(SystemSession):
 
     def close(self) -> None:
         super().close()
-        for name in list(self.clients):
-            self.detach(name)
+        in_parallel(self.detach, self.clients)
         self.links.close()
 
     # -- called by steps

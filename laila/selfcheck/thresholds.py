@@ -32,6 +32,8 @@ class LailaThresholds(Thresholds):
     file_timeout: float = 30.0
 
 
+SHORT = LailaThresholds(small=5, array_bytes=1 << 20, volume_check_duration=1.0)
+"""For the check of the three promises."""
 SHARED = LailaThresholds(array_bytes=16 << 20)
 """For a volume on one machine. The larger arrays are used only when peering alone is checked."""
 NETWORKED = LailaThresholds(

@@ -1,4 +1,4 @@
-"""The two topologies that laila ships, and laila's keys in a topology file."""
+"""The topologies that laila ships, and laila's keys in a topology file."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from laila.lab.topology import MAX_NODES, PLAIN, KubernetesSpec, NodeSpec, Topol
 from laila.lab.topology_file import Table
 from laila.selfcheck.chart import DEAD_AFTER
 from laila.selfcheck.nodes import DEFAULT_POOLS, PORTS, STORE, LailaNode, ReplicaSpec
-from laila.selfcheck.system import STRANGER, LailaSystem
+from laila.selfcheck.promises import SHORT_DEAD_AFTER, PromisesSystem
+from laila.selfcheck.system import MIN_REPLICAS, STRANGER, LailaSystem
 
 COMPOSE_DIRECTORY = Path(__file__).parents[2] / "compose"
 """laila's compose files. Like the Dockerfile of the node image, they are part of the sources, not of the package."""
@@ -35,7 +36,24 @@ def shared_volume(nodes: int = 3, kind: str = PLAIN) -> Topology:
     return _mesh("shared-volume", nodes, LailaNode(), VolumeSpec("shared", "/mnt/shared", kind=kind))
 
 
-SHIPPED: Mapping[str, Callable[[int], Topology]] = {"replicated": replicated, "shared-volume": shared_volume}
+def promises(nodes: int = 3) -> Topology:
+    """Nodes that share a volume, and also have a replica each. Their standard check is the short one."""
+    if not MIN_REPLICAS <= nodes <= MAX_NODES:
+        raise BadConfig(f"--nodes must be {MIN_REPLICAS} to {MAX_NODES} to check replicas, not {nodes}")
+    return replace(
+        shared_volume(nodes),
+        name="promises",
+        system=PromisesSystem(default=_WITH_REPLICA),
+        dead_after=SHORT_DEAD_AFTER,
+        compose_template="",
+    ).completed()
+
+
+SHIPPED: Mapping[str, Callable[[int], Topology]] = {
+    "replicated": replicated,
+    "shared-volume": shared_volume,
+    "promises": promises,
+}
 
 
 def _mesh(name: str, count: int, settings: LailaNode, *volumes: VolumeSpec) -> Topology:
@@ -84,7 +102,7 @@ def from_table(table: Table, services: Table, source: str) -> Topology:
         fields["extra_nodes"] = [_lab_keys({"name": STRANGER, **stranger}, {})]
     topology = topology_file.from_dict(fields, source=source)
     if topology.name in SHIPPED and not topology.compose_template:
-        topology = replace(topology, compose_template=str(COMPOSE_DIRECTORY / f"{topology.name}.yaml"))
+        topology = replace(topology, compose_template=SHIPPED[topology.name](MIN_REPLICAS).compose_template)
     system = LailaSystem(nodes=settings, stranger=_settings({"secret": STRANGER, **stranger}, source))
     return replace(topology, system=system).completed()
 

@@ -13,6 +13,7 @@ import json
 import math
 import re
 import shutil
+import traceback
 from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
@@ -33,6 +34,7 @@ _FAILED = pytest.StashKey[str]()
 _ATTEMPTS = pytest.StashKey[list["_Attempt"]]()
 """The failed attempts of a test. A plugin such as pytest-rerunfailures runs the same item again."""
 _LABS = pytest.StashKey["Labs"]()
+_ERROR_MARGIN = re.compile(r"E +")
 _WORKER_OUTPUT = "laila_labs"
 _WORKER_SECTIONS = "laila_job_summary"
 
@@ -89,15 +91,15 @@ def _seconds(text: str) -> float:
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers",
-        "lab(topology='replicated', driver='auto', nodes=None): the topology for the `lab` fixture: a .toml file "
-        "relative to the test file, or a built-in topology. Example: @pytest.mark.lab('app.toml')",
+        "lab(topology='replicated', driver='auto', nodes=None): the topology for the `lab` fixture:\n"
+        "  a .toml file relative to the test file, or a built-in topology. Example: @pytest.mark.lab('app.toml')",
     )
     config.addinivalue_line(
         "markers",
-        "faults(*schedule, time=0.0, duration=0.0, settle=5.0, clients=None, roles={}, hooks={}): defaults for "
-        "`lab.run`: the faults to inject, the minimum duration of the trial, the duration of each fault, the settling "
-        "time (all in seconds), the clients per workload and node, and functions for the schedule's roles and hooks. "
-        "Example: @pytest.mark.faults('kill,partition', time=30)",
+        "faults(*schedule, time=0.0, duration=0.0, settle=5.0, clients=None, roles={}, hooks={}): defaults for\n"
+        "  `lab.run`: the faults to inject, the minimum duration of the trial, the duration of each fault, the\n"
+        "  settling time (all in seconds), the clients per workload and node, and functions for the schedule's\n"
+        "  roles and hooks. Example: @pytest.mark.faults('kill,partition', time=30)",
     )
     config.stash[_LABS] = Labs()
 
@@ -151,7 +153,40 @@ def pytest_runtest_makereport(
     report = yield
     if report.failed:
         item.stash[_FAILED] = call.excinfo.exconly() if call.excinfo else report.longreprtext
+        if call.excinfo and _raised_by_lab(call.excinfo):
+            _fit_error(report)
     return report
+
+
+def _raised_by_lab(error: pytest.ExceptionInfo[BaseException]) -> bool:
+    *_, (frame, _) = traceback.walk_tb(error.tb)
+    return str(frame.f_globals.get("__name__")).startswith(
+        ("laila.lab.", "laila.testing.", "laila.topologies")
+    )
+
+
+def _fit_error(report: pytest.TestReport) -> None:
+    """Fit the message of an error as pytest shows it. The exception keeps its text, for `pytest.raises`."""
+    from laila.common.display.formatting import MAX_WIDTH
+    from laila.lab import terminal
+
+    def fit(line: str) -> list[str]:
+        margin = match[0] if (match := _ERROR_MARGIN.match(line)) else ""
+        text = terminal.fit(line.removeprefix(margin), MAX_WIDTH - len(margin))
+        return [margin + part for part in text.split("\n")]
+
+    for shown, crash, _ in getattr(report.longrepr, "chain", ()):
+        for entry in shown.reprentries:
+            if entry.style == "native":
+                entry.lines = [terminal.fit(text) for text in entry.lines]
+            else:
+                entry.lines = [part for line in entry.lines for part in fit(line)]
+        if crash is not None:
+            # In CI, the short summary has the whole message after this.
+            head = f"FAILED {report.nodeid} - "
+            first, newline, rest = crash.message.partition("\n")
+            width = max(terminal.MIN_WIDTH, MAX_WIDTH - len(head))
+            crash.message = terminal.fit(first, width) + newline + terminal.fit(rest)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -203,9 +238,11 @@ def pytest_testnodedown(node: Any) -> None:
 
 def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
     if messages := config.stash[_LABS].messages:
+        from laila.lab import terminal
+
         terminalreporter.section("labs")
         for line in messages:
-            terminalreporter.line(line)
+            terminalreporter.line(terminal.fit(line))
 
 
 @pytest.fixture

@@ -11,12 +11,8 @@ from typing import Any
 import pytest
 
 from laila.lab import run_registry
-from laila.lab.run import trial_steps as trials
-from laila.lab.run.plan import Plan
-from laila.selfcheck.steps import FINAL_STEPS, MEMBERSHIP_STEPS, PEERING, READY, REPLICA_STEPS
-from laila.selfcheck.topologies import replicated
-from tests.support.effort import amount
-from tests.support.labs import QUICK, collects, command, interrupted, lab, run_check, typed
+from laila.lab.report import run_folder
+from tests.support.labs import collects, command, interrupted, lab, typed
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 
@@ -31,21 +27,16 @@ def left(engine: Any, run_id: str) -> list[str]:
 @pytest.mark.long
 @pytest.mark.usefixtures("paced")
 def test_the_main_job_in_containers(engine: Any, tmp_path: Path) -> None:
-    """Every step of it, with low thresholds; test_mutants.py has the whole trials, on processes."""
-    shape = replicated()
-    trial = trials.steps(
-        shape,
-        Plan(
-            amount(("register", "cas", "set", "convergence"), ()), default_faults=("kill", "isolate", "reset")
-        ),
-    )
-    steps = (*READY, *PEERING, *REPLICA_STEPS, *MEMBERSHIP_STEPS, *trial, *FINAL_STEPS)
-    result, folder = run_check(shape, "docker", tmp_path, steps=steps, thresholds=QUICK)
-    assert not (bad := [step for step in result.steps if step.state != "ok"]), "\n".join(map(str, bad))
-    assert result.summary.details["crash"]["lost_seen"]
-    assert {one["what"] for one in result.faults} == {"kill", "isolate", "reset"}
-    assert {one["verdict"] for one in result.judgements} == {"ok"}
-    assert result.summary.details["replica_damage"]["served"] == 0
+    done = lab("check", "--driver", "docker", "--out", str(tmp_path))
+    assert done.returncode == 0, done.stdout + done.stderr
+    lines = done.stdout.splitlines()
+    assert len(lines) <= 22, "a screen has 24 lines, with the command and the next prompt"
+    verdicts = lines[lines.index("") + 1 :][:3]
+    assert all("  OK  " in line for line in verdicts)
+    assert "\n".join(verdicts) in (Path(__file__).parents[2] / "README.md").read_text()
+    (folder,) = tmp_path.iterdir()
+    result = run_folder.read(folder, history=False).result
+    assert {fault["what"] for fault in result.faults} == {"isolate", "one-way", "pause", "kill-holder"}
     assert left(engine, result.run_id) == []
     assert (folder / "report.html").stat().st_size > 10_000
     assert b'"ready"' in (folder / "logs" / "node1.log").read_bytes()

@@ -160,8 +160,8 @@ def test_the_lab_checks_containers_and_names_the_faults_that_it_cannot_make(desk
     trial = ("--nodes", "2", "--workloads", "sessions", "--faults", "isolate", "--duration", "1")
     result = desktop.lab("check", "replicated", "--driver", "docker", *amount(trial, ()))
     assert (result["verdict"], result["left_behind"]) == ("ok", [])
-    others = [step["title"] for step in result["steps"] if step["state"] != "ok"]
-    assert others == amount([], ["every default fault"])
+    others = [step["key"] for step in result["steps"] if step["state"] != "ok"]
+    assert others == amount([], ["coverage"])
 
 
 def test_the_import_says_what_to_do_on_windows() -> None:

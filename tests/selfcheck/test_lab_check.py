@@ -1,4 +1,4 @@
-"""The main job with plain processes, end to end: it passes on what is right, and fails on each thing that is wrong.
+"""The long checks with plain processes: they pass on what is right, and fail on each thing that is wrong.
 
 The mutants are wrong by configuration alone: real nodes that forget, refuse, let everybody in, or keep to themselves.
 """
@@ -16,13 +16,11 @@ import pytest
 
 from laila.lab import run_registry
 from laila.lab.report.result import RunVerdict
-from laila.lab.run import persistent_labs
 from laila.selfcheck.session import LailaSession
-from laila.selfcheck.status import node_status
 from laila.selfcheck.steps import VOLUME_STEPS
+from laila.selfcheck.system import LailaSystem
 from laila.selfcheck.topologies import replicated, shared_volume
 from tests.support.labs import (
-    MAIN_JOB,
     QUICK,
     check_steps,
     collects,
@@ -42,15 +40,16 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
-ALL = ("prepare", "start", "links", "lists", "memory", "stranger", "crash", "durable", "inside", "remove")
 
-
-def test_the_main_job_passes_and_leaves_its_folder_and_nothing_else(tmp_path: Path) -> None:
+@pytest.mark.long
+def test_correct_nodes_pass_every_drill_and_leave_only_the_report(tmp_path: Path) -> None:
     """The load has no time of its own here: as on a slow machine, it must go on until it has done enough."""
-    at_once = replace(QUICK, load_duration=0.0)
-    result, folder = run_check(replicated(), "process", tmp_path, steps=MAIN_JOB, thresholds=at_once)
-    assert states(result) == dict.fromkeys(ALL, "ok"), result
-    assert result.verdict is RunVerdict.OK
+    at_once = replace(QUICK, load_duration=0.0, volume_check_duration=1.0, repair_within=0.1)
+    topology = replace(replicated(), volumes=shared_volume().volumes, clocks=True).completed()
+    steps = (*LailaSystem().steps(topology), *LailaSystem().final_steps(topology))
+    result, folder = run_check(topology, "process", tmp_path, steps=steps, thresholds=at_once)
+    assert result.verdict is RunVerdict.OK, result.bad_steps or result.sentence
+    assert {step.key for step in result.steps if step.state != "ok"} <= {"full", "read-only", "alive"}
     assert run_registry.runs() == []
     assert processes_of(result.run_id) == []
     files = {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
@@ -63,6 +62,12 @@ def test_the_main_job_passes_and_leaves_its_folder_and_nothing_else(tmp_path: Pa
     assert worked >= set(replicated().directed_links())
     assert result.summary.details["acknowledged"] >= QUICK.min_writes
     assert result.summary.details["cut_calls"] > 0
+    assert result.summary.details["volume"]["answer"] == "SAFE"
+    assert result.summary.details["volume"]["one_kernel"] is True
+    assert {len(case["said"]) for case in result.summary.details["damage"]["cases"]} == {3}
+    assert result.summary.details["replica_damage"]["served"] == 0
+    assert "their replicas answer as one store" in result.sentence
+    assert "damaged files, never served, good again in" in (folder / "report.html").read_text()
 
 
 def test_a_running_project_keeps_its_members_and_its_disks() -> None:
@@ -90,7 +95,6 @@ def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
         *replicas,
         "trial",
         *tried,
-        "coverage",
         "inside",
     ]
     assert [step.key for step in check_steps(replicated(2))] == [
@@ -110,7 +114,6 @@ def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
         *peering,
         "trial",
         *on_a_volume,
-        "coverage",
         "inside",
     ]
     network = [f"judge-{name}" for name in ("register", "lock", "registrations")]
@@ -121,7 +124,6 @@ def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
         *volume,
         "trial",
         *network,
-        "coverage",
         "inside",
     ]
 
@@ -136,19 +138,15 @@ def test_a_durable_pool_that_forgets_is_caught(tmp_path: Path) -> None:
     assert run_registry.runs() == []
 
 
-def test_a_node_that_lets_the_stranger_in_is_caught(tmp_path: Path) -> None:
-    open_house = replicated()
-    open_house = with_node(open_house, "stranger", secret="main")  # noqa: S106  a name
-    result, _ = run_check(open_house, "process", tmp_path, steps=only("stranger"))
-    assert result.verdict is RunVerdict.FAILED
-    assert states(result) == {
-        "prepare": "ok",
-        "start": "ok",
-        "links": "ok",
-        "stranger": "failed",
-        "remove": "ok",
-    }
+def test_an_accepted_stranger_is_caught_and_too_little_load_proves_nothing(tmp_path: Path) -> None:
+    open_house = with_node(replicated(2), "stranger", secret="main")  # noqa: S106  a name
+    too_many = replace(QUICK, min_writes=10**6, heal_within=0.1, load_duration=0.0)
+    result, _ = run_check(
+        open_house, "process", tmp_path, thresholds=too_many, steps=only("stranger", "crash")
+    )
+    assert (states(result)["stranger"], states(result)["crash"]) == ("failed", "error")
     assert "accepted the stranger as a peer" in evidence(result, "stranger")
+    assert "are needed for a verdict" in evidence(result, "crash")
 
 
 def test_a_node_that_refuses_its_peers_is_caught(tmp_path: Path) -> None:
@@ -186,7 +184,7 @@ def test_nodes_that_do_not_accept_each_other_are_named(
 
 
 def test_a_node_that_cannot_start_makes_it_unknown_with_the_nodes_own_words(tmp_path: Path) -> None:
-    broken = with_node(replicated(), "node2", access=("this is no rule",))
+    broken = with_node(replicated(2), "node2", access=("this is no rule",))
     result, _ = run_check(broken, "process", tmp_path)
     assert result.verdict is RunVerdict.UNKNOWN
     assert states(result)["start"] == "error"
@@ -194,20 +192,12 @@ def test_a_node_that_cannot_start_makes_it_unknown_with_the_nodes_own_words(tmp_
     assert "access" in evidence(result, "start")
 
 
-def test_a_run_that_did_too_little_says_nothing(tmp_path: Path) -> None:
-    too_many = replace(QUICK, min_writes=10**6, heal_within=0.1)
-    result, _ = run_check(replicated(2), "process", tmp_path, thresholds=too_many, steps=only("crash"))
-    assert result.verdict is RunVerdict.UNKNOWN
-    assert "are needed for a verdict" in evidence(result, "crash")
-
-
-@pytest.mark.parametrize(
-    ("number", "after"), [(signal.SIGINT, "create network"), (signal.SIGTERM, "start nodes")]
-)
-def test_an_interrupted_run_leaves_nothing(tmp_path: Path, number: signal.Signals, after: str) -> None:
-    """test_interrupted_runs.py has later moments."""
-    words = ["check", "replicated", "--nodes", "2", "--driver", "process", "--out", str(tmp_path)]
-    code, output = interrupted(words, lambda line: after in line, number)
+def test_an_interrupted_run_leaves_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """test_interrupted_runs.py has later moments. Without an engine, `auto` falls back to processes and says why."""
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/no-engine.sock")
+    words = ["check", "replicated", "--nodes", "2", "--out", str(tmp_path)]
+    code, output = interrupted(words, lambda line: "create network" in line, signal.SIGTERM)
+    assert "process driver (no containers: no container engine answers" in output
     assert code == 2, output
     assert "interrupted" in output
     assert run_registry.runs() == []
@@ -227,73 +217,26 @@ def test_an_interrupted_up_leaves_nothing() -> None:
 
 @collects
 def test_gc_removes_what_a_killed_run_left_and_leaves_living_runs_alone(tmp_path: Path) -> None:
-    """Three labs stand side by side meanwhile."""
-    up = typed("up", "--nodes", "2", "--driver", "process", "--json")
-    persistent_run = json.loads(up.stdout)["run_id"]
+    up = typed("up", "--nodes", "2", "--driver", "process")
+    persistent_run = up.stdout.partition("\nup: ")[2].split()[0]
     words = command("check", "replicated", "--nodes", "2", "--driver", "process", "--out", str(tmp_path))
-    with (
-        subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as killed,
-        subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as living,
-    ):
-        for process in (killed, living):
-            assert process.stdout is not None
-            assert any("both ends" in line for line in process.stdout)
+    with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as killed:
+        assert killed.stdout is not None
+        assert any("start nodes" in line for line in killed.stdout)
         (dead_run,) = (run for run in run_registry.runs() if run.controller.pid == killed.pid)
-        killed.send_signal(signal.SIGKILL)
-        killed.communicate()
-        assert len(processes_of(dead_run.run_id)) >= 2
-        done = json.loads(lab("gc", "--json").stdout)
-        assert done == [{"run_id": dead_run.run_id, "driver": "process", "left": [], "healed": []}]
-        assert processes_of(dead_run.run_id) == []
-        (living_run,) = (run for run in run_registry.runs() if run.controller.pid == living.pid)
-        assert len(processes_of(living_run.run_id)) >= 2
-        living.send_signal(signal.SIGINT)
-        living.communicate(timeout=120)
-        assert processes_of(living_run.run_id) == []
+        killed.send_signal(signal.SIGSTOP)
+        try:
+            assert lab("gc").stdout == "nothing to remove\n"
+        finally:
+            killed.kill()
+    assert len(processes_of(dead_run.run_id)) >= 2
+    done = json.loads(lab("gc", "--json").stdout)
+    assert done == [{"run_id": dead_run.run_id, "driver": "process", "left": [], "healed": []}]
+    assert processes_of(dead_run.run_id) == []
     assert [run.run_id for run in run_registry.runs()] == [persistent_run]
     assert lab("gc").stdout == "nothing to remove\n"
     assert lab("gc", "--all").returncode == 0
     assert run_registry.runs() == []
-
-
-def test_a_lab_that_stays_is_served_by_other_commands(monkeypatch: pytest.MonkeyPatch) -> None:
-    up = typed("up", "--nodes", "2", "--driver", "process")
-    assert up.returncode == 0, up.stderr
-    status = json.loads(lab("status", "--json").stdout)
-    assert [(node["name"], node["state"], node["peers"]) for node in status["nodes"]] == [
-        ("node1", "running", ["node2"]),
-        ("node2", "running", ["node1"]),
-    ]
-    with persistent_labs.attached(run_registry.load(status["run_id"])) as driver:
-        with monkeypatch.context() as patch:  # no command is started while the pages answer
-            patch.setattr("laila.selfcheck.status.PAGE_TIMEOUT", 60.0)
-            patch.setattr(type(driver), "exec", None)
-            assert [node["peers"] for node in persistent_labs.view(driver, node_status)] == [
-                ("node2",),
-                ("node1",),
-            ]
-        with monkeypatch.context() as patch:
-            patch.setattr(type(driver), "reach", lambda *_: "127.0.0.1:1")
-            assert [node["peers"] for node in persistent_labs.view(driver, node_status)] == [
-                ("node2",),
-                ("node1",),
-            ]
-    assert "node2" in lab("exec", "node1", "--", "laila", "peers").stdout
-    assert lab("exec", "node1", "--", "sh", "-c", "exit 7").returncode == 7
-    assert '"ready"' in lab("logs", "node1").stdout
-    assert lab("logs", "node9").returncode == 2
-    down = lab("down")
-    assert (down.returncode, down.stdout) == (0, f"down: {status['run_id']}\n")
-    assert processes_of(status["run_id"]) == []
-    assert "no persistent lab is running" in lab("status").stderr
-
-
-def test_keep_leaves_the_nodes_until_they_are_taken_down(tmp_path: Path) -> None:
-    result, _ = run_check(replicated(2), "process", tmp_path, keep=True, steps=only("lists"))
-    assert result.verdict is RunVerdict.OK
-    assert len(processes_of(result.run_id)) == 5, "two nodes, their keepers, and the program for their links"
-    persistent_labs.down(run_registry.load(result.run_id))
-    assert processes_of(result.run_id) == []
 
 
 @pytest.mark.parametrize(
@@ -310,6 +253,8 @@ def test_keep_leaves_the_nodes_until_they_are_taken_down(tmp_path: Path) -> None
             ["check", "replicated", "--driver", "docker", "--image", "no/such:image"],
             "docker driver cannot work here",
         ),
+        (["check", "--nodes", "2"], "3 to 32 to check replicas"),
+        (["check", "--driver", "compose"], "name the topology replicated or shared-volume"),
         (["up", "nope"], "there are replicated, shared-volume"),
         (["down", "nope"], "no lab 'nope'"),
         (["exec", "node1"], "no command given"),
@@ -321,12 +266,3 @@ def test_what_cannot_be_done_is_said_in_one_line_with_exit_2(words: list[str], m
     assert message in done.stderr
     assert len(done.stderr.splitlines()) == 1
     assert run_registry.runs() == []
-
-
-def test_auto_falls_back_to_processes_and_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/no-engine.sock")
-    words = ["check", "replicated", "--nodes", "2", "--out", str(tmp_path)]
-    code, output = interrupted(words, lambda line: "create network" in line, signal.SIGINT)
-    assert code == 2
-    assert "process driver (no containers: no container engine answers" in output
-    wait_until(lambda: run_registry.runs() == [], "the run to be gone")

@@ -17,13 +17,14 @@ from laila.lab.run.steps import SkipStep
 from laila.lab.topology import Topology
 from laila.selfcheck.steps import agents
 from laila.selfcheck.topologies import replicated, shared_volume
-from tests.support.labs import MUTANTS, QUICK, break_nodes, check_steps, evidence, run_check, states
+from tests.support.labs import QUICK, break_nodes, check_steps, evidence, run_check, states
 
 pytestmark = pytest.mark.real
 
 FINDINGS = {
     "never_sent": ("crash", "and not answered ended with executed='no'"),
     "always_sent": ("crash", "was seen ended with executed='maybe'"),
+    "selfish": ("reads", "load found the new version"),
     "exists_unsettled": ("reads", "exists found the new version"),
     "exists_anywhere": ("missed", "exists found forgotten-"),
     "names_in_common": ("missed", "names did not find saved-"),
@@ -40,7 +41,7 @@ FINDINGS = {
 }
 """The step that must fail with each mutant, and what it must say."""
 TOGETHER = (
-    "never_sent+exists_anywhere+unrepaired_forget+no_catch_up+old_quorum+blank_counts",
+    "never_sent+selfish+exists_anywhere+unrepaired_forget+no_catch_up+old_quorum+blank_counts",
     "cached_names+wall_clock",
 )
 """The usual suite starts nodes twice, for mutants that do not hide each other."""
@@ -62,9 +63,7 @@ def run_steps(topology: Topology, keys: set[str], out: Path, **changes: float) -
 @pytest.mark.parametrize("names", [*TOGETHER, *FINDINGS])
 def test_a_step_finds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, names: str) -> None:
     mutants = names.split("+")
-    sources = ((MUTANTS / mutant / "sitecustomize.py").read_text() for mutant in mutants)
-    (tmp_path / "sitecustomize.py").write_text("\n".join(sources))
-    break_nodes(monkeypatch, str(tmp_path))
+    break_nodes(monkeypatch, names)
     keys = {FINDINGS[mutant][0] for mutant in mutants}
     topology = shared_volume(2) if keys & {"removed", "alive"} else replicated()
     result = run_steps(
@@ -74,11 +73,6 @@ def test_a_step_finds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, names: st
     for key, finding in map(FINDINGS.__getitem__, mutants):
         assert states(result)[key] == "failed", evidence(result, key)
         assert re.search(finding, evidence(result, key)), evidence(result, key)
-
-
-def test_correct_stores_and_agents_on_a_volume_pass(tmp_path: Path) -> None:
-    result = run_steps(shared_volume(2), {"removed", "alive"}, tmp_path)
-    assert states(result)["removed"] == states(result)["alive"] == "ok", result
 
 
 def test_without_clocks_that_can_be_shifted_the_step_is_skipped() -> None:
@@ -94,6 +88,6 @@ def test_without_clocks_that_can_be_shifted_the_step_is_skipped() -> None:
 @pytest.mark.thorough
 @pytest.mark.parametrize("nodes", [4, 5])
 def test_correct_stores_with_more_members_pass(tmp_path: Path, nodes: int) -> None:
-    """test_lab_replicas.py has three."""
+    """test_lab_check.py has three."""
     result = run_steps(replicated(nodes), {"missed", "members", "disk"}, tmp_path)
     assert result.verdict is RunVerdict.OK, result

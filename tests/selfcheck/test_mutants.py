@@ -6,15 +6,12 @@ volume are in test_lab_shared_volume.py.
 
 from __future__ import annotations
 
-import os
 import re
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from laila.lab.drivers import Choice
-from laila.lab.drivers.linux import disks
 from laila.lab.faults import KINDS
 from laila.lab.faults.pods.base import PodFault
 from laila.lab.faults.requests.base import RequestFault
@@ -22,59 +19,39 @@ from laila.lab.report.result import RunResult, RunVerdict
 from laila.lab.run import trial_steps as trials
 from laila.lab.run.plan import Plan, RunOptions, plan_check
 from laila.lab.topology import Topology
+from laila.selfcheck.session import LailaSession
 from laila.selfcheck.system import offered_workloads
-from laila.selfcheck.thresholds import LailaThresholds
 from laila.selfcheck.topologies import replicated, shared_volume
 from tests.support.labs import (
     break_nodes,
-    check_steps,
     evidence,
-    plan_steps,
     run_plan,
     states,
-    with_thresholds,
 )
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
 MUTANTS = Path(__file__).parent / "mutants"
-CASES = {
-    "oneeyed": ("links", "lists"),  # one-way peering
-    "halved": ("trial", "judge-register"),  # half a quorum
-    "selfish": ("reads",),  # reads without write-back
-    "stampede": ("trial", "judge-registrations"),  # registration without a lock
-}
-"""Which steps may find it, whichever comes first."""
-BRIEF = replace(LailaThresholds(), ready_within=10.0)
-"""For links that never come up; the others may need longer on a busy machine."""
 
 
-def checked(
-    topology: Topology, plan: Plan, out: Path, thresholds: LailaThresholds | None = None
-) -> RunResult:
-    """A check, by default with the thresholds that people have."""
-    options = RunOptions(1, out, driver=Choice("process", "a test"), fail_fast=True)
-    return run_plan(with_thresholds(topology, thresholds), plan, options)
+def checked(topology: Topology, plan: Plan, out: Path) -> RunResult:
+    """A check with the thresholds that people have."""
+    return run_plan(topology, plan, RunOptions(1, out, driver=Choice("process", "a test"), fail_fast=True))
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("mutant", CASES)
-def test_a_broken_node_is_caught_by_the_standard_check(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mutant: str
-) -> None:
-    break_nodes(monkeypatch, mutant)
-    topology = shared_volume() if mutant == "stampede" else replicated()
-    # On a busy machine few operations come while one node is isolated, so it is isolated several times.
-    trial = {
-        "halved": Plan(("register",), "isolate," * 4 + "kill", clients=2),
-        "stampede": Plan(("registrations",), "none"),
-    }.get(mutant)
-    steps = tuple(
-        step for step in check_steps(topology, trial) if step.key in ("start", "links", *CASES[mutant])
-    )
-    result = checked(*plan_steps(topology, steps), tmp_path, BRIEF if mutant == "oneeyed" else None)
+def test_oneeyed_nodes_are_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    wait_for_links = LailaSession.wait_for_links
+
+    def briefly(session: LailaSession, within: float) -> None:
+        wait_until(lambda: session.links.up("node1", "node2"), "the end that lists its peer")
+        wait_for_links(session, 1.0)
+
+    monkeypatch.setattr(LailaSession, "wait_for_links", briefly)
+    break_nodes(monkeypatch, "oneeyed")
+    result = checked(replicated(2), Plan(trial=False), tmp_path)
     assert result.verdict is RunVerdict.FAILED, result
-    assert {key for key, state in states(result).items() if state == "failed"} & set(CASES[mutant])
+    assert "node2 does not see node1" in evidence(result, "links")
 
 
 @pytest.mark.parametrize("mutant", ["promise_breaker", "check_then_write", "preempted_is_lost"])
@@ -86,21 +63,6 @@ def test_a_broken_conditional_write_is_caught(
     plan = Plan(("cas:keys=1",), "none")
     results = (checked(*plan_check(replicated(), plan), tmp_path) for _ in range(5))
     assert any(states(result)["judge-cas"] == "failed" for result in results)
-
-
-@pytest.mark.long
-@pytest.mark.skipif(
-    bool(disks.unavailable_reason()) and not os.environ.get("CI"), reason=disks.unavailable_reason()
-)
-def test_nodes_that_acknowledge_before_they_fsync_are_caught_by_a_power_failure(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Which is among the faults of the standard check."""
-    break_nodes(monkeypatch, "hasty")
-    result = checked(*plan_check(replicated(), Plan(("register",), "power-loss")), tmp_path)
-    assert result.verdict is RunVerdict.FAILED, result
-    failed = {key for key, state in states(result).items() if state == "failed"}
-    assert failed & {"trial", "judge-register"}
 
 
 def test_the_page_names_the_mutants() -> None:

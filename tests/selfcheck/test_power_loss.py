@@ -148,13 +148,6 @@ def lose_power(context: FaultContext) -> str:
     return proof
 
 
-def test_what_was_acknowledged_survives_a_power_failure_of_all() -> None:
-    with three_nodes() as context:
-        acknowledged = write(context.driver)
-        assert "on 3 disks (node1, node2, node3)" in lose_power(context)
-        assert lost(context.driver, acknowledged) == []
-
-
 def test_versions_that_are_only_in_the_log_survive_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -190,9 +183,9 @@ def test_nodes_that_acknowledge_before_they_fsync_lose_what_they_acknowledged(
     assert intact == [], f"they lost nothing: {missing}"
 
 
-def test_a_shared_volume_loses_power_with_all_who_mount_it() -> None:
-    """A version that one node published and another read is there afterwards: no node sees it rolled back."""
-    with three_nodes(shared_volume(3)) as context:
+def test_what_was_acknowledged_survives_a_power_failure_of_all() -> None:
+    """In pools, in replicas, and on a shared volume, where no node may see a version rolled back."""
+    with three_nodes(replace(replicated(), volumes=shared_volume().volumes).completed()) as context:
         driver, words = context.driver, {"store": "store", "name": "doc", "timeout": 30}
         writer, reader = (beside(driver, name) for name in ("node1", "node2"))
         for number in range(EACH):
@@ -201,9 +194,11 @@ def test_a_shared_volume_loses_power_with_all_who_mount_it() -> None:
             assert read["print"] == made["print"]
         writer.close()
         reader.close()
+        acknowledged = write(driver)
         alone = [one.why for one in driver.require(Disks).storage(["node1"])]
         assert alone == ["", "is also mounted by node2, node3, whose power stays on"]
         assert "on 4 disks (node1, node2, node3, volume.shared)" in lose_power(context)
+        assert lost(driver, acknowledged) == []
         for name in driver.topology.names:
             client = beside(driver, name)
             for how in ("load", "load_cached"):

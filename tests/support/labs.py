@@ -6,6 +6,7 @@ import contextlib
 import io
 import os
 import queue
+import re
 import signal
 import subprocess
 import sys
@@ -40,7 +41,7 @@ from laila.selfcheck.thresholds import LailaThresholds
 from laila.selfcheck.topologies import replicated
 
 MUTANTS = Path(__file__).parents[1] / "selfcheck" / "mutants"
-MAIN_JOB = (*READY, *PEERING, *FINAL_STEPS)
+PEERING_CHECK = (*READY, *PEERING, *FINAL_STEPS)
 QUICK = LailaThresholds(
     small=3,
     array_bytes=1 << 20,
@@ -61,9 +62,13 @@ def collects(test: Callable[..., None]) -> Callable[..., None]:
     return pytest.mark.xdist_group("container laila lab gc")(pytest.mark.usefixtures("only_collector")(test))
 
 
-def break_nodes(monkeypatch: pytest.MonkeyPatch, mutant: str) -> None:
-    """Every program of the nodes runs with this mutant in it."""
-    paths = [str(MUTANTS / mutant), str(MUTANTS), os.environ.get("PYTHONPATH", "")]
+def break_nodes(monkeypatch: pytest.MonkeyPatch, mutants: str) -> None:
+    """Every program of the nodes runs with these mutants in it, which are joined by `+`."""
+    paths = [
+        str(MUTANTS),
+        *(str(MUTANTS / name) for name in mutants.split("+")),
+        os.environ.get("PYTHONPATH", ""),
+    ]
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, paths)))
 
 
@@ -115,8 +120,8 @@ def no_exits() -> ExitWatch:
 
 
 def only(*keys: str) -> tuple[Step, ...]:
-    """Nodes that see each other, and then these steps of the main job."""
-    return tuple(step for step in MAIN_JOB if step.key in ("start", "links", *keys))
+    """Nodes that see each other, and then these steps on peering."""
+    return tuple(step for step in PEERING_CHECK if step.key in ("start", "links", *keys))
 
 
 def states(result: RunResult) -> dict[str, str]:
@@ -163,7 +168,8 @@ def command(*words: str) -> list[str]:
 
 def typed(*words: str, timeout: float = 600) -> subprocess.CompletedProcess[str]:
     """Run `laila lab …` as a person does, in a process of its own."""
-    return subprocess.run(command(*words), capture_output=True, text=True, timeout=timeout, check=False)
+    done = subprocess.run(command(*words), capture_output=True, text=True, timeout=timeout, check=False)
+    return _checked(words, done.returncode, done.stdout, done.stderr)
 
 
 def lab(*words: str) -> subprocess.CompletedProcess[str]:
@@ -175,7 +181,36 @@ def lab(*words: str) -> subprocess.CompletedProcess[str]:
         except SystemExit as end:  # --help
             code = int(end.code or 0)
     said = [stream.buffer.getvalue().decode() for stream in (out, err)]  # type: ignore[attr-defined]  # of BytesIO
-    return subprocess.CompletedProcess(words, code, *said)
+    return _checked(words, code, *said)
+
+
+def _checked(words: Sequence[str], code: int, out: str, err: str) -> subprocess.CompletedProcess[str]:
+    """Assert that a command's output fits a terminal, and return it unwrapped."""
+    if not {"logs", "exec"}.intersection(words[:1]):  # these pass on the output of a node
+        assert_fits(err if "--json" in words else out + err)
+        out, err = unwrapped(out), unwrapped(err)
+    return subprocess.CompletedProcess(words, code, out, err)
+
+
+def assert_fits(output: str) -> None:
+    """Only a path or a command may make a line longer than 120 characters, and no key has its prefix."""
+    for line in output.splitlines():
+        assert len(line) <= 120 or re.fullmatch(r"(repeat|again): .*|(\S+:)? *\S*/\S*", line), line
+        assert not re.search(r"[0-9a-f]{8}(-\d+)?-(register|cas|lock|elements|queue)", line), line
+
+
+def unwrapped(output: str) -> str:
+    """Join wrapped lines, so that a test finds a message wherever it was broken."""
+    lines: list[str] = []
+    previous = ""
+    for line in output.split("\n"):
+        word = re.match(r" +(\S*`[^`]*`\S*|(laila lab|pip install) .*|\S+)", line)
+        if lines and word and len(f"{previous} {word[1]}") > 120:
+            lines[-1] += f" {line.lstrip()}"
+        else:
+            lines.append(line)
+        previous = line
+    return "\n".join(lines)
 
 
 def interrupted(words: Sequence[str], when: Callable[[str], bool], number: signal.Signals) -> tuple[int, str]:
@@ -191,7 +226,7 @@ def interrupted(words: Sequence[str], when: Callable[[str], bool], number: signa
                 process.send_signal(number)
                 break
         rest, _ = process.communicate(timeout=90)
-        return process.returncode, "".join(lines) + rest
+        return process.returncode, unwrapped("".join(lines) + rest)
 
 
 def processes_of(run_id: str) -> list[int]:

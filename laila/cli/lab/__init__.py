@@ -15,6 +15,7 @@ from importlib import import_module
 
 from laila.cli.command import Command, Option, Run, command, group, option
 from laila.errors import LailaError
+from laila.lab import terminal
 
 COMMANDS: Mapping[str, tuple[str, str]] = {
     "check": ("check.check", "start a topology, inject faults under load, and check the results"),
@@ -38,9 +39,10 @@ COMMANDS: Mapping[str, tuple[str, str]] = {
 
 EXAMPLES: Mapping[str, str] = {
     "lab": """\
-  laila lab check replicated                      check three replicated nodes under faults
-  laila lab check replicated --driver process     use local processes instead of containers
-  laila lab check shared-volume                   check three nodes that share a volume
+  laila lab check                                 check peering, file locking and replicas under faults
+  laila lab check --driver process                use local processes instead of containers
+  laila lab check replicated                      run the long check of peering and replicas
+  laila lab check shared-volume                   run the long check of a shared volume
   laila lab check replicated --faults kill,partition --time 60
                                                   alternate two faults for a minute
   laila lab check mine.toml --keep                check your own topology and keep its nodes running
@@ -57,6 +59,7 @@ EXAMPLES: Mapping[str, str] = {
 exit codes: 0 ok, 1 a check failed, 2 unknown or error
 """,
     "check": """\
+  laila lab check
   laila lab check replicated
   laila lab check replicated --faults kill,pause,partition --time 60
   laila lab check replicated --faults partition+latency:ms=200,kill@node2 --workloads register,set --seed 7
@@ -115,8 +118,8 @@ exit codes: 0 at least one driver can run the topology, 2 none can
 _RUN = option("--run RUN", "id of the lab (default: the only persistent lab)", dest="run_id")
 _RUN_ARGUMENT = option("[RUN]", "id of the lab (default: the only persistent lab)", dest="run_id")
 _DIRECTORY = option("DIRECTORY", "output directory of a run, such as lab-runs/RUN")
-_TOPOLOGY = (
-    option("[TOPOLOGY]=replicated", "replicated (default), shared-volume, or a .toml file"),
+_TOPOLOGY = option("[TOPOLOGY]=replicated", "replicated (default), shared-volume, promises, or a .toml file")
+_NODES = (
     option(
         "--driver DRIVER=auto",
         "how to run the nodes: auto (default), docker, process, compose, ssh or kubernetes",
@@ -145,7 +148,8 @@ _TRIAL = (
 )
 OPTIONS: Mapping[str, Sequence[Option]] = {
     "check": [
-        *_TOPOLOGY,
+        option("[TOPOLOGY]=promises", "promises (default), replicated, shared-volume, or a .toml file"),
+        *_NODES,
         option(
             "--faults FAULTS",
             "faults to inject, each as KIND[:OPTION=VALUE][@NODE or ROLE][:for=SECONDS]; `,` runs them in "
@@ -164,13 +168,14 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
         option("--fail-fast", "skip the remaining steps after the first failure"),
     ],
     "campaign": [
-        *_TOPOLOGY,
+        _TOPOLOGY,
+        *_NODES,
         option("--time SECONDS", "how long to search, once the nodes are running", required=True),
         option("--settle SECONDS", "how long clients keep working after each fault (default: 0)"),
         option("--shrink SECONDS", "how long to shrink and replay a failing schedule (default: 120)"),
         *_TRIAL,
     ],
-    "up": _TOPOLOGY,
+    "up": [_TOPOLOGY, *_NODES],
     "status": [_RUN_ARGUMENT],
     "down": [_RUN_ARGUMENT],
     "logs": [option("NODE", "name of the node"), _RUN],
@@ -249,7 +254,7 @@ def guarded(run: str) -> Run:
             if getattr(options, "json", False):
                 details = {"kind": type(error).__name__, "message": str(error)}
                 print(json.dumps({"verdict": "unknown", "error": details}))
-            print(f"laila lab: {' '.join(str(error).split())}", file=sys.stderr)
+            terminal.write(f"laila lab: {' '.join(str(error).split())}", sys.stderr)
         except KeyboardInterrupt:
             print("laila lab: interrupted; cleaned up", file=sys.stderr)
         return 2

@@ -12,7 +12,7 @@ from contextlib import closing
 from dataclasses import replace
 
 from laila import topologies
-from laila.cli.output import print_result
+from laila.cli.lab.output import print_result
 from laila.common.display.formatting import quantity
 from laila.errors import BadConfig
 from laila.lab import drivers
@@ -51,10 +51,12 @@ def check(options: argparse.Namespace) -> int:
     )
     with closing(_display(options, "check", topology, choice, f", seed {seed}")) as display:
         if missing := drivers.limitations(choice.name):
-            display.print(f"not checked by the {choice.name} driver: {'; '.join(missing)}")
+            display.print(f"note: {'; '.join(missing)}")
         with interruptible(), LabController(topology, run_options, display) as lab:
             result = lab.run(plan, last=True)
-    return _report(options, "check", result)
+    kept = lab.driver.run.state == "persistent"
+    hints = [f"the nodes keep running; remove them with `laila lab down {lab.run_id}`"] if kept else []
+    return _report(options, "check", result, hints)
 
 
 def campaign(options: argparse.Namespace) -> int:
@@ -79,7 +81,8 @@ def campaign(options: argparse.Namespace) -> int:
 def _report(options: argparse.Namespace, command: str, result: RunResult, more: Sequence[str] = ()) -> int:
     """Print the verdict and further lines, and return the exit code."""
     job_summary.write(result, f"laila lab {command} {options.topology}")
-    text = f"\n{result.verdict.value.upper()}: {result.sentence}{result.errors}"
+    text = "".join(f"\n{line}" for line in result.promise_lines)
+    text += f"\n{result.verdict.value.upper()}: {result.sentence}{result.errors}"
     if result.causes:
         text += f"\n{causes.as_text(result.causes)}"
     text += "".join(f"\n{line}" for line in more)
@@ -146,7 +149,9 @@ def _display(
     options: argparse.Namespace, command: str, topology: Topology, choice: Choice, more: str = ""
 ) -> progress.ProgressDisplay:
     """Create the progress display. With --json it goes to stderr."""
-    driver = f"{choice.name} driver ({choice.reason})"
+    driver = f"{choice.name} driver"
+    if options.driver == "auto" and choice.name == "process":  # the user may expect containers
+        driver += f" ({choice.reason})"
     title = f"laila lab {command} {options.topology}: {quantity(len(topology.nodes), 'node')}, {driver}"
     return progress.for_stream(sys.stderr if options.json else sys.stdout, title + more)
 

@@ -13,7 +13,7 @@ from importlib import util
 from pathlib import Path
 
 from laila import topologies
-from laila.cli.output import print_result
+from laila.cli.lab.output import print_result
 from laila.common.display.formatting import table
 from laila.common.system.macos import IS_MACOS
 from laila.errors import LailaError

@@ -6,7 +6,7 @@ import argparse
 import math
 from pathlib import Path
 
-from laila.cli.output import print_result
+from laila.cli.lab.output import print_result
 from laila.errors import BadConfig
 from laila.lab.checkers.wing_gong import Bounds
 from laila.lab.history import edn

@@ -16,10 +16,11 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
 from typing import Any
 
-from laila.cli.output import print_result, show
+from laila.cli.lab.output import print_result
+from laila.cli.output import show
 from laila.common.display.formatting import table
 from laila.errors import BadConfig, LabError
-from laila.lab import faults, run_registry
+from laila.lab import faults, run_registry, terminal
 from laila.lab.drivers.base import Driver
 from laila.lab.faults import fault_journal, healing
 from laila.lab.faults.base import FaultContext
@@ -249,8 +250,11 @@ def list_faults(options: argparse.Namespace) -> None:
         known = {key: f"{one.text} (default {one.default}{one.unit})" for key, one in fault.options.items()}
         why = reasons.get(name)
         kinds.append({"kind": name, "breaks": fault.summary, "options": known, "unsupported_reason": why})
-        rows.append([name, fault.summary, " ".join(known) or "-", "" if run is None else why or "yes"])
-    lines = [table(["fault", "effect", "options", "" if run is None else "supported"], rows)]
+        rows.append([name, fault.summary + (f" (options: {', '.join(known)})" if known else "")])
+    lines = [table(["fault", "effect"], rows)]
+    for reason in dict.fromkeys(filter(None, reasons.values())):
+        names = ", ".join(name for name in reasons if reasons[name] == reason)
+        lines.append(f"not supported here: {names}: {reason}")
     for one in active:
         left = f", {one['seconds_left']} s left" if one["seconds_left"] else ""
         if one["restarted"]:
@@ -260,7 +264,7 @@ def list_faults(options: argparse.Namespace) -> None:
     output = {"run_id": run.run_id if run else None, "kinds": kinds, "active": active}
     print_result(options, output, "\n".join(lines))
     if run is None and not options.json:
-        print(
+        terminal.write(
             "\nNo persistent lab is running (laila lab up); laila lab doctor shows what this machine supports.",
-            file=sys.stderr,
+            sys.stderr,
         )

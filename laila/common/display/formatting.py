@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+MAX_WIDTH = 120
+"""The length at which text is wrapped, even if the terminal is wider."""
+
 
 def plain(text: object) -> str:
     """Make text from another program safe for a terminal: unprintable characters are shown like `\\x1b`."""

@@ -152,6 +152,11 @@ def excused(what: str, count: int) -> str:
     return f"{what}: {count:,}" if count else ""
 
 
+def count_excused(excuses: str) -> int:
+    """Return the count in a text that `excused` has made."""
+    return int(excuses.rpartition(": ")[2].replace(",", "") or 0)
+
+
 def format_excuses(judgements: Iterable[Judgement]) -> str:
     """Format the excuses of these judgements as a suffix for a summary; empty if there are none."""
     return "".join(f"; {one.name}: {one.excuses}" for one in judgements if one.excuses)

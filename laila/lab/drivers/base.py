@@ -26,8 +26,7 @@ Capabilities = dict[type[Capability], Capability | str]
 """For each interface, its implementation, or the reason why a driver never has one."""
 
 LOOPBACK = "127.0.0.1"
-SHARED_NETWORK = "nodes share this machine's network"
-SHARED_FILES = "nodes share this machine's files"
+SHARED_MACHINE = "nodes share this machine's network and files"
 NO_RESOURCE_LIMITS = "the topology's memory, CPU and process limits are not applied"
 _RECORD_LOCK = threading.Lock()
 

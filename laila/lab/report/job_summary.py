@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
+from laila.lab import terminal
 from laila.lab.report import affected, causes
 from laila.lab.report.result import RunResult, RunVerdict, StepResult, counted
 from laila.lab.report.run_folder import REPORT
@@ -42,6 +43,7 @@ def section(result: RunResult, title: str) -> str:
     parts = [
         f"<h3>{_MARKS[verdict]} {verdict.upper()}: {_text(title)}</h3>",
         f"<p>{_text(result.sentence)}</p>",
+        _block(result.promise_lines),
     ]
     if result.verdict is not RunVerdict.OK:
         parts += [_block(step.evidence) for step in result.bad_steps if not result.causes_explain(step)]
@@ -71,7 +73,9 @@ def append(sections: Iterable[str]) -> None:
             if omitted:
                 file.write(f"Runs that do not fit into this summary: {omitted}. See the log.\n\n".encode())
     except OSError as error:
-        sys.stderr.write(f"cannot write the job summary to {path}: {error.strerror}; check {VARIABLE}\n")
+        terminal.write(
+            f"cannot write the job summary to {path}: {error.strerror}; check {VARIABLE}", sys.stderr
+        )
 
 
 def _facts(result: RunResult) -> Iterator[str]:

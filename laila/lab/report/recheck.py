@@ -140,10 +140,13 @@ def _text(
         lines += [f"differs: {line}" for line in differing]
     else:
         lines[0] += ", with the same verdicts as the run"
+    lines += result.promise_lines
     if not run.interrupted and result.verdict is not RunVerdict.OK:
         lines.append(result.sentence + result.errors)
     if result.verdict is RunVerdict.OK and (idle := idle_links.caveat(result.idle_links)):
         lines.append(f"{idle}.")
+    if result.verdict is RunVerdict.OK and result.skipped_faults:
+        lines.append(f"Faults that were skipped: {', '.join(result.skipped_faults)}.")
     lines += [why] if why else []
     shown = worst_first(found)
     lines += [f"  {replace(one, why=None)} ({one.operations:,} operations)" for one in shown[:MAX_LISTED]]

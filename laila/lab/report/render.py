@@ -44,6 +44,7 @@ def render(run: SavedRun) -> str:
         "VERDICT": result.verdict.value,
         "HEADLINE": result.verdict.value.upper(),
         "SENTENCE": html.escape(data["finding"]["sentence"]),
+        "PROMISES": _promises(result),
         "PLAIN": _plain(data),
         "SCRIPTS": " ".join(_hashes(page)),
         "DATA": json.dumps(data, separators=(",", ":"), default=str).replace("<", "\\u003c"),
@@ -75,6 +76,14 @@ def _hashes(page: str) -> list[str]:
     scripts = re.findall(r"<script>(.*?)</script>", page, re.DOTALL)
     digests = [hashlib.sha256(script.encode()).digest() for script in scripts]
     return [f"'sha256-{base64.b64encode(digest).decode()}'" for digest in digests]
+
+
+def _promises(result: RunResult) -> str:
+    """One paragraph with the verdict on each promise."""
+    return "".join(
+        f"<p><b>{html.escape(row['title'])}: {row['verdict'].upper()}</b> &ndash; {html.escape(row['reason'])}</p>"
+        for row in result.promise_verdicts
+    )
 
 
 def _plain(data: Mapping[str, Any]) -> str:

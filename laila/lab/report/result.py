@@ -10,8 +10,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from laila.common.display.formatting import quantity
+from laila.common.display.formatting import quantity, table
 from laila.lab import idle_links
+from laila.lab.checkers.verdict import count_excused
 from laila.lab.history import assertions, client_errors
 
 Record = Mapping[str, Any]
@@ -45,6 +46,26 @@ class StepResult:
     """Whether it was skipped as unsupported, outside CI. In CI a skipped step makes the verdict unknown."""
     explanation: str = ""
     """What the step demands and why: see `Step.explanation`."""
+    unsupported: bool = False
+    """Whether it was skipped because of this machine or driver, rather than because the run ended early."""
+
+
+@dataclass(frozen=True, slots=True)
+class Promise:
+    """A guarantee of the system that gets a verdict of its own.
+
+    Example:
+        Promise("durability", "no acknowledged write is lost", ("judge-set",))
+
+    Args:
+        title: Its name.
+        statement: What an ok verdict means.
+        steps: The keys of the steps that test it. The step that judges a workload has the key `judge-WORKLOAD`.
+    """
+
+    title: str
+    statement: str
+    steps: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +110,7 @@ class RunResult:
     """Seconds since the epoch."""
     seconds: float
     steps: tuple[StepResult, ...]
+    promises: tuple[Promise, ...] = ()
     judgements: tuple[Record, ...] = ()
     """The checkers' results, each as `Judgement.to_dict` returns it."""
     causes: tuple[Record, ...] = ()
@@ -122,6 +144,41 @@ class RunResult:
             return RunVerdict.FAILED
         return RunVerdict.OK if states == {"ok"} and not self.left_behind else RunVerdict.UNKNOWN
 
+    def verdict_on(self, promise: Promise) -> tuple[RunVerdict, str]:
+        """Return the verdict on one promise, and its reason.
+
+        A promise also relies on the steps that belong to no promise: without the trial, for example, it is unknown.
+        """
+        own = [step for step in self.steps if step.key in promise.steps]
+        if failed := [step for step in own if step.state == "failed"]:
+            return RunVerdict.FAILED, failed[0].detail
+        assigned = {key for other in self.promises for key in other.steps}
+        for step in self.steps:
+            required = step in own or (step.key not in assigned and not step.excused)
+            if required and step.state != "ok":
+                outcome = "was skipped" if step.state == "skipped" else "did not succeed"
+                return RunVerdict.UNKNOWN, f'the step "{step.title}" {outcome}'
+        if not own or len(own) < len(promise.steps):
+            return RunVerdict.UNKNOWN, "not all of its steps are part of this run"
+        if not self.faults:
+            return RunVerdict.UNKNOWN, "no fault was injected"
+        return RunVerdict.OK, promise.statement
+
+    @property
+    def promise_verdicts(self) -> list[dict[str, str]]:
+        """The `title`, `verdict` and `reason` of each promise."""
+        verdicts = {promise.title: self.verdict_on(promise) for promise in self.promises}
+        return [
+            {"title": title, "verdict": verdict.value, "reason": reason}
+            for title, (verdict, reason) in verdicts.items()
+        ]
+
+    @property
+    def promise_lines(self) -> list[str]:
+        """The verdicts on the promises as the lines of a table."""
+        rows = [[row["title"], row["verdict"].upper(), row["reason"]] for row in self.promise_verdicts]
+        return table(rows[0], rows[1:]).splitlines() if rows else []
+
     @property
     def bad_steps(self) -> list[StepResult]:
         """The steps that failed or raised an error. The first is the one that `sentence` describes."""
@@ -139,15 +196,26 @@ class RunResult:
     def sentence(self) -> str:
         """The verdict as a sentence."""
         if self.verdict is RunVerdict.OK:
-            return (self.summary.sentence or self._trial_sentence) + self._caveats
+            return (self._promises_sentence or self.summary.sentence or self._trial_sentence) + self._caveats
         if bad := self.bad_steps:
             return f"{bad[0].title}: {bad[0].detail}"
+        if unsupported := [step.title for step in self.steps if step.unsupported and not step.excused]:
+            return (
+                f"Not checked here: {', '.join(unsupported)}. In CI, a run that skips anything is not a pass."
+            )
         return "The run ended too early for a verdict."
 
     @property
     def errors(self) -> str:
         """The most common client errors, as lines that follow the sentence; empty when the verdict is ok."""
         return "" if self.verdict is RunVerdict.OK else client_errors.summarize(self.client_errors)
+
+    @property
+    def _promises_sentence(self) -> str:
+        """The sentence for a run that kept all its promises under faults; otherwise empty."""
+        if {row["verdict"] for row in self.promise_verdicts} != {RunVerdict.OK.value}:
+            return ""
+        return f"All held under proven faults: {counted(str(fault['what']) for fault in self.faults)}."
 
     @property
     def _trial_sentence(self) -> str:
@@ -166,7 +234,8 @@ class RunResult:
     def _caveats(self) -> str:
         """The sentences that qualify an ok verdict."""
         caveats = [self.exits, *self.unaffected_volumes, idle_links.caveat(self.idle_links)]
-        caveats += [f"{one['name']}: {one['excuses']}" for one in self.judgements if one.get("excuses")]
+        if count := sum(count_excused(judgement.get("excuses", "")) for judgement in self.judgements):
+            caveats.append(f"The report explains {quantity(count, 'inconclusive result')}")
         if excused := [step.title for step in self.steps if step.excused]:
             caveats.append(f"Not checked here: {', '.join(excused)}")
         return "".join(f" {caveat}." for caveat in caveats if caveat)
@@ -175,7 +244,12 @@ class RunResult:
         """Return the contents of `result.json`."""
         fields = dataclasses.asdict(self)
         del fields["directory"]
-        return {"verdict": self.verdict.value, "sentence": self.sentence, **fields}
+        return {
+            "verdict": self.verdict.value,
+            "sentence": self.sentence,
+            "promise_verdicts": self.promise_verdicts,
+            **fields,
+        }
 
 
 def counted(kinds: Iterable[str]) -> str:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from laila.common.concurrency import in_parallel
 from laila.errors import LabError
 from laila.lab.client_connection import RemoteClient
 from laila.lab.run.client import ProgramClient
@@ -89,5 +90,4 @@ class Programs:
     def _end(self, selected: Callable[[ProgramKey, ProgramClient], bool], timeout: float = 5.0) -> None:
         with self._guard:
             ended = [self._open.pop(key) for key, one in list(self._open.items()) if selected(key, one)]
-        for program in ended:
-            program.client.close(timeout)
+        in_parallel(lambda program: program.client.close(timeout), ended)

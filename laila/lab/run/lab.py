@@ -28,7 +28,7 @@ from laila.lab.history.record import History
 from laila.lab.process_id import ProcessId
 from laila.lab.report import render, run_folder
 from laila.lab.report.evidence_page import causes_of
-from laila.lab.report.result import RunResult, StepResult
+from laila.lab.report.result import Promise, RunResult, StepResult
 from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, RESULT, SavedRun
 from laila.lab.run import fault_selection, persistent_labs, trial_steps
 from laila.lab.run.assertions import AssertionCollector
@@ -181,8 +181,8 @@ class LabController:
             context = open_context(self.driver, history, self.progress, self.seed)
             runner = StepRunner(context, fail_fast=self.options.fail_fast)
             checks = [*plan.steps, *trial, *plan.final_steps]
-            runner.run([*opening, *checks], cleanup, self._assertions.steps if checks else None)
-            result = self._write_report(directory, context, runner.results, report_if)
+            runner.run([*opening, *checks], cleanup, self._late_steps if checks else None)
+            result = self._write_report(directory, context, runner.results, plan.promises, report_if)
         if runner.interrupt is not None and not last:
             raise runner.interrupt
         return result
@@ -313,7 +313,7 @@ class LabController:
             self._assertions.start()
             if plan.trial:
                 trial_steps.announce_faults(context, plan)
-            return f"{self.driver.name} driver ({self._choice.reason}), run {self.run_id}"
+            return f"run {self.run_id}"
 
         def start(step: Step, context: StepContext) -> str:
             detail = step.run(context)
@@ -344,6 +344,9 @@ class LabController:
             return f"{len(reachable)} of {len(context.names)} nodes"
 
         return [Step("attach", "connect to the running nodes", attach)]
+
+    def _late_steps(self, context: StepContext) -> list[Step]:
+        return [*trial_steps.coverage_steps(context), *self._assertions.steps(context)]
 
     def _detach_step(self, directory: Path | None) -> Step:
         def detach(context: StepContext) -> str:
@@ -397,6 +400,7 @@ class LabController:
         directory: Path,
         context: StepContext,
         steps: Sequence[StepResult],
+        promises: tuple[Promise, ...] = (),
         report_if: Callable[[RunResult], bool] | None = None,
     ) -> RunResult:
         """Write result.json, junit.xml and report.html, and return the result. See `run` for `report_if`."""
@@ -404,6 +408,7 @@ class LabController:
         self.judgements = tuple(trial.judgements)
         result = replace(
             self.result_of(history, steps),
+            promises=promises,
             judgements=tuple(one.to_dict() for one in trial.judgements),
             faults=tuple(trial.faults),
             skipped_faults=trial.skipped_faults,

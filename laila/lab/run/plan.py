@@ -12,6 +12,7 @@ from laila.errors import BadConfig
 from laila.lab import faults
 from laila.lab.drivers import Choice
 from laila.lab.faults.schedule import LONGEST, NONE, FaultSpec, Schedule, schedule
+from laila.lab.report.result import Promise
 from laila.lab.run.client import Client
 from laila.lab.run.node import Node
 from laila.lab.run.rules.runner import RuleRunner, WorkloadFactory, resolve
@@ -85,6 +86,7 @@ class Plan:
         trial: Whether to run the trial. If false, only the steps run.
         steps: Steps to run before the trial.
         final_steps: Steps to run after the trial.
+        promises: The guarantees that each get a verdict of their own.
 
     Raises:
         BadConfig: A number is out of range.
@@ -106,6 +108,7 @@ class Plan:
     trial: bool = True
     steps: tuple[Step, ...] = ()
     final_steps: tuple[Step, ...] = ()
+    promises: tuple[Promise, ...] = ()
 
     def __post_init__(self) -> None:
         for name, seconds in (("settling time", self.settling_time), ("fault duration", self.duration)):
@@ -188,7 +191,12 @@ def plan_check(topology: Topology, trial: Plan | None = None) -> tuple[Topology,
     """
     system, plan = system_of(topology), trial
     if plan is None and (defaults := system.defaults(topology)) is not None:
-        plan = Plan(defaults.workloads, default_faults=defaults.faults)
+        plan = Plan(
+            defaults.workloads,
+            default_faults=defaults.faults,
+            settle=defaults.settle,
+            promises=defaults.promises,
+        )
     plan = (plan or Plan(trial=bool(topology.faults))).with_faults_of(topology)
     topology = prepare_for_faults(system.for_check(topology), plan)
     if trial is None:

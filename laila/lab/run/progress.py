@@ -1,4 +1,4 @@
-"""Progress displays for a run: a live table on a terminal, plain lines everywhere else."""
+"""Progress displays for a run: a live list on a terminal, plain lines everywhere else."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import os
 import time
 from dataclasses import dataclass
 from typing import IO, Any
+
+from laila.lab import terminal
 
 MARKS = {"waiting": "·", "working": "▸", "ok": "✔", "failed": "✘", "error": "!", "skipped": "-"}
 _STYLES = {
@@ -26,6 +28,15 @@ class Row:
     detail: str = ""
     began: float = 0.0
     seconds: float = 0.0
+
+    def format(self, mark: str, width: int) -> str:
+        """Return the step as text. It takes one line unless something went wrong; the report has the rest."""
+        seconds = time.monotonic() - self.began if self.state == "working" else self.seconds
+        head = f"{mark} {f'{seconds:.1f} s' if self.began else '':>7}  "
+        text = f"{self.title}: {self.detail}" if self.detail else self.title
+        if self.state in ("waiting", "working", "ok"):
+            return head + terminal.abridge(text, width - len(head))
+        return terminal.fit(head + text, width)
 
 
 class ProgressDisplay:
@@ -58,7 +69,7 @@ class ProgressDisplay:
         row.seconds = time.monotonic() - row.began if row.began else 0.0
 
     def print(self, text: str) -> None:
-        """Print a line outside the table."""
+        """Print a line between the steps."""
 
     def close(self) -> None:
         """Stop the display."""
@@ -72,56 +83,57 @@ class LineProgress(ProgressDisplay):
         self._stream = stream
 
     def print(self, text: str) -> None:
-        print(text, file=self._stream, flush=True)
+        terminal.write(text, self._stream)
 
     def end(self, key: str, state: str, detail: str) -> None:
         super().end(key, state, detail)
-        row = self.rows[key]
-        self.print(f"{state:7}  {row.seconds:6.1f} s  {row.title}{': ' if detail else ''}{detail}")
+        self.print(self.rows[key].format(f"{state:7}", terminal.width_of(self._stream)))
 
 
 class Live(ProgressDisplay):
-    """A table that rich redraws in place."""
+    """Prints each step when it ends, above the remaining steps, which rich redraws in place."""
 
-    def __init__(self, stream: IO[str], title: str) -> None:
+    def __init__(self, stream: IO[str]) -> None:
         from rich import console, live
 
         super().__init__()
+        self._stream = stream
         self._console = console.Console(file=stream, highlight=False)
-        self._title = title
-        self._live = live.Live(get_renderable=self._table, console=self._console, refresh_per_second=8)
+        self._live = live.Live(get_renderable=self._remaining, console=self._console, transient=True)
         self._live.start()
 
     def print(self, text: str) -> None:
-        self._console.print(text, markup=False)
+        self._console.out(terminal.fit(text, terminal.width_of(self._stream)))
+
+    def end(self, key: str, state: str, detail: str) -> None:
+        super().end(key, state, detail)
+        self._live.refresh()
+        self._console.print(self._styled(self.rows[key]), soft_wrap=True)
 
     def close(self) -> None:
         self._live.stop()
 
-    def _table(self) -> Any:
-        from rich.table import Table
+    def _remaining(self) -> Any:
+        from rich.console import Group
+
+        return Group(
+            *(self._styled(row) for row in self.rows.values() if row.state in ("waiting", "working"))
+        )
+
+    def _styled(self, row: Row) -> Any:
         from rich.text import Text
 
-        table = Table(title=self._title, title_justify="left", box=None, pad_edge=False)
-        table.add_column("", width=1)
-        table.add_column("step", no_wrap=True)
-        table.add_column("time", justify="right", width=8)
-        table.add_column("result", overflow="fold")
-        for row in self.rows.values():
-            seconds = time.monotonic() - row.began if row.state == "working" else row.seconds
-            style = _STYLES.get(row.state, "dim")
-            shown = f"{seconds:.1f} s" if row.began else ""
-            table.add_row(Text(MARKS[row.state], style), Text(row.title, style), shown, Text(row.detail))
-        return table
+        text = Text(row.format(MARKS[row.state], terminal.width_of(self._stream)))
+        text.stylize(_STYLES.get(row.state, "dim"), 0, 1 if row.state == "ok" else None)
+        return text
 
 
 def for_stream(stream: IO[str], title: str) -> ProgressDisplay:
     """Return a live display if the stream is a terminal outside CI and rich is installed, otherwise a line display."""
+    terminal.write(title, stream)
     if stream.isatty() and not os.environ.get("CI"):
         try:
-            return Live(stream, title)
+            return Live(stream)
         except ImportError:
             pass  # rich is not installed: use lines
-    lines = LineProgress(stream)
-    lines.print(title)
-    return lines
+    return LineProgress(stream)

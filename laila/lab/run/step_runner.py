@@ -117,7 +117,9 @@ def _result_of_error(step: Step, error: Exception) -> StepResult:
     if isinstance(error, CheckFailed):
         return _result(step, "failed", str(error), error.evidence)
     if isinstance(error, SkipStep):
-        return replace(_result(step, "skipped", str(error)), excused=not os.environ.get("CI"))
+        return replace(
+            _result(step, "skipped", str(error)), unsupported=True, excused=not os.environ.get("CI")
+        )
     if isinstance(error, LailaError):
         return _result(step, "error", str(error))
     return _result(step, "error", f"{type(error).__name__}: {error}", traceback.format_exception(error)[-4:])

@@ -11,6 +11,7 @@ from laila.errors import BadConfig
 from laila.lab import workloads
 from laila.lab.drivers.base import Driver
 from laila.lab.history.record import History
+from laila.lab.report.result import Promise
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.session import SystemSession, Thresholds
 from laila.lab.run.steps import Step, StepContext
@@ -27,10 +28,14 @@ class Defaults:
     Args:
         workloads: The workloads to run. Empty means all that the system offers.
         faults: The faults to inject, in random order. Those that the driver does not support are skipped.
+        settle: Seconds for which the clients keep working after the last fault. By default the lab decides.
+        promises: The guarantees that each get a verdict of their own.
     """
 
     workloads: tuple[str, ...] = ()
     faults: tuple[str, ...] = DEFAULT_FAULTS
+    settle: float | None = None
+    promises: tuple[Promise, ...] = ()
 
 
 class System:

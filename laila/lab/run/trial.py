@@ -32,6 +32,7 @@ from laila.lab.history.record import History
 from laila.lab.run.client import Client, ClientFailure, ClientProcess
 from laila.lab.run.defects import Defects
 from laila.lab.run.exits import ExitWatch
+from laila.lab.run.steps import CheckFailed
 from laila.lab.threads import PollingLock, in_threads
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import ClientId, Workload
@@ -115,7 +116,7 @@ class Trial:
     """The indexes in `records` of the faults whose healing is already in the history."""
     _lock: PollingLock = field(default_factory=PollingLock)
     _over: threading.Event = field(default_factory=threading.Event)
-    _aborted: NotServed | None = None
+    _aborted: NotServed | CheckFailed | None = None
     """Why the trial ended early."""
 
     def run(self) -> None:
@@ -169,7 +170,7 @@ class Trial:
 
     def wait_for_traffic(self) -> None:
         """Before healing, wait briefly if network faults are active and none has hit the system's traffic yet."""
-        wait_until(self._count_traffic, _TRAFFIC_WAIT, interval=0.5)
+        wait_until(self._count_traffic, _TRAFFIC_WAIT, interval=0.2)
 
     def holders(self) -> dict[str, tuple[str, int]]:
         """Return the node and pid of each client that currently holds an exclusive lock, by client name."""
@@ -259,7 +260,7 @@ class Trial:
 
         They are skipped if the clients themselves are broken.
         """
-        if self._aborted is not None and not isinstance(self._aborted, Unrecovered):
+        if self._aborted is not None and not isinstance(self._aborted, Unrecovered | CheckFailed):
             return
         self.context.progress("final reads")
         for workload in self.workloads:
@@ -306,7 +307,7 @@ class Trial:
                 self.progress_timeout,
                 interval=0.25,
             )
-        except NotServed as error:
+        except (NotServed, CheckFailed) as error:
             self._aborted = error  # another fault would hide which one the system did not recover from
 
     def _settle(self) -> None:

@@ -11,7 +11,7 @@ from functools import partial
 
 from laila.common.display.formatting import quantity
 from laila.errors import BadConfig, LabError, LailaError
-from laila.lab import idle_links, workloads
+from laila.lab import idle_links, terminal, workloads
 from laila.lab.checkers.verdict import Verdict, format_excuses, format_remarks
 from laila.lab.faults.base import FaultContext, Unrecovered
 from laila.lab.faults.schedule import HOOK, NONE
@@ -28,9 +28,6 @@ from laila.lab.run.system import system_of
 from laila.lab.run.trial import PROGRESS_TIMEOUT, Trial
 from laila.lab.topology import Topology
 from laila.lab.workloads.base import ClientId, Keyed, Workload
-
-MIN_PEERING_SECONDS = 16.0
-"""The `peering` workload must watch the links for at least this long to reach a verdict."""
 
 Observer = Callable[[Trial], AbstractContextManager[None]]
 """Returns a context manager in which the trial runs."""
@@ -56,8 +53,18 @@ def steps(
         )
         for name, client_kind in client_kinds(topology, plan).items()
     ]
-    title = "every default fault" if plan.faults is None else "every requested fault"
-    return (trial, *verdicts, Step("coverage", title, _require_no_skipped_faults, always=True))
+    return (trial, *verdicts)
+
+
+def coverage_steps(context: StepContext) -> list[Step]:
+    """Return a skipped step that names the unsupported faults, if there are any."""
+    skipped = context.trial.skipped_faults
+
+    def skip(context: StepContext) -> str:
+        raise SkipStep("; ".join(f"{spec}: {reason}" for spec, reason in skipped.items()))
+
+    title = f"the {'fault' if len(skipped) == 1 else 'faults'} {', '.join(skipped)}"
+    return [Step("coverage", title, skip)] if skipped else []
 
 
 def announce_faults(context: StepContext, plan: Plan) -> None:
@@ -130,7 +137,8 @@ def _run_trial(plan: Plan, observer: Observer, key_suffix: str, context: StepCon
         record.unaffected_volumes, record.exits = trial.context.unaffected_volumes, trial.exits.summary()
         record.operations = {name: dict(Counter(op.outcome for op in ops)) for name, ops in trial.ops.items()}
         trial.context.close_agents()
-    return _summarize(trial)
+    skipped = ", ".join(context.trial.skipped_faults)
+    return _summarize(trial) + (f"; skipped: {skipped}" if skipped else "")
 
 
 def _make_trial(context: StepContext, plan: Plan, key_suffix: str) -> Trial:
@@ -138,7 +146,7 @@ def _make_trial(context: StepContext, plan: Plan, key_suffix: str) -> Trial:
     kinds = {
         name: kind for name, kind in client_kinds(topology, plan).items() if not session.skip_reason(kind)
     }
-    prefix = f"{context.driver.run.run_id.rpartition('-')[2]}{key_suffix}-"
+    prefix = terminal.key_prefix(context.driver.run.run_id, key_suffix)
 
     def start_client(workload: Workload, client_id: ClientId) -> Client:
         if isinstance(workload, RuleRunner):
@@ -166,7 +174,7 @@ def _make_trial(context: StepContext, plan: Plan, key_suffix: str) -> Trial:
             fault_context.wait_ready,
         ),
         seed=context.rng.randrange(1 << 31),
-        seconds=max(plan.seconds, MIN_PEERING_SECONDS if "peering" in kinds else 0.0),
+        seconds=plan.seconds,
         clients=plan.clients,
         clients_on=plan.clients_on,
         op_timeout=thresholds.op_timeout,
@@ -265,9 +273,3 @@ def verdict_of(workload: str, client_kind: str, context: StepContext) -> str:
         raise LabError("; ".join(undecided)[:500])
     names = ", ".join(dict.fromkeys(one.check for one in found)) + format_remarks(found)
     return f"{sum(one.operations for one in found)} operations judged: {names}{format_excuses(found)}"
-
-
-def _require_no_skipped_faults(context: StepContext) -> str:
-    if skipped := context.trial.skipped_faults:
-        raise SkipStep("; ".join(f"{spec}: {reason}" for spec, reason in skipped.items()))
-    return "all are supported here"

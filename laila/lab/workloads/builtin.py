@@ -23,7 +23,7 @@ from laila.lab.checkers import (
 )
 from laila.lab.checkers.locks import SHARED
 from laila.lab.checkers.operations import Op
-from laila.lab.checkers.verdict import Judgement
+from laila.lab.checkers.verdict import Judgement, Verdict
 from laila.lab.checkers.wing_gong import Bounds
 from laila.lab.workloads.base import ClientId, Invocation, Keyed, Script, Workload
 
@@ -227,9 +227,7 @@ class LockWorkload(Limited, Keyed):
     """The maximum number of search states that the checker may visit; each takes about 300 bytes."""
 
     name: ClassVar[str] = "lock"
-    summary: ClassVar[str] = (
-        "locks are exclusive, fencing tokens increase, and no update under a lock is lost"
-    )
+    summary: ClassVar[str] = "locks are exclusive, tokens increase, and no update is lost"
     ops: ClassVar[tuple[str, ...]] = ("acquire", "release")
     optional_ops: ClassVar[tuple[str, ...]] = ("read", "write")
 
@@ -420,6 +418,11 @@ class Peering(Limited):
             self.every,
             self.within,
         )
+
+    def needs_more(self, ops: Sequence[Op]) -> bool:
+        """Both ends of every link must be observed for longer than `grace`, unless a node stays down."""
+        watched = ops[-1].start - ops[0].start if ops else 0.0
+        return watched < 4 * self.grace and self.judge(ops)[0].verdict is Verdict.UNKNOWN
 
     def judge(self, ops: Sequence[Op]) -> list[Judgement]:
         return peering.judge(ops, self.grace)

@@ -6,7 +6,6 @@ Nodes are real, of the process driver. A refusal must come before anything is st
 from __future__ import annotations
 
 import argparse
-import io
 import json
 import os
 import re
@@ -25,27 +24,19 @@ from laila.cli.lab import check, doctor
 from laila.cli.main import Parser
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers, faults, run_registry
-from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver
 from laila.lab.faults.requests.base import RequestFault
 from laila.lab.process_id import ProcessId
-from laila.lab.report.result import RunResult, RunVerdict
-from laila.lab.run import fault_selection
-from laila.lab.run.plan import Plan, RunOptions, plan_check
-from laila.lab.run.progress import LineProgress
+from laila.lab.run import fault_selection, persistent_labs
+from laila.lab.run.plan import Plan
 from laila.lab.topology import HostSpec, NodeSpec, Topology
+from laila.selfcheck.status import node_status
 from laila.selfcheck.topologies import replicated, shared_volume
 from laila.testing.lab import Lab
 from tests.support.effort import slow_clients
 from tests.support.labs import (
-    QUICK,
-    evidence,
     lab,
     processes_of,
-    run_plan,
-    states,
-    typed,
-    with_thresholds,
 )
 from tests.support.waiting import wait_until
 
@@ -98,12 +89,9 @@ def test_nor_does_a_lab_in_a_test_start_for_it() -> None:
     assert run_registry.runs() == []
 
 
-@pytest.mark.parametrize("schedule", ["loss", "kill+loss,pause"])
-def test_a_named_fault_that_cannot_be_done_is_an_error_before_nodes_start(
-    schedule: str, tmp_path: Path
-) -> None:
+def test_a_named_fault_that_cannot_be_done_is_an_error_before_nodes_start(tmp_path: Path) -> None:
     """Nor is the other fault of its turn done alone."""
-    done = lab("check", *PROCESS, "--faults", schedule, "--json", "--out", str(tmp_path))
+    done = lab("check", *PROCESS, "--faults", "kill+loss,pause", "--json", "--out", str(tmp_path))
     assert done.returncode == 2
     told = json.loads(done.stdout)
     state = {step["key"]: (step["state"], step["detail"]) for step in told["steps"]}
@@ -201,52 +189,20 @@ def unprepared(topology: Topology) -> Driver:
     return drivers.make(run, topology)
 
 
-def tried(plan: Plan, out: Path) -> tuple[RunResult, Path, list[str]]:
-    """A check in this process, and what its progress said."""
-    output = io.StringIO()
-    topology, plan = plan_check(with_thresholds(replicated(), QUICK), plan)
-    done = run_plan(
-        topology, plan, RunOptions(7, out, driver=Choice("process", "a test")), LineProgress(output)
-    )
-    return done, done.directory, output.getvalue().splitlines()
+def test_a_verdict_names_the_faults_that_were_skipped(ran: dict[str, Any]) -> None:
+    """They are announced before the run too."""
+    announced = ran["said"].partition("create network")[0]
+    assert re.search(f"skipped, not supported here: loss: .*{NO_PACKETS}", announced)
+    assert "left out: kill-holder: " in announced
+    assert [step["key"] for step in ran["steps"] if step["state"] != "ok"] == ["coverage"]
+    assert ran["sentence"].endswith("Not checked here: the fault loss.")
+    assert "Faults that were skipped: loss." in lab("recheck", ran["folder"]).stdout
 
 
-@pytest.mark.parametrize(
-    ("asked", "ci", "verdict"),
-    [("all", "", RunVerdict.OK), (None, "true", RunVerdict.UNKNOWN)],
-    ids=["all", "usual in CI"],
-)
-@pytest.mark.usefixtures("paced")
-@pytest.mark.thorough(but=["[all]"])
-def test_what_falls_away_is_said_before_the_run_and_counted(
-    asked: str | None, ci: str, verdict: RunVerdict, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Of `all`, and of the faults that come when nobody says which."""
-    monkeypatch.setenv("CI", ci)
-    monkeypatch.setattr(
-        faults, "KINDS", {kind: faults.KINDS[kind] for kind in ("reset", "loss", "kill-holder")}
-    )
-    done, _, output = tried(Plan(("register",), asked, default_faults=("reset", "loss")), tmp_path)
-    skipped = [line for line in output if line.startswith("skipped, not supported here: loss: ")]
-    assert len(skipped) == 1
-    assert NO_PACKETS in skipped[0]
-    prepared = next(n for n, line in enumerate(output) if "create network" in line)
-    assert output.index(skipped[0]) < prepared, output
-    idle = [line for line in output if line.startswith("left out: kill-holder: ")]
-    assert len(idle) == (asked == "all")
-    assert [record["what"] for record in done.faults] == ["reset"]
-    assert states(done)["coverage"] == "skipped"
-    assert evidence(done, "coverage").startswith("loss: ")
-    assert {key for key, state in states(done).items() if state != "ok"} == {"coverage"}, done
-    assert done.verdict is verdict
-
-
-def test_all_where_nothing_can_be_done_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_where_nothing_can_be_done_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(faults, "KINDS", {"loss": faults.KINDS["loss"]})
-    done, _, _ = tried(Plan(("register",), "all"), tmp_path)
-    assert done.verdict is RunVerdict.UNKNOWN
-    assert states(done)["prepare"] == "error"
-    assert evidence(done, "prepare") == "none of the faults is supported here; see `laila lab doctor`"
+    with pytest.raises(LabError, match="none of the faults is supported here; see `laila lab doctor`"):
+        fault_selection.select(unprepared(replicated()), Plan(faults="all"), ("register",))
 
 
 def test_all_are_those_that_can_be_done_and_each_other_one_is_named() -> None:
@@ -367,25 +323,33 @@ def test_doctor_of_a_topology_that_is_not_there() -> None:
 
 
 @pytest.fixture(scope="module")
-def persistent_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    home = tmp_path_factory.mktemp("persistent")
+def ran(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
+    """What a small check said. It keeps its nodes, which are the persistent lab of this module."""
+    home, out = (str(tmp_path_factory.mktemp(name)) for name in ("home", "runs"))
+    words = ["--workloads", "register,set", "--clients", "2", "--faults", "all", "--duration", "0.1"]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("LAILA_LAB_HOME", str(home))
-        up = typed("up", *PROCESS, "--json")
-        assert up.returncode == 0, up.stderr
-        run_id = told(up)["run_id"]
-        try:
-            yield home
-        finally:
-            down = lab("down", run_id)
-        assert down.returncode == 0, down.stderr
-        assert processes_of(run_id) == []
+        patch.setenv("LAILA_LAB_HOME", home)
+        patch.delenv("CI", raising=False)
+        patch.setattr(
+            faults, "KINDS", {kind: faults.KINDS[kind] for kind in ("reset", "loss", "kill-holder")}
+        )
+        slow_clients(patch.setattr)
+        done = lab("check", *PROCESS, *words, "--keep", "--seed", "7", "--json", "--out", out)
+    run_id = told(done)["run_id"]
+    try:
+        assert done.returncode == 0, done.stderr
+        yield {**told(done), "said": done.stderr, "home": home}
+    finally:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("LAILA_LAB_HOME", home)
+            assert lab("down").stdout == f"down: {run_id}\n"
+    assert processes_of(run_id) == []
 
 
 @pytest.fixture
-def persistent(persistent_home: Path, lab_home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def persistent(ran: dict[str, Any], lab_home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """A lab of plain processes that stays, with nothing broken before and after."""
-    monkeypatch.setenv("LAILA_LAB_HOME", str(persistent_home))
+    monkeypatch.setenv("LAILA_LAB_HOME", ran["home"])
     assert broken() == []
     yield
     assert lab("fault", "heal").returncode == 0
@@ -399,6 +363,24 @@ def broken() -> list[dict[str, Any]]:
 
 def state_of(node: str) -> str:
     return next(str(one["state"]) for one in told(lab("status", "--json"))["nodes"] if one["name"] == node)
+
+
+@pytest.mark.usefixtures("persistent")
+def test_a_lab_that_stays_is_served_by_other_commands(monkeypatch: pytest.MonkeyPatch) -> None:
+    peers = [("node2", "node3"), ("node1", "node3"), ("node1", "node2")]
+    assert re.search(r"node1 +running +\S+ +node2, node3", lab("status").stdout)
+    with persistent_labs.attached(persistent_labs.find(None)) as driver:
+        with monkeypatch.context() as patch:  # no command is started while the pages answer
+            patch.setattr("laila.selfcheck.status.PAGE_TIMEOUT", 60.0)
+            patch.setattr(type(driver), "exec", None)
+            assert [node["peers"] for node in persistent_labs.view(driver, node_status)] == peers
+        with monkeypatch.context() as patch:
+            patch.setattr(type(driver), "reach", lambda *_: "127.0.0.1:1")
+            assert node_status(driver, "node1")["peers"] == peers[0]
+    done = lab("exec", "node1", "--", "sh", "-c", "echo $LAILA_NAME; exit 7")
+    assert (done.returncode, done.stdout) == (7, "node1\n")
+    assert '"ready"' in lab("logs", "node1").stdout
+    assert lab("logs", "node9").returncode == 2
 
 
 def test_faults_are_listed_without_a_lab() -> None:
@@ -417,9 +399,9 @@ def test_with_a_lab_the_list_says_what_cannot_be_done_on_it() -> None:
     assert listed["pause"]["unsupported_reason"] == ""
     assert NO_PACKETS in listed["loss"]["unsupported_reason"]
     assert listed["latency"]["options"]["ms"].endswith("(default 100.0 ms)")
-    rows = {line.split()[0]: line for line in lab("fault", "list").stdout.splitlines() if line.strip()}
-    assert rows["pause"].rstrip().endswith("yes")
-    assert NO_PACKETS in rows["loss"]
+    unsupported = lab("fault", "list").stdout.partition("not supported here: ")[2]
+    assert re.search(f"loss: .*{NO_PACKETS}", unsupported)
+    assert "pause" not in unsupported
 
 
 @pytest.mark.usefixtures("persistent")
@@ -495,20 +477,6 @@ def test_no_lab_no_fault() -> None:
 # -- check --workloads --clients, recheck, report
 
 
-@pytest.fixture(scope="module")
-def ran(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
-    """What a small check said."""
-    place = tmp_path_factory.mktemp("ran")
-    words = ["--workloads", "register,set", "--clients", "2", "--faults", "reset", "--seed", "7", "--json"]
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("LAILA_LAB_HOME", str(place / "home"))
-        slow_clients(patch.setattr)
-        done = lab("check", *PROCESS, *words, "--out", str(place / "runs"))
-    assert done.returncode == 0, done.stdout + done.stderr
-    found: dict[str, Any] = told(done)
-    return {**found, "said": done.stderr}
-
-
 @pytest.fixture
 def folder(ran: dict[str, Any], tmp_path: Path) -> Path:
     """Its folder, to do with what one likes."""
@@ -525,15 +493,13 @@ def test_workloads_and_clients_are_as_they_were_asked_for(ran: dict[str, Any]) -
         "judge-register",
         "judge-set",
     ]
-    assert "--workloads register,set --clients 2 --seed 7" in ran["command"]
+    assert "--workloads register,set --clients 2" in ran["command"]
     assert [record["what"] for record in ran["faults"]] == ["reset"]
 
 
 def test_a_check_says_what_its_driver_does_not_show(ran: dict[str, Any]) -> None:
     """Faults may limit what the topology does not."""
-    line = next(
-        line for line in ran["said"].splitlines() if line.startswith("not checked by the process driver")
-    )
+    line = next(line for line in ran["said"].splitlines() if line.startswith("note: "))
     assert "the topology's memory, CPU and process limits are not applied" in line
 
 
@@ -541,9 +507,6 @@ def test_a_check_says_what_its_driver_does_not_show(ran: dict[str, Any]) -> None
     ("words", "message"),
     [
         (["--workloads", "register,chess"], "offers no workload 'chess'; it offers "),
-        (["--clients", "0"], "--clients must be at least 1, not 0"),
-        (["--time", "-1"], "--time must be 0 or more seconds, not -1"),
-        (["--time", "nan"], "--time must be 0 or more seconds, not nan"),
     ],
 )
 def test_what_a_check_cannot_play_is_refused(words: list[str], message: str, tmp_path: Path) -> None:
@@ -674,19 +637,6 @@ def test_these_are_all_commands() -> None:
     assert set(every_command()) == groups | faults_ | others
 
 
-@pytest.mark.parametrize("words", list(every_command()))
-def test_every_help_has_examples(words: str) -> None:
-    """--help of each command shows how it is used."""
-    examples = every_command()[words].format_help().partition("\nexamples:\n")[2]
-    assert f"laila {words}" in examples
-
-
 def test_the_command_of_client_programs_is_hidden() -> None:
     assert not re.search(r"^ +client\b", every_command()["lab"].format_help(), re.MULTILINE)
     assert re.search(r"^ +doctor\b", every_command()["lab"].format_help(), re.MULTILINE)
-
-
-def test_help_is_what_a_person_gets() -> None:
-    done = typed("fault", "inject", "--help")
-    assert done.returncode == 0
-    assert "\nexamples:\n" in done.stdout

@@ -183,7 +183,7 @@ def test_the_summaries_of_a_run_have_the_excuses() -> None:
     steps = (StepResult("judge-queue", "queue", "ok", trials.verdict_of("queue", "", context)),)
     result = RunResult("r", "t", "process", "", ("n",), 1, "", 0.0, 1.0, steps, (found.to_dict(),))
     assert steps[0].detail.endswith("may have taken: 3")
-    assert result.sentence.endswith("may have taken: 3.")
+    assert result.sentence.endswith("The report explains 3 inconclusive results.")
 
 
 SERVER = """

@@ -21,8 +21,7 @@ from laila.lab.drivers.base import (
     ALIVE,
     LOOPBACK,
     NO_RESOURCE_LIMITS,
-    SHARED_FILES,
-    SHARED_NETWORK,
+    SHARED_MACHINE,
     ExitStatus,
     NodeAddress,
     NodeState,
@@ -75,7 +74,7 @@ class ProcessDriver(HostedDriver):
     """Runs each node as a process on this machine."""
 
     name = "process"
-    limitations = (SHARED_NETWORK, SHARED_FILES, NO_RESOURCE_LIMITS)
+    limitations = (SHARED_MACHINE, NO_RESOURCE_LIMITS)
     _local = True
 
     def __init__(self, run: Run, topology: Topology) -> None:

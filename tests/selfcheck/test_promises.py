@@ -1,0 +1,66 @@
+"""The main job gives each promise a verdict of its own. tests/container/test_lab_check_docker.py has correct nodes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from laila.lab.checkers import locks, peering
+from laila.lab.report.result import RunResult, StepResult
+from laila.selfcheck.promises import PROMISES
+from laila.selfcheck.topologies import promises
+from tests.support.labs import break_nodes, check_steps, lab
+
+
+@pytest.mark.real
+@pytest.mark.long
+@pytest.mark.usefixtures("paced")
+def test_the_main_job_catches_a_mutant_of_each_promise(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    break_nodes(monkeypatch, "unaware+clinging+halved")
+    done = lab("check", "--driver", "process", "--out", str(tmp_path))
+    assert done.returncode == 1, done.stdout
+    (report,) = tmp_path.glob("*/report.html")
+    for output in (done.stdout, lab("recheck", str(report.parent)).stdout):
+        assert f"\nsymmetric peering    FAILED  {peering.ONE_SIDED}" in output
+        assert f"\nfile locking         FAILED  {locks.NOT_INCREASING}" in output
+        assert "\nreplica consistency  FAILED  " in output
+        assert "\nlinearizable register register-" in output
+    for promise in PROMISES:
+        assert f"{promise.title}: FAILED" in report.read_text()
+
+
+def result_with(states: dict[str, str]) -> RunResult:
+    """A result of the main job in which all other steps succeeded."""
+    steps = [
+        StepResult(step.key, step.title, states.get(step.key, "ok"), "") for step in check_steps(promises())
+    ]
+    return RunResult("", "", "", "", (), 0, "", 0.0, 0.0, tuple(steps), PROMISES, faults=({"what": "pause"},))
+
+
+def verdicts(result: RunResult) -> str:
+    return " ".join(row["verdict"] for row in result.to_dict()["promise_verdicts"])
+
+
+@pytest.mark.parametrize(
+    ("states", "expected"),
+    [
+        ({}, "ok ok ok"),
+        ({"volume": "failed"}, "ok failed ok"),
+        ({"judge-convergence": "error"}, "ok ok unknown"),
+        ({"links": "failed", "trial": "skipped"}, "failed unknown unknown"),
+        ({"trial": "error"}, "unknown unknown unknown"),
+    ],
+)
+def test_a_promise_depends_on_its_own_steps_and_the_common_ones(
+    states: dict[str, str], expected: str
+) -> None:
+    assert verdicts(result_with(states)) == expected
+
+
+def test_no_promise_is_ok_without_faults() -> None:
+    """As on an unsafe volume, where the trial injects none."""
+    assert verdicts(replace(result_with({"volume": "failed"}), faults=())) == "unknown failed unknown"
