@@ -200,13 +200,13 @@ def assert_fits(output: str) -> None:
 
 
 def unwrapped(output: str) -> str:
-    """Join wrapped lines, so that a test finds a message wherever it was broken."""
+    """Join wrapped lines, so that a test finds a message wherever it was broken. pytest starts them with `E`."""
     lines: list[str] = []
     previous = ""
     for line in output.split("\n"):
-        word = re.match(r" +(\S*`[^`]*`\S*|(laila lab|pip install) .*|\S+)", line)
+        word = re.match(r"E? +(\S*`[^`]*`\S*|(laila lab|pip install) .*|\S+)", line)
         if lines and word and len(f"{previous} {word[1]}") > 120:
-            lines[-1] += f" {line.lstrip()}"
+            lines[-1] += f" {line[word.start(1) :]}"
         else:
             lines.append(line)
         previous = line

@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from laila.cli.main import main
 from laila.errors import BadConfig
 from laila.lab.history import edn
 from laila.lab.history.judge import judge_file
 from laila.lab.history.models import MODELS
 from tests.support.histories import seeded
+from tests.support.labs import lab
 
 ROOT = Path(__file__).parents[3]
 HISTORIES = ROOT / "tests" / "histories"
@@ -24,13 +24,13 @@ Judge = Callable[..., tuple[int, str]]
 
 
 @pytest.fixture
-def judge(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Judge:
+def judge(tmp_path: Path) -> Judge:
     """Runs the command on a text; returns its exit code and all that it printed."""
 
     def run(text: str, model: str, *args: str) -> tuple[int, str]:
         (tmp_path / "history").write_text(text, encoding="utf-8")
-        code = main(["lab", "judge", str(tmp_path / "history"), "--as", model, *args])
-        return code, "".join(capsys.readouterr())
+        done = lab("judge", str(tmp_path / "history"), "--as", model, *args)
+        return done.returncode, done.stdout + done.stderr
 
     return run
 

@@ -15,6 +15,7 @@ from dataclasses import asdict
 from functools import cached_property
 from typing import Any, TypeVar
 
+from laila.common.concurrency import in_parallel
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.docker import engine, job_container, podman
@@ -167,6 +168,12 @@ class RunEngine:
         """Remove the run's fault agents, containers, networks, volumes and disks. Returns what is left."""
         supervisor.end_agents(self.run_id)
         failures = self._disconnect_jobs()
+        # Each container takes a while. Those that podman keeps because another needs them go in order, below.
+        containers = [resource for kind, resource in self.resources() if kind == "container"]
+        with suppress(self.errors.DockerException, OSError):
+            in_parallel(
+                lambda container: container.remove(**_REMOVE_OPTIONS["container"]), containers, max_threads=4
+            )
         for kind, resource in self.resources():
             with suppress(self.errors.DockerException, OSError):  # `leftovers` reports what is left
                 if kind == "network" and (job := engine.labels_of(kind, resource).get(JOB_LABEL)):
