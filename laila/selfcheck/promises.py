@@ -43,7 +43,14 @@ PROMISES = (
 )
 TRIAL = Defaults(
     # A fault lasts until some operations have ended, so a long wait for a paused holder's lock would prolong it.
-    workloads=("peering", "lock:wait=1", "cas=shared:deletes=0", "register", "convergence"),
+    # The pauses leave two cores enough time for the faults and their proofs.
+    workloads=(
+        "peering",
+        "lock:wait=1",
+        "cas=shared:deletes=0:pause=0.1",
+        "register:pause=0.05",
+        "convergence:pause=0.3",
+    ),
     faults=(
         f"isolate:for={_LONG_OUTAGE:g}",
         f"one-way:for={_OUTAGE}",

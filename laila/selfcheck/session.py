@@ -59,7 +59,9 @@ class LailaSession(SystemSession):
 
     def wait_ready(self, node: str) -> None:
         self.driver.wait_ready(node, self.thresholds.ready_within)
-        self.join(node)
+        program = self.clients.get(node)
+        if program is None or not program.client.call("ping").ok:  # a client usually survives a pause
+            self.join(node)
 
     def attach(self, nodes: Sequence[str], *, healthy: bool) -> None:
         self.each(self.join, nodes)

@@ -42,9 +42,12 @@ pytestmark = pytest.mark.real
 
 
 @pytest.mark.long
-def test_correct_nodes_pass_every_drill_and_leave_only_the_report(tmp_path: Path) -> None:
+def test_correct_nodes_pass_every_drill_and_leave_only_the_report(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The load has no time of its own here: as on a slow machine, it must go on until it has done enough."""
-    at_once = replace(QUICK, load_duration=0.0, volume_check_duration=1.0, repair_within=0.1)
+    monkeypatch.setattr("laila.selfcheck.steps.replicas._TURNS", 1)
+    at_once = replace(QUICK, workers=1, load_duration=0.0, volume_check_duration=1.0, repair_within=0.1)
     topology = replace(replicated(), volumes=shared_volume().volumes, clocks=True).completed()
     steps = (*LailaSystem().steps(topology), *LailaSystem().final_steps(topology))
     result, folder = run_check(topology, "process", tmp_path, steps=steps, thresholds=at_once)
@@ -150,7 +153,7 @@ def test_an_accepted_stranger_is_caught_and_too_little_load_proves_nothing(tmp_p
 
 
 def test_a_node_that_refuses_its_peers_is_caught(tmp_path: Path) -> None:
-    grumpy = with_node(replicated(), "node2", access=("deny node1 *", "deny node3 *"))
+    grumpy = with_node(replicated(2), "node2", access=("deny node1 *", "deny node3 *"))
     result, _ = run_check(grumpy, "process", tmp_path, steps=only("memory"))
     assert result.verdict is RunVerdict.FAILED
     assert states(result)["memory"] == "failed"

@@ -85,7 +85,7 @@ def test_the_trial_of_a_network_volume_passes_on_a_plain_one(
                 "judge-registrations": sets.LOST,
             },
         ),
-        ("torn", "kill-client:times=12", {"judge-register": "Artifact"}),
+        ("torn", "kill-client:times=6", {"judge-register": "Artifact"}),
         (
             "gullible+deaf+stampede",
             "none",

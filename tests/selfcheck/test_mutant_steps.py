@@ -52,7 +52,7 @@ def run_steps(topology: Topology, keys: set[str], out: Path, **changes: float) -
     if "alive" in keys and (why := clock_shift.unavailable_reason()):
         pytest.skip(why)
     steps = [step for step in check_steps(topology) if step.key in ("start", "links", *keys)]
-    thresholds = replace(QUICK, load_duration=0.0, **changes)
+    thresholds = replace(QUICK, workers=1, load_duration=0.0, **changes)
     return run_check(replace(topology, clocks="alive" in keys), "process", out, steps, thresholds=thresholds)[
         0
     ]

@@ -449,18 +449,23 @@ class ClientProcess:
         """
         try:
             invocation, refused = next(script), False
+            held = ""
             while rng is None or not self.over.is_set():
                 self._pause(invocation.pause, refused)
                 op = yield from self._perform(invocation, client_id)
                 if op.outcome == UNKNOWN:
                     return False
                 refused = not op.ok
+                if op.op in ("acquire", "release"):
+                    held = op.key if op.op == "acquire" and op.ok else ""
                 if rng is None and refused and invocation.retry:
                     if time.monotonic() > deadline or in_code(op.error):
                         return False
                     time.sleep(RETRY_DELAY)
                     continue
                 invocation = script.send(op)
+            if held:  # otherwise the trial would not end until the other clients have given up waiting
+                yield from self._perform(Invocation("release", held), client_id)
         except StopIteration:
             return True
         except (

@@ -275,15 +275,10 @@ def test_doctor_shows_it_to_people() -> None:
     assert f"process, loss: {faults.KINDS['loss'].proxy_limitation}" in done.stdout  # type: ignore[attr-defined]  # of its kind
 
 
-def test_ssh_without_its_package_is_not_usable() -> None:
-    code = (
-        "import sys; sys.modules['paramiko'] = None; from laila.cli.main import main; "
-        "sys.exit(main(['lab', 'doctor', '--json']))"
-    )
-    done = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, timeout=120, check=False
-    )
-    ssh = findings(done, "driver")["ssh"]
+def test_ssh_without_its_package_is_not_usable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "paramiko", None)
+    monkeypatch.setattr("laila.lab.drivers.DRIVERS", {"ssh": ""})
+    ssh = findings(lab("doctor", "--json"), "driver")["ssh"]
     assert ssh["fine"] is False
     assert ssh["detail"] == "the ssh driver needs paramiko: pip install 'laila-kit[lab]'"
 

@@ -65,7 +65,7 @@ def test_pytest_shows_errors_of_the_lab_wrapped(tmp_path: Path) -> None:
         "def test_setup(lab): pass\n"
         "def test_call(): laila.testing.Lab.start('replicated', driver='process', faults='earthquake')\n"
     )
-    argv = [sys.executable, "-m", "pytest", "-q", "-p", "laila.testing.plugin"]
+    argv = [sys.executable, "-m", "pytest", "-q", "--tb=short", "-p", "laila.testing.plugin"]
     environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "CI": "true"}
     output = forked.run(argv, cwd=tmp_path, env=environment, text=True, timeout=120).stdout
     assert "1 failed, 1 error" in output

@@ -1,5 +1,7 @@
 """A lock whose tokens begin anew with every process: a late write of a dead holder looks like a fresh one."""
 
+import sys
+
 import broken
 
 
@@ -10,4 +12,5 @@ def forgets_tokens(module):
     def begin(self, lock, token, *words, **more):
         honest(self, lock, next(turns), *words, **more)
 
-    module.Hold.__init__ = begin
+    if "locks" in sys.orig_argv:  # a store would notice, and refuse every write
+        module.Hold.__init__ = begin
