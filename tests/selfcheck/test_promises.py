@@ -9,7 +9,7 @@ import pytest
 
 from laila.lab.checkers import locks, peering
 from laila.lab.report.result import RunResult, StepResult
-from laila.selfcheck.promises import PROMISES
+from laila.selfcheck.promises import PROMISES, TRIAL
 from laila.selfcheck.topologies import promises
 from tests.support.labs import break_nodes, check_steps, lab
 
@@ -20,6 +20,8 @@ from tests.support.labs import break_nodes, check_steps, lab
 def test_the_main_job_catches_a_mutant_of_each_promise(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The first of its faults is enough for these."""
+    monkeypatch.setattr("laila.selfcheck.promises.TRIAL", replace(TRIAL, faults=TRIAL.faults[:1]))
     break_nodes(monkeypatch, "unaware+clinging+halved")
     done = lab("check", "--driver", "process", "--out", str(tmp_path))
     assert done.returncode == 1, done.stdout

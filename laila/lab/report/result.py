@@ -215,7 +215,7 @@ class RunResult:
         """The sentence for a run that kept all its promises under faults; otherwise empty."""
         if {row["verdict"] for row in self.promise_verdicts} != {RunVerdict.OK.value}:
             return ""
-        return f"All held under proven faults: {counted(str(fault['what']) for fault in self.faults)}."
+        return f"Checked under proven faults: {counted(str(fault['what']) for fault in self.faults)}."
 
     @property
     def _trial_sentence(self) -> str:

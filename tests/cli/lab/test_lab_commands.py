@@ -277,6 +277,7 @@ def test_doctor_shows_it_to_people() -> None:
 
 def test_ssh_without_its_package_is_not_usable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "paramiko", None)
+    doctor.connection.library.cache_clear()
     monkeypatch.setattr("laila.lab.drivers.DRIVERS", {"ssh": ""})
     ssh = findings(lab("doctor", "--json"), "driver")["ssh"]
     assert ssh["fine"] is False

@@ -20,7 +20,7 @@ import pytest
 
 from laila.errors import LabError
 from laila.lab import idle_links, workloads
-from laila.lab.checkers.operations import OK, UNKNOWN
+from laila.lab.checkers.operations import OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Verdict
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import NodeState
@@ -30,6 +30,7 @@ from laila.lab.history.record import History
 from laila.lab.run import trial as trials
 from laila.lab.run.client import Client, ClientResult, ObjectClient, ProgramClient, fail, ok, unknown
 from laila.lab.run.exits import Exit, ExitWatch
+from laila.lab.run.steps import CheckFailed
 from laila.lab.run.trial import Trial, Unrecovered
 from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
 from laila.lab.workloads.builtin import Register
@@ -178,6 +179,42 @@ def test_turns_are_repeated_until_the_time_is_over(
         made.turns = ("a", "b")
         made._inject_faults(clock.now())
     assert "".join(turns) == expected
+
+
+def test_a_client_releases_its_lock_when_the_trial_ends(tmp_path: Path) -> None:
+    def invoke(invocation: Invocation) -> ClientResult:
+        made._over.set()
+        return ok(1 if invocation.op == "acquire" else None)
+
+    for made in trial(tmp_path, lambda *_: ObjectClient(SimpleNamespace(invoke=invoke)), "lock"):
+        client = next(made._make_clients())
+        client.run()
+        client.close()
+    assert [op.op for op in made.ops["lock"]] == ["acquire", "release"]
+
+
+def test_a_system_that_does_not_settle_still_gets_its_final_reads(tmp_path: Path) -> None:
+    """They show which guarantee is broken, such as that every link is up at the end."""
+
+    def settled() -> None:
+        raise CheckFailed("a link is down")
+
+    for made in trial(tmp_path, lambda *_: ObjectClient(Store()), during=lambda: None, settled=settled):
+        with pytest.raises(CheckFailed, match="a link is down"):
+            made.run()
+    assert any(":closing" in op.client for op in made.ops["register"])
+
+
+def test_peering_is_watched_until_it_can_be_judged() -> None:
+    peering = workloads.make("peering", grace=5.0)
+    polls = [
+        Op(node, node, "peers", "during", None, [peer], second, second + 0.1, "ok", "")
+        for second in range(30)
+        for node, peer in ("ab", "ba")
+    ]
+    assert peering.needs_more(polls[:10])
+    assert not peering.needs_more(polls[:14])
+    assert not peering.needs_more(polls[::2]), "the other node stays down"
 
 
 def test_a_system_that_answers_stale_is_illegal_with_the_operations_that_show_it(tmp_path: Path) -> None:
