@@ -40,7 +40,9 @@ def result_with(states: dict[str, str]) -> RunResult:
     steps = [
         StepResult(step.key, step.title, states.get(step.key, "ok"), "") for step in check_steps(promises())
     ]
-    return RunResult("", "", "", "", (), 0, "", 0.0, 0.0, tuple(steps), PROMISES, faults=({"what": "pause"},))
+    return RunResult(
+        "", "", "", "", (), 0, "", 0.0, 0.0, tuple(steps), promises=PROMISES, faults=({"what": "pause"},)
+    )
 
 
 def verdicts(result: RunResult) -> str:

@@ -110,7 +110,6 @@ class RunResult:
     """Seconds since the epoch."""
     seconds: float
     steps: tuple[StepResult, ...]
-    promises: tuple[Promise, ...] = ()
     judgements: tuple[Record, ...] = ()
     """The checkers' results, each as `Judgement.to_dict` returns it."""
     causes: tuple[Record, ...] = ()
@@ -132,6 +131,7 @@ class RunResult:
     client_errors: tuple[Record, ...] = ()
     """The most common errors that clients reported."""
     summary: Summary = field(default_factory=Summary)
+    promises: tuple[Promise, ...] = ()
     left_behind: tuple[str, ...] = ()
     """What the lab could not remove."""
     directory: Path = field(default=Path(), compare=False)

@@ -31,6 +31,7 @@ from tests.support.histories import (
     swap,
     write,
 )
+from tests.support.labs import unwrapped
 from tests.support.reports import clients_at_work, run_folder
 
 Judge = Callable[[Sequence[Op], str], Judgement]
@@ -292,7 +293,7 @@ def test_all_stale_reads_of_a_run_are_one_cause(tmp_path: Path, capsys: pytest.C
         "",
     ]
     assert main(["lab", "recheck", str(made.path)]) == 1
-    text = capsys.readouterr().out
+    text = unwrapped(capsys.readouterr().out)
     assert text.count("stale read") == 1
     assert f"at {first:.2f} s through node3, the first of {count} violations on 4 keys\n" in text
     assert "  node: node3 answered client node3/register/" in text
@@ -310,7 +311,7 @@ def test_a_fault_in_which_the_run_ended_is_named_by_its_event(
     with (made.path / "history.jsonl").open("a") as file:
         file.write('{"t":11.5,"what":"fault","text":"isolate@node2","node":"node2"}\n')
     assert main(["lab", "recheck", str(made.path)]) == 1
-    assert "isolate@node2 (11.50 to 14.00 s) was active" in capsys.readouterr().out
+    assert "isolate@node2 (11.50 to 14.00 s) was active" in unwrapped(capsys.readouterr().out)
 
 
 def test_the_sentence_of_a_run_names_the_workload_that_failed_first() -> None:
