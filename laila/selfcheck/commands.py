@@ -51,7 +51,9 @@ def _options(driver: Driver, node: str, kind: str, variant: str, timeout: float)
         )
     directory = f"{driver.files.volume_path(node, shared.name)}/{TRIAL_DIRECTORY}"
     if kind == "locks":
-        return {"service": f"{directory}/locks", "values": f"{directory}/values"}
+        # Only on a disk that can lose power. Elsewhere, fsync could hide what a volume's caches do to plain files.
+        fsync = "yes" if topology.state_mib and not shared.networked else "no"
+        return {"service": f"{directory}/locks", "values": f"{directory}/values", "fsync": fsync}
     return {"directory": f"{directory}/{kind}"}
 
 

@@ -9,7 +9,7 @@ import os
 import random
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -195,10 +195,15 @@ def test_what_was_acknowledged_survives_a_power_failure_of_all() -> None:
         writer.close()
         reader.close()
         acknowledged = write(driver)
+        locks = partial(open_client, driver, "node1", client_argv(driver, "node1", "locks"))
+        with closing(locks()) as client:  # if the lab's own counter were lost, the locks would get the blame
+            client.must("write", key="counter", value=1, timeout=30)
         alone = [one.why for one in driver.require(Disks).storage(["node1"])]
         assert alone == ["", "is also mounted by node2, node3, whose power stays on"]
         assert "on 4 disks (node1, node2, node3, volume.shared)" in lose_power(context)
         assert lost(driver, acknowledged) == []
+        with closing(locks()) as client:
+            assert client.must("read", key="counter", timeout=30)["value"] == 1
         for name in driver.topology.names:
             client = beside(driver, name)
             for how in ("load", "load_cached"):

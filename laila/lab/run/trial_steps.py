@@ -249,7 +249,7 @@ def _summarize(trial: Trial) -> str:
     return (
         f"{counts.total()} operations of {quantity(len(trial.workloads), 'workload')} "
         f"through {quantity(len(trial.context.names), 'node')}, "
-        f"{counts['unknown']} of them without an answer{format_excuses(trial.judgements)}; {'; '.join(parts)}"
+        f"{counts['unknown']} unanswered{format_excuses(trial.judgements)}; {'; '.join(parts)}"
     )
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.artifacts import create_maif
-from laila.common.system.durable_files import closing
+from laila.common.system.durable_files import closing, sync_directory
 from laila.errors import ArtifactError, ArtifactNotFound, LockTimeout
 from laila.locks import Hold, connect
 from laila.selfcheck.clients.base import (
@@ -75,7 +75,7 @@ class LocksClient(ClientBase):
     """A client for locks and the values that they protect.
 
     Options: `service` (a directory on the volume, or the address of a lock service) and `values` (a directory for plain
-    files that only the locks protect).
+    files that only the locks protect). With `fsync=yes` those files survive a power loss.
     """
 
     ops: tuple[str, ...] = ("acquire", "release", "read", "write")
@@ -83,6 +83,7 @@ class LocksClient(ClientBase):
     def open(self, options: Mapping[str, str]) -> None:
         self._service = self.resources.enter_context(connect(option(options, "service")))
         self._values = Path(options.get("values", ""))
+        self._fsync = options.get("fsync") == "yes"
         if "values" in options:
             self._values.mkdir(parents=True, exist_ok=True)
         else:
@@ -126,11 +127,14 @@ class LocksClient(ClientBase):
             return {"value": found.decode("utf-8", "replace")}  # the checker says what is wrong with it
 
     def write(self, request: Request, timeout: float) -> dict[str, Any]:
-        """Write as an ordinary program does: open, write, close. No temporary file, no rename, no fsync."""
+        """Write as an ordinary program does: open, write, close. No temporary file and no rename."""
         data = json.dumps(request.get("value")).encode().ljust(_LENGTH)
         path = self._values / encode_name(string_field(request, "key"))
         with closing(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666)) as file:
             os.write(file, data)
+            if self._fsync:
+                os.fsync(file)
+                sync_directory(self._values)
         return {}
 
     def _release_all(self) -> None:
