@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 from tests.support import forked
+from tests.support.labs import unwrapped
 
 _UNUSED_PLUGINS = ("cacheprovider", "hypothesispytest", "anyio")
 # To rewrite assertions, pytest would have to be the first to import laila.
@@ -19,6 +20,8 @@ def run_pytest(
     folder: Path, *args: str, timeout: float, **variables: str
 ) -> subprocess.CompletedProcess[str]:
     environment = {**os.environ, **variables}
-    return forked.run(
+    done = forked.run(
         [*PYTEST, *args], imports=IMPORTS, cwd=folder, env=environment, text=True, timeout=timeout
     )
+    done.stdout = unwrapped(done.stdout)
+    return done

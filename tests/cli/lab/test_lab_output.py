@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 import termios
 from pathlib import Path
 
@@ -12,6 +11,7 @@ import pytest
 from laila.cli.lab import COMMANDS
 from laila.lab import terminal
 from tests.support import forked
+from tests.support.inner_pytest import IMPORTS, PYTEST
 from tests.support.labs import assert_fits, lab
 
 WORDS = "the node did not answer " * 12
@@ -65,9 +65,8 @@ def test_pytest_shows_errors_of_the_lab_wrapped(tmp_path: Path) -> None:
         "def test_setup(lab): pass\n"
         "def test_call(): laila.testing.Lab.start('replicated', driver='process', faults='earthquake')\n"
     )
-    argv = [sys.executable, "-m", "pytest", "-q", "--tb=short", "-p", "laila.testing.plugin"]
-    environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "CI": "true"}
-    output = forked.run(argv, cwd=tmp_path, env=environment, text=True, timeout=120).stdout
+    argv, environment = [*PYTEST, "-q", "--tb=short"], {**os.environ, "CI": "true"}
+    output = forked.run(argv, imports=IMPORTS, cwd=tmp_path, env=environment, text=True, timeout=120).stdout
     assert "1 failed, 1 error" in output
     assert "power-loss" in output
     assert_fits(output)
