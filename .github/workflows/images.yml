@@ -6,7 +6,7 @@ on:
   push:
     branches: [main]
   pull_request:
-    paths: [".github/workflows/images.yml", ".dockerignore", "images/**", "pyproject.toml"]
+    paths: [".github/workflows/images.yml", ".dockerignore", "laila/images/**", "pyproject.toml"]
   workflow_dispatch:
   workflow_call: # the release workflow publishes the images of a tag after the tests have passed
 
@@ -79,7 +79,7 @@ jobs:
         id: build
         with:
           context: .
-          file: images/node/Dockerfile
+          file: laila/images/node/Dockerfile
           platforms: linux/amd64,linux/arm64
           build-args: |
             BASE_IMAGE=${{ env.BASE_IMAGE }}@${{ steps.base.outputs.digest }}

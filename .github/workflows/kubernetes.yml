@@ -8,7 +8,6 @@ on:
     paths:
       - .github/workflows/kubernetes.yml
       - docs/operate/kubernetes.md
-      - images/**
       - k8s/**
       - laila/**
       - pyproject.toml

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Protocol
 
 from laila.errors import BadConfig
+from laila.lab.image_recipe import ImageRecipe
 
 _NAME = re.compile(r"[a-z][a-z0-9-]{0,30}")
 _FILE_NAME = re.compile(r"\w[\w.-]*", re.ASCII)
@@ -323,6 +324,8 @@ class Configurator(Protocol):
 
     def complete(self, topology: Topology) -> Topology: ...
 
+    def image_recipes(self) -> Iterable[ImageRecipe]: ...
+
 
 @dataclass(frozen=True, slots=True)
 class Topology:
@@ -502,6 +505,11 @@ class Topology:
 
     def network_volume_of(self, name: str) -> VolumeSpec | None:
         return next((volume for volume in self.volumes_of(name) if volume.networked), None)
+
+    @property
+    def image_recipes(self) -> dict[str, ImageRecipe]:
+        """The images that the system can build, by name."""
+        return {recipe.name: recipe for recipe in self.system.image_recipes()} if self.system else {}
 
     def image_of(self, name: str) -> str:
         return self.image if self.network_volume_of(name) is None else self.volumes_image

@@ -20,7 +20,7 @@ def from_chart(topology: Topology) -> Topology:
     """Return a built-in topology whose nodes are the chart's pods, `laila-0` and so on. Raises BadConfig."""
     if not CHART.is_dir():
         raise BadConfig(
-            f"on Kubernetes, {topology.name} is the chart in a checkout of laila; without one, write a topology file "
+            f"on Kubernetes, {topology.name} needs a chart, which the package does not include; write a topology file "
             'with system = "laila" and the published `chart` in [kubernetes]'
         )
     if any(volume.networked for volume in topology.volumes):

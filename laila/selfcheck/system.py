@@ -12,7 +12,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
 from laila.errors import BadConfig
+from laila.images.recipes import NODE, VOLUMES
 from laila.lab import workloads
+from laila.lab.image_recipe import ImageRecipe
 from laila.lab.run.session import SystemSession
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import DEFAULT_FAULTS, Defaults, System
@@ -23,9 +25,8 @@ from laila.selfcheck.session import LailaSession
 from laila.selfcheck.thresholds import NETWORKED, SHARED, LailaThresholds
 from laila.version import VERSION
 
-IMAGE, VOLUMES_IMAGE = "laila-node:dev", "laila-volumes:dev"
 UID = 10001
-"""The user of both images."""
+"""The user of the node images."""
 PACKAGE = PackageSpec("laila", "laila.cli.main", ("version",), VERSION, f"laila-kit=={VERSION}")
 STRANGER = "stranger"
 """The name of the extra node that has the wrong secret, and of that secret."""
@@ -109,8 +110,8 @@ class LailaSystem(System):
             extra_nodes=tuple(
                 replace(as_command(topology, node), label="wrong secret") for node in topology.extra_nodes
             ),
-            image=topology.image or IMAGE,
-            volumes_image=topology.volumes_image or VOLUMES_IMAGE,
+            image=topology.image or NODE.name,
+            volumes_image=topology.volumes_image or VOLUMES.name,
             user=topology.user or UID,
             package=PACKAGE,
             compose_variables={
@@ -125,6 +126,9 @@ class LailaSystem(System):
                 **({} if topology.volumes else no_locks),
             },
         )
+
+    def image_recipes(self) -> Sequence[ImageRecipe]:
+        return NODE, VOLUMES
 
     def for_driver(self, topology: Topology, driver: str) -> Topology:
         """On Kubernetes, a built-in topology is laila's chart."""

@@ -19,7 +19,7 @@ from laila.selfcheck.promises import SHORT_DEAD_AFTER, PromisesSystem
 from laila.selfcheck.system import MIN_REPLICAS, STRANGER, LailaSystem
 
 COMPOSE_DIRECTORY = Path(__file__).parents[2] / "compose"
-"""laila's compose files. Like the Dockerfile of the node image, they are part of the sources, not of the package."""
+"""laila's compose files. They are part of the sources, not of the package."""
 _MARKER = "LAILA_NAME"
 """A service that sets this environment variable is a laila node."""
 _LAILA_KEYS = frozenset(field.name for field in dataclasses.fields(LailaNode))

@@ -10,8 +10,10 @@ import json
 import time
 from collections.abc import Collection
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from typing import Any, Self
 
+from testcontainers.core.config import testcontainers_config
 from testcontainers.core.container import DockerContainer
 from testcontainers.core.network import Network
 from testcontainers.core.waiting_utils import WaitStrategy
@@ -19,12 +21,14 @@ from testcontainers.core.waiting_utils import WaitStrategy
 from laila.common.host_port import format_address
 from laila.common.secret import check_secret, new_secret
 from laila.errors import BadConfig, LabError
-from laila.lab.drivers.docker.engine import missing_image
+from laila.images.recipes import NODE
+from laila.lab.drivers.docker import engine
+from laila.lab.drivers.docker.endpoint import EngineEndpoint
+from laila.lab.drivers.docker.images import ImageBuilder
 from laila.stores.replicated.store import ReplicatedStore
 
 __all__ = ["LailaCluster", "LailaContainer"]
 
-_IMAGE = "laila-node:dev"
 _PEER_PORT = 7400
 _STATUS_PORT = 7480
 _SECRET_FILE = "/run/secrets/laila_secret"  # noqa: S105  the path at which the image expects it
@@ -44,7 +48,7 @@ class LailaContainer(DockerContainer):
             laila.memorize(laila.constant(42, nickname="answer"), policy=peer).wait()
 
     Args:
-        image: The node's image. `tools/image node` builds the default one.
+        image: The node's image. The default one is built from the installed package on first use.
         secret: The secret that peers must know. Random by default.
         **kwargs: Passed to testcontainers' `DockerContainer`.
 
@@ -55,7 +59,7 @@ class LailaContainer(DockerContainer):
         WeakSecret: The secret is too easy to guess.
     """
 
-    def __init__(self, image: str = _IMAGE, *, secret: str | None = None, **kwargs: Any) -> None:
+    def __init__(self, image: str = NODE.name, *, secret: str | None = None, **kwargs: Any) -> None:
         self.secret = new_secret() if secret is None else check_secret(secret)
         super().__init__(image, **kwargs)
         self.env = {"LAILA_REPLICAS": f"{_STORE}=/var/lib/laila/replica", **self.env}
@@ -68,12 +72,11 @@ class LailaContainer(DockerContainer):
         """Start the container, and wait until the node is ready.
 
         Raises:
-            LabError: The default image has not been built, or the node exited, as it does with an invalid setting.
+            LabError: The default image cannot be built, or the node exited, as it does with an invalid setting.
             TimeoutError: The node was not ready within testcontainers' startup timeout.
         """
-        # No registry has the default image, so an attempt to pull it would end in a misleading error.
-        if self.image == _IMAGE and not self.get_docker_client().client.images.list(name=_IMAGE):
-            raise LabError(missing_image(_IMAGE))
+        if self.image == NODE.name:
+            _ensure_node_image()
         super().start()
         return self
 
@@ -109,7 +112,7 @@ class LailaCluster:
 
     Args:
         size: The number of nodes.
-        image: The nodes' image. `tools/image node` builds the default one.
+        image: The nodes' image. The default one is built from the installed package on first use.
         secret: The secret that peers must know. Random by default.
 
     Attributes:
@@ -122,7 +125,7 @@ class LailaCluster:
         WeakSecret: The secret is too easy to guess.
     """
 
-    def __init__(self, size: int = 3, *, image: str = _IMAGE, secret: str | None = None) -> None:
+    def __init__(self, size: int = 3, *, image: str = NODE.name, secret: str | None = None) -> None:
         if not isinstance(size, int) or size < 1:
             raise BadConfig(f"the size of a cluster is its number of nodes, at least 1, not {size!r}")
         self.secret = new_secret() if secret is None else check_secret(secret)
@@ -141,7 +144,7 @@ class LailaCluster:
         """Start the nodes, and wait until each is ready and connected to the others. On failure, remove them again.
 
         Raises:
-            LabError: The cluster is already running, the default image has not been built, or a node exited.
+            LabError: The cluster is already running, the default image cannot be built, or a node exited.
             TimeoutError: A node was not ready within testcontainers' startup timeout.
         """
         if self._cleanup is not None:
@@ -183,6 +186,14 @@ class LailaCluster:
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         self.stop()
+
+
+def _ensure_node_image() -> None:
+    endpoint = EngineEndpoint.current()
+    if host := testcontainers_config.tc_properties_get_tc_host():  # it overrides docker's own settings
+        endpoint = replace(endpoint, host=host, context="")
+    with closing(engine.connect(endpoint=endpoint)) as client:
+        ImageBuilder(client).ensure(NODE)
 
 
 class _NoWait(WaitStrategy):

@@ -10,7 +10,9 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import logging
 import math
+import os
 import re
 import shutil
 import traceback
@@ -102,6 +104,17 @@ def pytest_configure(config: pytest.Config) -> None:
         "  roles and hooks. Example: @pytest.mark.faults('kill,partition', time=30)",
     )
     config.stash[_LABS] = Labs()
+    _show_image_builds(config)
+
+
+def _show_image_builds(config: pytest.Config) -> None:
+    """Send the progress of image builds to the real stderr, which pytest does not capture at this point."""
+    stderr = os.fdopen(os.dup(2), "w", encoding="utf-8")
+    logger, handler = logging.getLogger("laila.lab.images"), logging.StreamHandler(stderr)
+    logger.setLevel(logging.INFO)
+    logger.addHandler(handler)
+    config.add_cleanup(stderr.close)
+    config.add_cleanup(lambda: logger.removeHandler(handler))
 
 
 @dataclass(slots=True)

@@ -44,3 +44,9 @@ def faults_image(engine: Any) -> str:
     """The name of the image for side containers of fault agents, which the engine has."""
     _need(fault_agents.IMAGE)
     return fault_agents.IMAGE
+
+
+@pytest.fixture(scope="session")
+def base_image(engine: Any) -> str:
+    """The name of the node image's base."""
+    return engine.images.get(replicated().image).labels["org.opencontainers.image.base.name"]

@@ -12,7 +12,6 @@ from laila.lab import faults, run_registry
 from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import Driver, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, Mounts, Packets
-from laila.lab.drivers.docker import fault_agents
 from laila.lab.drivers.docker.engine import RUN_LABEL
 from laila.lab.drivers.docker.fault_agents import AGENT_LABEL, MODE_VARIABLE
 from laila.lab.faults import fault_journal, healing
@@ -108,13 +107,13 @@ class TestNetworkFaultsOfContainers(FaultConformance):
         self, driver: Driver, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setenv(MODE_VARIABLE, "side")
-        monkeypatch.setattr(fault_agents, "IMAGE", "laila-faults:none")
+        monkeypatch.setenv("LAILA_BASE_IMAGE", "127.0.0.1:1/python")
         with persistent_labs.attached(run_registry.load(driver.run.run_id)) as other:
             why = unsupported_reason(other, Packets)
-            assert why.endswith("the engine has no image laila-faults:none; build it with tools/image faults")
+            assert "a side container would work, but the lab cannot build the image" in why
             assert faults.KINDS["partition"].unsupported_reason(other) == why
             assert "only root on the engine's machine" in unsupported_reason(other, Mounts)
-            with pytest.raises(LabError, match="build it with tools/image faults"):
+            with pytest.raises(LabError, match="set LAILA_BASE_IMAGE"):
                 other.require(Agents).open("node1")
         monkeypatch.setenv(MODE_VARIABLE, "nowhere")
         with persistent_labs.attached(run_registry.load(driver.run.run_id)) as other:

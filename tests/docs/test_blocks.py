@@ -101,6 +101,7 @@ def run(blocks: Sequence[Block], tmp_path: Path, timeout: float = 600, **variabl
         name: value
         for name, value in os.environ.items()
         if not name.startswith(("LAILA_", "XDG_", "PYTEST_"))
+        or name in ("LAILA_IMAGE_TAG", "LAILA_BASE_IMAGE")
     }
     environ.pop("CI", None)  # there a lab does not pass if the machine lacks one of `--faults all`
     environ |= {

@@ -1,4 +1,4 @@
-"""The CI jobs in the documentation match their schemas, and use options and paths that exist."""
+"""The CI jobs in the documentation match their schemas, and use options that exist."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from tests.support import pages
 
 pytestmark = pytest.mark.real
 
-ROOT = Path(__file__).parents[2]
 SCHEMAS = {
     "GitHub Actions": ["vendor.github-workflows"],
     "GitLab": ["vendor.gitlab-ci", "--regex-variant=nonunicode"],
@@ -43,9 +42,7 @@ def test_the_job_matches_its_schema(section: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("section", SCHEMAS)
-def test_the_job_uses_real_options_and_paths(section: str, tmp_path: Path) -> None:
-    (image,) = re.findall(r"vendor/laila/(\S+)", job(section))
-    assert (ROOT / image / "Dockerfile").is_file()
+def test_the_job_uses_real_options(section: str, tmp_path: Path) -> None:
     (command,) = re.findall(r"pytest tests .*", job(section))
     (tmp_path / "tests").mkdir()
     done = python(tmp_path, *command.split())

@@ -88,7 +88,7 @@ def test_the_readme_fits_two_screens_and_has_one_test_and_three_examples() -> No
     assert len(text.splitlines()) <= 80 + 24, "and one more screen for the output of ./tools/lab"
     assert "`laila-core`" in text
     marks = [block.mark for block in pages.blocks("README.md") if block.language == "python"]
-    assert marks == ["thorough", "run", "run", "run"]
+    assert marks == ["run by", "run", "run", "run"]
 
 
 @pytest.mark.parametrize("page", ["README.md", "CONTRIBUTING.md", "SECURITY.md"])

@@ -10,6 +10,7 @@ import pytest
 
 from laila import topologies
 from laila.errors import BadConfig
+from laila.images.recipes import NODE, VOLUMES
 from laila.lab import topology, topology_file
 from laila.lab.drivers import launch
 from laila.lab.topology import NodeSpec, Resources, Topology, VolumeSpec
@@ -59,9 +60,9 @@ def test_the_kind_of_the_shared_volume_can_be_chosen(kind: str) -> None:
 
 def test_nodes_of_a_network_volume_have_the_image_with_its_programs() -> None:
     made = shared_volume(3, kind="glusterfs")
-    assert {made.image_of(name) for name in made.names} == {"laila-volumes:dev"}
-    assert made.images == ("laila-volumes:dev", "laila-node:dev"), "the stranger's too"
-    assert shared_volume(3).images == ("laila-node:dev",)
+    assert {made.image_of(name) for name in made.names} == {VOLUMES.name}
+    assert made.images == (VOLUMES.name, NODE.name), "the stranger's too"
+    assert shared_volume(3).images == (NODE.name,)
 
 
 def test_the_stranger_mounts_what_a_machine_shares_and_no_network_volume() -> None:

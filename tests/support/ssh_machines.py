@@ -41,7 +41,6 @@ def need_image() -> None:
     """Without an engine that has the image: in CI a failure, elsewhere a skip."""
     why_not = engine.unavailable_reason(IMAGE)
     if why_not:
-        why_not = why_not.replace("tools/image node", "tools/image sshd")
         if os.environ.get("CI"):
             pytest.fail(f"container tests must run in CI, but {why_not}")
         pytest.skip(why_not)

@@ -9,6 +9,7 @@
 #   LAILA_SOURCE_URL      the source URL for the `source` label (default: the remote `origin`, if it uses https)
 
 TAG=${LAILA_IMAGE_TAG:-dev}
+PACKAGE_LISTS=(laila/images/volumes/packages images/sshd/packages)
 export DOCKER_BUILDKIT=1
 [[ -n ${SOURCE_DATE_EPOCH:-} ]] || SOURCE_DATE_EPOCH=$(git log -1 --format=%ct 2>/dev/null || date +%s)
 export SOURCE_DATE_EPOCH
@@ -36,12 +37,12 @@ made_from() {
   [[ $(label "$IMAGE" "$MARK") != "$sources" ]] || { echo "$IMAGE"; exit; }
 }
 
-# with_packages BASE : prints a base image with the packages in images/*/packages, or BASE itself if the Dockerfile can
+# with_packages BASE : prints a base image with the packages in PACKAGE_LISTS, or BASE itself if the Dockerfile can
 # install them with apt. The local base has no apt, so these images share a second local base that includes them.
 with_packages() {
   local base=$1 own=laila-tools-base:$TAG recipe wanted
   [[ $base == laila-base:* ]] || { echo "$base"; return; }
-  mapfile -t wanted < <({ tools/lib/base-image --packages; sed '/^#/d; s/ .*//' images/*/packages; } | sort -u)
+  mapfile -t wanted < <({ tools/lib/base-image --packages; sed '/^#/d; s/ .*//' "${PACKAGE_LISTS[@]}"; } | sort -u)
   recipe=$({ printf '%s\n' "${wanted[@]}"; cat tools/lib/debian-image; } | sha256sum | cut -c1-16)
   exec 8>.build/tools-base.lock
   flock 8
@@ -58,24 +59,33 @@ source_url() {
   [[ $url =~ ^https://[^@]+$ ]] && echo "${url%.git}"
 }
 
-# build BASE ARGUMENT... : runs `docker build` with the build-time labels and this machine's proxy settings.
+# build_packaged BASE : builds an image whose recipe is part of the package.
+build_packaged() { LAILA_BASE_IMAGE=$1 run_build "$1" .venv/bin/laila lab image "$NAME" --; }
+
+# build BASE ARGUMENT... : runs `docker build` with this machine's proxy settings.
 build() {
-  local base=$1 arguments=() options=() name url digest version
-  shift
+  local name proxies=()
   for name in HTTP_PROXY HTTPS_PROXY NO_PROXY http_proxy https_proxy no_proxy; do
-    [[ -z ${!name:-} ]] || arguments+=(--build-arg "$name")
+    [[ -z ${!name:-} ]] || proxies+=(--build-arg "$name")
   done
+  run_build "$1" docker build --progress plain -t "$IMAGE" --build-arg "BASE_IMAGE=$1" "${proxies[@]}" "${@:2}"
+}
+
+# run_build BASE COMMAND... : runs a command that takes the options of `docker build`, with the build-time labels.
+run_build() {
+  local base=$1 arguments=() options=() url digest version
+  shift
   version=$(sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml | head -n1)
   mark() { arguments+=(--label "org.opencontainers.image.$1=$2"); }
   mark version "$version"
-  mark revision "$(git rev-parse HEAD 2>/dev/null || echo unknown)"
+  mark revision "${REVISION:-$(git rev-parse HEAD 2>/dev/null || echo unknown)}"
   mark created "$(date --utc --date "@$SOURCE_DATE_EPOCH" +%Y-%m-%dT%H:%M:%SZ)"
   url=$(source_url) && mark source "$url"
   digest=$(docker image inspect -f '{{range .RepoDigests}}{{println .}}{{end}}' "$base" | sed -n '1s/.*@//p')
   [[ -z $digest ]] || mark base.digest "$digest"
   read -r -a options <<<"${LAILA_BUILD_OPTIONS:-}"
-  step "$NAME-image" "build $IMAGE" docker build --progress plain -t "$IMAGE" --build-arg "BASE_IMAGE=$base" \
-    --build-arg SOURCE_DATE_EPOCH --label "$MARK=$sources" "${arguments[@]}" "${options[@]}" "$@" || exit 3
+  step "$NAME-image" "build $IMAGE" "$@" \
+    --build-arg SOURCE_DATE_EPOCH --label "$MARK=$sources" "${arguments[@]}" "${options[@]}" || exit 3
   # Remove the previous image with this name, which is now dangling. Images that containers use are kept.
   docker image prune -f --filter "label=$MARK" >/dev/null
   echo "$IMAGE"

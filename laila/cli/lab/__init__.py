@@ -33,6 +33,7 @@ COMMANDS: Mapping[str, tuple[str, str]] = {
     "recheck": ("histories.recheck", "check the saved history of a run again"),
     "judge": ("histories.judge", "check a history file from laila, Jepsen or Porcupine"),
     "report": ("histories.report", "regenerate the HTML report of a run"),
+    "image": ("image.build", "build one of the images that runs otherwise build on first use"),
     "doctor": ("doctor.doctor", "show which drivers and faults this machine supports"),
 }
 """Each command's function, in a module of this package, and its help. A group has no function."""
@@ -105,6 +106,7 @@ exit codes: 0 ok, 1 a rule was violated, 2 unknown or error
 exit codes: 0 ok, 1 illegal, 2 unknown or error
 """,
     "report": "  laila lab report lab-runs/RUN\n  laila lab report lab-runs/RUN --out report.html",
+    "image": "  laila lab image faults\n  laila lab image node -- --no-cache",
     "doctor": """\
   laila lab doctor
   laila lab doctor mine.toml          examine your own topology, with its hosts and compose file
@@ -222,6 +224,10 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
         option("--search SECONDS=20", "CPU time limit for the search on each key (default: 20)"),
     ],
     "report": [_DIRECTORY, option("--out FILE", "output file (default: DIRECTORY/report.html)")],
+    "image": [
+        option("KIND", "node, volumes or faults"),
+        option("[OPTION...]", "options for `docker build`, after --", dest="build_options"),
+    ],
     "doctor": [option("[TOPOLOGY]", "a .toml file or a built-in topology (default: replicated)")],
 }
 

@@ -7,7 +7,7 @@ import os
 import platform
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, replace
 from importlib import util
 from pathlib import Path
@@ -18,6 +18,9 @@ from laila.common.display.formatting import table
 from laila.common.system.macos import IS_MACOS
 from laila.errors import LailaError
 from laila.lab import drivers, faults, run_registry
+from laila.lab.drivers.docker import engine
+from laila.lab.drivers.docker.fault_image.recipe import FAULTS
+from laila.lab.drivers.docker.images import ImageBuilder
 from laila.lab.drivers.ssh import connection
 from laila.lab.process_id import ProcessId
 from laila.lab.run.system import system_of
@@ -61,7 +64,7 @@ def doctor(options: argparse.Namespace) -> int:
     topology = replace(
         topology, kubernetes=replace(topology.kubernetes, confirmed=topology.kubernetes.attach)
     )
-    findings = [*_machine(), *_tools(), *_drivers(topology)]
+    findings = [*_machine(), *_tools(), *_images(topology), *_drivers(topology)]
     usable = any(one.fine for one in findings if one.about == "driver")
     print_result(
         options,
@@ -81,8 +84,7 @@ def _machine() -> Iterator[Diagnosis]:
             "root",
             root,
             "yes" if root else f"no, uid {os.geteuid()}",
-            "faults inside containers need root here, or a side container (tools/image faults); disks and mounts "
-            "need root",
+            "disk and mount faults need root; network faults run in side containers instead",
         )
     yield Diagnosis(
         "machine", "processors", (os.cpu_count() or 1) >= 2, str(os.cpu_count()), "timing will be coarse"
@@ -98,6 +100,17 @@ def _tools() -> Iterator[Diagnosis]:
         installed = util.find_spec(module) is not None
         remedy = f"needed for {purpose}: pip install 'laila-kit[{extra}]'"
         yield Diagnosis("package", module, installed, "installed" if installed else "absent", remedy)
+
+
+def _images(topology: Topology) -> Iterator[Diagnosis]:
+    recipes = [recipe for name, recipe in topology.image_recipes.items() if name in topology.images]
+    with suppress(LailaError), closing(engine.connect(timeout=10)) as client:  # the drivers report the error
+        for recipe in (*recipes, FAULTS):
+            if ImageBuilder(client).is_current(recipe):
+                yield Diagnosis("image", recipe.name, True, "up to date")
+            else:
+                remedy = "the first run that needs it builds it; `laila lab image` does so now"
+                yield Diagnosis("image", recipe.name, None, "missing or out of date", remedy)
 
 
 def _drivers(topology: Topology) -> Iterator[Diagnosis]:
@@ -130,7 +143,7 @@ def _drivers(topology: Topology) -> Iterator[Diagnosis]:
                 yield Diagnosis(driver.name, kind, not why, why or fault.summary, why)
 
 
-GENERAL = ("machine", "program", "package", "driver")
+GENERAL = ("machine", "program", "package", "image", "driver")
 """The findings that are printed before the faults."""
 
 

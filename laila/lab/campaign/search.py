@@ -24,6 +24,8 @@ from laila.lab.campaign.coverage import Coverage
 from laila.lab.campaign.saved_schedules import SavedSchedules
 from laila.lab.campaign.shrink import Shrinker
 from laila.lab.campaign.trials import Trials
+from laila.lab.drivers.base import unsupported_reason
+from laila.lab.drivers.capabilities import Packets
 from laila.lab.faults.schedule import Schedule, format_schedule
 from laila.lab.history.record import History
 from laila.lab.report import render, run_folder
@@ -108,6 +110,7 @@ class Campaign:
         """Run the campaign, starting the nodes if necessary, and write its report. Then an interrupt is raised."""
         lab = self._lab
         lab.start()
+        unsupported_reason(lab.driver, Packets)  # it may build an image, which must not use up the budget
         directory = lab.make_directory("campaign")
         environment = run_folder.environment(lab.driver, lab.seed, lab.command)
         run_folder.write_json(directory / run_folder.ENVIRONMENT, environment)

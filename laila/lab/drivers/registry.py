@@ -1,8 +1,8 @@
 """The drivers by name, and the choice between them.
 
 With `auto`, the topology decides: compose if it names a compose file, kubernetes if it has that table, ssh if it
-names hosts. Otherwise `auto` selects docker if a container engine responds and has the node image, and falls
-back to process, except on macOS.
+names hosts. Otherwise `auto` selects docker if a container engine responds and the nodes' images exist or have
+a recipe. If not, it falls back to process, except on macOS.
 
 A driver's module is imported on first use, because each needs different packages. Drivers other than docker also
 have a function `check(topology)` there, which raises if the driver cannot run that topology on this machine.
@@ -89,10 +89,9 @@ def choose(wanted: str, topology: Topology) -> Choice:
         return choice
     from laila.lab.drivers.docker import engine
 
-    reason = engine.unavailable_reason(*topology.images)
+    reason = engine.unavailable_reason(*topology.images, buildable=topology.image_recipes)
     if not reason:
-        images = " and ".join(topology.images)
-        return Choice("docker", "asked for" if wanted == "docker" else f"an engine answers and has {images}")
+        return Choice("docker", "asked for" if wanted == "docker" else "an engine answers")
     if wanted == "docker" or IS_MACOS or _unsupported_volumes("process", topology):
         raise LabError(f"the docker driver cannot work here: {reason}")
     return Choice("process", f"no containers: {reason}")

@@ -310,6 +310,8 @@ class LabController:
                 self._save_environment(directory)
             self._prepared = True
             self.driver.prepare()
+            if directory is not None and self.topology.image_recipes:
+                self._save_environment(directory)  # with the ids of the images that were just built
             self._assertions.start()
             if plan.trial:
                 trial_steps.announce_faults(context, plan)
@@ -450,7 +452,7 @@ def register(topology: Topology, driver: str, mode: str) -> Driver:
 
 
 _PREPARE_EXPLANATION = (
-    "The lab could not create the nodes' network, volumes or files, so nothing was checked. The error comes from "
-    "the container engine or the operating system."
+    "The lab could not create the nodes' images, network, volumes or files, so nothing was checked. The error comes "
+    "from the container engine or the operating system."
 )
 _REMOVE_EXPLANATION = "A run must leave nothing behind. `laila lab gc` removes whatever is still there."

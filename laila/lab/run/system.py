@@ -11,6 +11,7 @@ from laila.errors import BadConfig
 from laila.lab import workloads
 from laila.lab.drivers.base import Driver
 from laila.lab.history.record import History
+from laila.lab.image_recipe import ImageRecipe
 from laila.lab.report.result import Promise
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.session import SystemSession, Thresholds
@@ -74,6 +75,10 @@ class System:
     def for_driver(self, topology: Topology, driver: str) -> Topology:
         """Return the topology as the requested driver needs it. Like `complete`, this may be called again."""
         return topology
+
+    def image_recipes(self) -> Sequence[ImageRecipe]:
+        """Return the images that the lab builds when a node needs one that is missing or out of date."""
+        return ()
 
     def for_check(self, topology: Topology) -> Topology:
         """Return the topology with additions that only `steps` need, such as extra volumes."""

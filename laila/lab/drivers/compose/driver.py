@@ -44,7 +44,7 @@ def check(topology: Topology) -> None:
     else:
         read_services(compose_files(topology), topology)
     images = () if topology.compose or topology.attach else topology.images
-    if reason := engine.unavailable_reason(*images):
+    if reason := engine.unavailable_reason(*images, buildable=topology.image_recipes):
         raise LabError(f"the compose driver cannot work here: {reason}")
 
 

@@ -167,7 +167,9 @@ class ComposeProject:
         topology, engine = self._topology, self._engine
         nodes = NodeServices(topology, self._driver.run.path / "files")
         table = nodes.apply(read_services(compose_files(topology), topology, nodes.variables()))
-        if not topology.compose:
+        if topology.compose:
+            engine.build_images([service.get("image") for service in table["services"].values()])
+        else:
             engine.require_images()
         names = {service_of(topology, name): name for name in topology.all_names}
         client = topology.client

@@ -92,8 +92,7 @@ class ContainerAgents(Agents):
     @cached_property
     def launcher(self) -> AgentLauncher:
         """Created on first use, so that an invalid LAILA_LAB_AGENTS affects only the faults that need agents."""
-        engine = self._nodes.engine
-        return AgentLauncher(engine.client, engine.labels, engine.name, engine.run_id)
+        return AgentLauncher(self._nodes.engine)
 
     def open(self, name: str) -> LineChannel:
         nodes = self._nodes

@@ -324,7 +324,7 @@ def set_limits(api: Any, container: str, memory: int | None, swap: int | None, p
         api._raise_for_status(api._post_json(api._url("/containers/{0}/update", container), data=update))
 
 
-# -- network volumes; the program in the container is images/volumes/laila-volume-node
+# -- network volumes; the program in the container is laila/images/volumes/laila-volume-node
 
 STORAGE_DIR = "/srv/volume"
 """The directory that a node serves. It is a volume of its own, so that its data survives a kill of the node."""

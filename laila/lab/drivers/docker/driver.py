@@ -4,7 +4,7 @@ The containers are read-only, have no capabilities, have resource limits, and ar
 are stored in a volume, so the engine does not need to see this machine's files. A node that is killed and restarted
 keeps its container, and with it its volume.
 
-A node that mounts a network volume runs the image from images/volumes and is allowed to mount. Root in its container
+A node that mounts a network volume runs the `volumes_image` and is allowed to mount. Root in its container
 serves and mounts the volume, and then starts the node as an ordinary user. The served data is in a Docker volume.
 """
 
@@ -35,7 +35,7 @@ from laila.lab.drivers.clients import LocalPrograms, ProgramClients
 from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.capabilities import container_capabilities
 from laila.lab.drivers.docker.clients import ContainerClientLauncher
-from laila.lab.drivers.docker.engine import NODE_LABEL, tar_of
+from laila.lab.drivers.docker.engine import NODE_LABEL, find_image, tar_of
 from laila.lab.drivers.docker.nodes import ContainerFiles, NodeContainers
 from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, FILES_DIR, SDK_DIR, RunEngine, tmpfs_options
 from laila.lab.drivers.docker.sdk_output import SdkVolume
@@ -92,10 +92,9 @@ class DockerDriver(Driver):
         return self._engine.leftovers()
 
     def describe(self) -> dict[str, str]:
-        images = [
-            f"{image} {self._engine.client.images.get(image).short_id}" for image in self.topology.images
-        ]
-        return {"nodes are": "containers", **self._engine.describe(images)}
+        images = {name: find_image(self._engine.client, name) for name in self.topology.images}
+        versions = [f"{name} {image.short_id if image else '(missing)'}" for name, image in images.items()]
+        return {"nodes are": "containers", **self._engine.describe(versions)}
 
     def close(self) -> None:
         self._engine.client.close()

@@ -8,7 +8,7 @@ import platform
 import socket
 import tarfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import closing
 from functools import partial
 from typing import Any
@@ -77,17 +77,18 @@ def _try_socket(path: str) -> None:
             probe.connect(path)
 
 
-def unavailable_reason(*images: str) -> str:
+def unavailable_reason(*images: str, buildable: Collection[str] = ()) -> str:
     """Say why containers cannot be run from these images here; empty if they can.
 
-    If any images are given, the nodes also need a working internal network.
+    If any images are given, the nodes also need a working internal network. `buildable` ones may be missing.
     """
     try:
         client = connect(timeout=10)
     except LabError as error:
         return str(error)
     with closing(client):
-        missing = next((missing_image(image) for image in images if not client.images.list(name=image)), None)
+        needed = (image for image in images if image not in buildable)
+        missing = next((missing_image(image) for image in needed if not client.images.list(name=image)), None)
         return missing or (podman.blocked_networks(client) if images else "")
 
 
@@ -126,14 +127,19 @@ def has_start_interval(client: Any) -> bool:
     return tuple(map(int, client.api.api_version.split("."))) >= (1, 44)
 
 
+def find_image(client: Any, name: str) -> Any | None:
+    """Return the engine's image of this name, or None. Raises LabError."""
+    try:
+        return client.images.get(name)
+    except importlib.import_module("docker.errors").NotFound:
+        return None
+    except OSError as error:
+        raise LabError(f"the engine could not look up the image {name}: {error_summary(error)}") from error
+
+
 def missing_image(image: str) -> str:
-    """Say that an image is missing, and how to build it. The scripts in tools/ need Linux."""
-    kind = image.partition(":")[0].removeprefix("laila-")
-    if kind not in ("node", "volumes", "faults", "sshd"):
-        return f"the engine has no image {image}; pull or build it"
-    context = "-f images/node/Dockerfile ." if kind == "node" else f"images/{kind}"
-    tool = f"`docker build -t {image} {context}` in a clone of laila" if IS_MACOS else f"tools/image {kind}"
-    return f"the engine has no image {image}; build it with {tool}"
+    """Say that an image is missing for which the lab has no recipe."""
+    return f"the engine has no image {image}; pull or build it"
 
 
 def error_summary(error: BaseException) -> str:

@@ -15,19 +15,21 @@ import platform
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from laila.common.line_channel import LineChannel, LocalProgram
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.docker.containers import ContainerProgram, local_pid
-from laila.lab.drivers.docker.engine import error_summary, missing_image, remote_reason, tar_of
+from laila.lab.drivers.docker.engine import error_summary, tar_of
+from laila.lab.drivers.docker.fault_image.recipe import FAULTS
+from laila.lab.drivers.docker.run_engine import RunEngine
 from laila.lab.remote import supervisor
 from laila.lab.remote.fault_agent import RELAY_MODULES
 
 AGENT = Path(__file__).parents[2] / "remote" / "fault_agent.py"
-IMAGE = "laila-faults:dev"
+IMAGE = FAULTS.name
 MODE_VARIABLE = "LAILA_LAB_AGENTS"
 AGENT_LABEL = "laila.lab.agent"
 _SYSTEM_PATHS = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -77,15 +79,11 @@ def no_privileges_reason() -> str:
 
 
 class AgentLauncher:
-    """Starts the fault agents of one run. `labels` and `name` return the labels and the name of a side container."""
+    """Starts the fault agents of one run."""
 
-    def __init__(
-        self, engine: Any, labels: Callable[..., dict[str, str]], name: Callable[[str], str], run_id: str
-    ) -> None:
+    def __init__(self, engine: RunEngine) -> None:
         self._engine = engine
-        self._labels = labels
-        self._name = name
-        self._run_id = run_id
+        self._client = engine.client
         self._mode = os.environ.get(MODE_VARIABLE, "auto")
         if self._mode not in ("auto", "host", "side"):
             raise BadConfig(f"{MODE_VARIABLE} must be auto, host or side, not {self._mode!r}")
@@ -102,8 +100,17 @@ class AgentLauncher:
             reason = why
         if self._mode == "host":
             return f"{reason}, and {MODE_VARIABLE}=host allows no alternative"
-        if not self._engine.images.list(name=IMAGE):
-            return f"{reason}; a side container would work, but {missing_image(IMAGE)}"
+        if self._no_image_reason:
+            return f"{reason}; a side container would work, but the lab {self._no_image_reason}"
+        return ""
+
+    @functools.cached_property
+    def _no_image_reason(self) -> str:
+        """Build the image when faults are selected, so that no trial waits for it. A failed build is not repeated."""
+        try:
+            self._engine.ensure_image(FAULTS)
+        except LabError as error:
+            return str(error)
         return ""
 
     def no_host_agents_reason(self) -> str:
@@ -114,11 +121,11 @@ class AgentLauncher:
 
     @functools.cached_property
     def _remote_reason(self) -> str:
-        name = str(self._engine.info().get("Name", ""))
+        name = str(self._client.info().get("Name", ""))
         other = (
             "" if name == socket.gethostname() else f"the lab is not running on the engine's machine ({name})"
         )
-        return remote_reason(self._engine) or other
+        return self._engine.remote_reason or other
 
     # -- starting and ending agents
 
@@ -128,26 +135,26 @@ class AgentLauncher:
         pid = local_pid(container)
         reason = self.no_host_agents_reason() or ("" if pid else f"{node} is not a process on this machine")
         if not reason and (self._mode == "host" or not missing_host_features().get("drop")):
-            return start_on_host(pid, self._run_id)
+            return start_on_host(pid, self._engine.run_id)
         if self._mode == "host":
             raise LabError(f"no fault agent for {node}: {reason}")
         side = self._side_container(node, container)
-        return LineChannel(ContainerProgram(self._engine.api, side.id, ["python3", "-I", f"/{AGENT.name}"]))
+        return LineChannel(ContainerProgram(self._client.api, side.id, ["python3", "-I", f"/{AGENT.name}"]))
 
     def _side_container(self, node: str, container: Any) -> Any:
         """Return the running side container of a node. It is replaced after a restart gives the node a new network."""
-        side_name, started = self._name(f"agent-{node}"), str(container.attrs["State"]["StartedAt"])
-        found = self._engine.containers.list(all=True, filters={"name": f"^/?{side_name}$"})
+        side_name, started = self._engine.name(f"agent-{node}"), str(container.attrs["State"]["StartedAt"])
+        found = self._client.containers.list(all=True, filters={"name": f"^/?{side_name}$"})
         for old in found:
             if old.labels.get(AGENT_LABEL) == started and old.status == "running":
                 return old
             old.remove(force=True)
-        if not self._engine.images.list(name=IMAGE):
-            raise LabError(f"no fault agent for {node}: {missing_image(IMAGE)}")
-        side = self._engine.containers.create(
+        if self._no_image_reason:
+            raise LabError(f"no fault agent for {node}: {self._no_image_reason}")
+        side = self._client.containers.create(
             IMAGE,
             name=side_name,
-            labels=self._labels(**{AGENT_LABEL: started}),
+            labels=self._engine.labels(**{AGENT_LABEL: started}),
             network_mode=f"container:{container.id}",
             cap_drop=["ALL"],
             cap_add=["NET_ADMIN", "NET_RAW"],  # older versions of iptables need NET_RAW

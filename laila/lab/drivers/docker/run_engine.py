@@ -9,7 +9,7 @@ from __future__ import annotations
 import importlib
 import platform
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import asdict
 from functools import cached_property
@@ -21,7 +21,9 @@ from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.docker import engine, job_container, podman
 from laila.lab.drivers.docker.endpoint import EngineEndpoint
 from laila.lab.drivers.docker.engine import CONTROLLER_LABEL, JOB_LABEL, MODE_LABEL, RUN_LABEL
+from laila.lab.drivers.docker.images import ImageBuilder
 from laila.lab.drivers.linux import clock_shift, disks
+from laila.lab.image_recipe import ImageRecipe
 from laila.lab.remote import supervisor
 
 T = TypeVar("T")
@@ -120,13 +122,25 @@ class RunEngine:
             "kernel": str(version.get("KernelVersion")),
         }
 
+    # -- images
+
+    def ensure_image(self, recipe: ImageRecipe) -> None:
+        """Build an image unless it is current. Raises LabError."""
+        if self._driver.run.path.is_dir():  # `laila lab doctor` registers no run, and must change nothing
+            ImageBuilder(self.client).ensure(recipe)
+
+    def build_images(self, images: Collection[str]) -> None:
+        """Bring those of these images up to date for which the system has a recipe. Raises LabError."""
+        for name, recipe in self._topology.image_recipes.items():
+            if name in images:
+                self.ensure_image(recipe)
+
     def require_images(self) -> None:
-        """Raise LabError if the engine lacks one of the topology's images."""
+        """Raise LabError if one of the topology's images is missing and cannot be built."""
+        self.build_images(self._topology.images)
         for image in self._topology.images:
-            try:
-                self.client.images.get(image)
-            except self.errors.ImageNotFound:
-                raise LabError(engine.missing_image(image)) from None
+            if engine.find_image(self.client, image) is None:
+                raise LabError(engine.missing_image(image))
 
     # -- volumes
 

@@ -7,7 +7,8 @@
 # rebuilds one layer of a few hundred kilobytes, in seconds. The final stage has neither pip nor a compiler. There is
 # deliberately no `syntax` directive, because that frontend would have to be pulled from a registry.
 #
-#   docker build -f images/node/Dockerfile -t laila-node:dev .        (tools/image node also selects the base image)
+# The lab builds it on first use, and so does `laila lab image node`. The build context is the project: either its
+# sources, or what ../recipes.py writes from the installed package.
 #
 # Builds are reproducible, except for the layer that removes pip (docs/operate/images.md): bytecode has no timestamps,
 # and SETTLE sets the mtime of every added file to 1980-01-01, the earliest date that zip supports.
@@ -18,21 +19,27 @@ ARG BASE_IMAGE=python:3.13-slim
 ARG SETTLE="import os, sys; [os.utime(os.path.join(d, n), (315532800,) * 2, follow_symlinks=False) \
 for top in sys.argv[1:] for d, ds, fs in os.walk(top) for n in ['', *ds, *fs]]"
 
+FROM ${BASE_IMAGE} AS checked
+RUN python3 -B -c "import ensurepip, tomllib" || \
+    { echo "the base image is not usable; set LAILA_BASE_IMAGE to an image with Python 3.11 or newer and venv"; exit 1; }
+
 # laila's requirements, as two plain lists: the layers below change only when these lists do.
-FROM ${BASE_IMAGE} AS wanted
+FROM checked AS wanted
 COPY pyproject.toml /
 RUN python3 -c "import tomllib; t = tomllib.load(open('/pyproject.toml', 'rb')); p = t['project']; \
     extras = p['optional-dependencies']; \
     open('/requirements.txt', 'w').write('\n'.join(p['dependencies'] + extras['numpy'] + extras['s3'])); \
     open('/build.txt', 'w').write('\n'.join(t['build-system']['requires']))"
 
-FROM ${BASE_IMAGE} AS packages
+FROM checked AS packages
 ARG SETTLE
 RUN python3 -m venv /pip && python3 -m venv --without-pip /opt/laila
 COPY --from=wanted /requirements.txt /build.txt /
 RUN --mount=type=secret,id=pip_conf,target=/etc/pip.conf --mount=type=secret,id=ca,target=/run/ca.crt \
-    /pip/bin/pip install --disable-pip-version-check --no-cache-dir -r /build.txt && \
-    /pip/bin/pip wheel --disable-pip-version-check --no-cache-dir -w /wheels -r /requirements.txt
+    if ! { /pip/bin/pip install --disable-pip-version-check --no-cache-dir --no-compile -r /build.txt && \
+           /pip/bin/pip wheel --disable-pip-version-check --no-cache-dir -w /wheels -r /requirements.txt; }; then \
+      echo "pip cannot download laila's requirements; set PIP_INDEX_URL to an index that containers can reach"; exit 1; \
+    fi
 # numpy is included for lab clients that check arrays next to the node; its tests, headers and type stubs are removed.
 # boto3 is included for backups; of its 400 services, only S3 and those that issue credentials are kept.
 # Compile bytecode now: a read-only root cannot cache it, so every start and health check would compile it again.

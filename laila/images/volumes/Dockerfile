@@ -4,10 +4,10 @@
 # The node for lab runs on network volumes: laila, plus GlusterFS, sshfs and s3fs.
 #
 # This image is for testing, not for production: root mounts the volume, and then the node starts as uid 10001, as in
-# images/node. laila is copied from the node image in the last layers, so a rebuild after editing laila takes seconds.
+# the node image. laila is copied from that image in the last layers, so a rebuild after editing laila takes seconds.
 # NODE_IMAGE must be built on the same base, because laila's environment refers to its Python.
 #
-#   docker build -t laila-volumes:dev images/volumes        (tools/image volumes also selects the base image)
+# The lab builds it on first use, and so does `laila lab image volumes`.
 #
 # apt is not run if BASE_IMAGE already has the packages, like the base that tools/image builds without a registry.
 ARG BASE_IMAGE=python:3.13-slim
@@ -18,6 +18,8 @@ FROM ${NODE_IMAGE} AS node
 FROM ${BASE_IMAGE}
 COPY packages /usr/local/share/laila-volumes/packages
 RUN if ! command -v glusterd >/dev/null; then \
+      command -v apt-get || \
+        { echo "the base image has no apt; set LAILA_BASE_IMAGE to an image such as python:3.13-slim"; exit 1; }; \
       sed '/^#/d; s/ .*//' /usr/local/share/laila-volumes/packages >/tmp/packages && \
       apt-get update && \
       DEBIAN_FRONTEND=noninteractive xargs --arg-file=/tmp/packages apt-get install -y --no-install-recommends && \
@@ -31,13 +33,13 @@ RUN rm -rf /var/run /var/lock /var/lib/glusterd /usr/lib/*/glusterfs/gsyncd* /us
     grep -q '^sshd:' /etc/passwd || echo 'sshd:x:110:65534::/run/sshd:/usr/sbin/nologin' >>/etc/passwd && \
     echo 'laila:x:10001:0:laila node:/var/lib/laila:/bin/sh' >>/etc/passwd && \
     install -d -o 10001 -g 0 -m 0770 /var/lib/laila /mnt/shared && install -d /srv/volume
-# Compile the standard library, as in images/node; otherwise every health check compiles what it imports.
+# Compile the standard library, as in laila/images/node; otherwise every health check compiles what it imports.
 RUN if python3 -B -c "import importlib.util, os, sys; sys.exit(os.path.exists(importlib.util.cache_from_source(os.__file__)))"; then \
       PYTHONHASHSEED=0 python3 -B -m compileall -q --invalidation-mode unchecked-hash \
         -x '/(test|idlelib|tkinter|turtledemo|ensurepip|pydoc_data|site-packages)/' "$(python3 -B -c 'import os; print(os.path.dirname(os.__file__))')"; \
     fi
 COPY --from=node /opt/laila /opt/laila
-COPY --chmod=0755 laila-volume-node /usr/local/bin/
+COPY laila-volume-node /usr/local/bin/
 COPY glusterfs.sh sshfs.sh s3fs.sh waiting.sh /usr/local/lib/laila-volumes/
 
 ENV PATH=/opt/laila/bin:$PATH \

@@ -3,18 +3,15 @@
 # contains the programs that the agent needs. The agent itself is copied in when the container is created, so it is
 # always current.
 #
-#   docker build -t laila-faults:dev images/faults        (tools/image faults also selects the base image)
-#
-# apt is not run if BASE_IMAGE already has the packages, like the base that tools/image builds without a registry.
+# The lab builds it on first use, and so does `laila lab image faults`. recipe.py writes the build context.
 ARG BASE_IMAGE=python:3.13-slim
 FROM ${BASE_IMAGE}
-COPY packages /usr/local/share/laila-faults/packages
-RUN if ! command -v iptables-nft >/dev/null; then \
-      sed '/^#/d; s/ .*//' /usr/local/share/laila-faults/packages >/tmp/packages && \
-      apt-get update && \
-      DEBIAN_FRONTEND=noninteractive xargs --arg-file=/tmp/packages apt-get install -y --no-install-recommends && \
-      rm -rf /var/lib/apt/lists/* /tmp/packages; \
-    fi
+# Only root gets the capabilities of a container, and the base may name another user.
+# hadolint ignore=DL3002
+USER 0
+COPY . /opt/laila-faults
+RUN sh /opt/laila-faults/install-iptables.sh
+HEALTHCHECK NONE
 ENTRYPOINT []
 CMD ["sleep", "infinity"]
 

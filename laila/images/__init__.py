@@ -1,0 +1,1 @@
+"""The Dockerfiles of laila's nodes, and the recipes by which an installed package builds them."""

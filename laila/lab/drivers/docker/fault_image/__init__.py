@@ -1,0 +1,1 @@
+"""The image of the containers in which fault agents run."""
