@@ -1,11 +1,13 @@
 """Sphinx's configuration. `tools/docs` builds and serves the site; docs/internals/decisions.md has the reasons."""
 
+import gc
 import sys
 from pathlib import Path
 
 import laila
 
 sys.path.insert(0, str(Path(__file__).parent / "site"))
+gc.set_threshold(200_000)  # a build creates millions of objects that stay, and each collection visits them
 
 project = "laila"
 release = laila.__version__

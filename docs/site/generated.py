@@ -19,6 +19,7 @@ from typing import Any
 from unittest import mock
 
 from sphinx.pycode import ModuleAnalyzer
+from sphinx.search.en import SearchEnglish
 
 from laila.cli.main import COMMANDS, make_parser
 from laila.pools import Pool
@@ -27,7 +28,14 @@ DOCS = Path(__file__).parents[1]
 LANGUAGES = {".py": "python", ".toml": "toml", ".yaml": "yaml"}
 
 
+class _CachedEnglish(SearchEnglish):
+    """Sphinx stems each word again on every page, which takes a fifth of the build."""
+
+    stem = functools.cache(SearchEnglish.stem)
+
+
 def setup(app: Any) -> dict[str, bool]:
+    app.add_search_language(_CachedEnglish)
     app.connect("source-read", _complete)
     return {"parallel_read_safe": True}
 

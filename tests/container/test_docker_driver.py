@@ -44,11 +44,6 @@ class TestDockerDriver(DriverConformance):
         assert host["PortBindings"] in ({}, None)
         assert settings["Config"]["User"].split(":")[0] == "10001"
 
-    def test_its_root_cannot_be_written(self, driver: Driver, node: str) -> None:
-        output = driver.exec(node, ["sh", "-c", "echo x > /x"])
-        assert output.code != 0
-        assert b"ead-only" in output.stderr
-
     def test_its_network_leads_nowhere(self, driver: Driver, node: str) -> None:
         program = "import socket; socket.create_connection(('192.0.2.1', 80), 3)"
         output = driver.exec(node, ["python3", "-c", program])

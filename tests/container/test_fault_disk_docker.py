@@ -60,7 +60,7 @@ def broken(driver: Driver, text: str) -> Iterator[str]:
         entry = fault_journal.inject(fault)
         try:
             yield fault.prove()
-            context.proof_timeout = 1.0
+            context.proof_timeout = 0.1
             with pytest.raises(NotHealed):
                 fault.prove_healed()
         finally:

@@ -1,4 +1,7 @@
-"""Faults of services of a compose project: one of each sort that the driver does in its own way."""
+"""Faults of services of a compose project: one of each sort that the driver does in its own way.
+
+test_wheel.py partitions and pauses such services.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +18,11 @@ from tests.support.fault_conformance import FaultConformance
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 
 
-@pytest.mark.thorough(but=["then[kill", "then[latency"])
+@pytest.mark.thorough(but=["then[kill"])
 class TestFaultsOfServices(FaultConformance):
     driver_name = "compose"
     specs: ClassVar[tuple[str, ...]] = (
-        "partition@node1/node2",
-        "pause@node2",
         "kill@node1",
-        "latency:ms=60@node2",
         "power-loss@node1",
     )
     turns: ClassVar[tuple[str, ...]] = ("partition@node1/node2",)

@@ -70,7 +70,7 @@ def test_the_size_table_is_roughly_true(image: Any, engine: Any) -> None:
 
 
 @contextmanager
-def node(engine: Any, tmp_path: Path, image: str = NODE, **options: Any) -> Iterator[Any]:
+def node(engine: Any, tmp_path: Path, **options: Any) -> Iterator[Any]:
     """One node on a read-only root, without any right, with its secret as a file that everybody may read."""
     secret = tmp_path / "secret"
     if not secret.exists():
@@ -78,7 +78,8 @@ def node(engine: Any, tmp_path: Path, image: str = NODE, **options: Any) -> Iter
         secret.chmod(0o444)
     mounts = {str(secret): {"bind": "/run/secrets/laila_secret", "mode": "ro"}, **options.pop("volumes", {})}
     container = engine.containers.run(
-        image,
+        NODE,
+        healthcheck={"interval": 10**9},  # nanoseconds
         detach=True,
         read_only=True,
         cap_drop=["ALL"],
@@ -106,32 +107,54 @@ def wait_until_healthy(container: Any, seconds: float = 90) -> None:
         time.sleep(0.2)
 
 
-def test_health_needs_no_shell(engine: Any, tmp_path: Path) -> None:
-    """With every shell of the image taken away the node starts, and the engine finds it healthy."""
-    removal = (
-        "import os; [os.remove(d + n) for d in ('/bin/', '/usr/bin/') for n in ('sh', 'dash', 'bash', 'rbash')"
-        " if os.path.lexists(d + n)]"
+def test_its_settings(engine: Any) -> None:
+    config = engine.images.get(NODE).attrs["Config"]
+    assert config["User"].split(":")[0] == "10001"
+    assert (config["Entrypoint"], config["Cmd"]) == (["laila"], ["node"])
+    assert config["Healthcheck"]["Test"] == ["CMD", "laila", "health"]
+    assert config.get("StopSignal") == "SIGTERM"
+    assert "org.opencontainers.image.title" in config["Labels"]
+
+
+def test_nothing_to_build_with_is_left(engine: Any) -> None:
+    program = (
+        "import importlib.util, shutil; print("
+        "[m for m in ('pip', 'ensurepip', 'setuptools', 'wheel') if importlib.util.find_spec(m)],"
+        "[p for p in ('gcc', 'cc', 'make', 'pip', 'pip3', 'curl', 'git') if shutil.which(p)])"
     )
-    maker = engine.containers.create(NODE, ["-c", removal], entrypoint="/opt/laila/bin/python", user="0")
-    try:
-        maker.start()
-        assert maker.wait(timeout=60)["StatusCode"] == 0, maker.logs().decode()
-        made = maker.commit(
-            conf={
-                "Entrypoint": ["laila"],
-                "Cmd": ["node"],
-                "User": "10001:0",
-                "Labels": {"laila.test": "images"},
-            }
-        )
-    finally:
-        maker.remove(force=True)
-    try:
-        with node(engine, tmp_path, made.id, tmpfs=TMPFS | {"/var/lib/laila": "mode=1777"}) as container:
-            wait_until_healthy(container)
-            assert container.exec_run(["sh", "-c", "true"]).exit_code in (126, 127), "there was a shell"
-    finally:
-        engine.images.remove(made.id, force=True)
+    output = engine.containers.run(
+        NODE, entrypoint=["/opt/laila/bin/python", "-c", program], remove=True, network_mode="none"
+    )
+    assert output.decode().split() == ["[]", "[]"]
+
+
+@pytest.mark.parametrize("image", ["node", "volumes"])
+def test_nothing_is_compiled_at_a_start(engine: Any, image: str, request: pytest.FixtureRequest) -> None:
+    """The root is read-only: without valid bytecode it is compiled at every start of every program in the container."""
+    told = engine.containers.run(
+        NODE if image == "node" else request.getfixturevalue("volumes_image"),
+        entrypoint=["/opt/laila/bin/python", "-v", "-c", "import laila.cli.main, laila.node.daemon"],
+        remove=True,
+        network_mode="none",
+        read_only=True,
+        stderr=True,
+    ).decode()
+    assert "code object from '/opt/laila/" in told
+    assert [
+        line
+        for line in told.splitlines()
+        if re.match(r"# (code object from .*\.py$|bytecode is stale)", line)
+    ] == []
+
+
+def test_a_node_of_any_user_needs_no_shell_and_stops_cleanly(engine: Any, tmp_path: Path) -> None:
+    no_shell = {os.devnull: {"bind": "/bin/sh", "mode": "ro"}}
+    tmpfs = TMPFS | {"/var/lib/laila": "mode=1777"}
+    with node(engine, tmp_path, user="4242:0", volumes=no_shell, tmpfs=tmpfs) as container:
+        wait_until_healthy(container)
+        assert container.exec_run(["sh", "-c", "true"]).exit_code in (126, 127), "there was a shell"
+        container.stop(timeout=60)
+        assert container.wait()["StatusCode"] == 0
 
 
 @pytest.mark.thorough

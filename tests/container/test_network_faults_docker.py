@@ -16,6 +16,8 @@ from laila.lab.drivers.docker.engine import RUN_LABEL
 from laila.lab.drivers.docker.fault_agents import AGENT_LABEL, MODE_VARIABLE
 from laila.lab.faults import fault_journal, healing
 from laila.lab.run import persistent_labs
+from laila.lab.topology import Topology
+from laila.selfcheck.topologies import replicated
 from tests.support import fault_holder
 from tests.support.effort import amount
 from tests.support.fault_conformance import FaultConformance, made
@@ -24,17 +26,18 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 
 
-@pytest.mark.thorough(but=["seen_while_it_lasts", "its_agents_are_killed", "can_be_done", "detached_fault"])
+@pytest.mark.thorough(but=["seen_while_it_lasts", "its_agents_are_killed", "detached_fault"])
 class TestNetworkFaultsOfContainers(FaultConformance):
+    """Partitions are among the turns, and latency is in TestBySideContainers."""
+
+    test_it_can_be_done_here = None  # each fault is injected below
     driver_name = "docker"
     test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
     heals_alone = True
     specs: ClassVar[tuple[str, ...]] = (
-        "partition",
         *amount((), ("isolate@node2",)),  # the main job in containers has it
         "one-way@node1/node2",
         "one-way:new=1@node3",
-        "latency:ms=60:jitter=20@node2",
         "loss:percent=25@node1",
         "bandwidth:kbit=800@node1/node3",
         "reset@node2",
@@ -147,7 +150,7 @@ class TestBySideContainers(FaultConformance):
     driver_name = "docker"
     test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
     heals_alone = True
-    specs: ClassVar[tuple[str, ...]] = ("latency:ms=60@node3",)
+    specs: ClassVar[tuple[str, ...]] = ("latency:ms=60:jitter=20@node2",)
     turns: ClassVar[tuple[str, ...]] = ("partition@node1",)
 
     @pytest.fixture(scope="class", autouse=True)
@@ -156,6 +159,10 @@ class TestBySideContainers(FaultConformance):
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv(MODE_VARIABLE, "side")
             yield
+
+    @classmethod
+    def shape(cls) -> Topology:
+        return replicated(2)
 
     def sides(self, driver: Driver, engine: Any) -> list[Any]:
         labels = [f"{RUN_LABEL}={driver.run.run_id}", AGENT_LABEL]
@@ -173,7 +180,7 @@ class TestBySideContainers(FaultConformance):
             side.kill()
 
     def test_they_have_the_network_and_nothing_else(self, driver: Driver, engine: Any) -> None:
-        AgentClient(driver.require(Agents).open("node1"), "node1").close()
+        agent = AgentClient(driver.require(Agents).open("node1"), "node1")
         (side,) = [one for one in self.sides(driver, engine) if one.name.endswith("node1")]
         host = side.attrs["HostConfig"]
         given = sorted(name.removeprefix("CAP_") for name in host["CapAdd"])
@@ -181,7 +188,6 @@ class TestBySideContainers(FaultConformance):
         assert host["Privileged"] is False
         assert unsupported_reason(driver, Packets) == ""
         assert "only root on the engine's machine can mount" in unsupported_reason(driver, Mounts)
-        agent = AgentClient(driver.require(Agents).open("node1"), "node1")
         with pytest.raises(LabError, match="cannot change the node's mounts"):
             agent.must("cover", fault="x", path="/var/lib/laila")
         agent.close()

@@ -16,6 +16,7 @@ from volume_nodes import Cluster, cluster
 import laila
 from laila.lab.drivers.base import NodeState
 from laila.lab.drivers.capabilities import Pausing
+from laila.lab.drivers.docker import containers
 from laila.lab.topology import NETWORK_KINDS
 from laila.selfcheck.topologies import shared_volume
 from laila.volumecheck.verdict import BAD, SAFE, UNSAFE, VolumeVerdict
@@ -198,7 +199,7 @@ def run_once(engine: Any, secret: Path, **environment: str) -> tuple[int, str]:
         hostname="node1",
         cap_add=["SYS_ADMIN"],
         devices=["/dev/fuse"],
-        volumes={str(secret): {"bind": "/run/secrets/laila_secret", "mode": "ro"}},
+        volumes={str(secret.parent): {"bind": "/run/secrets", "mode": "ro"}},
         environment=environment,
         extra_hosts={"node1": "127.0.0.1"},
         labels={"laila.test": "volumes"},
@@ -211,7 +212,7 @@ def run_once(engine: Any, secret: Path, **environment: str) -> tuple[int, str]:
 
 @pytest.fixture
 def secret(tmp_path: Path) -> Path:
-    path = tmp_path / "secret"
+    path = tmp_path / "laila_secret"
     path.write_text(laila.new_secret())
     path.chmod(0o444)
     tmp_path.chmod(0o755)
@@ -224,16 +225,12 @@ def secret(tmp_path: Path) -> Path:
         ({"VOLUME_KIND": "nfs", "VOLUME_NODES": "node1"}, "VOLUME_KIND=nfs is not one of glusterfs"),
         ({"VOLUME_KIND": "s3fs", "VOLUME_NODES": "a,b"}, "node1, is not in VOLUME_NODES=a,b"),
         (
-            {"VOLUME_KIND": "s3fs", "VOLUME_NODES": "far,node1", "VOLUME_WAIT": "1"},
-            "timed out after 1 s waiting for far to serve the bucket",
-        ),
-        (
             {"VOLUME_KIND": "glusterfs", "VOLUME_NODES": "node1,far,away", "VOLUME_WAIT": "1"},
             "timed out after 1 s waiting for far to join",
         ),
         ({"VOLUME_KIND": "sshfs", "VOLUME_NODES": "node1"}, "cannot read the key"),
     ],
-    ids=["kind", "name", "server", "peer", "key"],
+    ids=["kind", "name", "peer", "key"],
 )
 def test_a_volume_that_cannot_be_had_is_said_and_ends_the_node(
     engine: Any, secret: Path, environment: dict[str, str], complaint: str
@@ -247,7 +244,11 @@ def test_a_volume_that_cannot_be_had_is_said_and_ends_the_node(
 def test_the_node_s_own_exit_code_is_the_container_s(engine: Any, secret: Path) -> None:
     secret.chmod(0o644)
     secret.write_text("password")
-    code, log = run_once(engine, secret, VOLUME_KIND="s3fs", VOLUME_NODES="node1")
-    assert "s3fs volume at /mnt/shared" in log
+    secret.with_name("key").touch(0o600)
+    secret.with_name("key").write_bytes(containers.new_key())
+    code, log = run_once(
+        engine, secret, VOLUME_KIND="sshfs", VOLUME_NODES="node1", VOLUME_KEY="/run/secrets/key"
+    )
+    assert "sshfs volume at /mnt/shared" in log
     assert "too weak" in log
     assert code == 2

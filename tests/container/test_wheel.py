@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -21,6 +22,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from laila.images.recipes import NODE
+from laila.lab.campaign.saved_schedules import SavedSchedules
 from laila.lab.drivers.docker.images import ImageBuilder
 from tests.support import pages
 from tests.support.pages import ROOT
@@ -113,9 +115,16 @@ def test_the_readmes_test_passes_as_a_campaign(user: User) -> None:
     (block,) = (block for block in pages.blocks("README.md") if block.section == "Test your own system")
     test = block.text.replace("time=20", "time=1")
     (user.home / "test_readme.py").write_text(f"from test_app import Client, pytest\n{test}")
-    result = user.run("pytest", "test_readme.py", "--lab-campaign=1", "--lab-evidence=all")
+    # Saved schedules are tried whatever the budget, so the search does not depend on this machine's speed.
+    saved = SavedSchedules(user.home / "lab-runs", "keyvalue", ["register"])
+    saved.add("drop-request@east/leader")
+    (user.home / "lab-runs").chmod(0o777)
+    saved.path.chmod(0o644)
+    result = user.run("pytest", "test_readme.py", "--lab-campaign=0.001", "--lab-evidence=all")
     assert result.stderr.count(f"building the image laila-faults:{user.tag}") == 1
-    print(result.stdout, result.stderr)
+    (report,) = user.home.glob("lab-runs/*campaign*/result.json")
+    kinds = {fault["kind"] for fault in json.loads(report.read_bytes())["faults"]}
+    assert kinds == {"partition", "pause", "drop-request"}, result.stdout
 
 
 def test_the_node_image_is_built_from_the_installed_package(user: User) -> None:

@@ -41,9 +41,8 @@ def test_the_job_matches_its_schema(section: str, tmp_path: Path) -> None:
     assert "job.yml" not in done.stdout
 
 
-@pytest.mark.parametrize("section", SCHEMAS)
-def test_the_job_uses_real_options(section: str, tmp_path: Path) -> None:
-    (command,) = re.findall(r"pytest tests .*", job(section))
-    (tmp_path / "tests").mkdir()
-    done = python(tmp_path, *command.split())
+def test_the_jobs_use_real_options(tmp_path: Path) -> None:
+    options = re.findall(r"pytest tests (.*)", "".join(map(job, SCHEMAS)))
+    assert len(options) == len(SCHEMAS)
+    done = python(tmp_path, "pytest", *" ".join(options).split())
     assert done.returncode == pytest.ExitCode.NO_TESTS_COLLECTED, done.stderr

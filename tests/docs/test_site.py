@@ -155,21 +155,33 @@ def error_classes() -> list[str]:
     return runpy.run_path(str(ROOT / "docs/site/generated.py"))["public_names"](errors)
 
 
-def texts(node: ast.AST) -> Iterator[str]:
+def texts(module: ast.AST) -> Iterator[str]:
     """The texts in this code, with `…` for each field of an f-string. Docstrings do not count."""
-    if isinstance(node, ast.JoinedStr):
-        yield "".join(part.value if isinstance(part, ast.Constant) else "…" for part in node.values)
-    elif isinstance(node, ast.Constant) and isinstance(node.value, str):
-        yield node.value
-    if not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):
-        for child in ast.iter_child_nodes(node):
-            yield from texts(child)
+    pending = [module]
+    while pending:
+        node = pending.pop()
+        if isinstance(node, ast.JoinedStr):
+            yield "".join(part.value if isinstance(part, ast.Constant) else "…" for part in node.values)
+        elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+            yield node.value
+        is_docstring = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+        if not is_docstring and not isinstance(node, ast.Name):
+            pending.extend(ast.iter_child_nodes(node))
 
 
-def test_every_quoted_message_is_in_the_code() -> None:
-    code = "\n".join(
+@pytest.fixture(scope="module")
+def code() -> str:
+    """All texts of the package, one on each line."""
+    return "\n".join(
         text for file in (ROOT / "laila").rglob("*.py") for text in texts(ast.parse(file.read_bytes()))
     )
+
+
+def test_no_message_needs_a_clone(code: str) -> None:
+    assert re.findall(r"tools/.*|(?:clone|checkout) of laila.*", code) == []
+
+
+def test_every_quoted_message_is_in_the_code(code: str) -> None:
     page = pages.read("docs/reference/troubleshooting.md").partition("\n## ")[2]
     items = re.findall(r"^- (.*(?:\n  .*)*)", page, re.MULTILINE)
     assert len(items) > 50
