@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import uuid
 from collections.abc import Iterator
@@ -28,6 +29,9 @@ def recipe(
 ) -> Iterator[ImageRecipe]:
     monkeypatch.setenv(BASE_VARIABLE, base_image)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))  # failed builds leave their logs
+    monkeypatch.setattr(
+        logging.getLogger("laila.lab.images"), "handlers", []
+    )  # let pytest capture the progress
     name, sources = f"laila-test:{uuid.uuid4().hex[:8]}", tmp_path / "sources"
     sources.mkdir()
     (sources / "Dockerfile").write_text(f"{FROM_BASE}LABEL name={name}")

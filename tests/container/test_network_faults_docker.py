@@ -40,7 +40,6 @@ class TestNetworkFaultsOfContainers(FaultConformance):
         "one-way:new=1@node3",
         "loss:percent=25@node1",
         "bandwidth:kbit=800@node1/node3",
-        "reset@node2",
         "reset:again=1@node1/node2",
         "refuse@node3",
     )

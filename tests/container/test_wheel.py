@@ -123,7 +123,7 @@ def test_the_readmes_test_passes_as_a_campaign(user: User) -> None:
     result = user.run("pytest", "test_readme.py", "--lab-campaign=0.001", "--lab-evidence=all")
     assert result.stderr.count(f"building the image laila-faults:{user.tag}") == 1
     (report,) = user.home.glob("lab-runs/*campaign*/result.json")
-    kinds = {fault["kind"] for fault in json.loads(report.read_bytes())["faults"]}
+    kinds = {re.split("[:@]", fault["spec"])[0] for fault in json.loads(report.read_bytes())["faults"]}
     assert kinds == {"partition", "pause", "drop-request"}, result.stdout
 
 

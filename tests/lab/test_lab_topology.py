@@ -300,7 +300,7 @@ def test_the_compose_files_say_the_same(name: str) -> None:
     assert f"memory: {made.resources.memory_mib}M" in whole
     assert f"pids: {made.resources.pids}" in whole
     assert f'cpus: "{made.resources.cpus}"' in whole
-    assert made.image in whole
+    assert made.image.partition(":")[0] + ":dev" in whole
     own = (COMPOSE / f"{name}.yaml").read_text(encoding="utf-8")
     assert re.search(f'LAILA_POOLS: "?{re.escape(pools)}', own)
     assert set(re.findall(r"^  (node\d+):$", own, re.MULTILINE)) == set(made.names)

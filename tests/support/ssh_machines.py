@@ -24,12 +24,13 @@ import laila
 from laila.lab import run_registry
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.engine import CONTROLLER_LABEL, MODE_LABEL, RUN_LABEL, tar_of
+from laila.lab.image_recipe import TAG
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import HostSpec, Topology
 from tests.support.tiny_labs import tiny
 from tests.support.waiting import wait_until
 
-IMAGE = "laila-sshd:dev"
+IMAGE = f"laila-sshd:{TAG}"
 PYTHON = "/opt/laila/bin/python"
 CHECKOUT = "/opt/checkout"
 MAX_SESSIONS = 3

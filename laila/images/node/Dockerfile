@@ -21,7 +21,7 @@ for top in sys.argv[1:] for d, ds, fs in os.walk(top) for n in ['', *ds, *fs]]"
 
 FROM ${BASE_IMAGE} AS checked
 RUN python3 -B -c "import ensurepip, tomllib" || \
-    { echo "the base image is not usable; set LAILA_BASE_IMAGE to an image with Python 3.11 or newer and venv"; exit 1; }
+    { echo "unusable base image; set LAILA_BASE_IMAGE to an image with Python 3.11 or newer and venv" >&2; exit 1; }
 
 # laila's requirements, as two plain lists: the layers below change only when these lists do.
 FROM checked AS wanted
@@ -38,7 +38,7 @@ COPY --from=wanted /requirements.txt /build.txt /
 RUN --mount=type=secret,id=pip_conf,target=/etc/pip.conf --mount=type=secret,id=ca,target=/run/ca.crt \
     if ! { /pip/bin/pip install --disable-pip-version-check --no-cache-dir --no-compile -r /build.txt && \
            /pip/bin/pip wheel --disable-pip-version-check --no-cache-dir -w /wheels -r /requirements.txt; }; then \
-      echo "pip cannot download laila's requirements; set PIP_INDEX_URL to an index that containers can reach"; exit 1; \
+      echo "pip cannot download laila's requirements; set PIP_INDEX_URL to an index that containers can reach" >&2; exit 1; \
     fi
 # numpy is included for lab clients that check arrays next to the node; its tests, headers and type stubs are removed.
 # boto3 is included for backups; of its 400 services, only S3 and those that issue credentials are kept.

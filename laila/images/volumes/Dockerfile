@@ -19,7 +19,7 @@ FROM ${BASE_IMAGE}
 COPY packages /usr/local/share/laila-volumes/packages
 RUN if ! command -v glusterd >/dev/null; then \
       command -v apt-get || \
-        { echo "the base image has no apt; set LAILA_BASE_IMAGE to an image such as python:3.13-slim"; exit 1; }; \
+        { echo "the base image has no apt; set LAILA_BASE_IMAGE to an image such as python:3.13-slim" >&2; exit 1; }; \
       sed '/^#/d; s/ .*//' /usr/local/share/laila-volumes/packages >/tmp/packages && \
       apt-get update && \
       DEBIAN_FRONTEND=noninteractive xargs --arg-file=/tmp/packages apt-get install -y --no-install-recommends && \

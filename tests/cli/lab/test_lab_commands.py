@@ -133,7 +133,7 @@ def test_an_image_that_no_node_would_be_made_of_is_refused(command: str, tmp_pat
     [
         (replace(replicated(), compose=("compose.yaml",)), "each of its services names its own image"),
         (replace(replicated(), attach="project"), "each of its services names its own image"),
-        (shared_volume(kind="glusterfs"), "they use laila-volumes:dev"),
+        (shared_volume(kind="glusterfs"), "they use laila-volumes:"),
     ],
     ids=["compose file", "attached", "network volume"],
 )
@@ -620,6 +620,7 @@ def test_these_are_all_commands() -> None:
         "lab",
         "lab check",
         "lab campaign",
+        "lab image",
         "lab up",
         "lab status",
         "lab down",

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from laila.lab.drivers.docker import engine
+from laila.lab.image_recipe import TAG
 from laila.lab.run import persistent_labs
 from tests.support.compose_projects import IMAGE, ROOT, engine_access, need_engine
 from tests.support.labs import collects
@@ -72,6 +73,7 @@ def start_job(client: Any, tmp_path: Path, tmp_path_factory: pytest.TempPathFact
     }
     environment = {
         "HOME": "/job",
+        "LAILA_IMAGE_TAG": TAG,
         "PYTHONPYCACHEPREFIX": "/bytecode",
         "PYTHONDONTWRITEBYTECODE": "",
     }

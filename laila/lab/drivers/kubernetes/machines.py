@@ -23,11 +23,12 @@ from laila.lab.drivers.kubernetes.helpers import DIRECTORY, PERMISSIONS, HelperP
 from laila.lab.drivers.kubernetes.manifests import ClusterTools, Object
 from laila.lab.drivers.kubernetes.namespace import ENFORCE, RUN_LABEL, run_labels
 from laila.lab.drivers.kubernetes.pods import NodePods
+from laila.lab.image_recipe import TAG
 from laila.lab.remote.fault_agent import PROBE_PORTS, RELAY_MODULES
 
 PROCESS_AGENT = ("python3", "-IS", f"{DIRECTORY}/process_agent.py")
 POLICY_PERMISSIONS = tuple((verb, "networking.k8s.io", "networkpolicies") for verb in ("list", "create"))
-_IMAGE = "laila-faults:dev"
+_IMAGE = f"laila-faults:{TAG}"
 _CAPABILITIES = ["KILL", "SYS_PTRACE", "SYS_ADMIN", "NET_ADMIN", "NET_RAW"]
 """SYS_ADMIN enters a network namespace. Older versions of iptables need NET_RAW."""
 _POD_SECURITY = "violates PodSecurity"
@@ -103,7 +104,13 @@ class MachineHelpers:
 
     def on(self, machine: str) -> str:
         """Return the helper on a machine."""
-        return self.helpers.ensure(f"faults on {machine}", partial(self._create, machine), _scripts())
+        try:
+            return self.helpers.ensure(f"faults on {machine}", partial(self._create, machine), _scripts())
+        except LabError as error:
+            if "ImagePull" not in str(error):
+                raise
+            advice = "`laila lab image faults` builds it, and `helper_image` in [kubernetes] names it"
+            raise LabError(f"{error}; {advice}") from error
 
     def _template(self, machine: str) -> Object:
         image = self._spec.helper_image or os.environ.get("LAILA_LAB_HELPER_IMAGE") or _IMAGE
