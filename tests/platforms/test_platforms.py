@@ -22,6 +22,7 @@ import yaml
 
 from laila.lab.drivers.docker import engine, fault_agents
 from laila.lab.drivers.docker.endpoint import EngineEndpoint
+from laila.lab.image_recipe import TAG
 from laila.lab.process_id import ProcessId
 from laila.selfcheck.topologies import replicated
 from tests.support.effort import amount
@@ -44,6 +45,7 @@ class Mac:
         environment = {
             "PATH": os.environ["PATH"],
             "HOME": str(self.home),
+            "LAILA_IMAGE_TAG": TAG,
             "TMPDIR": str(self.home),
             "PYTHONPATH": str(LIKE_MACOS),
             "LAILA_TEST_IGNORES_CASE": str(self.home),

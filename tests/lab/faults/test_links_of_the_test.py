@@ -24,6 +24,7 @@ from laila.lab.drivers.docker import engine, fault_agents
 from laila.lab.drivers.docker.endpoint import EngineEndpoint
 from laila.lab.faults.base import FaultHadNoEffect
 from laila.lab.faults.probes import PeerProbe
+from laila.lab.image_recipe import TAG
 from laila.testing import ClientResult, Invocation, Lab, Node, ok
 from tests.support.compose_projects import ROOT, need_testcontainers
 from tests.support.tiny_labs import tiny
@@ -303,7 +304,7 @@ def test_a_user_in_the_docker_group_needs_no_root(
             group=nobody,
             extra_groups=[docker_group],
             cwd=home,
-            env={"HOME": home, "PATH": os.defpath},
+            env={"HOME": home, "PATH": os.defpath, "LAILA_IMAGE_TAG": TAG},
             capture_output=True,
             text=True,
             timeout=240,
