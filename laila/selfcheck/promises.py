@@ -1,4 +1,4 @@
-"""The short check of laila's three promises, which `./tools/lab` runs.
+"""The short check of laila's three promises.
 
 The nodes have both a shared volume and replicas, so one trial tests all three promises under the same faults. None of
 these faults needs a disk or a clock of the lab's own, so plain processes without root get the same check.
