@@ -12,9 +12,11 @@ import contextlib
 import fcntl
 import gc
 import os
+import shutil
 import signal
 import socket
 import subprocess
+import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,6 +27,7 @@ import pytest
 
 from laila.peering.policy import policies
 from tests.support.effort import THOROUGH, slow_clients
+from tests.support.memory_disk import memory_directory
 
 if TYPE_CHECKING:
     from execnet import Gateway
@@ -72,10 +75,24 @@ def pytest_keyboard_interrupt() -> None:
             os.killpg(pid, signal.SIGINT)
 
 
-def pytest_configure() -> None:
-    """Let Ctrl-C reach the programs that tests start, which a shell's background jobs (`./tools/test &`) ignore."""
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    if config.option.basetemp is None:  # the workers get a part of it
+        directory = config.option.basetemp = memory_directory("laila-tests-")
+        config.add_cleanup(lambda: shutil.rmtree(directory, ignore_errors=True))
+    # Let Ctrl-C reach the programs that tests start, which a shell's background jobs (`./tools/test &`) ignore.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.fixture
+def tmp_path(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
+    """pytest's own directory, which is in memory, or one on the disk for a test that is marked `disk`."""
+    if request.node.get_closest_marker("disk") is None:
+        yield tmp_path
+        return
+    with tempfile.TemporaryDirectory(prefix="laila-test-", ignore_cleanup_errors=True) as directory:
+        yield Path(directory).resolve()
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -15,9 +15,6 @@ from laila.errors import LockLost
 from laila.locks import lock_file_state
 from laila.stores.agents import DistributedAgent
 from laila.stores.shared import SharedArtifactStore
-from tests.support.memory_disk import tmp_path
-
-__all__ = ["tmp_path"]
 
 pytestmark = pytest.mark.real
 EVERY_PAIR = "fkpkekrkfpeprpferefrf"

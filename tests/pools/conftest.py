@@ -10,10 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.memory_disk import tmp_path
-
-__all__ = ["tmp_path"]
-
 pytest.register_assert_rewrite("pool_conformance", "durable_conformance", "served_conformance")
 
 
