@@ -22,6 +22,7 @@ def memory_directory(prefix: str) -> Path:
     """Create a directory on tmpfs, or among the other temporary files if there is no room. The caller removes it."""
     usable = (
         not THOROUGH
+        and os.uname().sysname == "Linux"
         and os.access(_TMPFS, os.W_OK)
         and shutil.disk_usage(_TMPFS).free >= _MIN_FREE
         and not os.statvfs(_TMPFS).f_flag & os.ST_NOEXEC
