@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from execnet import Gateway
     from xdist.workermanage import WorkerController
 
+    from tests.support.browser import Browser
+
 ALONE = "alone"
 CONTAINER = "container "  # how the groups of such tests begin
 WAITING = ("tests/locks/", "tests/volumecheck/", "tests/testing/", "tests/codec/test_data_types.py")
@@ -101,6 +103,30 @@ def no_policy_outlives_its_module() -> Iterator[None]:
     yield
     for policy in policies():
         policy.close()
+
+
+@pytest.fixture
+def browser(window: Browser) -> Iterator[Browser]:
+    """An empty, light window."""
+    window.errors()
+    yield window
+    window.open("about:blank")
+    window.dark(False)
+    window.errors()
+
+
+@pytest.fixture(scope="session")
+def window(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    """One browser for all tests, which therefore run on one worker. In CI there must be one."""
+    from tests.support.browser import Browser, missing
+
+    if (reason := missing()) is not None:
+        if os.environ.get("CI"):
+            pytest.fail(reason)
+        pytest.skip(reason)
+    found = Browser(tmp_path_factory.mktemp("browser"))
+    yield found
+    found.close()
 
 
 @pytest.fixture
@@ -191,6 +217,8 @@ def _require_exempted(items: list[pytest.Item]) -> None:
 def _group(item: pytest.Item) -> str:
     if item.get_closest_marker("alone"):
         return ALONE
+    if "window" in item.fixturenames:
+        return "browser"
     name = item.nodeid if item.get_closest_marker("long") else item.nodeid.partition("::")[0]
     return CONTAINER + name if item.get_closest_marker("container") else name
 

@@ -217,8 +217,8 @@ def test_its_contents_can_be_listed(engine: Any) -> None:
     )
     installed = json.loads(said)
     assert installed.keys() >= {"cryptography", "msgpack", "laila-kit"}
-    found = {part["name"]: part["version"] for part in listed["components"]}
-    assert {name: found.get(name) for name in installed} == installed
+    # Pairs, because tzdata is both a Python package and a Debian package.
+    assert {(part["name"], part["version"]) for part in listed["components"]} >= installed.items()
     packages = {part["name"] for part in listed["components"] if part.get("purl", "").startswith("pkg:deb/")}
     assert packages >= {"base-files", "tzdata"}
 

@@ -38,6 +38,7 @@ def build_wheel(directory: Path) -> Path:
     build = "from setuptools import build_meta; build_meta.build_wheel('dist')"
     subprocess.run([sys.executable, "-c", build], cwd=directory, check=True, capture_output=True, timeout=300)
     (wheel,) = (directory / "dist").iterdir()
+    assert wheel.name.endswith("-py3-none-any.whl")
     return wheel
 
 

@@ -12,7 +12,7 @@ from tests.support.browser import Browser
 from tests.support.running_nodes import Nodes
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.xdist_group("browser")]
+pytestmark = pytest.mark.real
 
 
 def colour(browser: Browser, selector: str, name: str = "backgroundColor") -> str:

@@ -25,7 +25,7 @@ from tests.support.clock import ManualClock
 from tests.support.running_nodes import Nodes, Running
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.xdist_group("browser")]
+pytestmark = pytest.mark.real
 
 SLOW = 60.0
 """Seconds for what nodes do by themselves."""

@@ -1,4 +1,4 @@
-"""laila on a system that is like macOS (like_macos/), as a user who is not root; and its wheel."""
+"""laila on a system that is like macOS (like_macos/), as a user who is not root."""
 
 from __future__ import annotations
 
@@ -7,11 +7,9 @@ import hashlib
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
-import zipfile
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -180,17 +178,3 @@ def test_the_scripts_say_that_they_need_linux(tmp_path: Path) -> None:
         [ROOT / "tools/lab", "--help"], env=environment, capture_output=True, text=True, timeout=60
     )
     assert (done.returncode, "docs/library/platforms.md" in done.stderr) == (3, True)
-
-
-def test_the_wheel_is_pure_python_and_has_every_file(tmp_path: Path) -> None:
-    pytest.importorskip("setuptools", minversion="77")
-    shutil.copytree(ROOT / "laila", tmp_path / "laila", ignore=shutil.ignore_patterns("__pycache__"))
-    files = {str(file.relative_to(tmp_path)) for file in tmp_path.rglob("*") if file.is_file()}
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, tmp_path)
-    build = "from setuptools import build_meta; build_meta.build_wheel('dist')"
-    subprocess.run([sys.executable, "-c", build], cwd=tmp_path, check=True, capture_output=True, timeout=300)
-    (wheel,) = (tmp_path / "dist").iterdir()
-    assert wheel.name.endswith("-py3-none-any.whl")
-    with zipfile.ZipFile(wheel) as packed:
-        assert {name for name in packed.namelist() if name.startswith("laila/")} == files

@@ -97,6 +97,53 @@ class Browser:
         path.write_bytes(base64.b64decode(self._ask("GET", f"{self._session}/screenshot")))
         return path
 
+    def act(self, *sources: dict[str, Any]) -> None:
+        self._ask("POST", f"{self._session}/actions", {"actions": list(sources)})
+
+    def drag(self, start: tuple[int, int], end: tuple[int, int]) -> None:
+        """In pixels of the window."""
+        steps = [{"type": "pointerMove", "x": start[0], "y": start[1]}, {"type": "pointerDown", "button": 0}]
+        steps += [
+            {"type": "pointerMove", "x": end[0], "y": end[1], "duration": 50},
+            {"type": "pointerUp", "button": 0},
+        ]
+        self.act({"type": "pointer", "id": "mouse", "actions": steps})
+
+    def point(self, x: int, y: int) -> None:
+        self.act({"type": "pointer", "id": "mouse", "actions": [{"type": "pointerMove", "x": x, "y": y}]})
+
+    def click(self, x: int, y: int) -> None:
+        steps = [{"type": "pointerMove", "x": x, "y": y}, {"type": "pointerDown", "button": 0}]
+        self.act({"type": "pointer", "id": "mouse", "actions": [*steps, {"type": "pointerUp", "button": 0}]})
+
+    def wheel(self, x: int, y: int, by: int, *held: str) -> None:
+        """Turn it there, with keys held."""
+        turn = {"type": "scroll", "x": x, "y": y, "deltaX": 0, "deltaY": by}
+        idle = {"type": "pause"}
+        down = [{"type": "keyDown", "value": key} for key in held]
+        up = [{"type": "keyUp", "value": key} for key in held]
+        keys = {"type": "key", "id": "keys", "actions": [*down, idle, *up]}
+        self.act(
+            keys,
+            {"type": "wheel", "id": "wheel", "actions": [*[idle] * len(held), turn, *[idle] * len(held)]},
+        )
+
+    def press(self, *keys: str) -> None:
+        steps = [
+            step
+            for key in keys
+            for step in ({"type": "keyDown", "value": key}, {"type": "keyUp", "value": key})
+        ]
+        self.act({"type": "key", "id": "keys", "actions": steps})
+
+    def settle(self) -> None:
+        """Wait until what was asked for is painted."""
+        self._ask(
+            "POST",
+            f"{self._session}/execute/async",
+            {"script": "requestAnimationFrame(() => requestAnimationFrame(arguments[0]))", "args": []},
+        )
+
     def close(self) -> None:
         try:
             if self._session:

@@ -21,7 +21,6 @@ from laila.lab.report import render as report
 from laila.lab.report.result import RunResult, StepResult, Summary, Tile
 from laila.lab.report.run_folder import SavedRun, write_json
 from laila.lab.workloads import make
-from tests.support.browser import Browser
 
 NODES = tuple(f"node{number}" for number in range(1, 6))
 CUT = (0.2, 0.35)
@@ -204,54 +203,3 @@ def shop(path: Path) -> str:
     write_json(path / "result.json", result.to_dict())
     (path / "report.html").write_text(report.from_folder(path), encoding="utf-8")
     return (path / "report.html").as_uri()
-
-
-class Window(Browser):
-    """A browser whose mouse and keys can be used."""
-
-    def act(self, *sources: dict[str, Any]) -> None:
-        self._ask("POST", f"{self._session}/actions", {"actions": list(sources)})
-
-    def drag(self, start: tuple[int, int], end: tuple[int, int]) -> None:
-        """In pixels of the window."""
-        steps = [{"type": "pointerMove", "x": start[0], "y": start[1]}, {"type": "pointerDown", "button": 0}]
-        steps += [
-            {"type": "pointerMove", "x": end[0], "y": end[1], "duration": 50},
-            {"type": "pointerUp", "button": 0},
-        ]
-        self.act({"type": "pointer", "id": "mouse", "actions": steps})
-
-    def point(self, x: int, y: int) -> None:
-        self.act({"type": "pointer", "id": "mouse", "actions": [{"type": "pointerMove", "x": x, "y": y}]})
-
-    def click(self, x: int, y: int) -> None:
-        steps = [{"type": "pointerMove", "x": x, "y": y}, {"type": "pointerDown", "button": 0}]
-        self.act({"type": "pointer", "id": "mouse", "actions": [*steps, {"type": "pointerUp", "button": 0}]})
-
-    def wheel(self, x: int, y: int, by: int, *held: str) -> None:
-        """Turn it there, with keys held."""
-        turn = {"type": "scroll", "x": x, "y": y, "deltaX": 0, "deltaY": by}
-        idle = {"type": "pause"}
-        down = [{"type": "keyDown", "value": key} for key in held]
-        up = [{"type": "keyUp", "value": key} for key in held]
-        keys = {"type": "key", "id": "keys", "actions": [*down, idle, *up]}
-        self.act(
-            keys,
-            {"type": "wheel", "id": "wheel", "actions": [*[idle] * len(held), turn, *[idle] * len(held)]},
-        )
-
-    def press(self, *keys: str) -> None:
-        steps = [
-            step
-            for key in keys
-            for step in ({"type": "keyDown", "value": key}, {"type": "keyUp", "value": key})
-        ]
-        self.act({"type": "key", "id": "keys", "actions": steps})
-
-    def settle(self) -> None:
-        """Wait until what was asked for is painted."""
-        self._ask(
-            "POST",
-            f"{self._session}/execute/async",
-            {"script": "requestAnimationFrame(() => requestAnimationFrame(arguments[0]))", "args": []},
-        )
