@@ -1,5 +1,6 @@
 """Sphinx's configuration. `tools/docs` builds and serves the site; docs/internals/decisions.md has the reasons."""
 
+import atexit
 import gc
 import sys
 from pathlib import Path
@@ -7,7 +8,9 @@ from pathlib import Path
 import laila
 
 sys.path.insert(0, str(Path(__file__).parent / "site"))
-gc.set_threshold(200_000)  # a build creates millions of objects that stay, and each collection visits them
+# A build creates millions of objects that stay. Each collection visits them, also the one at the exit.
+gc.disable()
+atexit.register(gc.freeze)
 
 project = "laila"
 release = laila.__version__

@@ -37,7 +37,14 @@ class _CachedEnglish(SearchEnglish):
 def setup(app: Any) -> dict[str, bool]:
     app.add_search_language(_CachedEnglish)
     app.connect("source-read", _complete)
+    app.connect("html-page-context", _collapse_navigation, priority=400)  # before the theme's handler
     return {"parallel_read_safe": True}
+
+
+def _collapse_navigation(app: Any, page: str, template: str, context: dict[str, Any], tree: Any) -> None:
+    """The sidebar shows only titles. Unless it is collapsed, Sphinx copies all headings of the site for each page."""
+    toctree = context["toctree"]
+    context["toctree"] = lambda **options: toctree(**options | {"collapse": True})
 
 
 def _complete(app: Any, page: str, source: list[str]) -> None:

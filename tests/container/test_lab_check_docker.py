@@ -12,6 +12,7 @@ import pytest
 
 from laila.lab import run_registry
 from laila.lab.report import run_folder
+from tests.support.effort import slow_clients
 from tests.support.labs import collects, command, interrupted, lab, typed
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
@@ -25,8 +26,9 @@ def left(engine: Any, run_id: str) -> list[str]:
 
 
 @pytest.mark.long
-@pytest.mark.usefixtures("paced")
-def test_the_main_job_in_containers(engine: Any, tmp_path: Path) -> None:
+def test_the_main_job_in_containers(engine: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    slow_clients(monkeypatch.setattr, 0.2)
+    monkeypatch.setattr("laila.selfcheck.link_monitor.POLL_INTERVAL", 0.4)
     done = lab("check", "--driver", "docker", "--out", str(tmp_path))
     assert done.returncode == 0, done.stdout + done.stderr
     lines = done.stdout.splitlines()

@@ -18,6 +18,7 @@ import pytest
 
 import laila
 from tests.support import pages
+from tests.support.forked import Forked
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
@@ -49,7 +50,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]
             argv = [sys.executable, "-m", "laila.cli.main", "node", "--name", name, "--listen", address]
             argv += ["--status", "127.0.0.1:0", "--replicas", f"store={folder / name}"]
             log = stack.enter_context((folder / f"{name}.log").open("w"))
-            stack.callback(stack.enter_context(subprocess.Popen(argv, env=environ, stderr=log)).kill)
+            stack.callback(stack.enter_context(Forked(argv, env=environ, stderr=log)).kill)
         wait_until(lambda: all('"ready"' in log.read_text() for log in folder.glob("*.log")))
         replicas = ",".join(f"laila://{address}/store" for address in addresses.values())
         yield environ | {"LAILA_NODE": addresses["a"], "LAILA_REPLICATED": replicas}

@@ -16,6 +16,7 @@ import pytest
 
 from laila.lab import run_registry
 from laila.lab.report.result import RunVerdict
+from laila.selfcheck.nodes import DEFAULT_POOLS
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.steps import VOLUME_STEPS
 from laila.selfcheck.system import LailaSystem
@@ -35,7 +36,9 @@ from tests.support.labs import (
     states,
     typed,
     with_node,
+    with_pools,
 )
+from tests.support.tiny_labs import tiny_toml
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -47,8 +50,10 @@ def test_correct_nodes_pass_every_drill_and_leave_only_the_report(
 ) -> None:
     """The load has no time of its own here: as on a slow machine, it must go on until it has done enough."""
     monkeypatch.setattr("laila.selfcheck.steps.replicas._TURNS", 1)
+    monkeypatch.setattr("laila.selfcheck.steps.replicas._ROUNDS", 1)
     at_once = replace(QUICK, workers=1, load_duration=0.0, volume_check_duration=1.0, repair_within=0.1)
     topology = replace(replicated(), volumes=shared_volume().volumes, clocks=True).completed()
+    topology = with_pools(topology, DEFAULT_POOLS[1:2])  # the main job works on the other pools too
     steps = (*LailaSystem().steps(topology), *LailaSystem().final_steps(topology))
     result, folder = run_check(topology, "process", tmp_path, steps=steps, thresholds=at_once)
     assert result.verdict is RunVerdict.OK, result.bad_steps or result.sentence
@@ -220,9 +225,11 @@ def test_an_interrupted_up_leaves_nothing() -> None:
 
 @collects
 def test_gc_removes_what_a_killed_run_left_and_leaves_living_runs_alone(tmp_path: Path) -> None:
-    up = typed("up", "--nodes", "2", "--driver", "process")
+    topology = tmp_path / "tiny.toml"
+    topology.write_text(tiny_toml())
+    up = typed("up", str(topology), "--driver", "process")
     persistent_run = up.stdout.partition("\nup: ")[2].split()[0]
-    words = command("check", "replicated", "--nodes", "2", "--driver", "process", "--out", str(tmp_path))
+    words = command("check", str(topology), "--faults", "none", "--time", "600", "--out", str(tmp_path))
     with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as killed:
         assert killed.stdout is not None
         assert any("start nodes" in line for line in killed.stdout)

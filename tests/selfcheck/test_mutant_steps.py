@@ -41,8 +41,8 @@ FINDINGS = {
 }
 """The step that must fail with each mutant, and what it must say."""
 TOGETHER = (
-    "never_sent+selfish+exists_anywhere+unrepaired_forget+no_catch_up+old_quorum+blank_counts",
-    "cached_names+wall_clock",
+    "selfish+exists_anywhere+unrepaired_forget+no_catch_up+old_quorum+blank_counts",
+    "cached_names+wall_clock+never_sent",
 )
 """The usual suite starts nodes twice, for mutants that do not hide each other."""
 

@@ -148,21 +148,15 @@ def lose_power(context: FaultContext) -> str:
     return proof
 
 
-def test_versions_that_are_only_in_the_log_survive_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def early_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replicas write half of the artifacts to their files, and the other half only to the log."""
     settings = (
-        "from laila.stores.replicated.storage import replica_log; replica_log.BUSY_THRESHOLD = 0; "
+        f"from laila.stores.replicated.storage import replica_log; replica_log.BUSY_THRESHOLD = {EACH // 2}; "
         "from laila.stores.replicated.model import timeouts; vars(timeouts.DEFAULT_TIMEOUTS).update(log_idle=3600)"
     )
     (tmp_path / "sitecustomize.py").write_text(f"import sys\nif 'node' in sys.orig_argv:\n    {settings}\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    with three_nodes() as context:
-        acknowledged = write(context.driver)
-        states = [Path(context.driver.files.state_path(name)) for name in context.driver.topology.names]
-        assert sum(any(state.glob("replica/.laila/log/*")) for state in states) >= 2
-        lose_power(context)
-        assert lost(context.driver, acknowledged) == []
 
 
 def test_nodes_that_acknowledge_before_they_fsync_lose_what_they_acknowledged(
@@ -183,6 +177,7 @@ def test_nodes_that_acknowledge_before_they_fsync_lose_what_they_acknowledged(
     assert intact == [], f"they lost nothing: {missing}"
 
 
+@pytest.mark.usefixtures("early_log")
 def test_what_was_acknowledged_survives_a_power_failure_of_all() -> None:
     """In pools, in replicas, and on a shared volume, where no node may see a version rolled back."""
     with three_nodes(replace(replicated(), volumes=shared_volume().volumes).completed()) as context:
@@ -194,12 +189,14 @@ def test_what_was_acknowledged_survives_a_power_failure_of_all() -> None:
             assert read["print"] == made["print"]
         writer.close()
         reader.close()
-        acknowledged = write(driver)
         locks = partial(open_client, driver, "node1", client_argv(driver, "node1", "locks"))
         with closing(locks()) as client:  # if the lab's own counter were lost, the locks would get the blame
             client.must("write", key="counter", value=1, timeout=30)
         alone = [one.why for one in driver.require(Disks).storage(["node1"])]
         assert alone == ["", "is also mounted by node2, node3, whose power stays on"]
+        acknowledged = write(driver)
+        states = [Path(driver.files.state_path(name)) for name in driver.topology.names]
+        assert sum(any(state.glob("replica/.laila/log/*")) for state in states) >= 2
         assert "on 4 disks (node1, node2, node3, volume.shared)" in lose_power(context)
         assert lost(driver, acknowledged) == []
         with closing(locks()) as client:

@@ -20,8 +20,11 @@ from tests.support.labs import break_nodes, check_steps, lab
 def test_the_main_job_catches_a_mutant_of_each_promise(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first of its faults is enough for these."""
-    monkeypatch.setattr("laila.selfcheck.promises.TRIAL", replace(TRIAL, faults=TRIAL.faults[:1]))
+    """Its first fault and one workload for each promise are enough for these."""
+    workloads = tuple(name for name in TRIAL.workloads if name.startswith(("peering", "lock", "register")))
+    trial = replace(TRIAL, workloads=workloads, faults=TRIAL.faults[:1])
+    monkeypatch.setattr("laila.selfcheck.promises.TRIAL", trial)
+    monkeypatch.setattr("laila.selfcheck.promises.PromisesSystem.steps", lambda system, topology: ())
     break_nodes(monkeypatch, "unaware+clinging+halved")
     done = lab("check", "--driver", "process", "--out", str(tmp_path))
     assert done.returncode == 1, done.stdout

@@ -14,8 +14,8 @@ def amount(usual: T, thorough: T) -> T:
     return thorough if THOROUGH else usual
 
 
-def slow_clients(patch: Callable[[str, Any], object]) -> None:
-    """Let the clients of trials pause 0.07 s longer before each operation, also before a kill. At their usual speed
+def slow_clients(patch: Callable[[str, Any], object], extra: float = 0.07) -> None:
+    """Let the clients of trials pause `extra` seconds longer before each operation, also before a kill. Otherwise
     they take both processors for the whole trial. `patch` is the `setattr` of a MonkeyPatch.
     """
     from laila.lab.run.client import ClientProcess
@@ -23,5 +23,5 @@ def slow_clients(patch: Callable[[str, Any], object]) -> None:
     pause = ClientProcess._pause
     patch(
         "laila.lab.run.client.ClientProcess._pause",
-        lambda client, seconds, refused: pause(client, seconds + 0.07, True),
+        lambda client, seconds, refused: pause(client, seconds + extra, True),
     )

@@ -19,7 +19,6 @@ from laila.testing import Lab
 from laila.testing.containers import LailaCluster, LailaContainer
 from tests.support.compose_projects import IMAGE, need_testcontainers
 from tests.support.ports import free_port
-from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.container
 
@@ -82,8 +81,8 @@ def test_nodes_repair_the_replica_that_the_test_cannot_reach(cluster: LailaClust
         with lab.fault("reset:again=1@test/node1"):
             save(store, "during")
             assert store.load("during").texts == ["during"]
-            node = cluster.nodes["node1"]
-            wait_until(lambda: node.exec("test -e replica/during.maif").exit_code == 0, "the repair")
+            repaired = "until test -e replica/during.maif; do sleep 0.2; done"
+            assert cluster.nodes["node1"].exec(["timeout", "120", "sh", "-c", repaired]).exit_code == 0
         assert lab.manual.injected[0].traffic["node1", "test"] > 0
 
 

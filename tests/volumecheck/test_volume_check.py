@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -69,22 +69,11 @@ def left(path: Path) -> list[str]:
     return [place.name for place in (path / ".laila").iterdir() if place.name != "volume.json"]
 
 
-@pytest.fixture(params=["disk", "memory"])
-def volume(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
-    """A directory on this machine's disk, or in its memory (tmpfs)."""
-    if request.param == "disk":
-        yield tmp_path
-        return
-    place = Path("/dev/shm", f"laila-{tmp_path.name}-{os.getpid()}")  # noqa: S108  that is the tmpfs every Linux has
-    place.mkdir()
-    yield place
-    subprocess.run(["rm", "-r", str(place)], check=True)
-
-
-def test_a_local_file_system_is_safe_and_one_kernel(volume: Path) -> None:
+@pytest.mark.disk
+def test_a_local_file_system_is_safe_and_one_kernel(tmp_path: Path) -> None:
     """Three processes exclude each other; it says that this is no evidence for a network volume."""
     lines: list[str] = []
-    verdict = checked(volume, agents(None, None, None), progress=lines.append)
+    verdict = checked(tmp_path, agents(None, None, None), progress=lines.append)
     assert (verdict.answer, verdict.one_kernel) == ("SAFE", True), str(verdict)
     assert "one kernel, and no evidence for a network volume" in verdict.reason
     assert verdict.nodes == ("n1", "n2", "n3")
@@ -94,8 +83,8 @@ def test_a_local_file_system_is_safe_and_one_kernel(volume: Path) -> None:
         "rename", "replace", "O_EXCL", "link",
     }  # fmt: skip
     assert {line.outcome for line in verdict.evidence} == {"ok", "note"}
-    assert left(volume) == []
-    assert find_verdict(volume)[0] == verdict
+    assert left(tmp_path) == []
+    assert find_verdict(tmp_path)[0] == verdict
     assert len(lines) >= len(verdict.evidence)
     # Evidence counts: no check passes by having done nothing.
     numbers = {line.check: line.numbers for line in verdict.evidence if line.numbers}

@@ -149,24 +149,6 @@ def test_nor_is_it_for_machines() -> None:
         check.choose_driver(argparse.Namespace(driver="auto", image="mine:1"), on_hosts("10.0.0.1"))
 
 
-KUBECONFIG = """
-current-context: far
-contexts: [{name: far, context: {cluster: far, user: somebody}}]
-clusters: [{name: far, cluster: {server: "https://127.0.0.1:1"}}]
-users: [{name: somebody, user: {token: nothing}}]
-"""
-
-
-def test_it_is_for_pods_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As far as the cluster itself, which does not answer here."""
-    (tmp_path / "config").write_text(KUBECONFIG)
-    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "config"))
-    unset = dict.fromkeys(("nodes", "volume", "context", "confirm_namespace"))
-    options = argparse.Namespace(topology="replicated", driver="kubernetes", image="mine:1", **unset)
-    with pytest.raises(LabError, match=r"127\.0\.0\.1"):
-        check.choose_driver(options, check.load_topology(options))
-
-
 def on_hosts(address: str) -> Topology:
     found = replicated()
 

@@ -17,6 +17,7 @@ from laila.lab.report.recheck import recheck
 from laila.lab.run.plan import Plan
 from laila.testing import Lab, at_end, sometimes
 from tests.support.compose_projects import ROOT, need_engine
+from tests.support.inner_pytest import run_pytest
 from tests.support.ledger import Ledger, write_topology
 
 pytestmark = pytest.mark.real
@@ -120,11 +121,11 @@ def test_a_fault_that_the_system_does_not_recover_from_is_a_violation(tmp_path: 
 def test_the_pytest_option_turns_a_run_into_a_campaign(tmp_path: Path) -> None:
     write_topology(tmp_path, dedupe=False, more=ONLY_DROPS)
     (tmp_path / "test_it.py").write_text(
-        "import pytest\nfrom laila.lab.campaign import shrink\nshrink.ATTEMPTS = 0\n"
+        "import pytest\nfrom laila.lab.campaign import shrink\nshrink.ATTEMPTS, shrink.CONFIRMATIONS = 0, 1\n"
         "@pytest.mark.lab('ledger.toml')\ndef test_it(lab):\n    lab.run()\n"
     )
-    argv = [sys.executable, "-m", "pytest", "--lab-campaign", "600"]
-    done = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
+    SavedSchedules(tmp_path / "lab-runs", "ledger", ["Ledger"]).add(CULPRIT)  # shortens the search
+    done = run_pytest(tmp_path, "--lab-campaign", "600", timeout=300)
     assert f'again: lab.run(Ledger, faults="{CULPRIT}", settle=0).check()' in done.stdout, done.stdout
 
 

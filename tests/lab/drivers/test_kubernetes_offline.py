@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import builtins
 import json
 import os
@@ -15,6 +16,7 @@ import pytest
 import yaml
 
 from laila import topologies
+from laila.cli.lab import check
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers, run_registry, topology, topology_file
 from laila.lab.drivers.kubernetes import manifests, namespace, pod_status
@@ -70,6 +72,14 @@ def test_gc_finds_only_the_namespaces_of_this_registry() -> None:
     run = run_of(replicated())
     listed = [metadata(run, "mine"), metadata(run, "other"), {**metadata(run, "mine"), "name": "copy"}]
     assert list(namespace.labelled_runs(listed, "mine")) == [(run.run_id, "check", str(run.controller))]
+
+
+def test_the_image_option_is_accepted_for_pods(nobody: str) -> None:
+    """The command gets as far as the cluster, which does not answer."""
+    unset = dict.fromkeys(("nodes", "volume", "context", "confirm_namespace"))
+    options = argparse.Namespace(topology="replicated", driver="kubernetes", image="mine:1", **unset)
+    with pytest.raises(LabError, match=r"127\.0\.0\.1"):
+        check.choose_driver(options, check.load_topology(options))
 
 
 def test_a_registry_has_one_name_for_good() -> None:
