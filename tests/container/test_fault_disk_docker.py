@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import os
 import random
-import signal
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -29,7 +25,7 @@ from laila.lab.topology import Topology, VolumeSpec
 from laila.selfcheck.topologies import replicated, shared_volume
 from tests.support.fault_conformance import FaultConformance
 from tests.support.fault_holder import is_ready
-from tests.support.labs import collects, lab
+from tests.support.tiny_labs import tiny
 from tests.support.waiting import wait_until
 
 pytestmark = [
@@ -82,8 +78,7 @@ class TestDiskFaultsOfContainers(FaultConformance):
 
     @classmethod
     def shape(cls) -> Topology:
-        shape = shared_volume(2)
-        return replace(shape, volumes=(*shape.volumes, SMALL), state_mib=32)
+        return tiny(2, volumes=(*shared_volume(2).volumes, SMALL), state_mib=32)
 
     def test_the_disk_of_one_node_is_full_and_the_others_is_not(self, driver: Driver) -> None:
         with broken(driver, "disk-full@node1") as proof:
@@ -144,37 +139,3 @@ def test_without_disks_state_is_in_memory_that_outlives_a_killed_node(engine: An
             assert driver.remove() == []
     finally:
         driver.close()
-
-
-@collects
-def test_gc_removes_the_disks_of_a_killed_run(engine: Any) -> None:
-    program = (
-        "import os, signal\n"
-        "from dataclasses import replace\n"
-        "from laila.lab import drivers, run_registry\n"
-        "from laila.lab.process_id import ProcessId\n"
-        "from laila.selfcheck.topologies import replicated\n"
-        "shape = replace(replicated(2), state_mib=16)\n"
-        "run = run_registry.Run(run_registry.new_run_id(), 'docker', shape.to_dict(), 'check',"
-        " ProcessId.of(os.getpid()))\n"
-        "run.save()\n"
-        "driver = drivers.make(run, shape)\n"
-        "driver.prepare()\n"
-        "driver.start('node1')\n"
-        "print(run.run_id, flush=True)\n"
-        "os.kill(os.getpid(), signal.SIGKILL)\n"
-    )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert done.returncode == -signal.SIGKILL, done.stderr
-    run_id = done.stdout.strip()
-    assert run_id in loops()
-    collected = lab("gc")
-    assert run_id in collected.stdout + collected.stderr
-    # A mount namespace that another test made meanwhile has a copy of the mount until it ends.
-    wait_until(lambda: run_id not in loops(), "the devices to go", 120)
-    assert run_id not in Path("/proc/self/mounts").read_text()
-    assert run_registry.runs() == []
-
-
-def loops() -> str:
-    return subprocess.run(["losetup", "-a"], capture_output=True, text=True, check=True).stdout

@@ -1,6 +1,6 @@
 """Faults of services of a compose project: one of each sort that the driver does in its own way.
 
-test_wheel.py partitions and pauses such services.
+test_wheel.py partitions and pauses such services, and test_redis_check.py kills one.
 """
 
 from __future__ import annotations
@@ -18,13 +18,10 @@ from tests.support.fault_conformance import FaultConformance
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 
 
-@pytest.mark.thorough(but=["then[kill"])
+@pytest.mark.thorough
 class TestFaultsOfServices(FaultConformance):
     driver_name = "compose"
-    specs: ClassVar[tuple[str, ...]] = (
-        "kill@node1",
-        "power-loss@node1",
-    )
+    specs: ClassVar[tuple[str, ...]] = ("power-loss@node1",)
     turns: ClassVar[tuple[str, ...]] = ("partition@node1/node2",)
     heals_alone = True
     test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself

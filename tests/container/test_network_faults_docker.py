@@ -17,10 +17,10 @@ from laila.lab.drivers.docker.fault_agents import AGENT_LABEL, MODE_VARIABLE
 from laila.lab.faults import fault_journal, healing
 from laila.lab.run import persistent_labs
 from laila.lab.topology import Topology
-from laila.selfcheck.topologies import replicated
 from tests.support import fault_holder
 from tests.support.effort import amount
 from tests.support.fault_conformance import FaultConformance, made
+from tests.support.tiny_labs import tiny
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 
 @pytest.mark.thorough(but=["seen_while_it_lasts", "its_agents_are_killed", "detached_fault"])
 class TestNetworkFaultsOfContainers(FaultConformance):
-    """Partitions are among the turns, and latency is in TestBySideContainers."""
+    """Partitions are among the turns, latency is in TestBySideContainers, and the main job has a plain `one-way`."""
 
     test_it_can_be_done_here = None  # each fault is injected below
     driver_name = "docker"
@@ -36,7 +36,6 @@ class TestNetworkFaultsOfContainers(FaultConformance):
     heals_alone = True
     specs: ClassVar[tuple[str, ...]] = (
         *amount((), ("isolate@node2",)),  # the main job in containers has it
-        "one-way@node1/node2",
         "one-way:new=1@node3",
         "loss:percent=25@node1",
         "bandwidth:kbit=800@node1/node3",
@@ -161,7 +160,7 @@ class TestBySideContainers(FaultConformance):
 
     @classmethod
     def shape(cls) -> Topology:
-        return replicated(2)
+        return tiny(2)
 
     def sides(self, driver: Driver, engine: Any) -> list[Any]:
         labels = [f"{RUN_LABEL}={driver.run.run_id}", AGENT_LABEL]

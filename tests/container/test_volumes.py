@@ -36,7 +36,7 @@ FUSE = {
 def nodes(
     request: pytest.FixtureRequest, volumes_image: str, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Cluster]:
-    """Three nodes on a volume of the kind that the test names, the same for all tests of that kind."""
+    """Nodes on a volume of the kind that the test names, the same for all tests of that kind."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LAILA_LAB_HOME", str(tmp_path_factory.mktemp("volumes-home")))
         with cluster(request.param) as made:
@@ -184,10 +184,11 @@ def test_a_minority_cannot_write_and_the_majority_brings_it_back(nodes: Cluster)
 @on("sshfs", "glusterfs")
 def test_a_node_ends_in_order_with_its_own_exit_code(nodes: Cluster) -> None:
     """SIGTERM reaches the node through what started it, and nothing that it mounted holds it back."""
-    assert nodes.driver.stop("node3", grace=60) == 0
-    log = nodes.driver.logs("node3").decode()
+    name = nodes.names[-1]
+    assert nodes.driver.stop(name, grace=60) == 0
+    log = nodes.driver.logs(name).decode()
     assert '"stopped"' in log.splitlines()[-1]
-    nodes.start("node3")
+    nodes.start(name)
 
 
 def run_once(engine: Any, secret: Path, **environment: str) -> tuple[int, str]:

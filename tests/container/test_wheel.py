@@ -29,6 +29,14 @@ from tests.support.pages import ROOT
 
 pytestmark = pytest.mark.container
 NOBODY = 65534
+PRELUDE = """
+import time, pytest, test_app
+
+class Client(test_app.Client):
+    def invoke(self, op):
+        time.sleep(0.1)  # at their usual speed, the clients and nodes take both processors
+        return super().invoke(op)
+"""
 
 
 def build_wheel(directory: Path) -> Path:
@@ -115,7 +123,9 @@ def test_the_readmes_test_passes_as_a_campaign(user: User) -> None:
     """A campaign includes the trial as it is written, and a trial has each of its faults however short it is."""
     (block,) = (block for block in pages.blocks("README.md") if block.section == "Test your own system")
     test = block.text.replace("time=20", "time=1")
-    (user.home / "test_readme.py").write_text(f"from test_app import Client, pytest\n{test}")
+    (user.home / "test_readme.py").write_text(PRELUDE + test)
+    compose = user.home / "compose.yaml"  # each health check costs 0.1 s of processor time
+    compose.write_text(compose.read_text().replace("interval: 2s", "interval: 5s"))
     # Saved schedules are tried whatever the budget, so the search does not depend on this machine's speed.
     saved = SavedSchedules(user.home / "lab-runs", "keyvalue", ["register"])
     saved.add("drop-request@east/leader")

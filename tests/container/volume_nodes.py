@@ -1,4 +1,4 @@
-"""Three nodes on a shared volume, and links to their hands: what tests of volumes in containers stand on."""
+"""Nodes on a shared volume, and links to their hands: what tests of volumes in containers stand on."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from laila.selfcheck.topologies import shared_volume
 from laila.volumecheck import check
 from laila.volumecheck.nodes import PROBE, NodeLink, step_error
 from laila.volumecheck.verdict import VolumeVerdict
+from tests.support.effort import amount
 from tests.support.fault_holder import is_ready
 from tests.support.waiting import wait_until
 
@@ -104,8 +105,8 @@ class Cluster:
 
 @contextmanager
 def cluster(kind: str) -> Iterator[Cluster]:
-    """Three healthy nodes on a volume of this kind; nothing of them is left afterwards."""
-    shape = shared_volume(3, kind=kind)
+    """Healthy nodes on a volume of this kind; nothing of them is left afterwards."""
+    shape = shared_volume(amount(2, 3), kind=kind)
     controller = ProcessId.of(os.getpid())
     run = run_registry.Run(run_registry.new_run_id(), "docker", shape.to_dict(), "check", controller)
     run.save()

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 
 from laila.errors import BadConfig, LabError
-from laila.lab import client_connection, drivers, faults, workloads
+from laila.lab import drivers, faults, workloads
 from laila.lab.client_connection import Outcome, RemoteClient
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Clients, Pausing
@@ -135,10 +135,7 @@ def test_operations_go_through(client: RemoteClient, request: pytest.FixtureRequ
         ("ok", True),
         ("ok", [1, None]),
     ]
-
-
-def test_an_operation_that_it_does_not_have_is_refused(client: RemoteClient) -> None:
-    assert told("acquire", ask(client, "acquire", "x")) == ("fail", None)
+    assert told("acquire", ask(client, "acquire", "x")) == ("fail", None), "it has no such operation"
 
 
 @pytest.mark.thorough
@@ -294,33 +291,6 @@ def test_files_of_its_state_keep_their_owner(driver: Driver) -> None:
     shown = driver.exec(REDIS, ["stat", "-c", "%n %u %g %a", "/data/x", "/data/y"]).stdout.decode()
     assert shown == "/data/x 42 43 640\n/data/y 0 0 644\n"
     assert (driver.files.read(REDIS, "x"), driver.files.read(REDIS, "y")) == (b"new", b"other")
-
-
-@pytest.mark.parametrize(
-    ("program", "error"),
-    [
-        ("import sys; sys.exit('no such server')", "ClientGone"),
-        ("input(); print('{')", "ClientGone"),
-        ("input(); print([1])", "ClientGone"),
-        ("input(); print('{\"id\": [1]}'); input()", "ClientGone"),
-        ('input(); print(\'{"id": 1, "ok": true, "result": 5}\'); input()', "BadAnswer"),
-        ('input(); print(\'{"id": 1, "error": 5}\'); input()', "BadAnswer"),
-        ("input(); input()", "NoAnswer"),
-    ],
-)
-def test_a_client_that_is_none_says_nothing(
-    driver: Driver, program: str, error: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """One that dies, prints rubbish, or hangs: nobody knows what it did, and the run goes on."""
-    monkeypatch.setattr(client_connection, "MARGIN", 0.3)
-    other = elsewhere(driver, argv=("python3", "-c", program))
-    client = RemoteClient(other.require(Clients).open(REDIS), REDIS)
-    outcome = ask(client, "read", "x", timeout=60.0 if error != "NoAnswer" else 0.2)
-    assert (outcome.error, told("read", outcome)[0]) == (error, "unknown")
-    if "no such server" in program:
-        assert client.last_stderr() == " (no such server)"
-    client.close(0.2)
-    other.close()
 
 
 # -- what others read

@@ -14,7 +14,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab import drivers, run_registry
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import Driver, NodeState
-from laila.lab.drivers.capabilities import Packets, Pausing
+from laila.lab.drivers.capabilities import Packets
 from laila.lab.drivers.compose.driver import ComposeDriver
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.containers import copy_files
@@ -23,7 +23,7 @@ from laila.lab.run.system import system_of
 from laila.selfcheck.system import LailaSystem
 from laila.selfcheck.topologies import replicated, shared_volume
 from laila.topologies import load
-from tests.support.compose_projects import IMAGE, ROOT, need_engine, new_run, project, running, write
+from tests.support.compose_projects import IMAGE, ROOT, need_engine, new_run, running, write
 from tests.support.driver_conformance import DriverConformance
 from tests.support.labs import collects, only, open_client, run_check
 from tests.support.waiting import wait_until
@@ -44,19 +44,20 @@ def _engine() -> None:
     but=[
         "file_says",
         "health_check",
-        "killed_node",
         "absent",
         "peer_addresses",
-        "removal",
         "another_command",
         "secret",
-        "stopped_node",
     ]
 )
 class TestComposeDriver(DriverConformance):
     """The shipped file of replicated."""
 
     driver_name: ClassVar[str] = "compose"
+    # These use the docker driver's code. TestShop stops and kills a service, and test_redis_check.py needs its state.
+    test_a_killed_node_keeps_its_state_and_takes_programs_with_it = None
+    test_a_stopped_node_ends_by_itself_and_keeps_its_log = None
+    test_removal_takes_all_of_this_run_and_nothing_of_another = None
 
     @pytest.fixture(autouse=True)
     def _needs_engine(self, _engine: None) -> None:
@@ -248,19 +249,8 @@ def up(driver: Driver, service: str) -> bool:
     return str(driver._project.container(service).status) == "running"
 
 
-def test_a_node_waits_for_nodes_that_it_needs(tmp_path: Path) -> None:
-    file = write(tmp_path, SHOP, FOREIGN)
-    shape = load(str(file))
-    assert shape.names == ("db", "web", "front"), "in the order in which they can be started"
-    with running(file) as driver:
-        for name in reversed(shape.names):
-            driver.start(name)
-            assert {driver.state(one) for one in shape.names} == {NodeState.RUNNING}
-        assert driver.files.state_path("db") == "/data"
-        with pytest.raises(
-            BadConfig, match=r"the state directory of web is unknown: it mounts no volume; set `state`"
-        ):
-            driver.files.state_path("web")
+def test_nodes_come_in_the_order_in_which_they_can_start(tmp_path: Path) -> None:
+    assert load(str(write(tmp_path, SHOP, FOREIGN))).names == ("db", "web", "front")
 
 
 @pytest.mark.thorough
@@ -364,33 +354,6 @@ def test_what_a_killed_controller_left_is_collected(tmp_path: Path) -> None:
 
 
 # -- projects that run already
-
-
-def test_a_project_that_runs_already_is_left_as_it_was(tmp_path: Path) -> None:
-    text = f"""services:
-  a: {{image: "{IMAGE}", {ASLEEP}}}
-  b: {{image: "{IMAGE}", {ASLEEP}}}
-"""
-    file = tmp_path / "compose.yaml"
-    file.write_text(text)
-    with project(file) as name:
-        topology = tmp_path / "mine.toml"
-        topology.write_text(f'attach = "{name}"\n{FOREIGN}')
-        shape = load(str(topology))
-        assert (shape.names, drivers.choose("auto", shape).name) == (("a", "b"), "compose")
-        driver = drivers.make(new_run(shape), shape)
-        driver.prepare()
-        ids = {node: driver.exec(node, ["cat", "/etc/hostname"]).stdout for node in shape.names}
-        driver.start("a")  # as a check begins; it runs already
-        driver.require(Pausing).pause("a")
-        driver.kill("b")
-        with persistent_labs.attached(driver.run) as another:  # as gc has it
-            assert another.remove() == []
-        assert {node: driver.state(node) for node in shape.names} == dict.fromkeys(
-            shape.names, NodeState.RUNNING
-        )
-        assert {node: driver.exec(node, ["cat", "/etc/hostname"]).stdout for node in shape.names} == ids
-        driver.close()
 
 
 def test_a_project_that_does_not_run_is_answered_with_those_that_do(tmp_path: Path) -> None:

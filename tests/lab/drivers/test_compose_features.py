@@ -119,6 +119,13 @@ class TestShop:
         assert shop.topology.names == ("db", "retry", "web", "worker", "worker-2", "zebra")
         assert {shop.state(name) for name in shop.topology.names} == {NodeState.RUNNING}
 
+    def test_the_only_volume_of_a_node_is_its_state_directory(self, shop: ComposeDriver) -> None:
+        assert shop.files.state_path("db") == "/data"
+        with pytest.raises(
+            BadConfig, match="the state directory of worker is unknown: it mounts no volume; set `state`"
+        ):
+            shop.files.state_path("worker")
+
     def test_the_override_file_applies(self, shop: ComposeDriver) -> None:
         assert said(shop, "db", "echo $MODE") == "overridden\n"
 

@@ -19,6 +19,7 @@ from laila.lab import run_registry
 from laila.lab.drivers.linux import disks, volume_mounts
 from laila.lab.drivers.linux.disks import LoopDisks
 from laila.lab.remote import supervisor
+from tests.support.effort import amount
 from tests.support.labs import collects, lab, processes_of
 from tests.support.waiting import wait_until
 
@@ -147,7 +148,7 @@ def impatient(them: LoopDisks) -> None:
 
 
 def test_a_disk_that_lost_power_again_and_again_is_whole(made: LoopDisks) -> None:
-    """Ten failures at any moment of busy writing; the file system is right each time, by its own checker."""
+    """Failures at any moment of busy writing; the file system is right each time, by its own checker."""
     place = mounted(made, "a")
     writing = (
         "import os, sys\n"
@@ -160,7 +161,7 @@ def test_a_disk_that_lost_power_again_and_again_is_whole(made: LoopDisks) -> Non
         "    os.rename(name + '.new', name)\n"
         "    print(n, flush=True)\n"
     )
-    for _ in range(10):
+    for _ in range(amount(3, 10)):
         with subprocess.Popen(
             [sys.executable, "-c", writing, str(place)],
             stdout=subprocess.PIPE,

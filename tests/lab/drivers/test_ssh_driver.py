@@ -43,6 +43,7 @@ from laila.selfcheck.system import PACKAGE
 from laila.selfcheck.topologies import replicated
 from tests.support import fault_holder, forked
 from tests.support.driver_conformance import DriverConformance
+from tests.support.effort import amount
 from tests.support.fault_conformance import FaultConformance, holding
 from tests.support.killed_controller import DIAL, breaking, collected, kill_when, run_of
 from tests.support.labs import collects, open_client, run_check, secret_file, states
@@ -680,8 +681,8 @@ class TestVolumes:
 
 
 @pytest.mark.container
-def test_three_machines_peer(hosts: Machines, tmp_path: Path) -> None:
-    result, _ = run_check(hosts.place(replicated(3)), "ssh", tmp_path, steps=READY)
+def test_machines_peer(hosts: Machines, tmp_path: Path) -> None:
+    result, _ = run_check(hosts.place(replicated(amount(2, 3))), "ssh", tmp_path, steps=READY)
     assert set(states(result).values()) == {"ok"}, result
     assert result.left_behind == ()
     assert [machine.run("ls", "/root") for machine in hosts.each] == [""] * 3

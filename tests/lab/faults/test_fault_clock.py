@@ -36,6 +36,7 @@ SOURCE = Path(clock.__file__).with_name("clockshift.c")
 class ClockFaults(FaultConformance):
     specs: ClassVar[tuple[str, ...]] = ("clock:seconds=-7200@*",)
     test_it_heals_when_its_controller_and_its_agents_are_killed = None  # they have no agents
+    test_it_heals_when_its_controller_is_interrupted = None  # they start no program that Ctrl-C could reach
 
     @classmethod
     def shape(cls) -> Topology:
@@ -122,10 +123,10 @@ class TestClocksOfProcesses(ClockFaults):
 
 
 @pytest.mark.container
-@pytest.mark.thorough(but=["seen_while_it_lasts"])
+@pytest.mark.thorough
 class TestClocksOfContainers(ClockFaults):
     driver_name = "docker"
-    test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
+    test_it_is_seen_while_it_lasts_and_only_then = None  # in the lab of TestLifeOfContainers
 
 
 def test_nodes_that_were_not_started_for_it_have_no_such_clock(lab_home: Path) -> None:

@@ -42,6 +42,7 @@ class DamageFaults(FaultConformance):
     )
     turns: ClassVar[tuple[str, ...]] = ("flip:files=probe/one.bin@node1+truncate:files=probe/two.bin@*",)
     test_it_heals_when_its_controller_and_its_agents_are_killed = None  # they have no agents
+    test_it_heals_when_its_controller_is_interrupted = None  # they start no program that Ctrl-C could reach
 
     @classmethod
     def shape(cls) -> Topology:
@@ -292,7 +293,7 @@ class TestDamageToProcesses(DamageFaults):
 
 
 @pytest.mark.container
-@pytest.mark.thorough(but=["seen_while_it_lasts"])
+@pytest.mark.thorough
 class TestDamageToContainers(DamageFaults):
     driver_name = "docker"
     specs: ClassVar[tuple[str, ...]] = DamageFaults.specs[:1]
@@ -301,7 +302,7 @@ class TestDamageToContainers(DamageFaults):
     test_what_never_changes_cannot_be_rolled_back = None
     test_without_a_file_nothing_is_damaged = None
     test_the_seed_chooses_the_file_and_the_bit = None
-    test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
+    test_it_is_seen_while_it_lasts_and_only_then = None  # in the lab of TestLifeOfContainers
 
 
 @pytest.mark.thorough

@@ -27,6 +27,7 @@ class LimitFaults(FaultConformance):
     specs: ClassVar[tuple[str, ...]] = ("oom@node1", "nofile@node2")
     turns: ClassVar[tuple[str, ...]] = ("oom@node1+nofile@node2",)
     test_it_heals_when_its_controller_and_its_agents_are_killed = None  # they have no agents
+    test_it_heals_when_its_controller_is_interrupted = None  # they start no program that Ctrl-C could reach
 
     @classmethod
     def shape(cls) -> Topology:
@@ -39,7 +40,7 @@ class LimitFaults(FaultConformance):
             [one.soft for one in open_files(driver, "node2")],
         ]
         context = fault_holder.context_of(driver, SEED)
-        for spec in self.specs:
+        for spec in LimitFaults.specs:
             fault = faults.make(context, FaultSpec.parse(spec))
             entry = fault_journal.inject(fault)
             fault.prove()
@@ -53,6 +54,7 @@ class LimitFaults(FaultConformance):
 class ProcessLimits(FaultConformance):
     specs: ClassVar[tuple[str, ...]] = ("pids@*",)
     test_it_heals_when_its_controller_and_its_agents_are_killed = None
+    test_it_heals_when_its_controller_is_interrupted = None  # they start no program that Ctrl-C could reach
 
     @classmethod
     def shape(cls) -> Topology:
@@ -87,17 +89,16 @@ class TestProcessLimitsOfProcesses(ProcessLimits):
 
 
 @pytest.mark.container
-@pytest.mark.thorough(but=["then[oom"])
+@pytest.mark.thorough
 class TestLimitsOfContainers(LimitFaults):
     driver_name = "docker"
-    test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
+    specs: ClassVar[tuple[str, ...]] = ("nofile@node2",)  # `oom` is in the lab of TestLifeOfContainers
 
 
 @pytest.mark.container
 @pytest.mark.thorough
 class TestProcessLimitsOfContainers(ProcessLimits):
     driver_name = "docker"
-    test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
 
 
 def _groups(pid: int) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import threading
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import ClassVar
@@ -172,6 +173,31 @@ def _asked_to_end(pid: int) -> bool:
 @pytest.mark.container
 @pytest.mark.thorough(but=["seen_while_it_lasts", "port_is_probed"])
 class TestLifeOfContainers(LifeFaults):
+    """Other faults of single nodes share this lab, whose start costs more than they do. The main job has `pause`."""
+
     driver_name = "docker"
+    specs: ClassVar[tuple[str, ...]] = (
+        "kill@node1",
+        "restart",
+        "oom@node1",
+        "clock:seconds=-7200@*",
+        "flip:files=*.bin:count=2@node1",
+    )
     test_clients_run_at_full_speed_until_their_node_is_dead = None  # the same for every driver
     test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
+
+    @classmethod
+    def shape(cls) -> Topology:
+        return tiny(2, clocks=True)
+
+    @pytest.fixture(autouse=True)
+    def _files_to_damage(
+        self, driver: Driver, _healthy: None, request: pytest.FixtureRequest
+    ) -> Iterator[None]:
+        files = ("first.bin", "second.bin") if "flip" in request.node.name else ()
+        for file in files:
+            driver.files.write("node1", file, bytes(range(256)) * 20)
+        yield
+        if files:
+            listing = driver.exec("node1", ["ls", "-A", driver.files.state_path("node1")]).stdout.decode()
+            assert listing.split() == [*files, "started"], "the fault keeps no copies"

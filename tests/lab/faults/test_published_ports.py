@@ -15,11 +15,15 @@ from typing import Any
 
 import pytest
 
-from laila.lab.drivers.capabilities import Packets
+from laila.lab import drivers
+from laila.lab.drivers.base import NodeState
+from laila.lab.drivers.capabilities import Packets, Pausing
 from laila.lab.faults.probes import PeerProbe
 from laila.lab.report.recheck import recheck
+from laila.lab.run import persistent_labs
 from laila.testing import ClientResult, Invocation, Lab, Node, ok
-from tests.support.compose_projects import need_engine, project
+from laila.topologies import load
+from tests.support.compose_projects import need_engine, new_run, project
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("paced")]
@@ -136,6 +140,22 @@ def test_a_partition_that_a_proxy_bypasses_shows_nothing(lab: Lab, monkeypatch: 
     again = recheck(ran.folder)
     assert again.verdict.value == "unknown"
     assert "through a proxy or a load balancer, make it a node" in again.text
+
+
+def test_a_project_that_runs_already_is_left_as_it_was(stack: Path, tmp_path: Path) -> None:
+    """Without a list of nodes, every service is one."""
+    (tmp_path / "all.toml").write_text(stack.read_text().partition("[[nodes]]")[0])
+    shape, broken = load(str(tmp_path / "all.toml")), ("spare", "proxy")
+    assert (list(shape.names), drivers.choose("auto", shape).name) == (sorted([*NODES, "proxy"]), "compose")
+    with closing(drivers.make(new_run(shape), shape)) as driver:
+        driver.prepare()
+        ids = [driver.exec(node, ["cat", "/etc/hostname"]).stdout for node in broken]
+        driver.require(Pausing).pause("spare")
+        driver.kill("proxy")
+        with persistent_labs.attached(driver.run) as another:  # as gc has it
+            assert another.remove() == []
+        assert {driver.state(node) for node in shape.names} == {NodeState.RUNNING}
+        assert [driver.exec(node, ["cat", "/etc/hostname"]).stdout for node in broken] == ids
 
 
 @pytest.mark.thorough

@@ -18,6 +18,7 @@ from laila.lab.faults.base import FaultHadNoEffect
 from laila.lab.faults.schedule import FaultSpec
 from laila.testing import Lab
 from tests.support.compose_projects import need_engine, write
+from tests.support.effort import amount
 from tests.support.labs import lab as laila_lab
 from tests.support.tiny_labs import tiny_with_clients
 from tests.support.waiting import wait_until
@@ -84,11 +85,11 @@ class TestContainers:
         need_engine(IMAGE)
         folder = tmp_path_factory.mktemp("restarts")
         node = {"image": IMAGE, "init": True, "restart": "always", "command": ["python3", "-c", SERVER]}
-        services = {name: {**node, "volumes": [f"data-{name}:/data"]} for name in "abc"}
+        services = {name: {**node, "volumes": [f"data-{name}:/data"]} for name in amount("ab", "abc")}
         file = write(
-            folder, json.dumps({"services": services, "volumes": {f"data-{name}": {} for name in "abc"}})
+            folder, json.dumps({"services": services, "volumes": {f"data-{name}": {} for name in services}})
         )
-        with Lab.start(str(file), out=folder / "out", faults="slow-fsync,clock") as lab:
+        with Lab.start(str(file), out=folder / "out", faults=amount("partition", "slow-fsync,clock")) as lab:
             yield lab
 
     def reaches(self, lab: Lab, source: str, target: str) -> bool:

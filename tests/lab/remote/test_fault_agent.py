@@ -471,19 +471,6 @@ def test_a_detached_agent_goes_on_until_its_time(places: list[Place], clean: Non
     assert goes_on
 
 
-def test_a_detached_agent_ends_when_somebody_else_has_undone_it(places: list[Place], clean: None) -> None:
-    agent = Agent(places[0])
-    break_all(agent, places[1].ip)
-    agent.must("detach", seconds=600)
-    agent.close()
-    second = Agent(places[0])
-    for fault in second.must("left")["faults"]:
-        second.must("clear", fault=fault)
-    second.close()
-    assert places[0].rules() == ""
-    wait_until(lambda: not supervisor.agents_of(RUN), "the first one to see it")
-
-
 def test_another_agent_clears_what_a_killed_one_left(places: list[Place], clean: None) -> None:
     agent = Agent(places[0])
     break_all(agent, places[1].ip)

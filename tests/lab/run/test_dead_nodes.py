@@ -106,6 +106,7 @@ def check(folder: Path, policy: str) -> tuple[int, str]:
     return done.returncode, json.loads(done.stdout.splitlines()[-1])["sentence"]
 
 
+@pytest.mark.usefixtures("paced")
 def test_a_node_that_exits_is_restarted_by_its_policy_and_named(tmp_path: Path) -> None:
     code, output = check(tmp_path, "always")
     assert code == 0, output

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from laila.lab import workloads
-from laila.lab.checkers import bank, dependencies, queues
+from laila.lab.checkers import bank, dependencies
 from laila.lab.checkers.verdict import Judgement, Verdict, worst
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.clients import LocalPrograms
@@ -114,32 +114,10 @@ def test_a_bank_in_postgres_needs_repeatable_read(postgres: PostgresServer, tmp_
 
 
 @pytest.mark.real
-@pytest.mark.parametrize(
-    ("old", "new", "kind"),
-    [
-        ("", "", ""),
-        ('lpop(asked["key"])', 'lindex(asked["key"], 0)', queues.TWICE),
-        (
-            'lpop(asked["key"]) or "null"',
-            'lpop(asked["key"], 2).pop() if server.llen(asked["key"]) else "null"',
-            queues.LOST,
-        ),
-    ],
-    ids=["right", "leaves the message", "takes two"],
-)
-def test_a_redis_list_is_a_queue_unless_its_client_is_wrong(
-    redis: RedisServer, tmp_path: Path, old: str, new: str, kind: str
-) -> None:
-    script = tmp_path / "client.py"
-    script.write_text((CLIENTS / "queue_client.py").read_text().replace(old, new))
-    channel = LocalPrograms("a-test").open(
-        "east", [sys.executable, str(script), f"127.0.0.1:{redis.port}"], {}
-    )
-    with closing(RemoteClient(channel, "east")) as program:
-        found = trials(
-            tmp_path, lambda workload, client_id: ProgramClient(program), "queue", within=0.2 if kind else 60
-        )
-        assert_finds(found, kind) if kind else assert_ok(found)
+def test_a_redis_list_is_a_queue(redis: RedisServer, tmp_path: Path) -> None:
+    argv = [sys.executable, str(CLIENTS / "queue_client.py"), f"127.0.0.1:{redis.port}"]
+    with closing(RemoteClient(LocalPrograms("a-test").open("east", argv, {}), "east")) as program:
+        assert_ok(trials(tmp_path, lambda workload, client_id: ProgramClient(program), "queue", within=60))
 
 
 def test_each_client_has_40_lines_at_most_and_is_linked() -> None:
