@@ -54,15 +54,11 @@ class Shell:
         return json.loads(self.run(*arguments, "--json"))
 
     def fails(self, code: int, *arguments: str, env: dict[str, str] | None = None) -> str:
-        """The one sentence of a command that does not work; the same with --json."""
+        """The one sentence of a command that does not work."""
         done = laila(*arguments, env={**self.env, **(env or {})})
         assert (done.returncode, done.stdout) == (code, b""), done
         lines = done.stderr.decode().splitlines()
         assert len(lines) == 1, lines
-        as_json = laila(*arguments, "--json", env={**self.env, **(env or {})})
-        error = json.loads(as_json.stderr)["error"]
-        assert error["kind"].isidentifier()
-        assert as_json.returncode == code
         return lines[0].removeprefix("laila: ")
 
 
@@ -189,6 +185,16 @@ def test_wrong_use_is_exit_code_2(shell: Shell, nodes: Nodes) -> None:
         ("the following arguments are required: ACTION", "secret"),
     ):
         assert sentence in shell.fails(2, *arguments)
+
+
+@pytest.mark.parametrize(
+    ("code", "command"),
+    [(1, "remember abc"), (2, "ls --pol"), (2, "replicas status"), (2, "node --config /no/node.toml")],
+)
+def test_an_error_is_the_same_as_json(shell: Shell, code: int, command: str) -> None:
+    error = json.loads(shell.fails(code, *command.split(), "--json"))["error"]
+    assert error["kind"].isidentifier()
+    assert error["message"] == shell.fails(code, *command.split())
 
 
 def test_other_secret_is_named(shell: Shell, nodes: Nodes) -> None:

@@ -16,14 +16,18 @@ from laila.common.secret import new_secret
 from laila.errors import Corrupt, QuorumLost
 from laila.maif import create_maif
 from laila.peering.transport.identity import Identity
-from laila.pools.s3_files import PART
 from laila.stores.replicated.backup.locations import open_folder
 from laila.stores.replicated.store import ReplicatedStore
-from tests.locks.servers import PASSWORD, running
-from tests.pools.s3_server import S3Server
-from tests.support.running_nodes import Nodes, laila
+from tests.locks.servers import PASSWORD
+from tests.pools.s3_server import shared_server
+from tests.support import forked
+from tests.support.running_nodes import LAILA, Nodes, environment, laila_with
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.xdist_group("s3")]
+
+PART = 5 << 20
+"""The smallest part that S3 allows."""
+WITH_SMALL_PARTS = laila_with({"laila.pools.s3_files.PART": PART, "laila.pools.s3_files._RANGE": PART // 2})
 
 
 @pytest.fixture
@@ -34,17 +38,12 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
         yield nodes
 
 
-@pytest.fixture(scope="module")
-def s3() -> Iterator[S3Server]:
-    yield from running(S3Server)
-
-
 @pytest.fixture(params=["directory", "s3"])
 def folder(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     """A location with {} in the place of a file's name."""
     if request.param == "directory":
         return f"{tmp_path}/backups/{{}}"
-    return str(request.getfixturevalue("s3").url.replace("some/prefix", f"{tmp_path.name}/{{}}"))
+    return shared_server().url.replace("some/prefix", f"{tmp_path.name}/{{}}")
 
 
 def open_store(nodes: Nodes, replicas: str) -> ReplicatedStore:
@@ -61,7 +60,10 @@ def run(nodes: Nodes, replicas: str, *words: str, code: int = 0, stdin: bytes = 
         "LAILA_SECRET_FILE": str(nodes.secret_file),
         "LAILA_STATE_DIR": str(nodes.folder / os.urandom(4).hex()),
     }
-    done = laila("replicas", *words, env=env, stdin=stdin)
+    program, imports = (WITH_SMALL_PARTS, ["boto3"]) if words[1].startswith("s3:") else (LAILA, [])
+    done = forked.run(
+        [*program, "replicas", *words], env=environment(env), stdin=stdin, timeout=60, imports=imports
+    )
     assert done.returncode == code, done.stderr
     assert PASSWORD.encode() not in done.stdout + done.stderr
     return done

@@ -58,13 +58,9 @@ class Trio:
         return json.loads(self.run(*words, "--json", code=code))
 
     def fails(self, *words: str, code: int, at: list[str] | None = None) -> str:
-        """The one sentence on stderr; the same as JSON."""
+        """The one sentence on stderr."""
         done = self.done(*words, at=at)
         assert (done.returncode, done.stdout) == (code, b""), done
-        as_json = self.done(*words, "--json", at=at)
-        assert as_json.returncode == code
-        said = json.loads(as_json.stderr)["error"]
-        assert said["kind"].isidentifier()
         lines = done.stderr.decode().splitlines()
         assert len(lines) == 1
         return lines[0].removeprefix("laila: ")

@@ -20,7 +20,8 @@ from urllib.parse import urlencode
 
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
-from servers import PASSWORD, EtcdServer, Server
+
+from tests.locks.servers import PASSWORD, EtcdServer, Server
 
 NOBODY = "token-of-nobody"
 """Of a user whom the real server knows, and who may do nothing until a Role lets it."""

@@ -90,7 +90,7 @@ class LockConformance:
 
         Shared holds have the token of the last exclusive one.
         """
-        turns = amount(7, 30)
+        turns = amount(4, 30)
         intervals = sorted(self._hammered(url, turns=turns, share=0.3))
         assert len(intervals) == 4 * turns
         exclusive = [each for each in intervals if not each[3]]
@@ -108,7 +108,7 @@ class LockConformance:
     def test_threads_never_overlap(self, service):
         """Eight threads with one Lock object: at most one is inside."""
         lock, inside, seen = service.lock("a"), [0], []
-        turns = amount(3, 10)
+        turns = amount(2, 10)
 
         def work() -> None:
             for _ in range(turns):

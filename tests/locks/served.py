@@ -20,11 +20,11 @@ from typing import Any, ClassVar
 
 import pytest
 from lock_conformance import SOON, LockConformance
-from servers import PASSWORD, Server, running
 
 from laila.errors import BadConfig, LockTimeout, LockUnavailable
 from laila.locks import LockService, connect
 from tests.locks.locker import Locker
+from tests.locks.servers import PASSWORD, Server, running
 from tests.support.effort import amount
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
@@ -193,10 +193,13 @@ class ServedLock(LockConformance):
         """The server's address with another port."""
         return str(server.url.replace(f":{server.port}", f":{port}"))
 
-    def test_a_server_that_is_not_there_is_named(self, own):
+    def test_a_server_that_is_not_there_is_named(self):
         """LockUnavailable with host and port, from everything that needs the server."""
         port = free_port()
-        with connect(self.at_port(own, port), timeout=1) as service:
+        with (
+            closing(self.server_class()) as server,
+            connect(self.at_port(server, port), timeout=1) as service,
+        ):
             lock = service.lock("a")
             asks: list[Callable[[], Any]] = [
                 lambda: lock.acquire(0), lambda: lock.acquire(SOON, shared=True), lock.try_acquire, lock.holder
@@ -240,8 +243,8 @@ class ServedLock(LockConformance):
                 assert later.token > hold.token
             hold.release()
 
-    def test_what_was_taken_unknowingly_is_given_back(self, own):
-        """A request that was carried out, and whose answer came too late, blocks nobody; here no lease ends in time."""
+    def test_an_unanswered_acquire_or_release_blocks_nobody(self, own):
+        """The service gives the lock back when the server answers again; here no lease ends in time."""
         with (
             connect(own.at(ttl=600, timeout=0.3)) as service,
             connect(own.at(ttl=600, timeout=SOON)) as another,
@@ -254,18 +257,12 @@ class ServedLock(LockConformance):
             own.signal(signal.SIGCONT)
             another.lock("a").acquire(SOON).release()
 
-    def test_a_release_that_failed_is_made_up_for(self, own):
-        """The server was away when it was released; here no lease ends in time."""
-        with (
-            connect(own.at(ttl=600, timeout=0.3)) as service,
-            connect(own.at(ttl=600, timeout=SOON)) as another,
-        ):
             with self.patient(service):
-                hold = service.lock("a").acquire(0)
+                hold = service.lock("c").acquire(0)
             own.signal(signal.SIGSTOP)
             hold.release()
             own.signal(signal.SIGCONT)
-            another.lock("a").acquire(SOON).release()
+            another.lock("c").acquire(SOON).release()
 
     # --- secrets and settings
 

@@ -7,8 +7,11 @@ used nor needed. Without a package a test says which one to install; in CI that 
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import datetime
+import hashlib
+import hmac
 import ipaddress
 import json
 import os
@@ -87,7 +90,7 @@ class Server:
         while not self.answers():
             assert self.process.poll() is None, f"{self.package} ended: {self.tail()}"
             assert time.monotonic() < deadline, f"{self.package} did not come up: {self.tail()}"
-            time.sleep(0.02)
+            time.sleep(0.05)
 
     def credentials(self) -> dict[str, Any]:
         """Whom the process runs as, for subprocess: some servers refuse root."""
@@ -265,9 +268,12 @@ class PostgresServer(Server):
         super().start()
 
     def initialize(self) -> None:
-        """Make the data directory. `initdb` takes a second of processor time, so later servers get a copy."""
+        """Make the data directory. `initdb` takes a second of processor time, so later servers get a copy.
+
+        The xdist group `postgres` keeps them in one process.
+        """
         secret = self.folder / "secret"
-        secret.write_text(PASSWORD)
+        secret.write_text(_scram_verifier(PASSWORD))
         if identity := self.credentials():
             for path in (self.folder, secret):
                 os.chown(path, identity["user"], identity["group"])
@@ -298,6 +304,16 @@ class DurablePostgresServer(PostgresServer):
     """PostgreSQL with its default `fsync`, which pools require."""
 
     fsync = "on"
+
+
+def _scram_verifier(password: str) -> str:
+    """Return the password as PostgreSQL stores it, but with one iteration: each login would compute 4,096."""
+    salt = os.urandom(16)
+    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, 1)
+    stored_key = hashlib.sha256(hmac.digest(salted, b"Client Key", "sha256")).digest()
+    server_key = hmac.digest(salted, b"Server Key", "sha256")
+    parts = [base64.b64encode(part).decode() for part in (salt, stored_key, server_key)]
+    return "SCRAM-SHA-256$1:{}${}:{}".format(*parts)
 
 
 def _until_stopped(pid: int) -> None:

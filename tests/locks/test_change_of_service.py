@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 from kube_servers import LeaseApi
-from servers import EtcdServer, PostgresServer, RedisServer, running
 
 from laila.errors import LockLost
 from laila.locks import lock_file_state
 from laila.stores.agents import DistributedAgent
 from laila.stores.shared import SharedArtifactStore
+from tests.locks.servers import EtcdServer, PostgresServer, RedisServer, running
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.xdist_group("postgres")]
 EVERY_PAIR = "fkpkekrkfpeprpferefrf"
 """Each service by its first letter, so that each one comes right after each other one."""
 

@@ -23,7 +23,6 @@ from hypothesis import strategies as st
 from kube_servers import NOBODY, ApiServer, Cluster, LeaseApi, server_class
 from lock_conformance import SOON
 from served import TTL, LeasedLock
-from servers import PASSWORD, running, started
 
 from laila.errors import BadConfig, LockLost, LockUnavailable
 from laila.locks import connect
@@ -38,6 +37,7 @@ from laila.locks.kubernetes_queue import (
 )
 from laila.locks.lease_cache import LeaseCache
 from laila.selfcheck.clients.base import RequestRefused
+from tests.locks.servers import PASSWORD, running, started
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real

@@ -11,15 +11,15 @@ import psycopg
 import pytest
 from lock_conformance import SOON
 from served import ServedLock
-from servers import PASSWORD, PostgresServer, running, started
 
 from laila.common.servers.postgres_session import PostgresSession, PostgresSessions
 from laila.errors import BadConfig, LockUnavailable
 from laila.locks import connect, postgres_lock
 from laila.locks.postgres_lock import PostgresService
+from tests.locks.servers import PASSWORD, PostgresServer, running, started
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.xdist_group("postgres")]
 
 
 @pytest.fixture(scope="module")

@@ -13,11 +13,11 @@ import pytest
 import redis
 from lock_conformance import SOON
 from served import TTL, LeasedLock, short_leases
-from servers import PASSWORD, RedisServer, running, started
 
 from laila.errors import BadConfig, LockUnavailable
 from laila.locks import connect
 from laila.locks.redis_lock import RedisService
+from tests.locks.servers import PASSWORD, RedisServer, running, started
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real

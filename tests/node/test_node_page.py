@@ -35,6 +35,9 @@ def test_page_shows_the_node_and_follows_it(nodes: Nodes, browser: Browser, tmp_
     assert node.address in browser.text("#facts")
     assert browser.text("#links") == "No peers yet."
     assert other.address in browser.text("#dialers")
+    assert browser.run("return document.getElementById('replicated').style.display") == "none"
+    assert node.status()["replicas"] == []
+    assert b"\nlaila_replica_" not in node.get("/metrics").body
     good = colour(browser, "#dot")
 
     other.start().ready()
@@ -66,7 +69,6 @@ def test_page_shows_the_node_and_follows_it(nodes: Nodes, browser: Browser, tmp_
     wait_until(lambda: browser.text("#state") == "no answer", "the staleness")
     assert "This node does not answer; this page is " in browser.text("#stale")
     assert colour(browser, "#dot") != good
-    browser.screenshot(tmp_path / "stale.png")
     node.start().ready()
     wait_until(lambda: browser.text("#state") == "ready", "the node again")
     assert browser.text("#stale") == ""

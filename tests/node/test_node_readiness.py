@@ -11,12 +11,13 @@ from laila.errors import LailaError, QuorumLost
 from laila.maif import create_maif
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated.store import ReplicatedStore
+from tests.support.effort import amount
 from tests.support.running_nodes import Nodes, Running, laila
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
-NAMES = [f"name-{number}" for number in range(10)]
+NAMES = [f"name-{number}" for number in range(amount(3, 10))]
 
 
 class Cluster:

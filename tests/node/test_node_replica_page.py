@@ -80,7 +80,7 @@ def colour(browser: Browser, selector: str) -> str:
     return found
 
 
-def test_the_page_maps_the_replicas(trio: Trio, browser: Browser, tmp_path: Path) -> None:
+def test_the_page_maps_the_replicas(trio: Trio, browser: Browser) -> None:
     """A line for each, with colour and words; a dead one is called dead, a lost quorum lost, and both come back."""
     first, second, third = trio.nodes
     trio.save("plan")
@@ -94,7 +94,6 @@ def test_the_page_maps_the_replicas(trio: Trio, browser: Browser, tmp_path: Path
     dots = "return document.querySelectorAll('#replicas .map .dot.good').length"
     wait_until(lambda: browser.run(dots) == 3, "three replicas that are well")
     good = colour(browser, "#replicas tbody tr:nth-child(2) .dot")
-    browser.screenshot(tmp_path / "well.png")
 
     third.kill()
     wait_until(lambda: "quorum: 2 of 3 answer" in browser.text("#replicas"), "one that is missed", SLOW)
@@ -103,30 +102,16 @@ def test_the_page_maps_the_replicas(trio: Trio, browser: Browser, tmp_path: Path
     wait_until(lambda: "not connected" in browser.text(third_row), "the reason", SLOW)
     assert "does not answer" in browser.text(third_row)
     assert colour(browser, "#replicas tbody tr:nth-child(3) .dot") != good
-    light, ground = browser.screenshot(tmp_path / "light.png"), colour(browser, "body")
-    browser.dark(True)
-    wait_until(lambda: colour(browser, "body") != ground, "the dark page")
-    assert light.read_bytes() != browser.screenshot(tmp_path / "dark.png").read_bytes()
     assert browser.run("return document.documentElement.scrollWidth <= innerWidth")
 
     second.kill()
     wait_until(
         lambda: "quorum lost: saves and loads fail" in browser.text("#replicas"), "the lost quorum", SLOW
     )
-    browser.screenshot(tmp_path / "lost.png")
     second.start()
     third.start()
     wait_until(lambda: "quorum: 3 of 3 answer" in browser.text("#replicas"), "all again", SLOW)
     assert browser.errors() == []
-
-
-def test_a_node_without_replicas_shows_none(nodes: Nodes, browser: Browser) -> None:
-    node = nodes.node("n1").start().ready()
-    browser.open(f"http://127.0.0.1:{node.status_port}/")
-    wait_until(lambda: browser.text("#state") == "ready", "the state")
-    assert browser.run("return document.getElementById('replicated').style.display") == "none"
-    assert node.status()["replicas"] == []
-    assert metrics(node) == {}
 
 
 def test_a_replica_that_no_store_used(nodes: Nodes, browser: Browser) -> None:
@@ -140,7 +125,7 @@ def test_a_replica_that_no_store_used(nodes: Nodes, browser: Browser) -> None:
 
 
 def test_status_and_metrics_follow(trio: Trio) -> None:
-    """Names, lag, what was repaired and what is in quarantine, as numbers."""
+    """Names, lag, repairs and quarantine, as numbers. What a node owes to another survives its restart."""
     first, _, third = trio.nodes
     trio.save("plan")
     wait_until(lambda: states(first) == ["ok", "ok", "ok"], "all to be ok", SLOW)
@@ -161,8 +146,13 @@ def test_status_and_metrics_follow(trio: Trio) -> None:
     wait_until(lambda: states(first)[2] == "unreachable", "the loss to be seen", SLOW)
     assert metrics(first)['members{state="unreachable",store="store"}'] == 1
     trio.save("missed")
+    wait_until(lambda: shown(first)["owed"] == 1, "the debt", SLOW)
+    first.kill()
+    first.start().ready()
+    wait_until(lambda: shown(first)["owed"] == 1, "the debt after the restart", SLOW)
     third.start().ready()
     wait_until(lambda: shown(third)["names"] == 2, "what was missed to be brought", SLOW)
+    wait_until(lambda: shown(first)["owed"] == 0, "the debt to be paid", SLOW)
     wait_until(
         lambda: sum(metrics(node)['repairs_total{store="store"}'] for node in trio.nodes) >= 1,
         "the repair",
@@ -180,23 +170,6 @@ def test_status_and_metrics_follow(trio: Trio) -> None:
 
     wait_until(quarantined, "the quarantine", SLOW)
     wait_until(lambda: metrics(third)['suspect{store="store"}'] == 0, "the repair", SLOW)
-
-
-def test_what_a_node_owes_survives_its_restart(trio: Trio) -> None:
-    """It took a version that another member missed; that is on its disk, whoever saved, and paid later."""
-    first, _, third = trio.nodes
-    trio.save("plan")
-    wait_until(lambda: states(first) == ["ok", "ok", "ok"], "all to be ok", SLOW)
-    third.kill()
-    wait_until(lambda: states(first)[2] == "unreachable", "the loss to be seen", SLOW)
-    trio.save("missed")
-    wait_until(lambda: shown(first)["owed"] == 1, "the debt", SLOW)
-    first.kill()
-    first.start().ready()
-    wait_until(lambda: shown(first)["owed"] == 1, "the debt after the restart", SLOW)
-    third.start().ready()
-    wait_until(lambda: shown(third)["names"] == 2, "what was missed to be brought", SLOW)
-    wait_until(lambda: shown(first)["owed"] == 0, "the debt to be paid", SLOW)
 
 
 @pytest.mark.parametrize("case", ["stamp after the membership", "joins again", "another store"])

@@ -160,11 +160,19 @@ def test_an_entry_expires_and_is_reclaimed_although_its_node_restarts(
 
 
 @pytest.mark.real
-def test_first_calls_on_all_nodes_create_one_store(cluster: list[Running], client: Policy) -> None:
+def test_first_calls_create_one_store_which_opens_despite_a_slow_connection(
+    nodes: Nodes, cluster: list[Running], client: Policy
+) -> None:
     peers = [connect(client, node) for node in cluster]
     calls = [peer.memorize(constant(peer.name)) for peer in peers]
     ids = sorted(call.wait() for call in calls)
     assert [sorted(peer.keys().data) for peer in peers] == [ids] * 3
+
+    places, timeouts = [f"laila://{node.address}/store" for node in cluster], Timeouts(connect=1e-6)
+    with ReplicatedStore(
+        places, secret=nodes.secret, create=False, background=False, timeouts=timeouts
+    ) as store:
+        assert len(store.members) == 3
 
 
 @pytest.mark.real
@@ -272,13 +280,3 @@ def test_the_replicas_commands_cover_entries(nodes: Nodes, cluster: list[Running
 def test_invalid_settings_are_refused(pools: str, replicas: str, message: str) -> None:
     with pytest.raises(BadConfig, match=message):
         load({"secret_file": "secret", "pools": pools, "replicas": replicas}, {})
-
-
-@pytest.mark.real
-def test_opening_a_store_waits_for_a_slow_first_connection(nodes: Nodes, cluster: list[Running]) -> None:
-    run(nodes, "memorize", "1", "--node", cluster[0].address)
-    places, timeouts = [f"laila://{node.address}/store" for node in cluster], Timeouts(connect=1e-6)
-    with ReplicatedStore(
-        places, secret=nodes.secret, create=False, background=False, timeouts=timeouts
-    ) as store:
-        assert len(store.members) == 3

@@ -11,6 +11,7 @@ import pytest
 from laila.artifacts import Artifact, create_maif
 from laila.common.limits import Limits
 from laila.macros.defaults import DefaultPolicy
+from laila.stores.replicated.model.version_file import CHUNK
 from laila.stores.replicated.store import ReplicatedStore
 from tests.support.effort import amount
 from tests.support.running_nodes import Nodes, Running
@@ -52,7 +53,7 @@ def test_a_rolling_restart_fails_no_call(nodes: Nodes, program: DefaultPolicy) -
     done, over = {"small": 0, "large": 0}, threading.Event()
 
     def write(name: str, size: int) -> None:
-        while not over.wait(0.1 if size else 0.02):
+        while not over.wait(amount(0.5, 0.1) if size else amount(0.1, 0.02)):
             store.save(name, artifact(str(done[name]), size))
             assert text(store, name) == str(done[name])
             done[name] += 1
@@ -68,7 +69,7 @@ def test_a_rolling_restart_fails_no_call(nodes: Nodes, program: DefaultPolicy) -
         ReplicatedStore(places(cluster), secret=nodes.secret, policy=program) as store,
         ThreadPoolExecutor() as threads,
     ):
-        writers = [threads.submit(write, "small", 0), threads.submit(write, "large", 3 << 20)]
+        writers = [threads.submit(write, "small", 0), threads.submit(write, "large", CHUNK + 1)]
         try:
             for node in cluster * amount(1, 4):
                 served()

@@ -71,7 +71,7 @@ def writing(write: Callable[[str], object]) -> Iterator[list[str]]:
     stop = threading.Event()
 
     def run() -> None:
-        while not stop.wait(amount(0.15, 0.05)):
+        while not stop.wait(amount(0.4, 0.05)):
             write(name := f"name{len(names)}")
             names.append(name)
 

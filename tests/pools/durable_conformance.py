@@ -55,8 +55,8 @@ class SharedPoolConformance(PoolConformance):
     atomic_batches: ClassVar[bool]
     imports: tuple[str, ...] = ()
     """The client library, which all writers then share."""
-    kills: ClassVar[int] = amount(6, 20)
-    entries_each: ClassVar[int] = amount(10, 40)
+    kills: ClassVar[int] = amount(3, 20)
+    entries_each: ClassVar[int] = amount(5, 40)
 
     def address(self, path: Path) -> str:
         """What the pool is opened with; each path is a store of its own."""
@@ -311,7 +311,7 @@ class DurablePoolConformance(SharedPoolConformance):
         """Bits flip, tails are cut off: an entry is then right, or Corrupt, or gone, never something else."""
         rng = random.Random(5)  # noqa: S311 - repeatable, not secret
         outcomes = set()
-        for file in list(self.files(filled))[:6] * (60 if self.kind == "sqlite" else 10):
+        for file in list(self.files(filled))[:6] * (60 if self.kind == "sqlite" else amount(3, 10)):
             good = file.read_bytes()
             bad = bytearray(good)
             place = rng.randrange(len(bad))

@@ -445,7 +445,7 @@ class PoolConformance:
     # -- against a model ------------------------------------------------------------------------------------
 
     @settings(
-        max_examples=amount(12, 25),
+        max_examples=amount(8, 25),
         deadline=None,
         suppress_health_check=[
             HealthCheck.function_scoped_fixture,  # one pool for all examples: each begins by emptying it

@@ -6,6 +6,8 @@ carried out at a time.
 
 from __future__ import annotations
 
+import atexit
+import functools
 import os
 import shutil
 import sys
@@ -16,7 +18,7 @@ from collections.abc import Callable, Iterable
 from importlib.util import find_spec
 from typing import Any
 
-from tests.locks.servers import PASSWORD, Server
+from tests.locks.servers import PASSWORD, Server, started
 
 BUCKET = "pools"
 
@@ -51,6 +53,14 @@ class S3Server(Server):
             return False
         except OSError:
             return False
+
+
+@functools.cache
+def shared_server() -> S3Server:
+    """Return the one server of the xdist group `s3`."""
+    server: S3Server = started(S3Server)
+    atexit.register(server.close)
+    return server
 
 
 def serve(port: int, bucket: str) -> None:

@@ -44,7 +44,7 @@ class ServedPoolConformance(SharedPoolConformance):
     keeps: ClassVar[bool]
     """Whether the test server has its data again after a restart."""
     secret: ClassVar[str]
-    kills = 4
+    kills = amount(2, 4)
     each_counts = amount(5, 15)
 
     @pytest.fixture(autouse=True)

@@ -20,7 +20,7 @@ from laila.pools import postgres as postgres_module
 from tests.locks.servers import PASSWORD, DurablePostgresServer, PostgresServer, running, started
 from tests.support.effort import amount
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.xdist_group("postgres")]
 
 
 @pytest.fixture(scope="module")
@@ -124,7 +124,7 @@ def test_readers_of_large_entries_see_them_whole(server: PostgresServer, monkeyp
         writing = [threads.submit(write, number) for number in range(3)]
         try:
             found = 0
-            for _ in range(200):
+            for _ in range(amount(60, 200)):
                 if (seen := pool.get("k")) is not None:
                     found += 1
                     assert len(set(bytes(seen.buffers[0]))) == 1

@@ -3,28 +3,27 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
 from pool_conformance import content, record
-from s3_server import BUCKET, S3Server
 from served_conformance import ServedPoolConformance
 
 from laila import constant, errors
 from laila.pools import S3Pool
 from laila.pools import s3 as s3_module
 from laila.pools.record_format import file_name, pack
-from tests.locks.servers import PASSWORD, running, started
+from tests.locks.servers import PASSWORD, started
+from tests.pools.s3_server import BUCKET, S3Server, shared_server
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.xdist_group("s3")]
 
 
 @pytest.fixture(scope="module")
-def server() -> Iterator[Any]:
-    yield from running(S3Server)
+def server() -> S3Server:
+    return shared_server()
 
 
 @pytest.mark.thorough(
@@ -48,10 +47,10 @@ class TestS3Pool(ServedPoolConformance):
     extra = "s3"
     keeps = False
     secret = PASSWORD
-    kills = 2
+    kills = amount(1, 2)
     each_counts = amount(2, 4)
     entries_each = amount(4, 10)
-    many = amount(30, 100)
+    many = amount(10, 100)
 
     # It starts moto's server three times, and the test before it shows one restart.
     test_connections_that_ended_while_idle_do_not_show = amount(

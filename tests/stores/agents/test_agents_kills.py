@@ -15,7 +15,7 @@ from tests.support.effort import amount
 pytestmark = pytest.mark.real
 
 
-@pytest.mark.parametrize(("how", "kills"), [("lines", amount(18, 60)), ("moments", 30)])
+@pytest.mark.parametrize(("how", "kills"), [("lines", amount(12, 60)), ("moments", amount(18, 30))])
 def test_killed_anywhere(shared: Path, how: str, kills: int) -> None:
     """After each kill our reader and the seed's find every acknowledged registration and result, whole."""
     done = forked.run(

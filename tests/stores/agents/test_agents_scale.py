@@ -11,7 +11,7 @@ from laila.stores.agents.agent import AgentDirectory
 from tests.stores.agents.support import seed_class
 from tests.support.effort import amount
 
-AGENTS = amount(100, 500)
+AGENTS = amount(60, 500)
 
 
 def written() -> int:

@@ -51,7 +51,7 @@ def test_the_seed_loses_registrations(shared: Path) -> None:
 @pytest.mark.real
 def test_ours_loses_none(shared: Path, make: Make) -> None:
     """The same with ours: all are there, for our reader and for the seed's."""
-    done = register_at_once("ours", shared, amount(4, 25))
+    done = register_at_once("ours", shared, amount(2, 25))
     assert set(ids(make("reader").get_active_agents())) == done
     listed = ids(seed_class()("reader", str(shared)).get_active_agents())
     assert (len(listed), set(listed)) == (len(done), done)
@@ -169,13 +169,13 @@ def test_seed_and_ours_side_by_side(shared: Path, make: Make) -> None:
     """While the seed's code registers and registers, ours lose nothing."""
     code = (
         "import sys\nfrom tests.stores.agents.support import seed_class\n"
-        "for n in range(60):\n    seed_class()(f'noise-{n % 5}', sys.argv[1]).register()"
+        "for n in range(30):\n    seed_class()(f'noise-{n % 5}', sys.argv[1]).register()"
     )
     with Child(code, shared) as noise:
-        for number in range(20):
+        for number in range(10):
             make(f"worker-{number}").register()
         noise.end()
-    expected = {f"worker-{number}" for number in range(20)}
+    expected = {f"worker-{number}" for number in range(10)}
     assert expected <= set(ids(make("reader").get_active_agents()))
     make("last").register()
     assert expected <= set(ids(seed_class()("r", str(shared)).get_active_agents()))

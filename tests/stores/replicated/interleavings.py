@@ -92,12 +92,22 @@ def stored(disk: Disk, info: VersionInfo | None, data: bytes) -> Disk:
     return disk._replace(info=info, data=data) if newer else disk
 
 
+@functools.cache
+def _interned(value: Any) -> Any:
+    """Return one object for all equal values. Its id is much faster to hash and compare than its fields."""
+    return value
+
+
 @dataclass(frozen=True)
 class Answer:
     """A replica's answer. Unlike the value, the key tells preempted versions from others."""
 
-    key: object
+    key: int
     value: Any = field(compare=False)
+
+
+def _serial(value: object) -> int:
+    return id(_interned(value))
 
 
 def _key(value: Any) -> object:
@@ -108,6 +118,12 @@ def _key(value: Any) -> object:
 
 
 Answers = frozenset[tuple[str, Answer]]
+
+
+@functools.cache
+def _by_replica(answers: Answers) -> tuple[int, ...]:
+    keys = {id: answer.key for id, answer in answers}
+    return tuple(keys.get(id, 0) for id in IDS)
 
 
 class _Suspended(BaseException):
@@ -127,6 +143,7 @@ class Client:
 
     def __init__(self, ops: Sequence[Op], number: int, rounds: tuple[Answers, ...] = ()) -> None:
         self.ops, self.rounds = ops, rounds
+        self.heard = [tuple(_by_replica(answers)[at] for answers in rounds) for at in range(len(IDS))]
         self.results: list[object] = []
         self.requests: dict[str, tuple[str, tuple[Any, ...]]] = {}
         self.after = functools.cache(lambda answers: Client(ops, number, (*rounds, answers)))
@@ -138,7 +155,7 @@ class Client:
     def _deliver(self, id: str, disk: Disk) -> tuple[Disk, Answer]:
         acceptor, (method, arguments) = Acceptor(disk), self.requests[id]
         value = getattr(acceptor, method)(*arguments)
-        return acceptor.disk, Answer(_key(value), value)
+        return _interned(acceptor.disk), Answer(_serial(_key(value)), value)
 
     def _replay(self, writer: WriterId) -> None:
         replicas = dict.fromkeys(IDS, SimpleNamespace(remote=True, makes_promises=True))
@@ -200,6 +217,13 @@ class State:
     disks: tuple[Disk, ...]
     running: tuple[Running, ...]
 
+    def key(self) -> object:
+        """Return what is equal for states that differ only in which replica is which."""
+        columns: list[Iterable[object]] = [map(id, self.disks)]
+        for client, answers, _ in self.running:
+            columns += client.heard, _by_replica(answers)
+        return *sorted(zip(*columns, strict=True)), *(running.began for running in self.running)
+
     def steps(self, index: int) -> Iterator[State]:
         """Yield the states after one request of this client has been answered."""
         client, answers, began = self.running[index]
@@ -218,7 +242,7 @@ class State:
         if IDS[at] in client.requests and rng.random() < 0.5:
             disk = client.deliver(IDS[at], self.disks[at])[0]
         else:
-            disk = stored(self.disks[at], source.info, source.data)
+            disk = _interned(stored(self.disks[at], source.info, source.data))
         return replace(self, disks=_with(self.disks, at, disk))
 
 
@@ -232,9 +256,11 @@ class Checker:
     def __init__(self, *programs: Sequence[Op]) -> None:
         self._programs = programs
         self._start = State(
-            (Disk(),) * 3, tuple(Running(Client(ops, number)) for number, ops in enumerate(programs))
+            (_interned(Disk()),) * 3,
+            tuple(Running(Client(ops, number)) for number, ops in enumerate(programs)),
         )
         self._reader = Client([READ], len(programs))
+        self._judged = set[object]()
         self._last_read = functools.cache(self._read_quorum)
         self._linearizable = functools.cache(self._search)
         self.outcomes = set[tuple[tuple[object, ...], ...]]()
@@ -242,7 +268,7 @@ class Checker:
 
     def explore(self, rounds: int) -> int:
         """Visit every state in which the clients have had up to this many rounds together. Return their number."""
-        seen, stack = {self._start}, [self._start]
+        seen, stack = {self._start.key()}, [self._start]
         while stack:
             state = stack.pop()
             self._judge(state)
@@ -250,9 +276,10 @@ class Checker:
             for index, one in enumerate(state.running):
                 if begun < rounds or one.answers:
                     # The replicas are interchangeable, so the very first round needs to reach only the first two.
-                    new = set(islice(state.steps(index), 1 if begun == bool(one.answers) else None)) - seen
-                    seen |= new
-                    stack += new
+                    for after in islice(state.steps(index), 1 if begun == bool(one.answers) else None):
+                        if (key := after.key()) not in seen:
+                            seen.add(key)
+                            stack.append(after)
         return len(seen)
 
     def walk(self, rng: random.Random, steps: int = 200) -> None:
@@ -274,6 +301,9 @@ class Checker:
     def _judge(self, state: State) -> None:
         results = tuple(tuple(one.client.results) for one in state.running)
         began = tuple(one.began for one in state.running)
+        if (key := (results, began, *map(id, state.disks))) in self._judged:
+            return
+        self._judged.add(key)
         self.outcomes.add(results)
         for last in set(map(self._last_read, combinations(state.disks, 2))):
             done = (0,) * len(results)

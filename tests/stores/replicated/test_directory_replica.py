@@ -159,7 +159,7 @@ def test_killed_at_every_line_of_a_group_commit(path: Path) -> None:
 
 def test_killed_at_every_line_of_care(path: Path) -> None:
     """From the mark on it is unsure, until the newest is settled; never does it say that it had nothing."""
-    outcomes = kills("care", path, amount(30, 100))
+    outcomes = kills("care", path, amount(21, 100))
     before = 1002
     for one in outcomes:
         newest = 1000 + one["number"]
@@ -179,7 +179,7 @@ def test_killed_at_every_line_of_care(path: Path) -> None:
 def test_killed_at_every_line_of_a_ballot(path: Path) -> None:
     """The old one or the new one, never a part; what was acknowledged is there."""
     before = 2
-    for one in kills("ballot", path, amount(30, 60)):
+    for one in kills("ballot", path, amount(21, 60)):
         number, whole = one["witness"]
         assert whole, one
         assert number in ((one["number"],) if one["done"] else (before, one["number"])), one

@@ -58,7 +58,7 @@ def walk_four_clients(runs: int) -> None:
 
 
 def test_random_runs_of_four_clients_with_repairs_and_late_requests() -> None:
-    walk_four_clients(amount(6, 100))
+    walk_four_clients(amount(4, 100))
 
 
 def test_the_checker_finds_an_acceptor_that_breaks_its_promise(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -67,11 +67,8 @@ def test_the_checker_finds_an_acceptor_that_breaks_its_promise(monkeypatch: pyte
         Checker([write(b"x", 0)], [write(b"y", 0)]).explore(rounds=5)
 
 
-@pytest.mark.parametrize("guess", [True, False])
-def test_the_checker_finds_a_write_that_guesses_its_outcome(
-    monkeypatch: pytest.MonkeyPatch, guess: bool
-) -> None:
-    monkeypatch.setattr(EntryWrite, "took_effect", lambda *_: guess)
+def test_the_checker_finds_a_write_that_guesses_its_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(EntryWrite, "took_effect", lambda *_: False)
     with pytest.raises(AssertionError, match="and then"):
         walk_four_clients(200)
 

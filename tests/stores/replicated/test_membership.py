@@ -44,6 +44,7 @@ from laila.stores.replicated.store import ReplicatedStore
 from tests.stores.replicated.programs import Links, Program, World
 from tests.stores.replicated.timing import override_timeouts
 from tests.stores.replicated.versions import Author
+from tests.support.effort import amount
 
 ABC = ["/a", "/b", "/c"]
 STORE, OTHER = "5" * 32, "6" * 32
@@ -246,7 +247,7 @@ def test_new_replicas_become_a_store(world: World) -> None:
 
 def test_programs_that_make_one_store_at_once_make_one(world: World) -> None:
     """All blank, opened by several programs at the same moment: one wins, the others adopt, none is rebuilt."""
-    for round in range(10):
+    for round in range(amount(3, 10)):
         wheres = [f"/{round}{letter}" for letter in "abcde"]
         views: list[Configuration] = []
         gate = threading.Barrier(5)
@@ -827,7 +828,7 @@ def test_what_cannot_be_done_changes_nothing(
 
 def test_two_changes_at_once_one_fails_clearly(world: World) -> None:
     """By several programs: each number has one document, and whoever lost says who and what was first."""
-    for _ in range(6):
+    for _ in range(amount(3, 6)):
         world.disks.clear()
         wins: list[str] = []
         losses: list[str] = []
@@ -909,7 +910,7 @@ def test_a_change_under_way_stops_others_and_can_be_resumed_or_cancelled(world: 
 
 
 def test_several_that_resume_and_cancel_at_once_agree(world: World) -> None:
-    for _ in range(5):
+    for _ in range(amount(2, 5)):
         world.disks.clear()
         with world.program(ABC, catch_up=fail) as first, contextlib.suppress(QuorumLost):
             first.changes.add("/d")

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.real
 ROOT = Path(__file__).resolve().parents[3]
 TIMEOUT = 120.0
 SEED = 20
-PAUSE = amount(0.05, 0.0)
+PAUSE = amount(0.3, 0.0)
 """Seconds between the calls of one writer or reader."""
 
 
@@ -94,11 +94,11 @@ def open_store(wheres: list[str]) -> ReplicatedStore:
 
 def test_processes_that_make_one_store_at_once_make_one(tmp_path: Path) -> None:
     wheres = places(tmp_path, 3)
-    with changers(*[["open", ",".join(wheres)]] * 5) as programs:
+    with changers(*[["open", ",".join(wheres)]] * amount(3, 5)) as programs:
         for program in programs:
             program.go()
         ends = [program.end() for program in programs]
-    assert [end[0] for end in ends] == ["done"] * 5, ends
+    assert [end[0] for end in ends] == ["done"] * len(programs), ends
     assert len({end[1] for end in ends}) == 1, ends
     identities = [json.loads(Path(where, ".laila", "replica.json").read_text()) for where in wheres]
     assert {identity["store"] for identity in identities} == {ends[0][1]}

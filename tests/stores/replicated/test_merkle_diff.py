@@ -116,7 +116,7 @@ def test_a_blank_replica_is_asked_no_more_than_once() -> None:
     assert walk.share == pytest.approx(1.0)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(amount(6, 12)))
 def test_it_finds_what_a_comparison_of_all_names_finds(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also where a part is small on one replica and large on another."""
     rng = random.Random(seed)  # noqa: S311  # to be had again
@@ -148,10 +148,11 @@ def test_what_all_are_unsure_of_is_a_difference() -> None:
     assert list(found) == ["plan"]
 
 
-def test_an_exchange_is_bounded() -> None:
-    tree_replicas = [TreeReplica(names(20_000)), TreeReplica({})]
+def test_an_exchange_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(merkle_tree, "BATCH", 64)
+    tree_replicas = [TreeReplica(names(500)), TreeReplica({})]
     _, walk = compared(*tree_replicas)
-    assert max(tree_replicas[0].asked) <= BATCH
+    assert max(tree_replicas[0].asked) <= 64 < sum(tree_replicas[0].asked)
     assert walk.exchanges["a"] == len(tree_replicas[0].asked)
 
 

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from laila.errors import BadValue
 from laila.stores.replicated.model.merkle_tree import DIGEST, NOTHING, SMALL_PART, NameTree, hash_of
 from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo, first_ballot
+from tests.support.effort import amount
 
 
 def info(number: int, gone: bool = False) -> VersionInfo:
@@ -46,7 +47,7 @@ def filled(count: int) -> NameTree:
     return NameTree((f"name-{number}", info(number)) for number in range(count))
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=amount(25, 60), deadline=None)
 @given(MAPS, MAPS)
 def test_digests_are_equal_when_the_maps_are(
     one: dict[str, VersionInfo], other: dict[str, VersionInfo]
@@ -56,7 +57,7 @@ def test_digests_are_equal_when_the_maps_are(
     )
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=amount(25, 60), deadline=None)
 @given(MAPS, st.dictionaries(NAMES, st.none() | INFOS, max_size=60), st.randoms())
 def test_a_tree_does_not_show_how_it_came_to_be(
     map: dict[str, VersionInfo], changes: dict[str, Found], rng
@@ -76,7 +77,7 @@ def test_a_tree_does_not_show_how_it_came_to_be(
     assert tree.branch("").count == len(expected)
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=amount(25, 40), deadline=None)
 @given(MAPS, st.dictionaries(NAMES, st.none() | INFOS, max_size=5))
 def test_walking_down_finds_exactly_the_differences(
     map: dict[str, VersionInfo], changes: dict[str, Found]

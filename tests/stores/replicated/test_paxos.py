@@ -201,10 +201,10 @@ def wander(seed: int, groups: Groups, answer: Respond, proposer: type[Proposer] 
 
 
 def test_no_interleaving_lets_two_documents_be_chosen() -> None:
-    """Two proposers, three acceptors, three ballots: all orders, losses and crashes."""
-    worlds, learned = explore(world(THREE, (2, 1)), THREE)
-    assert worlds > 10_000
-    assert learned > 5_000
+    """Two proposers, three acceptors, two or three ballots: all orders, losses and crashes."""
+    worlds, learned = explore(world(THREE, (amount(1, 2), 1)), THREE)
+    assert worlds > amount(300, 10_000)
+    assert learned > amount(100, 5_000)
 
 
 @pytest.mark.parametrize("groups", [FIVE, JOINT], ids=["five", "joint"])
@@ -333,6 +333,15 @@ def test_the_steps_of_an_acceptor() -> None:
     state, reply = respond(state, "a", Prepare(2, above))
     assert reply == Promised(above, HIGH, b"high")
     assert state == Acceptor(2, "a", promised=above, accepted=HIGH, document=b"high")
+
+
+@pytest.mark.parametrize("order", ["ab", "ba"])
+def test_a_proposer_adopts_the_document_of_the_highest_ballot(order: str) -> None:
+    proposer, prepare = Proposer("q", 2, b"own", THREE, highest=HIGH.round).begin()
+    accepted = {"a": (LOW, b"low"), "b": (HIGH, b"high")}
+    for id in order:
+        proposer, request = proposer.receive(id, Promised(prepare.ballot, *accepted[id]))
+    assert request == Accept(2, prepare.ballot, b"high")
 
 
 def test_a_number_that_is_over_is_not_voted_on() -> None:

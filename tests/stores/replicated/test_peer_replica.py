@@ -58,6 +58,7 @@ from tests.stores.replicated.served_replica import (
 )
 from tests.stores.replicated.timing import override_timeouts
 from tests.stores.replicated.versions import clear_suspect
+from tests.support.effort import amount
 from tests.support.forked import Forked
 from tests.support.waiting import wait_until
 
@@ -66,6 +67,7 @@ pytestmark = pytest.mark.real
 ROOT = Path(__file__).parents[3]
 HASH = "a" * 64
 SIZES = (0, 100, CHUNK - 5000, CHUNK + 1, 9 * MIB)
+IN_PIECES = amount(2 * CHUNK + 1, 9 * MIB)
 
 
 # ---- the suite for all replicas ----
@@ -158,7 +160,7 @@ def test_a_copy_of_any_size_goes_there_and_back(link: Served, size: int) -> None
 
 def test_many_copies_go_at_the_same_time_over_one_link(link: Served) -> None:
     """More than one peer may have under way: the others wait for their turn."""
-    copies = [version(f"n{n}", size=5 * MIB) for n in range(12)]
+    copies = [version(f"n{n}", size=amount(CHUNK + 1, 5 * MIB)) for n in range(12)]
     failures: list[BaseException] = []
 
     def work(copy: Any) -> None:
@@ -181,7 +183,7 @@ def test_many_copies_go_at_the_same_time_over_one_link(link: Served) -> None:
 
 
 def test_an_older_version_is_not_taken_and_need_not_travel(link: Served) -> None:
-    with version("a", 1, 9 * MIB) as older, version("a", 2, 9 * MIB) as newer:
+    with version("a", 1, IN_PIECES) as older, version("a", 2, IN_PIECES) as newer:
         assert link.peer.put(newer, 0) == newer.info
         taken = link.service.counts["bytes_in"]
         assert link.peer.put(older, 0) == newer.info
@@ -327,7 +329,7 @@ def test_a_scrub_that_is_given_up_leaves_nothing(link: Served, monkeypatch: pyte
 
 
 def test_a_version_that_is_replaced_during_a_download_comes_whole(link: Served) -> None:
-    with version("a", 1, 9 * MIB) as older, version("a", 2, 9 * MIB) as newer:
+    with version("a", 1, IN_PIECES) as older, version("a", 2, IN_PIECES) as newer:
         link.replica.put(older, 0)
         link.before("read", lambda count: count == 2 and link.replica.put(newer, 0))
         assert fetched(link, "a") == bytes_of(older)
@@ -336,7 +338,7 @@ def test_a_version_that_is_replaced_during_a_download_comes_whole(link: Served) 
 
 def test_a_file_that_is_rewritten_in_place_during_a_download_is_fetched_again(link: Served) -> None:
     """As the seed's program writes: first the file is short, then another one."""
-    with version("a", 1, 9 * MIB) as older, version("a", 2, 9 * MIB) as newer:
+    with version("a", 1, IN_PIECES) as older, version("a", 2, IN_PIECES) as newer:
         link.replica.put(older, 0)
         data, path = bytes_of(newer), link.directory / "a.maif"
         fetches, reads = itertools.count(1), itertools.count(1)
@@ -354,7 +356,7 @@ def test_a_file_that_is_rewritten_in_place_during_a_download_is_fetched_again(li
 
 
 def test_bytes_that_change_all_the_time_are_no_version(link: Served) -> None:
-    with version("a", 1, 9 * MIB) as copy:
+    with version("a", 1, IN_PIECES) as copy:
         link.replica.put(copy, 0)
     pending = 0
 
@@ -480,7 +482,7 @@ def test_access_rules_say_who_may_ask(link: Served) -> None:
     link.server.communication.access.add("deny client service:replica/store")
     asked = []
     link.answer = lambda *request: asked.append(request) or link.service(*request)
-    with version("a") as small, version("a", size=9 * MIB) as large:
+    with version("a") as small, version("a", size=IN_PIECES) as large:
         for call in (
             lambda: link.peer.put(small, 0),
             lambda: link.peer.put(large, 0),
@@ -546,7 +548,7 @@ def test_a_relayed_node_serves_as_well(link: Served) -> None:
         wait_until(lambda: "client" in {peer.name for peer in link.server.peers.values()}, timeout=60)
         link.client.services.offer(SERVICE, link.service)
         replica = PeerReplica("laila://client/store", lambda: via.at("client"), SERVICE, trust=TRUST)
-        with version("a", size=9 * MIB) as copy:
+        with version("a", size=IN_PIECES) as copy:
             assert replica.put(copy, 0) == copy.info
             assert replica.stat(["a"], 0) == [copy.info]
             back = replica.fetch("a", 0)

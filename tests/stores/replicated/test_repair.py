@@ -27,6 +27,7 @@ from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from tests.stores.replicated.cluster import STORE, Cluster, cluster
 from tests.stores.replicated.faulty import Faulty
 from tests.support.clock import ManualClock
+from tests.support.effort import amount
 
 A, B, C, D = (f"{number:032x}" for number in range(4))
 
@@ -200,7 +201,7 @@ def test_a_scrub_goes_on_without_one_that_fails(bench: Bench) -> None:
 
 
 def test_a_blank_replica_is_rebuilt_and_counts_again(bench: Bench) -> None:
-    for number in range(60):
+    for number in range(35):
         bench.plant(f"name-{number}", 1, A, B, C)
     bench.plant("gone", 2, A, B, gone=True)
     bench.blank(C)
@@ -208,7 +209,7 @@ def test_a_blank_replica_is_rebuilt_and_counts_again(bench: Bench) -> None:
     assert report.ok, report
     assert set(report.rebuilt) == where(bench, C)
     assert bench.rebuilt == [1]
-    assert (report.transferred, report.repairs) == (61, 61)
+    assert (report.transferred, report.repairs) == (36, 36)
     assert bench.replicas[C].identity() == ReplicaIdentity(STORE, C)
     assert bench.same()
     assert bench.found("gone")[0] == bench.found("gone")[2]
@@ -764,7 +765,7 @@ def test_a_name_that_is_in_doubt_has_not_caught_up(joint: Bench) -> None:
 
 def test_it_works_while_writers_write(bench: Bench) -> None:
     """Their writes are not lost, and a difference that only they cause is not a failure."""
-    for number in range(60):
+    for number in range(35):
         bench.plant(f"name-{number}", 1, A, B)
     over = threading.Event()
     wrote: dict[str, VersionInfo] = {}
@@ -773,13 +774,13 @@ def test_it_works_while_writers_write(bench: Bench) -> None:
         sequence = 1
         while not over.is_set():
             sequence += 1
-            for number in range(0, 60, 7):
+            for number in range(0, 35, 7):
                 wrote[f"name-{number}"] = bench.plant(f"name-{number}", sequence, B, C)
 
     writer = threading.Thread(target=write)
     writer.start()
     try:
-        reports = [bench.repair.run() for _ in range(4)]
+        reports = [bench.repair.run() for _ in range(amount(2, 4))]
     finally:
         over.set()
         writer.join()

@@ -25,7 +25,7 @@ from tests.support.memory_disk import memory_directory
 
 pytestmark = pytest.mark.real
 
-KILLS = amount(16, 80)
+KILLS = amount(10, 80)
 ROOT = Path(__file__).resolve().parents[3]
 
 

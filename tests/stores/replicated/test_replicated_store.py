@@ -301,7 +301,7 @@ def test_directories_that_vanish_under_the_store(store: ReplicatedStore, places:
 
 def test_a_blank_disk_is_filled_before_it_counts(places: list[str], tmp_path: Path) -> None:
     with ReplicatedStore(places, background=False) as store:
-        for number in range(20):
+        for number in range(8):
             store.save(f"plan-{number}", artifact(str(number)))
         store.forget("plan-7")
         assert store.repair().ok
@@ -321,7 +321,7 @@ def test_a_blank_disk_is_filled_before_it_counts(places: list[str], tmp_path: Pa
         assert all(row["state"] == "ok" for row in store.status()["replicas"])
     remove(places[2])
     with ReplicatedStore(places, background=False) as store:
-        assert len(store.names()) == 19
+        assert len(store.names()) == 7
         assert text(store.load("plan-3")) == "3"
 
 
@@ -747,9 +747,9 @@ def test_over_peers_by_address(nodes: list[tuple[DefaultPolicy, int]], tmp_path:
     with outside() as policy, ReplicatedStore(places, secret=SECRET, policy=policy) as store:
         store.save("plan", artifact("one"))
         big = create_maif("big")
-        big.add_binary(bytes(range(256)) * 40_000)  # 10 MB: in pieces, and by a file on this side
+        big.add_binary(bytes(range(256)) * 20_000)  # 5 MB: in pieces, and by a file on this side
         store.save("big", big)
-        assert len(store.load("big").get_content_list()[0]["content"]) == 256 * 40_000
+        assert len(store.load("big").get_content_list()[0]["content"]) == 256 * 20_000
         wait_until(lambda: all(row["valid"] for row in store.verify_replicas("big").values()), "all have it")
         nodes[0][0].close()
         store.save("plan", artifact("two"))

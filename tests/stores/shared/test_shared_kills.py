@@ -16,7 +16,7 @@ from tests.support.effort import amount
 pytestmark = pytest.mark.real
 
 ROOT = Path(__file__).parents[3]
-LINES, CRASH_TIMES = amount(80, 1100), amount(24, 200)
+LINES, CRASH_TIMES = amount(40, 1100), amount(24, 200)
 
 
 def kills(how: str, shared: Path, count: int) -> list[dict[str, Any]]:

@@ -15,7 +15,7 @@ from tests.support.effort import amount
 
 pytestmark = pytest.mark.real
 
-PROCESSES, EACH = 8, amount(4, 25)
+PROCESSES, EACH = 8, amount(2, 25)
 
 ADDING = """
 import sys
