@@ -24,7 +24,8 @@ pytestmark = pytest.mark.real
 FINDINGS = {
     "never_sent": ("crash", "and not answered ended with executed='no'"),
     "always_sent": ("crash", "was seen ended with executed='maybe'"),
-    "selfish": ("reads", "load found the new version"),
+    # If a reader's own quorum changes first, the store notices before the step does.
+    "selfish": ("reads", "load found the new version|RolledBack: a quorum of replicas has"),
     "exists_unsettled": ("reads", "exists found the new version"),
     "exists_anywhere": ("missed", "exists found forgotten-"),
     "names_in_common": ("missed", "names did not find saved-"),

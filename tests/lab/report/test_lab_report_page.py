@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import re
 import statistics
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -18,12 +16,12 @@ from laila.lab.report.result import RunResult, StepResult
 from laila.lab.report.run_folder import SavedRun
 from tests.lab.report import test_lab_report as plain_runs
 from tests.lab.report import test_lab_volume_page as volume_runs
+from tests.support.browser import Browser
 from tests.support.effort import amount
 from tests.support.reports import (
     CUT,
     NODES,
     Made,
-    Window,
     campaign,
     clients_at_work,
     run_folder,
@@ -37,18 +35,6 @@ pytestmark = pytest.mark.real
 SECONDS = 30.0
 LONG = 60.0
 MANY = amount(20_000, 100_000)
-
-
-@pytest.fixture(scope="module")
-def window(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Window]:
-    from tests.support.browser import missing
-
-    if (reason := missing()) is not None:
-        assert not os.environ.get("CI"), f"CI must have a browser: {reason}"
-        pytest.skip(reason)
-    found = Window(tmp_path_factory.mktemp("browser"))
-    yield found
-    found.close()
 
 
 @pytest.fixture(scope="module")
@@ -68,14 +54,14 @@ def big_and_bad(tmp_path_factory: pytest.TempPathFactory) -> Made:
     return run_folder(tmp_path_factory.mktemp("runs") / "bigandbad", ops, LONG)
 
 
-def view(window: Window) -> tuple[float, float, str]:
+def view(window: Browser) -> tuple[float, float, str]:
     """From when to when, and whether operations are drawn one by one (bars) or counted (columns)."""
     window.settle()
     start, end, mode = window.run("return [timeline.from, timeline.to, timeline.mode]")
     return start, end, mode
 
 
-def place(window: Window, node: str, seconds: float, part: str = "life") -> tuple[int, int]:
+def place(window: Browser, node: str, seconds: float, part: str = "life") -> tuple[int, int]:
     """Where the picture is in the window: of a node's lane, at a time."""
     window.run("document.getElementById('plot').scrollIntoView({block: 'start', behavior: 'instant'})")
     window.settle()
@@ -87,7 +73,7 @@ def place(window: Window, node: str, seconds: float, part: str = "life") -> tupl
     return int(x), int(y)
 
 
-def colour(window: Window, node: str, seconds: float, part: str, down: int = 0) -> list[int]:
+def colour(window: Browser, node: str, seconds: float, part: str, down: int = 0) -> list[int]:
     """What is painted there: red, green, blue."""
     window.settle()
     script = (
@@ -99,7 +85,7 @@ def colour(window: Window, node: str, seconds: float, part: str, down: int = 0) 
     return found
 
 
-def variable(window: Window, name: str) -> list[int]:
+def variable(window: Browser, name: str) -> list[int]:
     """A colour of the page's style sheet."""
     text: str = window.run(
         f"return getComputedStyle(document.documentElement).getPropertyValue('--{name}').trim()"
@@ -107,7 +93,7 @@ def variable(window: Window, name: str) -> list[int]:
     return [int(text[at : at + 2], 16) for at in (1, 3, 5)]
 
 
-def test_the_verdict_comes_first_with_what_was_checked(window: Window, good: Made) -> None:
+def test_the_verdict_comes_first_with_what_was_checked(window: Browser, good: Made) -> None:
     window.open(good.page)
     assert window.text("h1") == "OK"
     assert window.text("header p") == good.result.sentence
@@ -118,7 +104,7 @@ def test_the_verdict_comes_first_with_what_was_checked(window: Window, good: Mad
     assert window.errors() == []
 
 
-def test_what_was_not_checked_is_reported_with_its_reason(window: Window, tmp_path: Path) -> None:
+def test_what_was_not_checked_is_reported_with_its_reason(window: Browser, tmp_path: Path) -> None:
     skipped = {"oom": "no memory controller"}
     window.open(
         run_folder(
@@ -134,13 +120,13 @@ def test_what_was_not_checked_is_reported_with_its_reason(window: Window, tmp_pa
     assert window.text("#not-checked").split("\n") == ["–", "the fault oom", "no memory controller"]  # noqa: RUF001
 
 
-def test_idle_links_are_listed_as_not_covered(window: Window, good: Made) -> None:
+def test_idle_links_are_listed_as_not_covered(window: Browser, good: Made) -> None:
     window.open(good.page)
     assert "latency on node2-node4\nnot covered" in window.text("#not-checked")
     assert "56 on node1-node4, none on node2-node4" in window.text("#faults")
 
 
-def test_each_node_has_a_lane_and_faults_are_shaded_in_theirs(window: Window, good: Made) -> None:
+def test_each_node_has_a_lane_and_faults_are_shaded_in_theirs(window: Browser, good: Made) -> None:
     window.open(good.page)
     assert "5 nodes from 0.00 s to 30.0 s" in window.run("return canvas.getAttribute('aria-label')")
     for node in NODES:
@@ -155,7 +141,7 @@ def test_each_node_has_a_lane_and_faults_are_shaded_in_theirs(window: Window, go
     assert elsewhere == variable(window, "card"), "another node's lane is not shaded"
 
 
-def test_a_fault_says_how_it_is_known(window: Window, good: Made) -> None:
+def test_a_fault_says_how_it_is_known(window: Browser, good: Made) -> None:
     window.open(good.page)
     window.point(*place(window, "node2", CUT[0] * SECONDS + 1, "top"))
     window.settle()
@@ -170,7 +156,7 @@ def test_a_fault_says_how_it_is_known(window: Window, good: Made) -> None:
     assert "Healed: 1 ms" in table
 
 
-def test_wheel_drag_buttons_and_keys_look_closer(window: Window, good: Made) -> None:
+def test_wheel_drag_buttons_and_keys_look_closer(window: Browser, good: Made) -> None:
     window.open(good.page)
     assert view(window) == (0, pytest.approx(SECONDS + 0.1, abs=0.2), "columns")
     at = place(window, "node3", 15.0)
@@ -199,7 +185,7 @@ def test_wheel_drag_buttons_and_keys_look_closer(window: Window, good: Made) -> 
     assert end - start == pytest.approx((SECONDS + 0.1) / 2, abs=0.2)
 
 
-def test_without_ctrl_the_wheel_moves_the_page(window: Window, good: Made) -> None:
+def test_without_ctrl_the_wheel_moves_the_page(window: Browser, good: Made) -> None:
     window.open(good.page)
     at = place(window, "node1", 15.0)
     before = view(window)
@@ -209,7 +195,7 @@ def test_without_ctrl_the_wheel_moves_the_page(window: Window, good: Made) -> No
     wait_until(lambda: window.run("return scrollY") != top, "the page to move")
 
 
-def test_an_operation_is_a_bar_in_its_clients_row_and_says_what_it_was(window: Window, good: Made) -> None:
+def test_an_operation_is_a_bar_in_its_clients_row_and_says_what_it_was(window: Browser, good: Made) -> None:
     window.open(good.page)
     op = max((op for op in good.ops if op.ok and op.op == "write" and op.node == "node3"), key=length)
     middle = (op.start + op.end) / 2
@@ -230,7 +216,7 @@ def length(op: Op) -> float:
     return op.end - op.start
 
 
-def test_filters_count_what_they_leave(window: Window, good: Made) -> None:
+def test_filters_count_what_they_leave(window: Browser, good: Made) -> None:
     window.open(good.page)
     ops = good.ops
 
@@ -262,7 +248,7 @@ def test_filters_count_what_they_leave(window: Window, good: Made) -> None:
     wait_until(lambda: window.text("#count") == expected, f"{expected} to be found")
 
 
-def test_a_filter_takes_operations_out_of_the_picture(window: Window, good: Made) -> None:
+def test_a_filter_takes_operations_out_of_the_picture(window: Browser, good: Made) -> None:
     window.open(good.page)
 
     def painted() -> int:
@@ -284,7 +270,7 @@ def test_a_filter_takes_operations_out_of_the_picture(window: Window, good: Made
     assert painted() == 0
 
 
-def test_the_errors_of_clients_are_listed(window: Window, tmp_path: Path) -> None:
+def test_the_errors_of_clients_are_listed(window: Browser, tmp_path: Path) -> None:
     with History(tmp_path / "history.jsonl") as history:
         history.invoke(
             "register", Op("node1/0", "node1", "read", "k", None, None, 1.0, 2.0, FAIL, "no <b>leader")
@@ -294,7 +280,7 @@ def test_the_errors_of_clients_are_listed(window: Window, tmp_path: Path) -> Non
     assert window.text("#errors li") == "once (read at node1): no <b>leader"
 
 
-def test_the_first_bad_operation_is_explained_and_found_in_the_picture(window: Window, bad: Made) -> None:
+def test_the_first_bad_operation_is_explained_and_found_in_the_picture(window: Browser, bad: Made) -> None:
     window.open(bad.page)
     why = next(one.why for one in bad.judgements if one.why is not None)
     assert window.text("h1") == "FAILED"
@@ -338,7 +324,7 @@ def test_the_first_bad_operation_is_explained_and_found_in_the_picture(window: W
     assert window.errors() == []
 
 
-def test_the_finding_is_stated_once_with_the_timeline_below_it(window: Window, bad: Made) -> None:
+def test_the_finding_is_stated_once_with_the_timeline_below_it(window: Browser, bad: Made) -> None:
     window.open(bad.page)
     why = next(one.why for one in bad.judgements if one.why is not None)
     assert [window.text("main").count(text) for text in (why.kind, why.text)] == [1, 1]
@@ -346,7 +332,7 @@ def test_the_finding_is_stated_once_with_the_timeline_below_it(window: Window, b
     assert window.run("return $('timeline').offsetTop") < 600
 
 
-def test_another_failure_is_not_hidden_by_the_finding(window: Window, bad: Made, tmp_path: Path) -> None:
+def test_another_failure_is_not_hidden_by_the_finding(window: Browser, bad: Made, tmp_path: Path) -> None:
     stuck = StepResult("trial", "trial", "failed", "no recovery", evidence=("node1 exited",))
     left = StepResult("remove", "remove", "error", "a volume is left", evidence=("it is busy",))
     window.open(run_folder(tmp_path / "run", bad.ops, SECONDS, steps=(stuck, bad.result.steps[1], left)).page)
@@ -354,14 +340,14 @@ def test_another_failure_is_not_hidden_by_the_finding(window: Window, bad: Made,
         assert window.text("main").count(text) == 1, text
 
 
-def pixel(window: Window, seconds: float, y: str) -> list[int]:
+def pixel(window: Browser, seconds: float, y: str) -> list[int]:
     """The colour of the timeline at this time, and at the height that the expression `y` gives."""
     window.settle()
     data = f"canvas.getContext('2d').getImageData(xOf({seconds}) * ratio, ({y}) * ratio, 1, 1).data"
     return list(window.run(f"return Array.from({data})")[:3])
 
 
-def tooltip(window: Window, seconds: float, y: str) -> str:
+def tooltip(window: Browser, seconds: float, y: str) -> str:
     window.run("canvas.scrollIntoView({block: 'start', behavior: 'instant'})")
     window.settle()
     at = window.run(
@@ -372,7 +358,7 @@ def tooltip(window: Window, seconds: float, y: str) -> str:
     return window.text("#tip")
 
 
-def test_every_affected_operation_is_marked(window: Window, tmp_path: Path) -> None:
+def test_every_affected_operation_is_marked(window: Browser, tmp_path: Path) -> None:
     window.open(shop(tmp_path))
     assert "50 affected operations, sent between 4.00 and 4.98 s" in window.text("#causes")
     lost, row = variable(window, "lost"), "geometry.places[0].marks + 4"
@@ -384,7 +370,7 @@ def test_every_affected_operation_is_marked(window: Window, tmp_path: Path) -> N
     assert "test/shop/0: place() at 4." in tooltip(window, 4.5, row)
 
 
-def test_the_tests_process_has_a_lane_with_the_users_operations(window: Window, tmp_path: Path) -> None:
+def test_the_tests_process_has_a_lane_with_the_users_operations(window: Browser, tmp_path: Path) -> None:
     window.open(shop(tmp_path))
     faults = window.run("return lanes.map(one => [one.name, one.faults.length])")
     assert faults == [["test", 1], ["db", 1], ["standby", 0]]
@@ -397,7 +383,7 @@ def test_the_tests_process_has_a_lane_with_the_users_operations(window: Window, 
     assert window.errors() == []
 
 
-def test_a_lane_shows_the_holders_of_a_role(window: Window, tmp_path: Path) -> None:
+def test_a_lane_shows_the_holders_of_a_role(window: Browser, tmp_path: Path) -> None:
     window.open(shop(tmp_path))
     rows, held = [f"geometry.roles.rows[{n}].top + 1" for n in (0, 1)], variable(window, "role")
     assert [[t for t in (0.5, 3, 6.5, 8) if pixel(window, t, row) == held] for row in rows] == [
@@ -407,7 +393,7 @@ def test_a_lane_shows_the_holders_of_a_role(window: Window, tmp_path: Path) -> N
     assert tooltip(window, 3, f"{rows[0]} + 5").startswith("db was primary from about 1.00 s to 7.00 s")
 
 
-def test_latency_and_throughput_count_requests_but_not_rules(window: Window, tmp_path: Path) -> None:
+def test_latency_and_throughput_count_requests_but_not_rules(window: Browser, tmp_path: Path) -> None:
     window.open(shop(tmp_path))
     chart, rates = "geometry.charts.latency + 5", "50/s succeeded, 0/s refused, 0/s without a response"
     assert tooltip(window, 2.05, chart).splitlines()[1:] == [rates, "median 2 ms, p99 2 ms"]
@@ -424,7 +410,7 @@ def test_latency_and_throughput_count_requests_but_not_rules(window: Window, tmp
 
 @pytest.mark.parametrize("state", ["ok", "failed"])
 def test_a_run_without_operations_shows_the_evidence_of_its_steps(
-    window: Window, tmp_path: Path, state: str
+    window: Browser, tmp_path: Path, state: str
 ) -> None:
     result = campaign(tmp_path, state)
     window.open((tmp_path / "report.html").as_uri())
@@ -436,7 +422,7 @@ def test_a_run_without_operations_shows_the_evidence_of_its_steps(
     assert window.errors() == []
 
 
-def test_keys_go_from_one_operation_to_the_next(window: Window, good: Made) -> None:
+def test_keys_go_from_one_operation_to_the_next(window: Browser, good: Made) -> None:
     window.open(good.page)
     window.run("timeline.show(5, 6); canvas.focus()")
     window.press("n")
@@ -449,7 +435,7 @@ def test_keys_go_from_one_operation_to_the_next(window: Window, good: Made) -> N
     assert [first.split(":")[0], second.split(":")[0]] == [op.client for op in expected]
 
 
-def test_a_check_without_a_trial_has_the_same_picture(window: Window, tmp_path: Path) -> None:
+def test_a_check_without_a_trial_has_the_same_picture(window: Browser, tmp_path: Path) -> None:
     """Steps, nodes that were killed, operations on memory, and who saw whom."""
     step = StepResult("crash", "kill -9 under load, and heal", "failed", "a wrong value", 1.0, 8.0)
     made = RunResult("r", "replicated", "process", "", NODES, 7, "again", 1.8e9, 10.0, (step,))
@@ -478,7 +464,7 @@ def test_a_check_without_a_trial_has_the_same_picture(window: Window, tmp_path: 
 
 
 @pytest.mark.thorough
-def test_a_hundred_thousand_operations_stay_fluent(window: Window, big_and_bad: Made) -> None:
+def test_a_hundred_thousand_operations_stay_fluent(window: Browser, big_and_bad: Made) -> None:
     """Bounds are generous: a busy machine is no failure, a page that counts in the wrong way is."""
     assert (big_and_bad.path / "report.html").stat().st_size < 60 * len(big_and_bad.ops) + 200_000
     window.open(big_and_bad.page)
@@ -499,7 +485,7 @@ def test_a_hundred_thousand_operations_stay_fluent(window: Window, big_and_bad: 
 
 
 def test_what_is_wrong_among_many_operations_stands_first_and_is_found(
-    window: Window, big_and_bad: Made
+    window: Browser, big_and_bad: Made
 ) -> None:
     """The few operations that contradict each other are told before anything else; one click shows them."""
     why = next(one.why for one in big_and_bad.judgements if one.why is not None)
@@ -523,7 +509,7 @@ def test_what_is_wrong_among_many_operations_stands_first_and_is_found(
     assert window.errors() == []
 
 
-def test_dark_is_dark_and_paper_is_white(window: Window, good: Made) -> None:
+def test_dark_is_dark_and_paper_is_white(window: Browser, good: Made) -> None:
     window.open(good.page)
     light = colour(window, "node1", 15.0, "top", -3)
     window.dark(True)
@@ -535,7 +521,7 @@ def test_dark_is_dark_and_paper_is_white(window: Window, good: Made) -> None:
     assert sum(light) > 700
 
 
-def test_only_the_pages_own_scripts_run(window: Window, good: Made) -> None:
+def test_only_the_pages_own_scripts_run(window: Browser, good: Made) -> None:
     """Data must not run as a script, should it ever get into the page."""
     window.open(good.page)
     window.run(
@@ -545,7 +531,7 @@ def test_only_the_pages_own_scripts_run(window: Window, good: Made) -> None:
     assert any("Content Security Policy" in line for line in window.errors())
 
 
-def test_the_command_can_be_copied_and_what_the_run_left_is_linked(window: Window, good: Made) -> None:
+def test_the_command_can_be_copied_and_what_the_run_left_is_linked(window: Browser, good: Made) -> None:
     window.open(good.page)
     assert window.text("#command").startswith(good.result.command)
     window.run("document.querySelector('.command button').click()")
@@ -559,14 +545,14 @@ def test_the_command_can_be_copied_and_what_the_run_left_is_linked(window: Windo
     assert all((good.path / link).is_file() for link in links)
 
 
-def drawn_html(window: Window, path: Path) -> str:
+def drawn_html(window: Browser, path: Path) -> str:
     """What a page has drawn, without the scripts that draw it."""
     window.open(path.as_uri())
     return re.sub(r"<script.*?</script>", "", window.run("return document.body.outerHTML"), flags=re.DOTALL)
 
 
 @pytest.mark.parametrize(("state", "headline"), [("ok", "OK"), ("failed", "FAILED"), ("error", "UNKNOWN")])
-def test_steps_and_links_are_drawn(window: Window, tmp_path: Path, state: str, headline: str) -> None:
+def test_steps_and_links_are_drawn(window: Browser, tmp_path: Path, state: str, headline: str) -> None:
     result = plain_runs.result("ok", "ok", state, detail="said <so>", evidence=("because",))
     drawn = drawn_html(window, plain_runs.page(result, tmp_path))
     assert f"<h1>{headline}</h1>" in drawn
@@ -577,7 +563,7 @@ def test_steps_and_links_are_drawn(window: Window, tmp_path: Path, state: str, h
     assert 'href="logs/a.log"' in drawn
 
 
-def test_the_findings_about_a_volume_are_drawn(window: Window, tmp_path: Path) -> None:
+def test_the_findings_about_a_volume_are_drawn(window: Browser, tmp_path: Path) -> None:
     facts = {**volume_runs.FACTS, "damage": {"cases": [volume_runs.CASE], "wrong": 1}}
     with History(tmp_path / "history.jsonl") as history:
         page = report.render(SavedRun(tmp_path, volume_runs.result(**facts), history, {}))
