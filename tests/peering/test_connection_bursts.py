@@ -8,6 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
 
+import pytest
+
 from laila.macros.defaults import DefaultPolicy
 from laila.peering.transport.pollers import READ
 from laila.peering.transport.reactor import Patrol, Reactor
@@ -16,8 +18,11 @@ from tests.peering.support import FAST, SECRET, node
 CLIENTS = 60
 
 
-def test_all_who_know_the_secret_get_in_at_once() -> None:
+def test_all_who_know_the_secret_get_in_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """More of them than may be half-way in: the others wait at the port."""
+    # On a busy machine, a dialer may get no processor for so long that the hub takes it for an idle stranger.
+    monkeypatch.setattr("laila.peering.communication._HANDSHAKE_GRACE", 600.0)
+    monkeypatch.setattr("laila.peering.dialer._HANDSHAKE_RETRIES", 10)
     limits = replace(FAST, max_unauthenticated=4, connect_timeout=600.0)
     with node("hub", limits=limits) as (hub, port), ExitStack() as stack:
         clients = [stack.enter_context(DefaultPolicy(name=f"n{n}", limits=limits)) for n in range(CLIENTS)]

@@ -45,7 +45,7 @@ class Laila:
         return entry.record.head, tuple(map(buffers.copy, entry.record.buffers))
 
     def read_received(self, record: Any) -> Any:
-        return laila.codec.decode(record)[3]
+        return laila.codec.decode(record)[-1]
 
 
 class Pickle:
