@@ -161,6 +161,8 @@ def test_a_node_counts_once_when_the_address_of_another_member_begins_to_lead_to
         monkeypatch.setattr(store, "_timeout", 3.0)
         with pytest.raises(QuorumLost):
             save(store, "report")
+        with pytest.raises(QuorumLost):  # a node grants a ballot only once, but would answer a read twice
+            store.load("plan")
 
 
 @pytest.mark.thorough

@@ -726,6 +726,16 @@ def test_a_load_sees_a_version_that_another_program_saved_just_now(
     assert reader.text("plan") == "plan 2"
 
 
+def test_the_others_are_asked_when_the_last_quorum_fails(
+    three: Cluster, reader: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """At once, and not only in a retry."""
+    override_timeouts(monkeypatch, quorum_backoff=())
+    three.replicas[A].down(Unavailable("away"))
+    assert reader.register.newest("plan", wait=False) is not None
+    assert three.replicas[C].calls == {"stat": 1}
+
+
 def test_a_version_that_was_loaded_just_now_still_needs_a_quorum(three: Cluster, reader: Client) -> None:
     three.replicas[A].down(Unavailable("away"))
     assert reader.text("plan") == "plan 1"
