@@ -118,8 +118,8 @@ def mount_of(path: str | os.PathLike[str] | int) -> Mount:
             f"the mount of {path} cannot be determined ({error.strerror or error}); /proc is needed for that",
             reason="ENOENT",
         ) from error
-    mounts = parse(table)
-    found = mounts.get(number) or _by_prefix(mounts, str(where.resolve()))
+    line = re.search(rf"^{number} .*", table, re.MULTILINE)  # a host of containers has hundreds of lines
+    found = (line and parse(line[0]).get(number)) or _by_prefix(parse(table), str(where.resolve()))
     if found is None:
         raise StorageError(
             f"the mount of {path} is not in {MOUNTINFO}; does /proc belong to another namespace?",
