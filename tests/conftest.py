@@ -1,15 +1,8 @@
-"""How tests share a machine when there are several workers (pytest-xdist, `--dist loadgroup`).
-
-The tests of a file run one after another, files run side by side. Tests marked `long` begin first, each for itself:
-begun last, one of them would keep one worker busy after all others have ended. Tests marked `alone` run at the end,
-when nothing else runs. Those marked `container` begin when `./tools/test`, which prepares them beside the others, has
-the engine and its images.
-"""
+"""The fixtures and hooks of all tests. tests/support/workers.py says how they share a machine."""
 
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import gc
 import os
 import shutil
@@ -20,30 +13,18 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import hypothesis
 import pytest
 
 from laila.peering.policy import policies
+from tests.support import workers
 from tests.support.effort import THOROUGH, slow_clients
 from tests.support.memory_disk import memory_directory
 
 if TYPE_CHECKING:
-    from execnet import Gateway
-    from xdist.workermanage import WorkerController
-
     from tests.support.browser import Browser
-
-ALONE = "alone"
-CONTAINER = "container "  # how the groups of such tests begin
-WAITING = ("tests/locks/", "tests/volumecheck/", "tests/testing/", "tests/codec/test_data_types.py")
-"""These tests mostly wait. They run early, while images are built; later they left the processors idle for 80 s. The
-last is one file that imports torch and JAX, and would end after all others.
-"""
-# Held by tools/test for as long as it prepares.
-PREPARING = Path(__file__).parents[1] / ".build" / "containers.lock"
-_workers: list[int] = []
 
 # Python collects after 700 new objects. Imports and histories make millions that stay.
 gc.set_threshold(20_000)
@@ -62,24 +43,25 @@ hypothesis.settings.register_profile(
 hypothesis.settings.load_profile("no time limits")
 
 
-@pytest.hookimpl(optionalhook=True)
-def pytest_xdist_newgateway(gateway: Gateway) -> None:
-    """Give each worker a session of its own. Linux shares processor time between sessions (autogroup), and each node
-    of a lab has one: all workers together got as little as one node, and a step of 5 ms took them 3 s.
-    """
-    _workers.append(gateway.remote_exec("import os; os.setsid(); channel.send(os.getpid())").receive())
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--workers", type=int, default=1, help="run groups of tests side by side in this many processes"
+    )
 
 
-def pytest_keyboard_interrupt() -> None:
-    """Pass Ctrl-C on to the workers, which the terminal does not reach."""
-    for pid in _workers:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(pid, signal.SIGINT)
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtestloop(session: pytest.Session) -> bool | None:
+    option = session.config.option
+    if option.workers < 2 or option.collectonly or option.usepdb or session.testsfailed:
+        return None  # pytest's own loop
+    session.config._tmp_path_factory.getbasetemp()  # the workers get a part of it
+    workers.Controller(session).run(option.workers)
+    return True
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    if config.option.basetemp is None:  # the workers get a part of it
+    if config.option.basetemp is None:
         directory = config.option.basetemp = memory_directory("laila-tests-")
         config.add_cleanup(lambda: shutil.rmtree(directory, ignore_errors=True))
     # Let Ctrl-C reach the programs that tests start, which a shell's background jobs (`./tools/test &`) ignore.
@@ -165,19 +147,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("linux") and os.uname().sysname != "Linux":
         pytest.skip("needs Linux")
     if item.get_closest_marker("container"):
-        _prepared(fcntl.LOCK_SH)
-
-
-def _prepared(operation: int) -> bool:
-    """Wait until nobody prepares containers; with LOCK_NB, say whether that is so."""
-    try:
-        with PREPARING.open() as file:
-            fcntl.flock(file, operation)
-    except FileNotFoundError:  # nobody ever did
-        return True
-    except BlockingIOError:
-        return False
-    return True
+        workers.containers_are_prepared(block=True)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -186,12 +156,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if not THOROUGH:
         config.hook.pytest_deselected(items=[item for item in items if _repeats(item)])
         items[:] = [item for item in items if not _repeats(item)]
-    if not hasattr(config, "workerinput"):
-        return  # one process runs them as they stand
-    for item in items:
-        if item.get_closest_marker("xdist_group") is None:
-            item.add_marker(pytest.mark.xdist_group(_group(item)))
-    items.sort(key=_turn)  # stable: the order in a file stays
 
 
 def _repeats(item: pytest.Item) -> bool:
@@ -212,60 +176,3 @@ def _require_exempted(items: list[pytest.Item]) -> None:
         raise pytest.UsageError(
             f"no test has this part of its name; correct `thorough(but=…)`: {', '.join(unused)}"
         )
-
-
-def _group(item: pytest.Item) -> str:
-    if item.get_closest_marker("alone"):
-        return ALONE
-    if "window" in item.fixturenames:
-        return "browser"
-    name = item.nodeid if item.get_closest_marker("long") else item.nodeid.partition("::")[0]
-    return CONTAINER + name if item.get_closest_marker("container") else name
-
-
-def _turn(item: pytest.Item) -> int:
-    if item.get_closest_marker("alone"):
-        return 3
-    return 0 if item.get_closest_marker("long") else 1 if item.nodeid.startswith(WAITING) else 2
-
-
-@pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    if config.getoption("dist") != "loadgroup":
-        return None
-    from xdist.scheduler import LoadGroupScheduling
-
-    class InTurn(LoadGroupScheduling):
-        """Gives out groups in the order of collection: those that need containers once these are there and then first,
-        the group `alone` last and to the last worker that is left.
-        """
-
-        def _reschedule(self, node: WorkerController) -> None:
-            others = [other for other in self.nodes if other is not node]
-            if list(self.workqueue) == [ALONE] and others and not node.shutting_down:
-                if not all(other.shutting_down for other in others):
-                    node.shutdown()  # it runs what it has and ends
-                return
-            if (
-                self._pending_of(self.assigned_work[node]) <= 1
-            ):  # a worker runs a test when it knows the next one
-                super()._reschedule(node)
-
-        def _assign_work_unit(self, node: WorkerController) -> None:
-            prepared = _prepared(fcntl.LOCK_SH | fcntl.LOCK_NB)
-            turn = sorted(
-                self.workqueue, key=lambda name: (name == ALONE, name.startswith(CONTAINER) != prepared)
-            )
-            for name in turn:  # stable: else in the order of collection
-                self.workqueue.move_to_end(name)
-            if turn[0] != ALONE or self.nodes == [node]:
-                super()._assign_work_unit(node)
-
-        def remove_node(self, node: WorkerController) -> str | None:
-            crashed = super().remove_node(node)
-            for left in self.nodes:
-                self._reschedule(left)
-            return crashed
-
-    config.option.loadscopereorder = False  # it sorts by numbers of tests
-    return InTurn(config, log)

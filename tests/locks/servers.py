@@ -270,7 +270,7 @@ class PostgresServer(Server):
     def initialize(self) -> None:
         """Make the data directory. `initdb` takes a second of processor time, so later servers get a copy.
 
-        The xdist group `postgres` keeps them in one process.
+        The group `postgres` keeps them in one process.
         """
         secret = self.folder / "secret"
         secret.write_text(_scram_verifier(PASSWORD))

@@ -57,7 +57,7 @@ class S3Server(Server):
 
 @functools.cache
 def shared_server() -> S3Server:
-    """Return the one server of the xdist group `s3`."""
+    """Return the one server of the group `s3`."""
     server: S3Server = started(S3Server)
     atexit.register(server.close)
     return server

@@ -20,7 +20,7 @@ from laila.pools import postgres as postgres_module
 from tests.locks.servers import PASSWORD, DurablePostgresServer, PostgresServer, running, started
 from tests.support.effort import amount
 
-pytestmark = [pytest.mark.real, pytest.mark.xdist_group("postgres")]
+pytestmark = [pytest.mark.real, pytest.mark.group("postgres")]
 
 
 @pytest.fixture(scope="module")

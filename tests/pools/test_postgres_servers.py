@@ -19,7 +19,7 @@ from laila.pools import postgres as postgres_module
 from tests.locks.servers import WAIT_TIMEOUT, DurablePostgresServer, PostgresServer, running, started
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.xdist_group("postgres")]
+pytestmark = [pytest.mark.real, pytest.mark.group("postgres")]
 
 ADVISORY_LOCKS = "SELECT pid FROM pg_locks WHERE locktype = 'advisory'"
 

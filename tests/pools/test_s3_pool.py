@@ -18,7 +18,7 @@ from tests.pools.s3_server import BUCKET, S3Server, shared_server
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.xdist_group("s3")]
+pytestmark = [pytest.mark.real, pytest.mark.group("s3")]
 
 
 @pytest.fixture(scope="module")
