@@ -18,8 +18,13 @@ class TestReplicatedPool(PoolConformance):
     each_counts = amount(3, 5)
     many = 70
 
+    @pytest.fixture(autouse=True)
+    def _replicas(self, request: pytest.FixtureRequest) -> None:
+        """The pool makes the same calls with any number of replicas. That number matters where writers compete."""
+        self.replicas = "abc" if "threads" in request.node.name else amount("a", "abc")
+
     def make(self, directory: Path) -> Pool:
-        return ReplicatedPool([directory / name for name in "abc"], state=directory / "state")
+        return ReplicatedPool([directory / name for name in self.replicas], state=directory / "state")
 
     def test_a_listing_fetches_a_large_entry_only_if_its_preview_is_stale(
         self, pool: ReplicatedPool, monkeypatch: pytest.MonkeyPatch

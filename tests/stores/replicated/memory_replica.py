@@ -24,6 +24,13 @@ class Disk:
         """All documents that it ever took."""
         self.wipe()
 
+    def copy(self) -> Disk:
+        other = Disk()
+        with self.mutex:
+            other.identity, other.document, other.ballot = self.identity, self.document, self.ballot
+            other.learned, other.marks = list(self.learned), dict(self.marks)
+        return other
+
     def wipe(self) -> None:
         """Exchange it for an empty one."""
         self.identity = ReplicaIdentity()

@@ -29,16 +29,26 @@ from laila.stores.replicated.members.bootstrap import Bootstrap
 from laila.stores.replicated.register.entry_writes import payload_of
 from laila.stores.replicated.store import ReplicatedStore
 from tests.stores.replicated.versions import NEW_SECRET, OLD_SECRET
+from tests.support.effort import amount
 
 Open = Callable[..., ReplicatedStore]
 
 
 @pytest.fixture
-def open_store(tmp_path: Path) -> Iterator[Open]:
+def members() -> int:
+    """How many replicas a store has. Most tests are about the content of a backup, which does not depend on it."""
+    return amount(1, 3)
+
+
+on_three = pytest.mark.parametrize("members", [3], ids=["three"])
+
+
+@pytest.fixture
+def open_store(tmp_path: Path, members: int) -> Iterator[Open]:
     """Opens the store with this name as a new program, which has a key of its own."""
     with contextlib.ExitStack() as stack:
 
-        def open_store(name: str, members: int = 3, secret: str = OLD_SECRET) -> ReplicatedStore:
+        def open_store(name: str, members: int = members, secret: str = OLD_SECRET) -> ReplicatedStore:
             replicas = [tmp_path / f"{name}{number}" for number in range(members)]
             store = ReplicatedStore(replicas, identity=Identity.ephemeral(), secret=secret, background=False)
             return stack.enter_context(store)
@@ -95,19 +105,20 @@ def before(monkeypatch: pytest.MonkeyPatch, owner: Any, method: str, action: Cal
     monkeypatch.setattr(owner, method, call)
 
 
+@on_three
 @pytest.mark.parametrize(
-    ("members", "secret"), [(1, OLD_SECRET), (5, NEW_SECRET)], ids=["same", "new secret"]
+    ("restored", "secret"), [(1, OLD_SECRET), (5, NEW_SECRET)], ids=["same", "new secret"]
 )
 def test_signatures_and_versions_survive(
-    store: ReplicatedStore, open_store: Open, members: int, secret: str
+    store: ReplicatedStore, open_store: Open, restored: int, secret: str
 ) -> None:
     store.save("forgotten", create_maif("writer"))
     store.forget("forgotten")
     with store.edit("plan"):  # its lock is not saved
         backup = verified(dumped(open_store("old")))
-    report = restore_backup(open_store("new", members, secret), backup, secret)
+    report = restore_backup(open_store("new", restored, secret), backup, secret)
     assert sorted(report.restored) == ["entry:key", "plan"]
-    new = open_store("new", members, secret)
+    new = open_store("new", restored, secret)
     assert (new.load("plan").digest, entry(new)) == (store.load("plan").digest, b"second")
     with new.edit("plan") as plan:
         plan.add_text("third")
@@ -132,6 +143,7 @@ def test_a_pool_keeps_histories_deadlines_and_manifests(pool: ReplicatedPool, op
         assert float(version.partition("~")[2]) > time.time()
 
 
+@on_three
 def test_a_stale_replica_and_a_missing_one_hide_no_write(
     store: ReplicatedStore, open_store: Open, tmp_path: Path
 ) -> None:
@@ -215,6 +227,7 @@ def test_a_file_that_changes_after_its_verification_is_refused(
     assert new.entries.names() == []
 
 
+@on_three
 def test_an_interrupted_restore_continues(
     store: ReplicatedStore, open_store: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -257,6 +270,7 @@ def test_the_histories_of_a_variable_are_merged(open_store: Open, on_conflict: A
 
 
 @pytest.mark.parametrize(("phase", "winner"), [("prepare", b"newer"), ("accept", b"second")])
+@on_three
 def test_a_write_during_the_restore_is_reported(
     store: ReplicatedStore, open_store: Open, monkeypatch: pytest.MonkeyPatch, phase: str, winner: bytes
 ) -> None:
@@ -267,6 +281,7 @@ def test_a_write_during_the_restore_is_reported(
     assert entry(program) == winner
 
 
+@on_three
 def test_a_program_of_the_lost_store_stays_out_of_the_new_one(
     store: ReplicatedStore, open_store: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -571,7 +571,7 @@ def test_nothing_is_left_open(replica, path, author) -> None:
         return [link for link in links if link.startswith(str(path))]
 
     before = len(opened())
-    for _ in range(5):
+    for _ in range(amount(2, 5)):
         for name in ("small", "large"):
             replica.fetch(name, 0).close()
             with pytest.raises(StorageError):

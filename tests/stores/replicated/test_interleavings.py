@@ -27,25 +27,28 @@ def write(value: bytes | None, over: int | None = None) -> Op:
 
 
 @pytest.mark.parametrize(
-    ("programs", "outcomes"),
+    ("programs", "outcomes", "rounds"),
     [
         pytest.param(
-            ([write(b"x", 0)], [write(b"y", 0)]), {((1,), (None,)), ((None,), (1,))}, id="two conditions"
+            ([write(b"x", 0)], [write(b"y", 0)]), {((1,), (None,)), ((None,), (1,))}, 5, id="two conditions"
         ),
         pytest.param(
-            ([write(b"x", 0)], [write(b"y")]), {((1,), (2,)), ((None,), (1,))}, id="with a plain write"
+            ([write(b"x", 0)], [write(b"y")]), {((1,), (2,)), ((None,), (1,))}, 4, id="with a plain write"
         ),
         pytest.param(
             ([write(b"x"), write(None)], [write(b"y", 1)]),
             {((1, 2), (None,)), ((1,), (2,))},
+            4,
             id="a kept ballot",
         ),
-        pytest.param(([write(b"x")], [READ, READ]), {((1,), ((0, None), (1, b"x")))}, id="with reads"),
+        pytest.param(([write(b"x")], [READ, READ]), {((1,), ((0, None), (1, b"x")))}, 5, id="with reads"),
     ],
 )
-def test_all_interleavings_of_two_clients(programs: tuple[list[Op], ...], outcomes: set[object]) -> None:
+def test_all_interleavings_of_two_clients(
+    programs: tuple[list[Op], ...], outcomes: set[object], rounds: int
+) -> None:
     checker = Checker(*programs)
-    print(checker.explore(rounds=amount(5, 7)), "states")
+    print(checker.explore(rounds=amount(rounds, 7)), "states")
     assert outcomes <= checker.outcomes
 
 

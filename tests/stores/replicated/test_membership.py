@@ -111,7 +111,7 @@ def test_who_is_not_trusted_says_nothing(author: Author, stranger: Author) -> No
 
 def test_every_turned_bit_is_found(author: Author) -> None:
     good = encode(VIEW, author.signer, author.trust)
-    for at in range(0, len(good), 7):
+    for at in range(0, len(good), amount(23, 7)):
         bad = bytearray(good)
         bad[at] ^= 16
         with pytest.raises(ArtifactError):
@@ -285,7 +285,7 @@ def test_a_founder_that_dies_anywhere_leaves_what_another_finishes(world: World)
                 identity = world.disks[member.where].identity
                 assert identity == ReplicaIdentity(second.view.store, member.id), limit
         world.check()
-        limit += 1
+        limit += amount(2, 1)
     assert limit > 20
 
 
@@ -953,10 +953,12 @@ def test_a_change_that_dies_anywhere_is_resumed_or_never_was(world: World, what:
     goal = {"add": ["/a", "/b", "/c", "/d"], "remove": ["/a", "/b"], "replace": ["/d", "/b", "/c"]}[what]
     resumed = never = found_later = limit = 0
     finished = False
+    with world.program(ABC):
+        pass
+    founded = {where: disk.copy() for where, disk in world.disks.items()}
     while not finished:
         world.disks.clear()
-        with world.program(ABC):
-            pass
+        world.disks.update({where: disk.copy() for where, disk in founded.items()})
         links = Links(limit)
         with contextlib.suppress(LailaError), world.program(ABC, links, timeout=20) as first:
             CHANGES[what](first)

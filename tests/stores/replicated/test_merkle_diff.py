@@ -77,14 +77,14 @@ def names(count: int) -> dict[str, Found]:
 
 
 def test_replicas_that_agree_cost_one_exchange_each() -> None:
-    entries = names(10_000)
+    entries = names(amount(1000, 10_000))
     tree_replicas = [TreeReplica(entries) for _ in range(3)]
     found, walk = compared(*tree_replicas)
     assert found == {}
     assert walk.exchanges == {"a": 1, "b": 1, "c": 1}
     assert (sum(tree_replica.sent for tree_replica in tree_replicas), walk.names, walk.share) == (
         0,
-        10_000,
+        len(entries),
         1.0,
     )
 

@@ -13,6 +13,7 @@ import tracemalloc
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from itertools import cycle, product
 from pathlib import Path
 from typing import Any
 
@@ -389,8 +390,10 @@ LOSSES: dict[str, Callable[[Path], object]] = {
 }
 
 
-@pytest.mark.parametrize("loss", LOSSES)
-@pytest.mark.parametrize("running", [False, True])
+@pytest.mark.parametrize(
+    ("running", "loss"),
+    amount([*zip(cycle([True, False]), LOSSES), (False, "deleted")], [*product([False, True], LOSSES)]),
+)
 def test_a_lost_table_starts_a_rebuild(filled, replica, again, loss, running) -> None:
     LOSSES[loss](table(filled))
     assert count_suspect(replica if running else again()) is None

@@ -210,7 +210,7 @@ def test_no_interleaving_lets_two_documents_be_chosen() -> None:
 @pytest.mark.parametrize("groups", [FIVE, JOINT], ids=["five", "joint"])
 def test_long_random_runs_choose_one_document(groups: Groups) -> None:
     """Three proposers and up to eighteen ballots; of one group of five, and of two groups that share one replica."""
-    runs = amount(45, 150)
+    runs = amount(21, 150)
     assert sum(wander(seed, groups, respond) for seed in range(runs)) > runs / 3
 
 

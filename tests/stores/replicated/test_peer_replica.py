@@ -200,7 +200,7 @@ def private():
     status = Path("/proc/self/status").read_text()
     return int(status.partition("RssAnon:")[2].split()[0]) / 1024
 
-copy = version("big", size=96 * MIB)
+copy = version("big", size={size} * MIB)
 with served(Path({path!r})) as link, copy:
     with version("small", size=9 * MIB) as small:
         link.peer.put(small, 0)
@@ -225,15 +225,16 @@ with served(Path({path!r})) as link, copy:
 
 
 def test_memory_is_bounded_to_a_few_pieces_on_both_sides(tmp_path: Path) -> None:
-    """96 MiB go there and back, both sides in one process, which needs a fraction of that."""
-    script = MEMORY.format(root=str(ROOT), path=str(tmp_path / "replica"))
+    """A copy goes there and back, both sides in one process, which needs less memory than its size."""
+    size, bound = amount((56, 48), (96, 64))
+    script = MEMORY.format(size=size, root=str(ROOT), path=str(tmp_path / "replica"))
     done = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, timeout=600, check=False
     )
     assert done.returncode == 0, done.stderr
     up, down = map(float, done.stdout.split())
-    assert up < 64, f"{up} MiB to send 96"
-    assert down < 64, f"{down} MiB to fetch 96"
+    assert up < bound, f"{up} MiB to send {size}"
+    assert down < bound, f"{down} MiB to fetch {size}"
 
 
 def test_several_copies_are_one_request(link: Served) -> None:
@@ -386,7 +387,7 @@ def test_a_copy_that_was_dropped_there_is_begun_again_but_not_for_ever(link: Ser
 
         link.before(op, act)
 
-    with version("a", 1, 9 * MIB) as copy, version("a", 2, 9 * MIB) as newer:
+    with version("a", 1, IN_PIECES) as copy, version("a", 2, IN_PIECES) as newer:
         forget("piece", 1)
         assert link.peer.put(copy, 0) == copy.info
         forget("read", 1)
@@ -627,7 +628,7 @@ def test_an_answer_that_cannot_be_is_an_error_of_that_node(
         getattr(invalid_peer.peer, call)(*arguments)
 
 
-@pytest.mark.parametrize("size", [100, 9 * MIB])
+@pytest.mark.parametrize("size", [100, IN_PIECES])
 def test_an_acknowledgement_is_for_what_was_put_or_for_something_newer(
     invalid_peer: Served, size: int
 ) -> None:

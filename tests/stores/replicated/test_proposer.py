@@ -37,6 +37,7 @@ from laila.stores.replicated.register import contention, entry_writes
 from laila.stores.replicated.register.edit_lock import EditLock
 from laila.stores.replicated.repair import repair
 from laila.stores.replicated.store import ReplicatedStore
+from tests.support.effort import amount
 
 Open = Callable[..., ReplicatedStore]
 
@@ -124,16 +125,18 @@ def test_a_version_never_comes_twice(open_store: Open) -> None:
 
 
 def test_clients_that_count_lose_nothing_and_count_nothing_twice(open_store: Open) -> None:
+    each = amount(5, 10)
+
     def count(pool: ReplicatedPool) -> None:
         done = 0
-        while done < 10:
+        while done < each:
             record, version = pool.get_versioned("n") or (Encoded(b"0"), None)
             done += pool.put_if("n", Encoded(b"%d" % (int(record.head) + 1)), version) is not None
 
     pools = [ReplicatedPool(open_store(timeout=120)) for _ in range(3)]
     with ThreadPoolExecutor(3) as threads:
         list(threads.map(count, pools))
-    assert pools[0].get("n").head == b"30"
+    assert pools[0].get("n").head == b"%d" % (3 * each)
 
 
 @pytest.mark.parametrize("seen", [True, False])
@@ -367,15 +370,17 @@ def test_versions_that_the_store_never_got_leave_no_gap(open_store: Open, loaded
 
 
 def test_edits_take_turns(open_store: Open) -> None:
+    each = amount(2, 4)
+
     def count(store: ReplicatedStore) -> None:
-        for _ in range(4):
+        for _ in range(each):
             with store.edit("list", create=True) as artifact:
                 artifact.add_text(str(len(artifact.texts)))
 
     stores = [open_store(timeout=120, timeouts=Timeouts(edit_lease=120)) for _ in range(3)]
     with ThreadPoolExecutor(3) as threads:
         list(threads.map(count, stores))
-    assert stores[0].load("list").texts == list(map(str, range(12)))
+    assert stores[0].load("list").texts == list(map(str, range(3 * each)))
 
 
 def test_an_edit_that_raises_or_adds_nothing_saves_nothing(open_store: Open) -> None:

@@ -828,5 +828,6 @@ def test_more_saves_at_once_than_may_wait_for_a_dead_replica(
     for replica in three.replicas.values():
         replica.faults = {"put": slow}
     client = three.client(timeout=300)
-    with ThreadPoolExecutor(24) as pool:
-        list(pool.map(lambda number: client.save(f"plan-{number}", "x" * size), range(24)))
+    saves = amount(12, 24)
+    with ThreadPoolExecutor(saves) as pool:
+        list(pool.map(lambda number: client.save(f"plan-{number}", "x" * size), range(saves)))

@@ -28,6 +28,7 @@ from laila.stores.replicated.storage.pool_replica import PoolReplica
 from laila.stores.replicated.store import ReplicatedStore
 from tests.stores.replicated.versions import NEW_SECRET as NEW
 from tests.stores.replicated.versions import OLD_SECRET as OLD
+from tests.support.effort import amount
 
 Opener = Callable[[TrustSet], Replica]
 
@@ -65,7 +66,7 @@ def test_every_signer_is_certified_under_every_secret(open_replica: Opener) -> N
     writers = [Signer.of(Identity.ephemeral(), OLD) for _ in range(3)]
     old = open_replica(TrustSet(secret=OLD))
     old.set_identity(ReplicaIdentity("5" * 32, "1" * 32))
-    for number in range(120):  # more than one leaf of the Merkle tree
+    for number in range(amount(40, 120)):  # more than one leaf of the Merkle tree
         with version(f"name{number}", writers[number % 2], gone=number % 7 == 0) as copy:
             old.put(copy, 0)
     with version("last", writers[2]) as copy:

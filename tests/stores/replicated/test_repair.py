@@ -170,14 +170,15 @@ def test_a_forgotten_name_does_not_come_back(bench: Bench) -> None:
 
 
 def test_damaged_bytes_are_found_by_a_scrub_and_repaired(bench: Bench) -> None:
-    for number in range(30):
+    count = amount(8, 30)
+    for number in range(count):
         bench.plant(f"name-{number}", 1, A, B, C)
     bench.damage(A, "name-3")
     bench.damage(C, "name-7")
     seen: list[Progress] = []
     report = scrub(bench.repair, progress=seen.append)
     assert report.ok, report
-    assert (report.checked, report.bytes > 30 * 3 * 1000) == (90, True)
+    assert (report.checked, report.bytes > count * 3 * 1000) == (3 * count, True)
     assert {(one.name, one.replica) for one in report.damaged} == {
         ("name-3", bench.replicas[A].where),
         ("name-7", bench.replicas[C].where),
@@ -187,7 +188,7 @@ def test_damaged_bytes_are_found_by_a_scrub_and_repaired(bench: Bench) -> None:
     assert {one.name for one in report.repair.repaired} == {"name-3", "name-7"}
     assert bench.same()
     assert bench.replicas[A].replica.quarantined() == ["name-3"]
-    assert (seen[0].phase, seen[0].total) == ("scrub", 90)
+    assert (seen[0].phase, seen[0].total) == ("scrub", 3 * count)
     assert seen[-1].phase == "repair"
     assert report.as_dict()["ok"] is True
 
@@ -201,7 +202,8 @@ def test_a_scrub_goes_on_without_one_that_fails(bench: Bench) -> None:
 
 
 def test_a_blank_replica_is_rebuilt_and_counts_again(bench: Bench) -> None:
-    for number in range(35):
+    count = amount(2 * PARALLEL, 35)
+    for number in range(count):
         bench.plant(f"name-{number}", 1, A, B, C)
     bench.plant("gone", 2, A, B, gone=True)
     bench.blank(C)
@@ -209,7 +211,7 @@ def test_a_blank_replica_is_rebuilt_and_counts_again(bench: Bench) -> None:
     assert report.ok, report
     assert set(report.rebuilt) == where(bench, C)
     assert bench.rebuilt == [1]
-    assert (report.transferred, report.repairs) == (36, 36)
+    assert (report.transferred, report.repairs) == (count + 1, count + 1)
     assert bench.replicas[C].identity() == ReplicaIdentity(STORE, C)
     assert bench.same()
     assert bench.found("gone")[0] == bench.found("gone")[2]
@@ -285,7 +287,7 @@ def test_where_stale_reads_are_allowed_a_blank_one_is_rebuilt_too(tmp_path: Path
 @pytest.mark.parametrize("members", [[A], [A, B]])
 def test_a_new_member_catches_up_before_it_counts(bench: Bench, members: list[str]) -> None:
     """While the membership changes from one or two replicas to three; or from one to another one."""
-    for number in range(10):
+    for number in range(amount(4, 10)):
         bench.plant(f"name-{number}", 1, *members)
     bench.blank(C)
     all_members = bench.cluster.view.members
@@ -613,7 +615,7 @@ def test_only_some_replicas(bench: Bench) -> None:
 
 
 def test_a_large_copy_is_fetched_once_and_put_to_all(bench: Bench) -> None:
-    info = bench.plant("film", 1, A, size=12 << 20)
+    info = bench.plant("film", 1, A, size=amount(5, 12) << 20)
     report = bench.repair.run()
     assert report.ok, report
     assert calls(bench, "fetch") <= 3  # a quorum read tries one; then the one that has it is asked
@@ -673,7 +675,7 @@ def joint(tmp_path: Path) -> Iterator[Bench]:
     with bench_of(tmp_path, 4) as bench:
         view = bench.cluster.view
         bench.cluster.view = replace(view, members=view.members[:3], next=view.members[1:])
-        for number in range(10):
+        for number in range(amount(4, 10)):
             bench.plant(f"name-{number}", 1, A, B)
         yield bench
 
@@ -693,7 +695,7 @@ def test_the_next_members_have_caught_up(joint: Bench) -> None:
     assert early in judge(joint, joint.repair.run(["name-1"]))
 
 
-@pytest.mark.parametrize("away", [A, B, C, D])
+@pytest.mark.parametrize("away", amount([A, B, D], [A, B, C, D]))
 def test_one_may_be_away_while_the_next_members_catch_up(joint: Bench, away: str) -> None:
     joint.replicas[away].down(Unreachable("it is not there"))
     assert judge(joint) == ""
@@ -743,14 +745,14 @@ def test_so_many_of_the_next_members_must_take_everything(
     monkeypatch.setattr("laila.stores.replicated.repair.repair.MAX_LISTED", 1)
 
     def full(put: Any, copy: VersionFile, number: int) -> VersionInfo:
-        if copy.name == "name-7":
+        if copy.name == "name-3":
             raise StorageError("no space left")
         info: VersionInfo = put(copy, number)
         return info
 
     joint.replicas[D].faults["put"] = full
     assert judge(joint) == ""  # B and C have it
-    joint.plant("name-7", 2, A, B)
+    joint.plant("name-3", 2, A, B)
     joint.replicas[C].faults["put"] = full
     assert "1 of the 3 next members have every name, but 2 are needed" in judge(joint)
 
@@ -765,7 +767,8 @@ def test_a_name_that_is_in_doubt_has_not_caught_up(joint: Bench) -> None:
 
 def test_it_works_while_writers_write(bench: Bench) -> None:
     """Their writes are not lost, and a difference that only they cause is not a failure."""
-    for number in range(35):
+    count = amount(15, 35)
+    for number in range(count):
         bench.plant(f"name-{number}", 1, A, B)
     over = threading.Event()
     wrote: dict[str, VersionInfo] = {}
@@ -774,7 +777,7 @@ def test_it_works_while_writers_write(bench: Bench) -> None:
         sequence = 1
         while not over.is_set():
             sequence += 1
-            for number in range(0, 35, 7):
+            for number in range(0, count, 7):
                 wrote[f"name-{number}"] = bench.plant(f"name-{number}", sequence, B, C)
 
     writer = threading.Thread(target=write)
@@ -792,14 +795,15 @@ def test_it_works_while_writers_write(bench: Bench) -> None:
 
 
 def test_it_tells_how_far_it_is(bench: Bench) -> None:
-    for number in range(50):
+    count = amount(15, 50)
+    for number in range(count):
         bench.plant(f"name-{number}", 1, *((A, B) if number % 5 else (A, B, C)))
     seen: list[Progress] = []
     report = bench.repair.run(progress=seen.append)
     assert report.ok
     assert [one.done for one in seen] == sorted(one.done for one in seen)
     assert all(one.done <= one.total for one in seen)
-    assert (seen[-1].done, seen[-1].total, seen[-1].bytes) == (50, 50, report.bytes)
+    assert (seen[-1].done, seen[-1].total, seen[-1].bytes) == (count, count, report.bytes)
     assert {one.phase for one in seen} == {"compare", "repair"}
 
 

@@ -171,7 +171,7 @@ PLAIN = st.recursive(
 
 
 @settings(
-    max_examples=amount(60, 200),
+    max_examples=amount(30, 200),
     deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
