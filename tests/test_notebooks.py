@@ -92,7 +92,8 @@ def test_objects_list_their_public_names(policy: DefaultPolicy) -> None:
 
 
 IN_IPYTHON = """
-import json, sys
+import gc, json, sys
+gc.disable()  # jedi makes a million objects that stay
 from IPython.core.completer import provisionalcompleter
 from IPython.core.interactiveshell import InteractiveShell
 shell = InteractiveShell.instance()
@@ -116,6 +117,7 @@ while not outputs:
     try: future.wait(0.05)
     except TimeoutError: assert progress.VISIBLE
 print(json.dumps([found, forms, outputs]))
+gc.freeze()
 """
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 import decimal
+import gc
 import importlib
 import io
 import os
@@ -43,7 +44,13 @@ def package(name: str) -> Any:
     def imported() -> Any:
         if os.environ.get("CI") != "true" and importlib.util.find_spec(name.partition(".")[0]) is None:
             pytest.skip(f"{name} is not installed: run tools/lib/data-packages")
-        return importlib.import_module(name)
+        gc.collect()
+        try:
+            gc.disable()
+            return importlib.import_module(name)
+        finally:
+            gc.freeze()  # else each collection in this worker visits all that the package has made
+            gc.enable()
 
     return imported
 
@@ -89,6 +96,15 @@ def corrupt(message: str, *parts: Any) -> None:
 # ---- torch ----
 
 
+@pytest.fixture
+def plain_torch(torch: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Spare optimizers and `assert_close` the imports of the compiler and of distributed tensors, which take 4 s."""
+    compiler = SimpleNamespace(disable=lambda function, *_, **__: function, graph_break=lambda: None)
+    monkeypatch.setitem(sys.modules, "torch._dynamo", compiler)
+    monkeypatch.setitem(vars(torch), "_dynamo", compiler)
+    monkeypatch.setattr("torch.testing._comparison._HAS_DTENSOR", False, raising=False)
+
+
 def same_tensor(torch: Any, back: Any, tensor: Any) -> None:
     assert (type(back), back.dtype, back.shape) == (type(tensor), tensor.dtype, tensor.shape)
     assert (back.requires_grad, back.is_leaf, back._base) == (tensor.requires_grad, True, None)
@@ -106,6 +122,7 @@ def test_a_tensor_of_every_dtype_keeps_its_bytes(torch: Any) -> None:
                     assert (back.dtype, back.view(torch.uint8).tolist()) == (dtype, raw.tolist())
 
 
+@pytest.mark.usefixtures("plain_torch")
 def test_tensors_come_back_with_their_kind_and_strides(torch: Any) -> None:
     cube = torch.randn(8, 3, 20, 20)
     dense = [
@@ -131,6 +148,7 @@ def test_tensors_come_back_with_their_kind_and_strides(torch: Any) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:Sparse .* (beta state|implicitly disabled)")
+@pytest.mark.usefixtures("plain_torch")
 def test_sparse_tensors_come_back(torch: Any) -> None:
     grid = torch.randn(60, 80).relu()
     repeated = torch.sparse_coo_tensor([[0, 0]], [1.0, 2.0], (10**12,), check_invariants=True)
@@ -180,6 +198,7 @@ def network(torch: Any) -> Any:
     return model
 
 
+@pytest.mark.usefixtures("plain_torch")
 def test_training_continues_from_a_checkpoint_at_a_peer(torch: Any, tmp_path: Path) -> None:
     def trainer() -> list[Any]:
         model = network(torch)
@@ -211,6 +230,7 @@ def test_training_continues_from_a_checkpoint_at_a_peer(torch: Any, tmp_path: Pa
 
 
 @pytest.mark.parametrize("rows", [2, N])
+@pytest.mark.usefixtures("plain_torch")
 def test_tied_weights_are_stored_once_and_stay_tied(torch: Any, rows: int) -> None:
     weight = torch.randn(rows, 3)
     value = {"a": weight.detach(), (1,): weight.t(), "part": weight[:1], "equal": weight.clone()}
@@ -299,8 +319,9 @@ def test_jax_arrays_and_a_process_that_has_not_imported_their_package() -> None:
         pytest.skip("jax is not installed: run tools/lib/data-packages")
     head = forged("jax.Array", b"\x80\x3f", "bfloat16", [1]).head
     program = (
-        f"import sys, tests.codec.test_data_types as tests; assert 'jax' not in sys.modules\n"
-        f"print(repr(tests.decode(tests.Encoded({head!r})))); tests.check_jax()"
+        "import gc; gc.disable()\n"
+        "import sys, tests.codec.test_data_types as tests; assert 'jax' not in sys.modules\n"
+        f"print(repr(tests.decode(tests.Encoded({head!r})))); tests.check_jax(); gc.freeze()"
     )
     done = subprocess.run(
         [sys.executable, "-c", program],

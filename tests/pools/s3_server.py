@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import atexit
 import functools
+import gc
 import os
 import shutil
 import sys
@@ -64,6 +65,7 @@ def shared_server() -> S3Server:
 
 
 def serve(port: int, bucket: str) -> None:
+    gc.disable()  # the imports make nothing to collect
     from moto.s3.models import s3_backends
     from moto.server import create_backend_app
     from werkzeug.serving import WSGIRequestHandler, make_server
@@ -77,6 +79,8 @@ def serve(port: int, bucket: str) -> None:
             return [b"".join(application(environ, start))]
 
     s3_backends["123456789012"]["aws"].create_bucket(bucket, "us-east-1")
+    gc.freeze()
+    gc.enable()
     make_server("127.0.0.1", port, one_at_a_time, threaded=True).serve_forever()
 
 
