@@ -22,6 +22,7 @@ from laila.peering import request_handler, versioned_calls, versioned_operations
 from laila.peering.memory_api import MemoryApi
 from laila.pools import KeyValuePool, MemoryPool, Pool, SqlitePool
 from tests.peering.support import FAST, SECRET, node
+from tests.support.effort import amount
 
 
 @dataclass
@@ -208,9 +209,10 @@ def test_invalid_requests_are_refused(at: Setup) -> None:
 
 
 def test_concurrent_updates_lose_nothing(at: Setup) -> None:
-    entries = at.threads.map(lambda _: at.api.update("k", increment, default=0), range(40))
-    assert sorted(entry.data for entry in entries) == list(range(1, 41))
-    assert at.api.remember(nickname="k").data == 40
+    count = amount(16, 40)
+    entries = at.threads.map(lambda _: at.api.update("k", increment, default=0), range(count))
+    assert sorted(entry.data for entry in entries) == list(range(1, count + 1))
+    assert at.api.remember(nickname="k").data == count
 
 
 def test_update_starts_again_after_a_conflict_until_its_timeout(at: Setup) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 LAB = Path(__file__).parents[1] / "laila/lab"
+SPECIAL = re.compile("foreign|stranger", re.IGNORECASE)
 
 
 def identifiers(module: ast.Module) -> Iterator[str]:
@@ -29,6 +30,7 @@ def test_the_lab_has_no_special_case_for_laila() -> None:
     assert {
         f"{file.relative_to(LAB)}: {name}"
         for file in LAB.rglob("*.py")
+        if SPECIAL.search(file.read_text())
         for name in identifiers(ast.parse(file.read_bytes()))
-        if re.search("foreign|stranger", name, re.IGNORECASE)
+        if SPECIAL.search(name)
     } == set()

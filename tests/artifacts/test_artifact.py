@@ -16,6 +16,7 @@ from laila.common.ids import node_id
 from laila.common.secret import new_secret
 from laila.errors import ArtifactCorrupt, BadName, BadValue, StorageError, UnsupportedType
 from laila.peering.transport.identity import Identity
+from tests.support.effort import amount
 
 
 def test_items_have_the_keys_of_the_seed(me: Identity) -> None:
@@ -386,10 +387,11 @@ def test_versions_say_when(me: Identity) -> None:
 @pytest.mark.real
 @pytest.mark.linux
 def test_a_large_block_is_written_and_verified_in_little_memory(tmp_path: Path) -> None:
-    """One block of 256 MiB, from a file, signed where it lies, loaded by mapping: never over 192 MiB resident."""
+    """One block from a file, signed where it lies, loaded by mapping: never over 3/4 of its size resident."""
+    size = amount(9, 16) * (16 << 20)  # files up to 128 MiB are read instead
     with (tmp_path / "data").open("wb") as file:
         for number in range(16):
-            file.write(bytes([number]) * (16 << 20))
+            file.write(bytes([number]) * (size // 16))
     program = r"""
 import re, sys
 from pathlib import Path
@@ -402,14 +404,14 @@ del artifact
 loaded = load_maif(target)
 assert loaded.verify(), loaded.check()
 content = loaded.get_content_list()[0]["content"]
-assert len(content) == 256 << 20 and content[-1] == 15 and content[0] == 0
+assert len(content) == data.stat().st_size and content[-1] == 15 and content[0] == 0
 print(re.search(r"VmHWM:\s+(\d+)", Path("/proc/self/status").read_text())[1])
 """
     argv = [sys.executable, "-c", program, str(tmp_path / "data"), str(tmp_path / "large.maif")]
     try:
         done = subprocess.run(argv, capture_output=True, text=True, timeout=300)
         assert done.returncode == 0, done.stderr
-        assert int(done.stdout) < 192 << 10
+        assert int(done.stdout) << 10 < size * 3 // 4
     finally:
         for name in ("data", "large.maif"):
             (tmp_path / name).unlink(missing_ok=True)

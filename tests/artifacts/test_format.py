@@ -20,6 +20,7 @@ from laila.artifacts.file_writer import FileOutput
 from laila.artifacts.input_buffer import InputBuffer
 from laila.peering.transport.identity import Identity
 from tests.artifacts import independent
+from tests.support.effort import amount
 
 HERE = Path(__file__).parent
 SAMPLES = sorted((HERE / "samples").glob("*.maif"))
@@ -154,7 +155,7 @@ def test_the_growing_tree_has_the_root_of_the_whole(count: int) -> None:
         max_size=6,
     )
 )
-@settings(deadline=None, max_examples=60)
+@settings(deadline=None, max_examples=amount(25, 60))
 def test_what_goes_in_comes_out(texts: list[tuple[str, dict[str, object]]]) -> None:
     artifact = create_maif("agent")
     for text, metadata in texts:

@@ -137,7 +137,7 @@ def _containers(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 values = st.recursive(leaves, _containers, max_leaves=12)
 
 
-@settings(quick, max_examples=amount(80, 200))
+@settings(quick, max_examples=amount(40, 200))
 @given(values)
 def test_any_value_comes_back_the_same(value: Any) -> None:
     encoded = encode(value)
@@ -146,13 +146,13 @@ def test_any_value_comes_back_the_same(value: Any) -> None:
     assert essence(decode(in_other_buffers)) == essence(value)
 
 
-@settings(quick, max_examples=amount(48, 120))
+@settings(quick, max_examples=amount(30, 120))
 @given(arrays())
 def test_any_array_comes_back_the_same(array: np.ndarray) -> None:
     assert essence(decode(encode(array))) == essence(array)
 
 
-@settings(quick, max_examples=amount(80, 200))
+@settings(quick, max_examples=amount(40, 200))
 @given(
     st.dictionaries(
         texts, st.one_of(st.none(), st.booleans(), st.integers(), st.floats(), texts, st.binary())
@@ -164,7 +164,7 @@ def test_the_short_way_and_the_long_way_write_the_same(value: dict[str, Any]) ->
         assert encode(given_value).head == msgpack_head.pack(encoder.tree(given_value, 0))
 
 
-@settings(quick, max_examples=amount(40, 100))
+@settings(quick, max_examples=amount(25, 100))
 @given(values)
 def test_items_are_counted_alike_on_both_sides(value: Any) -> None:
     encoder = Encoder()
@@ -182,7 +182,7 @@ def harmless(head: bytes, buffers: tuple[bytes, ...] = ()) -> None:
     assert essence(decode(encode(value))) == essence(value)
 
 
-@settings(quick, max_examples=amount(600, 1500))
+@settings(quick, max_examples=amount(300, 1500))
 @given(st.binary(max_size=200))
 def test_random_bytes_do_no_harm(head: bytes) -> None:
     harmless(head)
@@ -210,7 +210,7 @@ pieces = st.sampled_from(
 )
 
 
-@settings(quick, max_examples=amount(400, 1000))
+@settings(quick, max_examples=amount(200, 1000))
 @given(st.lists(pieces, max_size=25).map(b"".join), st.lists(st.binary(max_size=16), max_size=2).map(tuple))
 def test_well_formed_pieces_in_any_order_do_no_harm(head: bytes, buffers: tuple[bytes, ...]) -> None:
     harmless(head, buffers)
@@ -237,13 +237,13 @@ def mutations(draw: st.DrawFn) -> tuple[bytes, tuple[bytes, ...]]:
     return bytes(head), buffers[: draw(st.integers(0, len(buffers)))]
 
 
-@settings(quick, max_examples=amount(120, 300))
+@settings(quick, max_examples=amount(60, 300))
 @given(mutations())
 def test_damaged_heads_do_no_harm(damaged: tuple[bytes, tuple[bytes, ...]]) -> None:
     harmless(*damaged)
 
 
-@settings(quick, max_examples=amount(40, 100))
+@settings(quick, max_examples=amount(25, 100))
 @given(values, st.integers(1, 6), st.integers(1, 30))
 def test_limits_hold_on_both_sides_alike(value: Any, depth: int, items: int) -> None:
     encoded, outcomes = encode(value), []

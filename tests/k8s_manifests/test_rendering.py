@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import json
 from pathlib import Path
 
 import kubernetes_validate
@@ -29,9 +30,16 @@ OURS = [
 ]
 
 
+_valid: set[tuple[str, str]] = set()
+
+
 def validate(thing: Thing, version: str) -> None:
+    """The overlays have most objects in common, and each is validated once."""
+    if (key := (json.dumps(thing, sort_keys=True), version)) in _valid:
+        return
     # the library takes the nearest older schema for a version that it does not have, and says which
     assert kubernetes_validate.validate(thing, version, strict=True) == version
+    _valid.add(key)
 
 
 @pytest.mark.parametrize("version", VERSIONS)

@@ -331,7 +331,7 @@ def test_the_session_survives_a_fuzzer() -> None:
         ]
     )
     with watched(128 * MIB) as (_, port):
-        for _ in range(amount(60, 150)):
+        for _ in range(amount(30, 150)):
             data = bytearray(good)
             for _ in range(rng.randrange(1, 6)):
                 where = rng.randrange(len(data))
@@ -386,14 +386,14 @@ def test_a_body_over_the_limit_is_a_clear_error() -> None:
 
 
 def test_large_answers_wait_for_room_and_large_batches_are_refused(tmp_path: Path) -> None:
-    """20 entries asked for at once: a node that read all of them would be killed for its memory."""
+    """Many entries asked for at once: a node that read all of them would be killed for its memory."""
     from laila.errors import LimitExceeded
     from laila.pools import SqlitePool
 
     limits = replace(FAST, max_body=4 * MIB, body_budget=8 * MIB)
     with DefaultPolicy(name="a") as a, node("b", limits=limits) as (b, at_b):
         b.memory.extend(SqlitePool(tmp_path / "kept"), "kept")
-        names = [str(number) for number in range(20)]
+        names = [str(number) for number in range(amount(10, 20))]
         for name in names:
             b.memorize(laila.constant(bytearray(3 * MIB), nickname=name), pool_nickname="kept").wait()
         peer = a.peers[a.communication.add_tcpip_peer("127.0.0.1", at_b.port, SECRET)]

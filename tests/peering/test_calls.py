@@ -317,8 +317,9 @@ def test_interrupts_lose_nothing_for_ever(peer: Peer, monkeypatch: pytest.Monkey
     assert ask(peer).wait(60).data == "value"
 
 
+@pytest.mark.one_poller
 def test_threads_that_wait_for_one_future_all_wake() -> None:
-    for _ in range(500):
+    for _ in range(amount(150, 500)):
         future, woken = Future("x"), []
         threads = [threading.Thread(target=lambda f=future, w=woken: w.append(f.wait(60))) for _ in range(3)]
         for thread in threads:

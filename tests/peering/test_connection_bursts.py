@@ -14,8 +14,9 @@ from laila.macros.defaults import DefaultPolicy
 from laila.peering.transport.pollers import READ
 from laila.peering.transport.reactor import Patrol, Reactor
 from tests.peering.support import FAST, SECRET, node
+from tests.support.effort import amount
 
-CLIENTS = 60
+CLIENTS = amount(20, 60)
 
 
 def test_all_who_know_the_secret_get_in_at_once(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,6 +26,7 @@ from tools.lib.benchmarks import (
     pool_group,
     replica_group,
 )
+from tools.lib.benchmarks.__main__ import parse
 from tools.lib.benchmarks.artifact_works import LARGE, damage
 from tools.lib.benchmarks.bars import Bar, judge
 from tools.lib.benchmarks.etcd_replicas import FIRST, SECOND, field, fields
@@ -308,7 +309,6 @@ def test_a_damaged_cache_keeps_its_size_and_times(tmp_path: Path) -> None:
         assert found.read(1) == b"\x01"
 
 
-@pytest.mark.real
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -316,15 +316,24 @@ def test_a_damaged_cache_keeps_its_size_and_times(tmp_path: Path) -> None:
         (["locks", "--pin", "apart"], "select only the group `peers`"),
         (["locks", "--only", "grpc"], "no contender in --only"),
         (["artifacts", "--maif", "/nowhere"], "not a checkout of the public MAIF"),
-        (["locks", "--against", "no-such-commit"], "no such commit"),
         (["locks", "--against", "HEAD", "--only", "bare"], "add laila to --only"),
         (["replicas", "--names", "2"], "--names must be at least 3"),
     ],
 )
-def test_what_cannot_be_measured_is_refused_in_words(arguments: list[str], message: str) -> None:
-    done = bench(*arguments)
+def test_what_cannot_be_measured_is_refused_in_words(
+    arguments: list[str], message: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(sys, "argv", ["bench", *arguments])
+    with pytest.raises(SystemExit, match="^2$"):
+        parse()
+    assert message in capsys.readouterr().err
+
+
+@pytest.mark.real
+def test_the_script_refuses_an_unknown_commit() -> None:
+    done = bench("locks", "--against", "no-such-commit")
     assert done.returncode == 2
-    assert message in done.stderr
+    assert "no such commit" in done.stderr
 
 
 @pytest.mark.real

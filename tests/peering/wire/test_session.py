@@ -75,8 +75,8 @@ def plain(events: list[wire.Event]) -> list[tuple[object, ...]]:
         (b"e", [0]),
         (b"e", [5, 0, 7]),
         (b"e", [MAX_INLINE]),
-        (b"e", [0, 40_000, 0, 100_000, 0]),
-        (b"e" * 50_000, [1, 2, 70_000]),
+        (b"e", [0, amount(1000, 40_000), 0, amount(MAX_INLINE + 1, 100_000), 0]),
+        (b"e" * amount(MAX_INLINE + 1, 50_000), [1, 2, amount(1000, 70_000)]),
     ],
 )
 def test_what_is_sent_arrives(step: int, envelope: bytes, sizes: list[int]) -> None:
