@@ -31,7 +31,11 @@ class Session:
         self.printed = ""
         self.program = sys.modules["__main__"] = types.ModuleType("__main__")
         self.bash = subprocess.Popen(
-            ["bash", "-euo", "pipefail"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            ["bash", "-euo", "pipefail"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            close_fds=False,  # for forked_laila.py
         )
 
     def python(self, text: str, page: str, line: int, _: str) -> None:

@@ -26,8 +26,9 @@ from laila.errors import BadConfig
 from laila.lab.history import read as saved_history
 from laila.lab.run.plan import Plan
 from laila.node import config
-from tests.support import pages
+from tests.support import forked, pages
 from tests.support.compose_projects import need_engine
+from tests.support.effort import THOROUGH
 from tests.support.pages import ROOT, Block
 from tests.support.ports import free_port
 
@@ -84,13 +85,27 @@ def test_every_fixture_belongs_to_a_block() -> None:
 # -- blocks that run
 
 
-def run(blocks: Sequence[Block], tmp_path: Path, timeout: float = 600, **variables: str) -> None:
+def fork_commands(programs: Path) -> int:
+    """Put a `laila` here that forks each command but `laila node`. Returns the descriptor that its caller needs."""
+    server, real = forked._server().fileno(), Path(sys.executable).with_name("laila")
+    (programs / "laila").write_text(
+        f'#!/bin/sh\n[ "$1" != node ] || exec "{real}" "$@"\n'
+        f'exec "{sys.executable}" -IS "{HERE}/forked_laila.py" {server} "$@"\n'
+    )
+    (programs / "laila").chmod(0o755)
+    return server
+
+
+def run(
+    blocks: Sequence[Block], tmp_path: Path, timeout: float = 600, *, fork: bool = False, **variables: str
+) -> None:
     """Run blocks of one page in an empty folder, with the page's part of fixtures.toml."""
     page, folder, scratch = blocks[0].page, tmp_path / "reader", tmp_path / "scratch"
     for made in (folder, scratch):
         made.mkdir()
     (scratch / "pip").write_text("#!/bin/sh\necho 'this would change the environment of the tests'; exit 1\n")
     (scratch / "pip").chmod(0o755)
+    inherited = [fork_commands(scratch)] if fork else []
     places = {f"<port{number}>": str(free_port()) for number in range(5)}
     places |= {"<folder>": str(folder), "<root>": str(ROOT), "<scratch>": str(scratch)}
     fixture = json.loads(replaced(json.dumps(FIXTURES.get(page, {})), places))
@@ -116,7 +131,13 @@ def run(blocks: Sequence[Block], tmp_path: Path, timeout: float = 600, **variabl
     with (scratch / "stderr").open("w+") as stderr:
         argv = [sys.executable, HERE / "session.py", scratch / "steps.json"]
         session = subprocess.Popen(
-            argv, cwd=folder, env=environ, stdin=subprocess.DEVNULL, stderr=stderr, start_new_session=True
+            argv,
+            cwd=folder,
+            env=environ,
+            stdin=subprocess.DEVNULL,
+            stderr=stderr,
+            start_new_session=True,
+            pass_fds=inherited,
         )
         try:
             session.wait(timeout)
@@ -160,7 +181,7 @@ def test_the_page_runs_from_top_to_bottom(page: str, tmp_path: Path) -> None:
     for name in re.findall(r"^import (\w+)", "".join(block.text for block in blocks), re.MULTILINE):
         if name in OPTIONAL and not os.environ.get("CI") and importlib.util.find_spec(name) is None:
             pytest.skip(f"{name} is not installed: run tools/lib/data-packages")
-    run(blocks, tmp_path, DOCKER_HOST="unix:///no/engine")
+    run(blocks, tmp_path, fork=sys.platform == "linux" and not THOROUGH, DOCKER_HOST="unix:///no/engine")
 
 
 @pytest.mark.thorough

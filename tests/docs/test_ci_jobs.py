@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import pages
+from tests.support.inner_pytest import run_pytest
 
 pytestmark = pytest.mark.real
 
@@ -44,5 +45,5 @@ def test_the_job_matches_its_schema(section: str, tmp_path: Path) -> None:
 def test_the_jobs_use_real_options(tmp_path: Path) -> None:
     options = re.findall(r"pytest tests (.*)", "".join(map(job, SCHEMAS)))
     assert len(options) == len(SCHEMAS)
-    done = python(tmp_path, "pytest", *" ".join(options).split())
+    done = run_pytest(tmp_path, *" ".join(options).split(), timeout=120)
     assert done.returncode == pytest.ExitCode.NO_TESTS_COLLECTED, done.stderr
