@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import signal
-import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +12,7 @@ import pytest
 from laila.lab import run_registry
 from laila.lab.report import run_folder
 from tests.support.effort import slow_clients
-from tests.support.labs import collects, command, interrupted, lab, typed
+from tests.support.labs import collects, interrupted, lab, started, typed
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 
@@ -28,7 +27,12 @@ def left(engine: Any, run_id: str) -> list[str]:
 @pytest.mark.long
 def test_the_main_job_in_containers(engine: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     slow_clients(monkeypatch.setattr, 0.2)
+    slow_clients(monkeypatch.setattr, 0.3, only=("register", "cas", "convergence"))
     monkeypatch.setattr("laila.selfcheck.link_monitor.POLL_INTERVAL", 0.4)
+    # Each of these looks asks the engine about the nodes.
+    monkeypatch.setattr("laila.lab.run.trial._POLL_INTERVAL", 0.1)
+    monkeypatch.setattr("laila.lab.run.exits.POLL_INTERVAL", 2.0)
+    monkeypatch.setattr("laila.lab.faults.restarts.POLL_INTERVAL", 2.0)
     done = lab("check", "--driver", "docker", "--out", str(tmp_path))
     assert done.returncode == 0, done.stdout + done.stderr
     lines = done.stdout.splitlines()
@@ -71,8 +75,9 @@ def test_an_interrupted_run_of_containers_leaves_nothing(engine: Any, tmp_path: 
 @pytest.mark.thorough(but=["False"])
 def test_gc_removes_containers_of_a_killed_run(engine: Any, tmp_path: Path, with_record: bool) -> None:
     """By its record, and by the engine's labels alone when the record is lost too."""
-    words = command("check", "replicated", "--nodes", "2", "--driver", "docker", "--out", str(tmp_path))
-    with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as killed:
+    with started(
+        "check", "replicated", "--nodes", "2", "--driver", "docker", "--out", str(tmp_path)
+    ) as killed:
         assert killed.stdout is not None
         assert any("start nodes" in line for line in killed.stdout)
         assert json.loads(lab("gc", "--json").stdout) == [], "a living run is left alone"

@@ -25,7 +25,7 @@ from tests.support.labs import command
 
 pytestmark = pytest.mark.container
 AT_ONCE = 3
-USUAL = ("--faults", "kill,pause", "--clients", "2")
+USUAL = ("--faults", "kill,pause", "--clients", "2", "--workloads", "register:pause=0.1,cas:pause=0.1")
 ALL_IS_WELL = {("register", "ok"), ("cas", "ok")}
 FORGETS = {"--appendonly yes --appendfsync always": "--appendonly no"}
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import re
 import signal
-import subprocess
 from dataclasses import replace
 from pathlib import Path
 
@@ -25,7 +24,6 @@ from tests.support.labs import (
     QUICK,
     check_steps,
     collects,
-    command,
     evidence,
     forgetful,
     interrupted,
@@ -33,6 +31,7 @@ from tests.support.labs import (
     only,
     processes_of,
     run_check,
+    started,
     states,
     typed,
     with_node,
@@ -146,23 +145,22 @@ def test_a_durable_pool_that_forgets_is_caught(tmp_path: Path) -> None:
     assert run_registry.runs() == []
 
 
-def test_an_accepted_stranger_is_caught_and_too_little_load_proves_nothing(tmp_path: Path) -> None:
+def test_a_refused_peer_and_an_accepted_stranger_are_caught_and_too_little_load_proves_nothing(
+    tmp_path: Path,
+) -> None:
+    """Each has a step of its own, so they share their nodes."""
     open_house = with_node(replicated(2), "stranger", secret="main")  # noqa: S106  a name
+    grumpy = with_node(open_house, "node2", access=("deny node1 *",))
     too_many = replace(QUICK, min_writes=10**6, heal_within=0.1, load_duration=0.0)
     result, _ = run_check(
-        open_house, "process", tmp_path, thresholds=too_many, steps=only("stranger", "crash")
+        grumpy, "process", tmp_path, thresholds=too_many, steps=only("memory", "stranger", "crash")
     )
-    assert (states(result)["stranger"], states(result)["crash"]) == ("failed", "error")
-    assert "accepted the stranger as a peer" in evidence(result, "stranger")
-    assert "are needed for a verdict" in evidence(result, "crash")
-
-
-def test_a_node_that_refuses_its_peers_is_caught(tmp_path: Path) -> None:
-    grumpy = with_node(replicated(2), "node2", access=("deny node1 *", "deny node3 *"))
-    result, _ = run_check(grumpy, "process", tmp_path, steps=only("memory"))
     assert result.verdict is RunVerdict.FAILED
     assert states(result)["memory"] == "failed"
     assert "AccessDenied" in evidence(result, "memory")
+    assert (states(result)["stranger"], states(result)["crash"]) == ("failed", "error")
+    assert "accepted the stranger as a peer" in evidence(result, "stranger")
+    assert "are needed for a verdict" in evidence(result, "crash")
 
 
 @pytest.mark.thorough
@@ -229,8 +227,9 @@ def test_gc_removes_what_a_killed_run_left_and_leaves_living_runs_alone(tmp_path
     topology.write_text(tiny_toml())
     up = typed("up", str(topology), "--driver", "process")
     persistent_run = up.stdout.partition("\nup: ")[2].split()[0]
-    words = command("check", str(topology), "--faults", "none", "--time", "600", "--out", str(tmp_path))
-    with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as killed:
+    with started(
+        "check", str(topology), "--faults", "none", "--time", "600", "--out", str(tmp_path)
+    ) as killed:
         assert killed.stdout is not None
         assert any("start nodes" in line for line in killed.stdout)
         (dead_run,) = (run for run in run_registry.runs() if run.controller.pid == killed.pid)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -14,14 +14,20 @@ def amount(usual: T, thorough: T) -> T:
     return thorough if THOROUGH else usual
 
 
-def slow_clients(patch: Callable[[str, Any], object], extra: float = 0.07) -> None:
+def slow_clients(
+    patch: Callable[[str, Any], object], extra: float = 0.07, only: Collection[str] = ()
+) -> None:
     """Let the clients of trials pause `extra` seconds longer before each operation, also before a kill. Otherwise
-    they take both processors for the whole trial. `patch` is the `setattr` of a MonkeyPatch.
+    they take both processors for the whole trial. `patch` is the `setattr` of a MonkeyPatch. `only` names the
+    workloads to slow down; by default all.
     """
     from laila.lab.run.client import ClientProcess
 
     pause = ClientProcess._pause
-    patch(
-        "laila.lab.run.client.ClientProcess._pause",
-        lambda client, seconds, refused: pause(client, seconds + extra, True),
-    )
+
+    def longer(client: ClientProcess, seconds: float, refused: bool) -> None:
+        if not only or client.workload.name in only:
+            seconds, refused = seconds + extra, True
+        pause(client, seconds, refused)
+
+    patch("laila.lab.run.client.ClientProcess._pause", longer)

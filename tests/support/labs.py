@@ -39,7 +39,10 @@ from laila.selfcheck.steps import FINAL_STEPS, PEERING, READY
 from laila.selfcheck.system import LailaSystem
 from laila.selfcheck.thresholds import LailaThresholds
 from laila.selfcheck.topologies import replicated
+from tests.support import forked
 
+IMPORTS = ("laila.cli.lab.check",)
+"""What a forked controller of a lab needs."""
 MUTANTS = Path(__file__).parents[1] / "selfcheck" / "mutants"
 PEERING_CHECK = (*READY, *PEERING, *FINAL_STEPS)
 QUICK = LailaThresholds(
@@ -166,9 +169,14 @@ def command(*words: str) -> list[str]:
     return [sys.executable, "-m", "laila.cli.main", "lab", *words]
 
 
+def started(*words: str, **options: Any) -> subprocess.Popen[str]:
+    """Start `laila lab …` in a process of its own, and pipe its output."""
+    return forked.Forked(command(*words), imports=IMPORTS, stdout=subprocess.PIPE, text=True, **options)
+
+
 def typed(*words: str, timeout: float = 600) -> subprocess.CompletedProcess[str]:
     """Run `laila lab …` as a person does, in a process of its own."""
-    done = subprocess.run(command(*words), capture_output=True, text=True, timeout=timeout, check=False)
+    done = forked.run(command(*words), imports=IMPORTS, text=True, timeout=timeout)
     return _checked(words, done.returncode, done.stdout, done.stderr)
 
 
@@ -215,9 +223,7 @@ def unwrapped(output: str) -> str:
 
 def interrupted(words: Sequence[str], when: Callable[[str], bool], number: signal.Signals) -> tuple[int, str]:
     """Start `laila lab …`, send a signal as soon as a line of its output says so; exit code and output."""
-    with subprocess.Popen(
-        command(*words), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
-    ) as process:
+    with started(*words, stderr=subprocess.STDOUT) as process:
         assert process.stdout is not None
         lines = []
         for line in process.stdout:

@@ -19,8 +19,9 @@ from laila.lab import run_registry
 from laila.lab.drivers.linux import disks, volume_mounts
 from laila.lab.drivers.linux.disks import LoopDisks
 from laila.lab.remote import supervisor
+from tests.support import forked
 from tests.support.effort import amount
-from tests.support.labs import collects, lab, processes_of
+from tests.support.labs import IMPORTS, collects, lab, processes_of
 from tests.support.waiting import wait_until
 
 pytestmark = [
@@ -243,9 +244,7 @@ def test_removal_takes_what_is_mounted_and_what_another_process_made(run: Path) 
         "them.mount('made', them.directory / 'made.opened')\n"
         "os.kill(os.getpid(), signal.SIGKILL)\n"
     )
-    done = subprocess.run(
-        [sys.executable, "-c", program, str(run)], capture_output=True, text=True, check=False
-    )
+    done = forked.run([sys.executable, "-c", program, run], text=True, timeout=120)
     assert done.returncode == -signal.SIGKILL, done.stderr
     them = LoopDisks(run / "disks", 16)
     assert len([what for what in them.leftovers() if what.startswith("loop device")]) == 3
@@ -281,7 +280,7 @@ def test_gc_removes_the_disks_of_a_killed_run(lab_home: Path, tmp_path: Path) ->
         "print(run.run_id, flush=True)\n"
         "os.kill(os.getpid(), signal.SIGKILL)\n"
     )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    done = forked.run([sys.executable, "-c", program], imports=IMPORTS, text=True, timeout=120)
     assert done.returncode == -signal.SIGKILL, done.stderr
     run_id = done.stdout.strip()
     assert run_id in attached()

@@ -27,7 +27,8 @@ from laila.lab.process_id import ProcessId
 from laila.lab.run import persistent_labs
 from laila.lab.topology import Topology
 from laila.selfcheck.topologies import replicated
-from tests.support.labs import open_client, processes_of
+from tests.support import forked
+from tests.support.labs import IMPORTS, open_client, processes_of
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -218,8 +219,8 @@ def test_links_outlive_every_controller_and_end_with_the_run(home: Path) -> None
         for name in ("node1", "node2"):
             driver.start(name)
             wait_until(lambda: driver.require(Links).probe("node3", name).ok, f"{name} to listen")  # noqa: B023  asked at once
-        with subprocess.Popen(
-            [sys.executable, "-c", CONTROLLER, run.run_id], stdout=subprocess.PIPE
+        with forked.Forked(
+            [sys.executable, "-c", CONTROLLER, run.run_id], imports=IMPORTS, stdout=subprocess.PIPE
         ) as other:
             assert other.stdout is not None
             assert other.stdout.readline() == b"cut\n"

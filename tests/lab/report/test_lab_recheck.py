@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -21,6 +20,7 @@ from laila.lab.report.recheck import recheck
 from laila.lab.report.render import from_folder
 from laila.lab.report.result import RunResult, RunVerdict, StepResult
 from laila.lab.report.run_folder import write_json
+from tests.support import forked
 from tests.support.reports import Made, clients_at_work, run_folder, with_a_stale_read
 
 ILLEGAL = verdicts.Verdict.ILLEGAL
@@ -192,7 +192,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 @pytest.mark.real
 def test_the_history_of_a_killed_process_accuses_nobody(tmp_path: Path) -> None:
     history = tmp_path / "history.jsonl"
-    subprocess.run([sys.executable, "-c", KILLED, history], timeout=120, check=False)
+    forked.run([sys.executable, "-c", KILLED, history], timeout=120)
     found = judge_file(history, "register")
     assert found.text.startswith("unknown: the history is incomplete")
     assert "without them: a value that no client wrote" in found.text
