@@ -26,11 +26,25 @@ from tests.support.ledger import PORT, Ledger, write_topology
 pytestmark = pytest.mark.real
 
 
-@pytest.fixture
-def lab(tmp_path):
-    with Lab.start(write_topology(tmp_path, dedupe=False), driver="process", out=tmp_path) as lab:
-        lab.begin_test(defaults=Plan(settle=0, brief=True))
+@pytest.fixture(scope="module", autouse=True)
+def lab_home(tmp_path_factory):
+    """These tests share one lab, and so its home."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("LAILA_LAB_HOME", str(tmp_path_factory.mktemp("lab-home")))
+        yield
+
+
+@pytest.fixture(scope="module")
+def started(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("ledger")
+    with Lab.start(write_topology(folder, dedupe=False), driver="process", out=folder) as lab:
         yield lab
+
+
+@pytest.fixture
+def lab(started):
+    started.begin_test(defaults=Plan(settle=0, brief=True))
+    return started
 
 
 def verdicts(result):

@@ -118,6 +118,7 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
 class TestSshDriver(DriverConformance):
     driver_name = "ssh"
     hosts: ClassVar[Machines]
+    test_nodes_reach_each_other_at_their_peer_addresses = None  # test_machines_peer shows more
 
     @pytest.fixture(scope="class")
     @classmethod
@@ -134,6 +135,7 @@ class TestSshDriver(DriverConformance):
     ) -> None:
         machine, mine = self.hosts.each[0], driver.address(node)
         driver.kill(node)
+        assert driver.exit_status(node).code == -9
         with self.make() as other:
             other.prepare()
             assert {mine.port, mine.ports["status"]}.isdisjoint(
@@ -174,8 +176,6 @@ class TestSshDriver(DriverConformance):
 
     def test_who_dies_of_a_signal_says_so(self, driver: Driver, node: str) -> None:
         assert driver.exec(node, ["sh", "-c", "kill -9 $$"]).code == 137
-        driver.kill(node)
-        assert driver.exit_status(node).code == -9
 
     def test_large_files_and_those_in_new_directories_are_whole(self, driver: Driver, node: str) -> None:
         data = random.Random(3).randbytes(3_000_000)  # noqa: S311  no secret
