@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import hashlib
 import io
@@ -17,6 +18,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from docker.errors import ImageNotFound
 
 from laila.lab import drivers, run_registry
 from laila.lab.drivers.base import Driver
@@ -161,8 +163,10 @@ def _commit(base: str, files: dict[str, Path]) -> None:
             name, tag = REDIS_IMAGE.split(":")
             before = client.images.list(name=REDIS_IMAGE)
             carrier.commit(name, tag, changes=changes)
-            for image in before:  # it has no name any more
-                client.images.remove(image.id, force=True)
+            for image in before:  # it has no name any more, but another worker may be doing the same
+                if image.labels.get("dev.laila.recipe") != recipe:
+                    with contextlib.suppress(ImageNotFound):
+                        client.images.remove(image.id, force=True)
         finally:
             carrier.remove(force=True)
     finally:
