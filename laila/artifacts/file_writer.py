@@ -34,6 +34,7 @@ from laila.artifacts.reading import MAX_PROVENANCE, ParsedFile
 from laila.artifacts.signing import SIGNATURE_COST, Signer, did_of, run_jobs
 from laila.codec import Buffer
 from laila.common import buffers
+from laila.common.system import staging
 from laila.common.system.durable_files import TEMPORARY, fsync, reported, sync_directory
 from laila.common.system.mounts import mount_of
 from laila.errors import ArtifactCorrupt, BadValue
@@ -134,7 +135,7 @@ class FileOutput:
         if before is not None:
             before()
         with reported(f"publish {self.path}"):
-            self._temporary.replace(self.path)
+            staging.rename(self._temporary, self.path)
         self._published = True
         if durable:
             with reported(

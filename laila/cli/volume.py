@@ -12,8 +12,8 @@ from pathlib import Path
 from laila.cli.command import command, group, option
 from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import print_result
+from laila.common.system.volume_verdict import SAFE, UNSAFE, VolumeVerdict, assess
 from laila.errors import BadConfig
-from laila.volumecheck.verdict import SAFE, UNSAFE, VolumeVerdict, assess
 
 _CHECK = """\
 Test a shared volume from two or more real nodes. The check verifies that a lock excludes other nodes,

@@ -1,7 +1,7 @@
 """Locks that use flock() on files in one directory: the default on one host, and on shared volumes that were checked.
 
-A lock named `report` is the file `report.lock`, which plain `fcntl.flock` programs may lock as well, and `.report.gate`
-beside it.
+A lock named `report` is the file `report.lock`, which plain `fcntl.flock` programs may lock as well, with
+`.report.gate` and `.report.ceiling` beside it.
 
 Guarantees of flock: the kernel, or the file server, admits one exclusive holder. The lock of a holder that dies is
 released at once (for a client that lost its file server: when the server's lease on it ends). A stopped holder keeps
@@ -13,6 +13,8 @@ the lock; on one host no other process gets it. Limits:
 - A waiter whose timeout has passed may still get the lock for an instant, and releases it. A request with timeout 0 may
   find it held just then.
 - Programs that lock the file without laila write no token; after them, tokens prove nothing.
+- While a file server does not respond, acquiring keeps its timeout, plus at most RESPONSE_TIME. A lock that is granted
+  after that is released. `check` and `release` wait for the server, like any other use of the volume.
 - A wait without a timeout happens in the kernel: Ctrl-C in the main thread ends it, closing the service does not.
 """
 
@@ -24,12 +26,14 @@ import os
 import threading
 import time
 import weakref
+from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
+from laila.common.system.bounded_calls import NoResponse
 from laila.common.system.durable_files import make_directory
 from laila.common.system.mounts import remember, require_mounted
-from laila.errors import LockUnavailable, StorageError
+from laila.errors import LockTimeout, LockUnavailable, StorageError
 from laila.locks.base import Hold, Holder, Lock, LockCapabilities, LockService
 from laila.locks.callers import Deadline
 from laila.locks.lock_file_state import LockFileState
@@ -37,6 +41,11 @@ from laila.locks.lockfile import LockDirectory, LockFile
 
 _MAX_CACHED_NAMES = 128
 """Maximum number of locks per service whose files stay open between acquisitions."""
+RESPONSE_TIME = 0.5
+"""Seconds after the timeout in which a file server may still answer the last attempt."""
+SINGLE_ATTEMPT_TIME = 5.0
+"""Seconds in which a file server must answer a request that does not wait for the lock."""
+_REOPEN_ATTEMPTS = 3
 
 
 class FlockHold(Hold):
@@ -108,6 +117,35 @@ class FlockService(LockService):
         return state
 
     def _acquire(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> FlockHold | None:
+        if not self._directory.networked:
+            return self._lock(lock, deadline, shared, purpose)
+        attempt = partial(self._lock_on_server, lock, deadline, shared, purpose)
+        if deadline.timeout is None:
+            return attempt()
+        limit = deadline.timeout + RESPONSE_TIME if deadline.timeout else SINGLE_ATTEMPT_TIME
+        try:
+            hold: FlockHold | None = lock.state.bounded_calls.run(attempt, limit, _release)
+        except NoResponse:
+            kind = LockTimeout if deadline.timeout else LockUnavailable
+            raise kind(f"lock {lock.name!r} was not acquired in {limit:g} s: {self._silence}") from None
+        return hold
+
+    @property
+    def _silence(self) -> str:
+        return (
+            f"the volume of {self.directory} does not respond; its server may be unreachable, or in the grace period "
+            "after a restart, so try again later"
+        )
+
+    def _lock_on_server(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> FlockHold | None:
+        """Like `_lock`. A file that was kept open fails once it is removed, or the server forgets this client."""
+        for _ in range(_REOPEN_ATTEMPTS):
+            with contextlib.suppress(LockUnavailable):
+                return self._lock(lock, deadline, shared, purpose)
+            lock.state.close_idle()
+        return self._lock(lock, deadline, shared, purpose)
+
+    def _lock(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> FlockHold | None:
         state: LockFileState = lock.state
         file = state.acquire(deadline, shared)
         if file is None:
@@ -120,6 +158,17 @@ class FlockService(LockService):
 
     def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:
         """Name the holder from its record, or from this kernel's list if a program here wrote none."""
+        if not self._directory.networked:
+            return self._holders(lock)
+        try:
+            state: LockFileState = lock.state
+            return state.bounded_calls.run(partial(self._holders, lock), SINGLE_ATTEMPT_TIME)
+        except NoResponse:
+            raise LockUnavailable(f"the holder of lock {lock.name!r} is unknown: {self._silence}") from None
+
+    def _holders(self, lock: Lock) -> tuple[Holder | None, str]:
+        if self._directory.networked:
+            lock.state.close_idle()  # another machine may have removed the file
         holder = lock.state.holder()
         pids = () if holder else sorted(lock.state.kernel_holders()[1])
         return holder, f"shared holders on this host: pid {', '.join(map(str, pids))}" if pids else ""
@@ -138,3 +187,8 @@ class FlockService(LockService):
 
     def __repr__(self) -> str:
         return f"<FlockService {str(self.directory)!r}{' closed' if self.closed else ''}>"
+
+
+def _release(hold: FlockHold | None) -> None:
+    if hold is not None:
+        hold.release()

@@ -6,7 +6,8 @@ that comes back quickly, and every reader, checks the gate file first (waiters.p
 and lets them go first.
 2. A waiter is visible at the gate file, and blocks in the kernel: directly if it has no timeout, otherwise in a helper
    thread. All requests are in the kernel's own queue, so a process that was stopped there, or died, blocks no other.
-Under gevent and eventlet a waiter polls instead.
+   Under gevent and eventlet a waiter polls instead. So it does on SMB, where no file is kept open either: after a
+   reconnection, the client goes on believing in a lost lock until every descriptor of that file is closed.
 3. With a timeout, a waiter also tries by itself every RETRY_INTERVAL seconds: some file systems wake blocked requests
    late.
 4. A reader also waits, for at most READER_WAIT seconds, while a writer is waiting and others read. Otherwise readers
@@ -22,12 +23,14 @@ import os
 import socket
 import threading
 import time
-from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, LOCK_UN, flock
+from fcntl import LOCK_EX, LOCK_SH, LOCK_UN, flock
 from pathlib import Path
 from time import monotonic
 
 from laila.common.green_threads import threads_are_green
-from laila.common.system.durable_files import fdatasync
+from laila.common.system.bounded_calls import BoundedCalls
+from laila.common.system.durable_files import fdatasync, try_flock
+from laila.common.system.revalidation import MISSING, SMB, listed_inode, revalidate
 from laila.errors import LockUnavailable
 from laila.locks.callers import Deadline, Holder, holder_record
 from laila.locks.lockfile import (
@@ -39,6 +42,7 @@ from laila.locks.lockfile import (
     record_template,
     unavailable,
 )
+from laila.locks.token_ceiling import TokenCeiling
 from laila.locks.waiters import WaitersFile, WaiterThread
 
 _LOCKS = Path("/proc/locks")
@@ -72,17 +76,22 @@ READER_WAIT = 1.0
 """Maximum seconds that a reader waits for a writer that came before."""
 READER_BACKOFF = 30.0
 """Seconds in which readers do not wait for writers, after such a wait has timed out: that writer may be stopped."""
-_FIRST_POLL, _LONGEST_POLL = 0.001, 0.02  # seconds between two tries under gevent and eventlet
-_EXCLUSIVE_NOW = LOCK_EX | LOCK_NB
-_SHARED_NOW = LOCK_SH | LOCK_NB
+_FIRST_POLL, _LONGEST_POLL = 0.001, 0.02  # seconds between two tries of a waiter that polls
 _MAX_ATTEMPTS = 100  # attempts when the lock file is removed or replaced each time
 _MAX_IDLE_FILES = (
     4  # idle descriptors of one name; more are open only while more threads hold it shared at once
 )
 
 
+def _recorded_holder(file: LockFile) -> Holder | None:
+    try:
+        return parse_holder(file.read())
+    except PermissionError:  # locks on SMB are mandatory: only the holder can read the file
+        return None
+
+
 class LockFileState:
-    """A lock file and its gate file. Thread-safe; the lock itself guards the tokens."""
+    """A lock file, its gate file and its ceiling. Thread-safe; the lock itself guards the tokens."""
 
     def __init__(self, name: str, directory: LockDirectory, node: str) -> None:
         self.name = name
@@ -94,6 +103,8 @@ class LockFileState:
         self._last_content: bytes | None = None  # the last record that this process wrote, and its token
         self._last_token = 0
         self._template = b""
+        self._ceiling = TokenCeiling(f"{directory.path}/.{name}.ceiling")
+        self.bounded_calls = BoundedCalls(f"laila-flock {name}")
         self.reset()
 
     def reset(self) -> None:
@@ -131,10 +142,9 @@ class LockFileState:
         try:
             if self._path_matches(file):
                 return True
-        except FileNotFoundError:
-            pass
         except OSError as error:
-            raise self._failed(file, error) from error
+            if error.errno not in MISSING:
+                raise self._failed(file, error) from error
         self._leave_gate(file)
         file.close()
         self.close_idle()
@@ -146,19 +156,25 @@ class LockFileState:
             self._gate.leave()
 
     def _path_matches(self, file: LockFile) -> bool:
+        if file.networked:
+            if file.fstype in SMB:
+                return listed_inode(self._path) == file.inode
+            revalidate(self._path, file.fstype)
         status = os.lstat(self._path)
         return status.st_ino == file.inode and status.st_dev == file.device
 
     def _try(self, shared: bool) -> LockFile | None:
         file = self._descriptor(shared)
         try:
-            flock(file.fd, _SHARED_NOW if shared else _EXCLUSIVE_NOW)
-        except BlockingIOError:
-            self._recycle(file)
-            return None
+            if file.record_lock is not None:
+                if file.record_lock.try_lock(shared=shared):
+                    return file
+            elif try_flock(file.fd, LOCK_SH if shared else LOCK_EX):
+                return file
         except OSError as error:
             raise self._failed(file, error) from error
-        return file
+        self._recycle(file)
+        return None
 
     def _wait_in_queue(self, deadline: Deadline, shared: bool) -> LockFile | None:
         if monotonic() - self._released_at < 2 * YIELD_TIME:
@@ -207,14 +223,12 @@ class LockFileState:
         The wait ends when a writer was served, when there are no waiters, or after READER_WAIT seconds: the waiter may
         be stopped.
         """
-        file = self._try(shared=True)
-        if file is None:
+        before = self._token_unless_held()
+        if before is None:
             return  # a writer holds the lock: the kernel's queue decides which request is next
-        self.release(file)
         now = monotonic()
-        before = self._last_token_by_file()
         until, pause = now + READER_WAIT, 0.0002
-        while now >= self._backoff_ends and self._gate.occupied() and self._last_token_by_file() == before:
+        while now >= self._backoff_ends and self._gate.occupied() and self._token_unless_held() == before:
             if self.closed or not deadline.sleep(pause):
                 return
             if monotonic() >= until:
@@ -227,6 +241,9 @@ class LockFileState:
         if threads_are_green():
             return self._poll(shared)
         file = self._descriptor(shared)
+        if file.record_lock is not None:
+            file.close()
+            return self._poll(shared)
         try:
             flock(file.fd, LOCK_SH if shared else LOCK_EX)
         except OSError as error:
@@ -234,7 +251,7 @@ class LockFileState:
         return file
 
     def _poll(self, shared: bool) -> LockFile:
-        """Do what `block` does by trying repeatedly: a wait in the kernel would stop all greenlets, the holder too."""
+        """Do what `block` does by trying repeatedly. A wait in the kernel would stop all greenlets, the holder too."""
         pause, never = _FIRST_POLL, threading.Event()  # it yields even where `time` was not patched
         while (file := self._try(shared)) is None:
             if self.closed:
@@ -254,8 +271,8 @@ class LockFileState:
         try:
             now_us = int(since * 1_000_000)
             token = now_us if now_us > last else last + 1
-            if token > self._gate.ceiling:
-                self._gate.raise_ceiling(token)
+            if token > self._ceiling.value:
+                self._ceiling.raise_above(token)
             if purpose != self._purpose:
                 self._template = record_template(Holder(*holder_record(self._node, 0.0, purpose), 0))
                 self._purpose = purpose
@@ -280,7 +297,7 @@ class LockFileState:
             content = file.read() if file.networked else os.pread(file.fd, RECORD_SIZE, 0)
             if content == self._last_content:
                 return self._last_token
-            token = parse_token(content) or self._gate.read_ceiling()  # 0: new, truncated or damaged
+            token = parse_token(content) or self._ceiling.read()  # 0: new, truncated or damaged
         except OSError as error:
             raise self._failed(file, error) from error
         except LockUnavailable:
@@ -294,9 +311,9 @@ class LockFileState:
             if not self._path_matches(file):
                 return "the lock file was replaced"
             content = file.read()
-        except FileNotFoundError:
-            return "the lock file was removed"
         except OSError as error:
+            if error.errno in MISSING:
+                return "the lock file was removed"
             return f"the lock file cannot be read ({errno.errorcode.get(error.errno or 0, error)})"
         if content == self._last_content and self._last_token <= token:
             return ""
@@ -307,7 +324,8 @@ class LockFileState:
         """Unlock. Never raises: a volume that went away has released the lock."""
         at_gate, file.at_gate = file.at_gate, False  # another thread may use the file once it was put back
         try:
-            flock(file.fd, LOCK_UN)
+            if file.record_lock is None:
+                flock(file.fd, LOCK_UN)
         except OSError:
             file.close()
         else:
@@ -331,7 +349,7 @@ class LockFileState:
         except FileNotFoundError:
             return None
         try:
-            recorded = parse_holder(file.read())
+            recorded = _recorded_holder(file)
             pid, _ = self.kernel_holders()
             held = pid != 0 or file.probe()
         except OSError as error:
@@ -354,10 +372,13 @@ class LockFileState:
 
     # --- descriptors
 
-    def _last_token_by_file(self) -> int:
-        file = self._descriptor(shared=True)
+    def _token_unless_held(self) -> int | None:
+        """Return the last token, or None if a writer holds the lock. On SMB the file cannot be read meanwhile."""
+        file = self._try(shared=True)
+        if file is None:
+            return None
         token = self.last_token(file)
-        self._recycle(file)
+        self.release(file)
         return token
 
     def _descriptor(self, shared: bool, create: bool = True) -> LockFile:
@@ -367,7 +388,7 @@ class LockFileState:
                 file = self._idle.pop()
             except IndexError:
                 self._directory.require_mounted()
-                file = LockFile.open(self._path, create=create)
+                file = LockFile.open(self._path, create=create, on_smb=self._directory.on_smb)
                 if file.write_errno and not shared:
                     raise self._failed(
                         file, OSError(file.write_errno, os.strerror(file.write_errno))
@@ -377,7 +398,7 @@ class LockFileState:
             file.close()  # it was read-only when it was opened; that may have changed
 
     def _recycle(self, file: LockFile) -> None:
-        if len(self._idle) >= _MAX_IDLE_FILES:
+        if len(self._idle) >= _MAX_IDLE_FILES or file.record_lock is not None:
             file.close()
             return
         self._idle.append(file)

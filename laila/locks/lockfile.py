@@ -3,6 +3,7 @@
 flock locks belong to open file descriptions, so each hold has one of its own; this also excludes threads of one process
 from each other. Files are opened read-write for both modes, because NFS emulates flock by byte-range locks, which need
 write access. They are never truncated. Forked children close them, so that a dead parent's lock does not remain there.
+On SMB a record lock takes the place of flock (record_locks.py).
 
 A lock file contains its last exclusive holder and that holder's token, in 512 bytes of text that a person can read with
 `cat`:
@@ -31,7 +32,9 @@ from pathlib import Path
 
 from laila.common.system import forks
 from laila.common.system.durable_files import drop_cached, identity, open_or_create, share
-from laila.common.system.mounts import mount_of
+from laila.common.system.mounts import ONE_KERNEL, mount_of
+from laila.common.system.record_locks import OPEN_FLAGS, RecordLock
+from laila.common.system.revalidation import SMB, revalidate
 from laila.errors import LockUnavailable, StorageError
 from laila.locks.callers import Holder, printable_line
 
@@ -61,17 +64,36 @@ def _open_without_atime(path: str, flags: int) -> int:
         return open_or_create(path, flags | _FLAGS)
 
 
-_by_device: dict[int, bool] = {}
+def _open(path: str, create: bool, flags: int = 0) -> tuple[int, int]:
+    """Return a descriptor, and the errno that forced it to be read-only or 0. Raises as `LockFile.open` does."""
+    if not create:
+        revalidate(path)
+    try:
+        return _open_without_atime(path, flags | os.O_RDWR | (os.O_CREAT if create else 0)), 0
+    except OSError as error:
+        if error.errno == errno.ENOENT and not create:
+            raise
+        if error.errno not in READ_ONLY:
+            raise unavailable(path, error) from error
+        try:
+            return _open_without_atime(path, flags | os.O_RDONLY), error.errno or errno.EACCES
+        except OSError as second_error:
+            if second_error.errno == errno.ENOENT and not create:
+                raise
+            raise unavailable(path, error) from error
 
 
-def _networked(device: int, path: str) -> bool:
-    """Whether other machines may write to this file system; True when that is not known."""
+_by_device: dict[int, str] = {}
+
+
+def _fstype(device: int, path: str) -> str:
+    """Return the type of this file system, or "" when that is not known."""
     known = _by_device.get(device)
     if known is None:
         try:
-            known = not mount_of(path).one_kernel
+            known = mount_of(path).fstype
         except OSError:
-            known = True
+            known = ""
         _by_device[device] = known
     return known
 
@@ -82,41 +104,45 @@ class LockFile:
     `write_errno` is 0, or the errno that forced it to be opened read-only, in which case it supports only shared holds.
     """
 
-    __slots__ = ("__weakref__", "at_gate", "device", "fd", "inode", "mode", "networked", "write_errno")
+    __slots__ = (
+        "__weakref__",
+        "at_gate",
+        "device",
+        "fd",
+        "fstype",
+        "inode",
+        "mode",
+        "networked",
+        "record_lock",
+        "write_errno",
+    )
 
-    def __init__(self, fd: int, write_errno: int, path: str) -> None:
-        self.fd = fd
+    def __init__(self, fd: int, write_errno: int, path: str, record_lock: RecordLock | None = None) -> None:
+        self.fd, self.record_lock = fd, record_lock
         self.write_errno = write_errno
         self.at_gate = False  # whether its holder is still visible at the gate file
         status = os.fstat(fd)
         self.inode = status.st_ino
         self.device = status.st_dev
         self.mode = status.st_mode
-        self.networked = _networked(self.device, path)
+        self.fstype = _fstype(self.device, path)
+        self.networked = self.fstype not in ONE_KERNEL
         forks.connected.add(self)
 
     @classmethod
-    def open(cls, path: str, *, create: bool = True) -> LockFile:
-        """Open a lock file.
+    def open(cls, path: str, *, create: bool = True, on_smb: bool = False) -> LockFile:
+        """Open a lock file. With `on_smb` it has a `record_lock`, which can be taken once and ends with `close`.
 
         Raises FileNotFoundError for a missing file without `create`; LockUnavailable for any other failure.
         """
-        write_errno = 0
-        try:
-            fd = _open_without_atime(path, os.O_RDWR | (os.O_CREAT if create else 0))
-        except OSError as error:
-            if error.errno == errno.ENOENT and not create:
-                raise
-            if error.errno not in READ_ONLY:
-                raise unavailable(path, error) from error
-            write_errno = error.errno or errno.EACCES
-            try:
-                fd = _open_without_atime(path, os.O_RDONLY)
-            except OSError as second_error:
-                if second_error.errno == errno.ENOENT and not create:
-                    raise
-                raise unavailable(path, error) from error
-        file = cls(fd, write_errno, path)
+        record_lock = None
+        if on_smb:
+            record_lock = RecordLock(path, lambda: _open(path, create, OPEN_FLAGS)[0])
+            fd = record_lock.fd
+            write_errno = 0 if fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_RDWR else errno.EACCES
+        else:
+            fd, write_errno = _open(path, create)
+        file = cls(fd, write_errno, path, record_lock)
         if create and not write_errno and not file.mode & 0o020 and os.fstat(fd).st_size == 0:
             share(fd, Path(path).parent)
         if not stat.S_ISREG(file.mode):
@@ -137,7 +163,9 @@ class LockFile:
     def close(self) -> None:
         """Close the file, which also unlocks it: no other descriptor has this description. Idempotent."""
         fd, self.fd = self.fd, -1
-        if fd >= 0:
+        if self.record_lock is not None:
+            self.record_lock.close()
+        elif fd >= 0:
             with contextlib.suppress(OSError):  # a volume that went away reports it here
                 os.close(fd)
 
@@ -152,6 +180,8 @@ class LockFile:
         The probe briefly takes a shared lock on a free file, so a concurrent non-blocking exclusive attempt can fail.
         """
         try:
+            if self.record_lock is not None:
+                return not self.record_lock.try_lock(shared=True)
             fcntl.flock(self.fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except OSError:
             return True
@@ -215,6 +245,9 @@ class LockDirectory:
     """The directory that contains the lock files. Detects when its volume has been unmounted."""
 
     path: Path
+    networked: bool = False
+    """Whether other machines may use its file system, as of the last `require_mounted`."""
+    on_smb: bool = False
     _identity: tuple[int, int] = (-1, -1)
     _mount_point: str = ""
 
@@ -227,7 +260,9 @@ class LockDirectory:
         if now == self._identity:
             return
         with contextlib.suppress(StorageError):  # without /proc the mounts are not known
-            point = mount_of(self.path).point
+            mount = mount_of(self.path)
+            point, self.networked = mount.point, not mount.one_kernel
+            self.on_smb = mount.fstype in SMB
             if self._mount_point not in ("", point) and Path(self._mount_point).is_relative_to(point):
                 raise LockUnavailable(
                     f"the volume of {self.path} is no longer mounted at {self._mount_point}; mount it, then try again"
@@ -251,6 +286,9 @@ def unavailable(path: str, error: OSError) -> LockUnavailable:
     elif error.errno in _NO_LOCKS:
         text = f"{path} cannot be locked: this volume does not support flock ({reason})"
         remedy = "use another lock service: redis://, etcd:// or postgresql://"
+    elif error.errno == errno.ESTALE:
+        text = f"{path} cannot be locked: another machine keeps removing it, or it is no longer exported ({reason})"
+        remedy = "check the mount, then try again"
     elif error.errno == errno.ELOOP:
         text, remedy = f"{path} is a symbolic link", "remove it: a lock file must be a regular file"
     elif error.errno in (errno.ENOSPC, errno.EDQUOT):

@@ -1,12 +1,8 @@
 """The waiters for a lock file: a gate file shows them to other processes, and a thread blocks for them.
 
-The gate file `.<name>.gate` is beside the lock file.
-- A waiter holds a shared lock on the gate file. A process that wants the lock without having waited checks first
-  whether there are waiters. No process ever blocks at the gate file, so a waiter that was stopped there (SIGSTOP)
-  blocks no other process; the others merely yield to it needlessly.
-- The file contains a ceiling: no token above it was ever issued. So when the lock file was truncated (`open(path, "w")`
-  does that), damaged or removed, the next token is above the ceiling, and tokens still increase even where clocks
-  disagree.
+The gate file `.<name>.gate` is beside the lock file. A waiter holds a shared lock on it. A process that wants the lock
+without having waited checks first whether there are waiters. No process ever blocks at the gate file, so a waiter that
+was stopped there (SIGSTOP) blocks no other process; the others merely yield to it needlessly.
 
 flock() has no timeout, and polling is slow and unfair. So a caller queues a request and waits for its result, while a
 thread blocks in flock(). One thread serves one lock name of one service, one request at a time, in order of arrival.
@@ -19,20 +15,14 @@ between getting the lock and giving it to the caller is short, because the lock 
 from __future__ import annotations
 
 import fcntl
-import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 
-from laila.common.system.durable_files import fdatasync
+from laila.common.system.durable_files import try_flock
 from laila.errors import LockError, LockUnavailable
-from laila.locks.lockfile import LockFile, unavailable
-
-CEILING_MARGIN = 1_000_000
-"""Microseconds by which the ceiling is raised above the current token: one write per second of use."""
-_CEILING = b"laila lock gate; tokens up to: "
-_DIGITS = 23
+from laila.locks.lockfile import LockFile
 
 
 @dataclass(slots=True, eq=False)
@@ -46,7 +36,6 @@ class WaitersFile:
     _file: LockFile | None = None
     _mutex: threading.Lock = field(default_factory=threading.Lock)
     _waiting: int = 0
-    ceiling: int = 0
 
     def occupied(self) -> bool:
         """Whether there are waiters, of this service or of another."""
@@ -73,56 +62,11 @@ class WaitersFile:
             if self._waiting == 0:
                 self._flock(fcntl.LOCK_UN)
 
-    def read_ceiling(self) -> int:
-        """Return the ceiling in the file, 0 when it has none. Raises LockUnavailable."""
-        with self._mutex:
-            try:
-                self.ceiling = self._read(self._opened(create=False))
-            except FileNotFoundError:
-                self.ceiling = 0
-        return self.ceiling
-
-    def raise_ceiling(self, token: int) -> None:
-        """Raise the file's ceiling above this token and the next few. The caller must hold the exclusive lock.
-
-        Raises LockUnavailable.
-        """
-        with self._mutex:
-            file = self._opened()
-            self.ceiling = self._read(file)
-            if token > self.ceiling:
-                try:
-                    if file.write_errno:
-                        raise OSError(file.write_errno, os.strerror(file.write_errno))
-                    os.pwrite(file.fd, b"%b%0*d\n" % (_CEILING, _DIGITS, token + CEILING_MARGIN), 0)
-                    if file.networked:  # as for the lock file: MooseFS unlocks it late otherwise
-                        fdatasync(file.fd)
-                except OSError as error:
-                    raise unavailable(self._path, error) from error
-                self.ceiling = token + CEILING_MARGIN
-
     def close(self) -> None:
         """Close the file, unless a thread of this service waits; it is opened again when needed."""
         with self._mutex:
             if not self._waiting:
                 self._drop()
-
-    def _read(self, file: LockFile) -> int:
-        try:
-            content = file.read()
-        except OSError as error:
-            self._drop()
-            raise unavailable(self._path, error) from error
-        digits = content[len(_CEILING) : len(_CEILING) + _DIGITS]
-        valid = content.startswith(_CEILING) and len(digits) == _DIGITS and digits.isdigit()
-        return int(digits) if valid else 0
-
-    def _opened(self, create: bool = True) -> LockFile:
-        if self._file is not None and os.fstat(self._file.fd).st_nlink == 0:
-            self._drop()  # removed: other processes will use a new one
-        if self._file is None:
-            self._file = LockFile.open(self._path, create=create)
-        return self._file
 
     def _flock(self, mode: int) -> bool:
         """Lock or unlock without waiting. Return False when others hold it.
@@ -132,9 +76,9 @@ class WaitersFile:
         try:
             if self._file is None:
                 self._file = LockFile.open(self._path)
-            fcntl.flock(self._file.fd, mode | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return False
+            if mode != fcntl.LOCK_UN:
+                return try_flock(self._file.fd, mode)
+            fcntl.flock(self._file.fd, mode)
         except (OSError, LockUnavailable):
             self._drop()
         return True

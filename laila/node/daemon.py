@@ -103,7 +103,7 @@ class Daemon:
         self._offer_volumes(policy)
         connection = self._listen(policy)
         state.policy = policy
-        state.directories = tuple(_data_directories(config))
+        state.directories, state.volumes = tuple(_data_directories(config)), config.volumes
         state.listen = str(ListenAddress(config.listen.host, connection.port))
         state.advertise = connection.advertise if config.advertise or not config.listen.wildcard else None
         dial = partial(policy.communication.maintain, secret=secrets.keyring)

@@ -20,7 +20,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from laila.common.clock import CachedGauge
+from laila.common.concurrency import in_parallel
 from laila.common.stats import BOUNDS, Stats
+from laila.common.system.bounded_calls import BoundedCalls, NoResponse
+from laila.common.system.durable_files import storage_error
 from laila.errors import LailaError
 from laila.node.http import Response, Route
 from laila.node.replicas import STATES
@@ -40,22 +43,27 @@ _PAGE_HEADERS = {
     "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; "
     "connect-src 'self'; img-src data:"
 }
+PROBE_TIMEOUT = 2.0
+"""Seconds in which a volume must respond. The status port answers within five."""
 MIN_FREE_SPACE = 1 << 20
 """In bytes. With less free space than this, storing an entry may fail."""
 
 
 def pool_usage(
-    name: str, pool: Pool, gauge: CachedGauge, served: ServedReplica | None = None
+    name: str, pool: Pool, gauge: CachedGauge, served: ServedReplica | None = None, *, silent: bool = False
 ) -> dict[str, Any]:
     """Return the state of one pool, as `/status.json` shows it. May block on a disk.
 
     The pool is probed on every call. If it is unusable, `error` says why, and `count` and `bytes` are None.
     A replicated pool is neither probed nor counted, which would wait for other nodes; `served` is its replica.
+    Nor is a pool that may block while a volume is `silent`.
     """
     usage = {"name": name, "kind": pool.kind, "durable": pool.capabilities.durable}
     usage |= dict.fromkeys(("count", "bytes", "error"))
     if served is not None:
         return usage | {"error": served.unavailable_reason()}
+    if silent and pool.capabilities.blocking:
+        return usage | {"error": "it was not probed, because a volume does not respond"}
     try:
         pool.probe()
         usage["count"], usage["bytes"] = gauge.take(pool.global_id, lambda: (pool.count(), pool.nbytes()))
@@ -123,15 +131,38 @@ class NodeStatus:
     """Whether the node becomes ready only after every `dns:` name of its peers was found once."""
     directories: tuple[Path, ...] = ()
     """The directories where this node stores data."""
+    volumes: tuple[Path, ...] = ()
+    """The shared volumes that it offers."""
+    _probes: dict[Path, BoundedCalls] = field(default_factory=dict)
     _logged_reasons: tuple[str, ...] = ()
 
     def reasons(self) -> list[str]:
         """The reasons why this node is not ready; empty when it is. May wait for the disks of its pools."""
+        return self._reasons(self._silent_volumes())
+
+    def _silent_volumes(self) -> list[str]:
+        """Return a message for each directory whose file system does not respond within PROBE_TIMEOUT."""
+
+        def probe(directory: Path) -> str:
+            calls = self._probes.setdefault(directory, BoundedCalls("laila-volume-probe"))
+            try:
+                calls.run(
+                    lambda: os.statvfs(directory), PROBE_TIMEOUT
+                )  # no client answers this from its cache
+            except NoResponse:
+                return f"the volume of {directory} does not respond; check its server and the network"
+            except OSError as error:
+                return str(storage_error(f"reach {directory}", error)) if directory in self.volumes else ""
+            return ""
+
+        return list(filter(None, in_parallel(probe, {*self.directories, *self.volumes}).values()))
+
+    def _reasons(self, silent: list[str]) -> list[str]:
         if self.policy is None or self.phase != "ready":
             return [f"the node is {self.phase}"]
         pools = self.policy.memory.pools
         local = {name: pool for name, pool in pools.items() if name not in self.replicated_pools}
-        found = [*pool_problems(local), *disk_problems(self.directories)]
+        found = sorted(silent) or [*pool_problems(local), *disk_problems(self.directories)]
         found += filter(None, (served.not_ready_reason() for served in self.replicas))
         if self.scaler is not None:
             found += filter(None, map(self.scaler.not_ready_reason, self.replicas))
@@ -148,7 +179,8 @@ class NodeStatus:
     def document(self) -> dict[str, Any]:
         """The complete status as plain JSON values. May wait for the disks of the pools."""
         policy = self.policy
-        reasons, pools = self.reasons(), {} if policy is None else policy.memory.pools
+        silent = self._silent_volumes()
+        reasons, pools = self._reasons(silent), {} if policy is None else policy.memory.pools
         return {
             "name": self.name,
             "id": None if policy is None else policy.global_id,
@@ -162,7 +194,7 @@ class NodeStatus:
             "advertise": self.advertise,
             "status": self.status,
             "pools": [
-                pool_usage(name, pool, self.gauge, self.replicated_pools.get(name))
+                pool_usage(name, pool, self.gauge, self.replicated_pools.get(name), silent=bool(silent))
                 for name, pool in pools.items()
             ],
             "replicas": [served.view() for served in self.replicas],

@@ -4,13 +4,15 @@ Strategy: a write goes to a new file in `.tmp`, is fsynced and renamed over the 
 fsynced. Files are never changed in place, so readers and writers, threads and processes need no lock: a reader gets the
 old file or the new one. A read verifies a checksum over all data that it returns. Only `swap` needs to exclude changes
 between its comparison and its rename: it locks the file `.swap` exclusively, and all other renames and removals lock it
-shared.
+shared. A file server may take that lock away, so on a network volume each holder makes its changes through a staging
+directory (common/system/staging.py), and each read revalidates the name first.
 
     root/3f/f69bf63a-dc0f-5a54-a7bc-92438d0f83df.rec    an entry; 3f is the low byte of the key's crc32
     root/.tmp/<writer>.tmp                              empty; locked while the writer lives
     root/.tmp/<writer>.tmp.<random>                     an unfinished file
     root/.format                                        the format of the directory (common/system/format_file.py)
     root/.swap                                          empty; locked (flock) for an instant at a time
+    root/.staging/                                      the staging directories, on a network volume
 
 Many entries are committed as a group: one sync of the file system replaces the fsyncs of all files, and a second one
 those of all directories, where common/system/syncfs.py allows it.
@@ -29,8 +31,9 @@ import threading
 import time
 import zlib
 from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
 from pathlib import Path
-from typing import BinaryIO, ClassVar
+from typing import BinaryIO, ClassVar, TypeVar
 
 from laila.codec import Encoded
 from laila.common.buffers import same
@@ -46,10 +49,15 @@ from laila.common.system.durable_files import (
     reported,
     share,
     sync_directory,
+    try_flock,
 )
 from laila.common.system.forks import unlocked_in_child
 from laila.common.system.format_file import POOL, FormatFile
-from laila.common.system.mounts import Disk, remember, require_mounted
+from laila.common.system.mounts import ONE_KERNEL, Disk, remember, require_mounted
+from laila.common.system.record_locks import OPEN_FLAGS, RecordLock
+from laila.common.system.revalidation import SMB, await_current, read_current, refresh_directory, revalidate
+from laila.common.system.staging import DIRECT, Changes, Staging
+from laila.common.system.volume_verdict import check_volume
 from laila.errors import LailaError, StorageError
 from laila.pools.base import PoolCapabilities, StoredPool, check_key, pool_path
 from laila.pools.listing import Peek
@@ -67,7 +75,9 @@ from laila.pools.record_format import (
 from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 from laila.pools.unfinished_files import announce, remove_dead, write_records
 
-_SWAP = ".swap"
+T = TypeVar("T")
+
+_SWAP, _STAGING = ".swap", ".staging"
 _CTIME_RESOLUTION = (
     10_000_000  # nanoseconds by which a file's time may be behind the clock: at most one tick of Linux
 )
@@ -84,9 +94,11 @@ class FilesystemPool(StoredPool):
 
     The file and its directory are on disk before a put returns. Any number of threads and processes may share the
     directory. `put_many` is not atomic as a whole: each entry is replaced atomically, and all are written before the
-    first is replaced, so a full disk changes nothing, but a crash may leave some entries new and some old. `swap` is as
-    safe as flock is on the volume, and raises StorageError where flock is unavailable. `count`, `keys` and `nbytes`
-    (the total size of the files) list the whole directory.
+    first is replaced, so a full disk changes nothing, but a crash may leave some entries new and some old. `count`,
+    `keys` and `nbytes` (the total size of the files) list the whole directory.
+
+    Several machines may share the directory if `laila volume check` finds its volume SAFE. An unchecked network volume
+    causes an UnprobedVolume warning. A write that a partition delayed until its lock was lost raises LockLost.
 
     Example:
         >>> from laila.pools import FilesystemPool
@@ -104,6 +116,7 @@ class FilesystemPool(StoredPool):
     Raises:
         BadConfig: There is neither a path nor a valid nickname.
         StorageError: The directory cannot be opened, its disk is not mounted, or it has an unknown format.
+        UnsafeVolume: Locks are known not to work on the volume, or nodes are known to read stale files there.
     """
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)
@@ -114,6 +127,7 @@ class FilesystemPool(StoredPool):
         self.path = pool_path(path, nickname)
         self._where = str(self.path)
         self._opening = unlocked_in_child(threading.Lock())
+        self._thread = threading.local()
         self._writer_file: BinaryIO | None = None
         """The empty file of this writer, created on the first write."""
         self._process = 0
@@ -122,6 +136,7 @@ class FilesystemPool(StoredPool):
             if not self.path.is_dir() or not any(self.path.iterdir()):
                 require_mounted(self.path)
             self._begin()
+            check_volume(self.path)
             remember(self.path)
             refuse_links(
                 self.path / TEMPORARY,
@@ -142,6 +157,7 @@ class FilesystemPool(StoredPool):
         self._written: dict[str, int] = {}
         """ctime of the files that this process wrote last, by name; it has made them durable itself."""
         self._identity, self._disk = identity(self.path), Disk(self.path)
+        self._is_local = self._disk.fstype in ONE_KERNEL
         self.commits_groups = syncfs.is_safe(self._disk.fstype)
 
     def empty(self) -> None:
@@ -149,18 +165,21 @@ class FilesystemPool(StoredPool):
 
     def _all_keys(self) -> Iterator[str]:
         with reported(f"list {self.path}"):
-            found = [key_of(Path(entry.path)) for entry in self._files()]
+            found = [self._key_of(Path(entry.path)) for entry in self._files()]
         return iter([key for key in found if key is not None])
 
+    def _key_of(self, path: Path) -> str | None:
+        return self._current(path, key_of) if path.suffix == HASHED_SUFFIX else key_of(path)
+
     def count(self) -> int:
-        return sum(1 for _ in self._files())
+        return len(self._files())
 
     def nbytes(self) -> int:
         total = 0
         with reported(f"list {self.path}"):
             for entry in self._files():
                 with contextlib.suppress(FileNotFoundError):  # deleted meanwhile
-                    total += entry.stat().st_size
+                    total += (entry.stat() if self._is_local else self._current(Path(entry), os.stat)).st_size
         return total
 
     def probe(self) -> None:
@@ -174,11 +193,32 @@ class FilesystemPool(StoredPool):
         self._format.check()
         return [self._record(key) for key in keys]
 
+    def _current(self, path: Path, read: Callable[[Path], T]) -> T:
+        """Call `read` on the file that is at `path` now, whatever this machine has cached. Raises OSError."""
+        if self._is_local:
+            return read(path)
+        attempt = partial(read_current, path, self._disk.fstype, partial(read, path))
+        if self._disk.fstype not in SMB:
+            return attempt()
+        if getattr(self._thread, "has_lock", False):
+            await_current(path, self._disk.fstype)
+            return attempt()
+        with contextlib.suppress(FileNotFoundError):
+            return attempt()
+        with self._settled():
+            return attempt()
+
+    def _settled(self) -> contextlib.AbstractContextManager[object]:
+        """On SMB, keep writers out: an entry is missing for a moment while it is replaced (staging.py)."""
+        if self._disk.fstype not in SMB or not os.access(self.path, os.W_OK):
+            return contextlib.nullcontext()
+        return self._changing(exclusive=True)
+
     def _record(self, key: bytes) -> Encoded | None:
         path = self._file(key)
         with reported(f"read {path}"):
             try:
-                data, changed = content(path)
+                data, changed = self._current(path, content)
                 self._sync_if_recent(path, changed)
             except FileNotFoundError:
                 self._check_root()
@@ -221,13 +261,10 @@ class FilesystemPool(StoredPool):
     def _beginning(self, path: Path, size: int) -> bytes | None:
         with reported(f"read {path}"):
             try:
-                with inside(path.parent) as shard:
-                    descriptor = os.open(path.name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=shard)
+                return self._current(path, lambda path: _first_bytes(path, size))
             except FileNotFoundError:
                 self._check_root()
                 return None
-            with closing(descriptor):
-                return os.read(descriptor, size)
 
     def _find(self, keys: list[bytes]) -> list[bool]:
         return [self._is_stored(key) for key in keys]
@@ -236,24 +273,31 @@ class FilesystemPool(StoredPool):
         path = self._file(key)
         with reported(f"read {path}"):
             try:
-                with inside(path.parent) as shard:
-                    os.stat(path.name, dir_fd=shard, follow_symlinks=False)
+                # Unlike `stat`, opening a file always asks the file server.
+                self._current(path, _status if self._is_local else lambda path: _first_bytes(path, 0))
             except FileNotFoundError:
                 self._check_root()
                 return False
         return True
 
-    def _files(self) -> Iterator[os.DirEntry[str]]:
-        """Yield the file of every entry."""
+    def _files(self) -> list[os.DirEntry[str]]:
+        """Return the file of every entry."""
         self._check_root()
-        with reported(f"list {self.path}"):
-            with os.scandir(self.path) as shards:
+        found: list[os.DirEntry[str]] = []
+        with reported(f"list {self.path}"), self._settled():
+            with self._scan(self.path) as shards:
                 names = [
                     each.name for each in shards if len(each.name) == 2 and each.is_dir(follow_symlinks=False)
                 ]
             for name in names:
-                with os.scandir(self.path / name) as files:
-                    yield from [file for file in files if file.name.endswith((RECORD_SUFFIX, HASHED_SUFFIX))]
+                with self._scan(self.path / name) as files:
+                    found += [file for file in files if file.name.endswith((RECORD_SUFFIX, HASHED_SUFFIX))]
+        return found
+
+    def _scan(self, directory: Path) -> contextlib.AbstractContextManager[Iterator[os.DirEntry[str]]]:
+        if not self._is_local:
+            refresh_directory(directory)
+        return os.scandir(directory)
 
     def _file(self, raw: bytes) -> Path:
         return self.path / _shard(raw) / file_name(raw)
@@ -280,7 +324,9 @@ class FilesystemPool(StoredPool):
     # -- waiting for writes ------------------------------------------------------------------------------
 
     def _fingerprint(self, key: str) -> object:
-        with contextlib.suppress(OSError), self._file(check_key(key)).open("rb", buffering=0) as file:
+        path = self._file(check_key(key))
+        revalidate(path, self._disk.fstype)
+        with contextlib.suppress(OSError), path.open("rb", buffering=0) as file:
             return os.fstat(file.fileno()).st_ctime_ns, file.read(PREFIX_BYTES)
         return None
 
@@ -304,10 +350,12 @@ class FilesystemPool(StoredPool):
         if not replace:
             batch = {key: record for key, record in batch.items() if not self._is_stored(key)}
         if batch:
-            self._write(batch, _place if replace else _place_new)
+            self._write(batch, replace=replace)
 
     def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
-        return self._write({key: after}, _place, only_if=lambda: same(self._record(key), before))
+        # A new entry is linked, so that the file server refuses it even if this machine has missed the name.
+        replace = before is not None or self._is_local
+        return self._write({key: after}, replace=replace, only_if=lambda: same(self._record(key), before))
 
     def put_group(self, items: Sequence[tuple[str, Encoded]]) -> set[str]:
         placed: dict[bytes, int] = {}
@@ -321,7 +369,7 @@ class FilesystemPool(StoredPool):
                 if syncfs_fd is not None and type(self) is FilesystemPool:
                     expiring = self._expiry.before_write(items)
                     self._put_files(
-                        {check_key(key): record for key, record in items}, _place, placed, syncfs_fd
+                        {check_key(key): record for key, record in items}, True, placed, syncfs_fd
                     )
             if placed:
                 with self._writing(what):
@@ -334,7 +382,8 @@ class FilesystemPool(StoredPool):
     def _write(
         self,
         batch: dict[bytes, Encoded],
-        place: Callable[[str, str, int], None],
+        *,
+        replace: bool,
         only_if: Callable[[], bool] | None = None,
     ) -> bool:
         """Write all files, then place them all, then make the names durable.
@@ -345,7 +394,7 @@ class FilesystemPool(StoredPool):
         self._check_root()
         what = f"{len(batch)} entries in {self.path}" if len(batch) > 1 else self._file(next(iter(batch)))
         with self._writing(what), self._file_system(len(batch)) as syncfs_fd:
-            self._put_files(batch, place, placed, syncfs_fd, only_if)
+            self._put_files(batch, replace, placed, syncfs_fd, only_if)
             self._commit(placed, syncfs_fd)
         return bool(placed)
 
@@ -369,7 +418,7 @@ class FilesystemPool(StoredPool):
     def _put_files(
         self,
         batch: dict[bytes, Encoded],
-        place: Callable[[str, str, int], None],
+        replace: bool,
         placed: dict[bytes, int],
         syncfs_fd: int | None,
         only_if: Callable[[], bool] | None = None,
@@ -386,20 +435,41 @@ class FilesystemPool(StoredPool):
             write_records(records, self.path, fsync=syncfs_fd is None)
             if syncfs_fd is not None:
                 syncfs.sync(syncfs_fd)
-            with self._swap_lock(exclusive=only_if is not None):
+            with self._changing(exclusive=only_if is not None) as changes:
                 if only_if is not None and not only_if():
                     return
                 for shard, keys in shards.items():
                     with inside(self.path / shard) as directory:
                         for key in keys:
                             name = file_name(key)
-                            place(unfinished[key], name, directory)
+                            if replace:
+                                changes.replace(unfinished[key], name, directory)
+                            elif not changes.create(unfinished[key], name, directory) and only_if:
+                                return
                             del unfinished[key]
                             placed[key] = _ctime(name, directory) if len(batch) <= _MAX_CTIME_BATCH else -1
         finally:
             for path in unfinished.values():
                 with contextlib.suppress(OSError):
                     Path(path).unlink()
+
+    @contextlib.contextmanager
+    def _changing(self, *, exclusive: bool) -> Iterator[Changes]:
+        """Lock `.swap`, and yield the means to rename and remove files under that lock."""
+        on_smb = self._disk.fstype in SMB
+        exclusive = exclusive or on_smb
+        with self._swap_lock_on_smb() if on_smb else self._swap_lock(exclusive=exclusive):
+            if self._is_local:
+                yield DIRECT
+                return
+            with Staging(
+                self.path, self.path / _STAGING, "swap", self._disk.fstype, shared=not exclusive
+            ) as staging:
+                self._thread.has_lock = True
+                try:
+                    yield staging
+                finally:
+                    self._thread.has_lock = False
 
     @contextlib.contextmanager
     def _swap_lock(self, *, exclusive: bool) -> Iterator[None]:
@@ -412,7 +482,8 @@ class FilesystemPool(StoredPool):
             yield  # no space even for an empty file: no swap has happened here yet, and deleting must work
             return
         with closing(descriptor):
-            _lock_within(descriptor, fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH, self.path)
+            mode = fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH
+            _lock_within(lambda: try_flock(descriptor, mode), self.path, exclusive=exclusive)
             try:
                 yield
             finally:
@@ -420,13 +491,23 @@ class FilesystemPool(StoredPool):
                 with contextlib.suppress(OSError):
                     fcntl.flock(descriptor, fcntl.LOCK_UN)
 
+    @contextlib.contextmanager
+    def _swap_lock_on_smb(self) -> Iterator[None]:
+        path = self.path / _SWAP
+        lock = RecordLock(path, lambda: open_shared(path, os.O_RDWR | os.O_NOFOLLOW | OPEN_FLAGS))
+        with contextlib.closing(lock):
+            _lock_within(lambda: lock.try_lock(shared=False), self.path, exclusive=True)
+            yield
+
     def _make_shards(self, shards: set[str]) -> None:
         """Create directories, and also fsync those that another process has just created but not yet fsynced."""
         for shard in shards:
             path = self.path / shard
-            with contextlib.suppress(FileExistsError):
+            try:
                 path.mkdir()
                 share(path, self.path)
+            except FileExistsError:
+                revalidate(path, self._disk.fstype)
             refuse_links(path)
         if shards:
             sync_directory(self.path)
@@ -443,14 +524,14 @@ class FilesystemPool(StoredPool):
         self._check_root()
         with reported(f"delete in {self.path}"):
             try:
-                with self._swap_lock(exclusive=only_if is not None):
+                with self._changing(exclusive=only_if is not None) as changes:
                     if only_if is not None and not only_if():
                         return 0
                     for path in paths:
-                        with contextlib.suppress(FileNotFoundError):
-                            with inside(path.parent) as directory:
-                                os.unlink(path.name, dir_fd=directory)
-                            gone.append(path)
+                        revalidate(path, self._disk.fstype)
+                        with contextlib.suppress(FileNotFoundError), inside(path.parent) as directory:
+                            if changes.remove(path.name, directory):
+                                gone.append(path)
             finally:
                 shards = {path.parent.name for path in gone}
                 with self._file_system(len(shards)) as syncfs_fd:
@@ -487,24 +568,23 @@ class FilesystemPool(StoredPool):
                 writer_file.close()
 
 
-def _lock_within(descriptor: int, kind: int, path: Path) -> None:
+def _lock_within(try_lock: Callable[[], bool], path: Path, *, exclusive: bool) -> None:
     """Wait for the lock. On a file system without locks, writers continue without one, and a swap is refused."""
     until = time.monotonic() + _WAIT_SECONDS
     pause = 0.0005
     while True:
         try:
-            fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
-            return
-        except BlockingIOError:
-            if time.monotonic() > until:
-                raise StorageError(
-                    f"cannot write in {path}: other writers kept it locked for {_WAIT_SECONDS:g} s (EBUSY)",
-                    reason="EBUSY",
-                ) from None
+            if try_lock():
+                return
         except OSError as error:
-            if kind == fcntl.LOCK_SH and error.errno in _NO_LOCK_ERRNOS:
+            if not exclusive and error.errno in _NO_LOCK_ERRNOS:
                 return
             raise
+        if time.monotonic() > until:
+            raise StorageError(
+                f"cannot write in {path}: other writers kept it locked for {_WAIT_SECONDS:g} s (EBUSY)",
+                reason="EBUSY",
+            )
         time.sleep(pause)
         pause = min(pause * 2, 0.01)
 
@@ -522,23 +602,13 @@ def _ctime(name: str, directory: int) -> int:
         return -1
 
 
-def _place(temporary: str, name: str, directory: int) -> None:
-    """Give the file its final name."""
-    os.replace(temporary, name, dst_dir_fd=directory)
+def _status(path: Path) -> os.stat_result:
+    with inside(path.parent) as shard:
+        return os.stat(path.name, dir_fd=shard, follow_symlinks=False)
 
 
-def _place_new(temporary: str, name: str, directory: int) -> None:
-    """Give the file its final name unless that exists; never replaces."""
-    try:
-        os.link(temporary, name, dst_dir_fd=directory)
-    except FileExistsError:
-        pass
-    except OSError as error:
-        if error.errno not in (errno.EPERM, errno.ENOTSUP, errno.EMLINK):
-            raise
-        try:
-            os.stat(name, dir_fd=directory)
-        except FileNotFoundError:  # no hard links here: a write in this instant would be lost
-            _place(temporary, name, directory)
-            return
-    Path(temporary).unlink()
+def _first_bytes(path: Path, size: int) -> bytes:
+    with inside(path.parent) as shard:
+        descriptor = os.open(path.name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=shard)
+    with closing(descriptor):
+        return os.read(descriptor, size)

@@ -43,8 +43,8 @@ class SqlitePool(StoredPool):
     """A durable pool in a single SQLite file.
 
     Each commit is fsynced before a put returns, and `put_many` and `delete_many` are one transaction each. Any number
-    of threads and processes on one machine may share the file. Several machines may not, because network file systems
-    do not support SQLite's write-ahead log. The space of deleted entries is reused, but the file does not shrink.
+    of threads and processes on one machine may share the file. A network volume is refused, because it does not support
+    SQLite's write-ahead log. The space of deleted entries is reused, but the file does not shrink.
 
     Example:
         >>> from laila.pools import SqlitePool
@@ -63,6 +63,7 @@ class SqlitePool(StoredPool):
         BadValue: The file belongs to another application, or has another schema version.
         Corrupt: The file is damaged, or is not a SQLite database.
         StorageError: The file cannot be opened.
+        UnsafeVolume: The file is on a network volume, or on one where locks are known not to work.
     """
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)

@@ -31,8 +31,9 @@ from typing import TypeVar
 
 from laila.common.system import forks
 from laila.common.system.durable_files import identity, make_directory, reported, share, sync_directory
-from laila.common.system.mounts import Disk, remember, require_mounted
-from laila.errors import BadValue, Corrupt, LailaError, LimitExceeded, StorageError
+from laila.common.system.mounts import NETWORK, Disk, remember, require_mounted
+from laila.common.system.volume_verdict import SAFE, assess, check_volume
+from laila.errors import BadValue, Corrupt, LailaError, LimitExceeded, StorageError, UnsafeVolume
 
 WAIT_SECONDS = 30.0
 """Seconds that a write waits for other writers before it fails with EBUSY."""
@@ -96,6 +97,19 @@ class _Connection(sqlite3.Connection):
         self.close()
 
 
+def _require_one_machine(path: Path) -> None:
+    """Raise UnsafeVolume if other machines may open the file: the index of SQLite's log is in shared memory."""
+    verdict = assess(path.parent)
+    shared = verdict.mount.fstype in NETWORK or (verdict.answer == SAFE and not verdict.one_kernel)
+    if shared:
+        raise UnsafeVolume(
+            f"{path} is on a network volume ({verdict.mount}), where SQLite loses rows as soon as two machines open "
+            "the file; keep it on a local disk, or use a FilesystemPool there",
+            reason="UNSAFE",
+        )
+    check_volume(path.parent)
+
+
 class Database:
     """Transactions on the SQLite file `path`. Thread-safe.
 
@@ -113,6 +127,7 @@ class Database:
         with reported(f"open {path}"):
             if not path.exists():
                 require_mounted(path.parent)
+            _require_one_machine(path)
             make_directory(path.parent)
             remember(path.parent)
         self._open()

@@ -17,7 +17,14 @@ from pathlib import Path
 from typing import BinaryIO
 
 from laila.codec import Encoded
-from laila.common.system.durable_files import TEMPORARY, flush_drive, make_directory, refuse_links, share
+from laila.common.system.durable_files import (
+    TEMPORARY,
+    flush_drive,
+    make_directory,
+    refuse_links,
+    share,
+    try_flock,
+)
 from laila.pools.record_format import pack
 
 _OPEN = 128  # files that are open at once
@@ -64,40 +71,29 @@ def announce(directory: Path) -> BinaryIO:
         file = (directory / f"{secrets.token_hex(8)}{TEMPORARY}").open("xb")
         share(file.fileno(), directory)  # so that users of the group can sweep it
         try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            pass  # another process takes it for a dead writer's, and removes it
+            # Otherwise another process takes it for a dead writer's, and removes it.
+            if try_flock(file.fileno(), fcntl.LOCK_EX) and Path(file.name).exists():
+                return file
         except OSError:
             return file  # locks do not work here
-        else:
-            if Path(file.name).exists():
-                return file
         file.close()
 
 
 def remove_dead(path: Path) -> None:
-    """Remove a file in `.tmp` if its writer is dead, and the unfinished files of that writer. Raises OSError.
-
-    In earlier versions each writer had a directory there, with its unfinished files and a locked one.
-    """
+    """Remove a file in `.tmp` if its writer is dead, and the unfinished files of that writer. Raises OSError."""
     refuse_links(path)
-    before, changed, is_directory = math.inf, path.stat().st_mtime, path.is_dir()
-    if not is_directory and path.suffix != TEMPORARY:
-        if changed < time.time() - _ABANDONED and not path.with_suffix("").exists():
+    before = math.inf
+    if path.suffix != TEMPORARY:
+        if path.stat().st_mtime < time.time() - _ABANDONED and not path.with_suffix("").exists():
             path.unlink()
         return
-    lock = path / "lock" if is_directory else path
     with contextlib.ExitStack() as stack:
         try:
-            fcntl.flock(stack.enter_context(lock.open("r+b")), fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return
+            if not try_flock(stack.enter_context(path.open("r+b")).fileno(), fcntl.LOCK_EX):
+                return
         except OSError:  # locks do not work here: only old files belong to a dead writer
             before = time.time() - _ABANDONED
-        left = path.iterdir() if is_directory else path.parent.glob(f"{path.name}.*")
-        for file in [*(file for file in left if file != lock), lock]:  # the lock goes last
+        for file in [*path.parent.glob(f"{path.name}.*"), path]:  # the locked one goes last
             with contextlib.suppress(FileNotFoundError):
                 if file.stat().st_mtime < before:
                     file.unlink()
-        if is_directory and changed < before:
-            path.rmdir()

@@ -13,26 +13,36 @@ from dataclasses import replace
 
 from laila.common.display.formatting import quantity
 from laila.common.system.mounts import Mount
-from laila.errors import BadValue, LailaError
-from laila.volumecheck.locking import FCNTL, FLOCK
-from laila.volumecheck.nodes import NodeLink
-from laila.volumecheck.participants import STEP_GRACE, NodeFailed, Participants, Progress
-from laila.volumecheck.probe_directory import LAILA
-from laila.volumecheck.verdict import (
+from laila.common.system.volume_verdict import (
     BAD,
     FILE,
+    LAILA,
+    MOUNT_OPTIONS,
     NOTE,
     OK,
     ONE_KERNEL,
     SAFE,
+    STALE_OPTIONS,
     UNKNOWN,
     UNSAFE,
     Evidence,
     VolumeVerdict,
     exclusion_checks,
     shows_stale,
+    stale_option,
 )
-from laila.volumecheck.volume_trials import ONE_VOLUME, RENAME, TRIALS, UnsafeEvidence
+from laila.errors import BadValue, LailaError
+from laila.volumecheck.locking import FCNTL, FLOCK
+from laila.volumecheck.nodes import NodeLink
+from laila.volumecheck.participants import STEP_GRACE, NodeFailed, Participants, Progress
+from laila.volumecheck.volume_trials import (
+    GRACE_PERIOD,
+    LOCKED_UPDATES,
+    ONE_VOLUME,
+    RENAME,
+    TRIALS,
+    UnsafeEvidence,
+)
 
 MIN_SECONDS, MAX_SECONDS = 1.0, 600.0
 _UNKNOWN_MOUNT = Mount("unknown", "", (), "")
@@ -92,7 +102,10 @@ def _run_trials(group: Participants, seconds: float) -> Iterator[Evidence]:
         if not_shared and check != FLOCK:
             continue
         try:
-            yield from trial(group, how, seconds * share)
+            for line in trial(group, how, seconds * share):
+                yield line
+                if (line.check, line.outcome) == (GRACE_PERIOD, "unknown"):
+                    return
         except UnsafeEvidence as unsafe:
             yield unsafe.evidence
             not_shared = not_shared or check == ONE_VOLUME
@@ -127,6 +140,9 @@ def _connect_nodes(group: Participants) -> list[Evidence]:
     found = [Evidence("nodes", OK, f"{summary} ({quantity(group.kernels, 'kernel')})", numbers)]
     if known := dead_machine_note(member.mount for member in group.members):
         found.append(Evidence("dead machine", NOTE, known))
+    for mount, names in seen.items():
+        if option := stale_option(mount):
+            found.append(Evidence(MOUNT_OPTIONS, BAD, f"{names[0]} may read old files, because of {option}"))
     return found
 
 
@@ -150,7 +166,7 @@ def _judge(group: Participants, evidence: list[Evidence]) -> VolumeVerdict:
         answer, reason = UNKNOWN, f"all nodes use one mount ({first}) of one kernel; {remedy}"
     else:
         nodes = f"{len(mounts)} nodes ({group.clients} mounts on {quantity(group.kernels, 'kernel')}, {first.fstype})"
-        answer, reason = SAFE, f"locks excluded and every read was fresh between {nodes}"
+        answer, reason = SAFE, f"locks excluded and every read by laila was fresh between {nodes}"
     return VolumeVerdict(answer, reason, tuple(evidence), first, names, time.time(), one_kernel, mounts)
 
 
@@ -169,6 +185,8 @@ def _unsafe_reason(bad: Sequence[Evidence], mounts: Sequence[Mount]) -> str:
         return f"{first.text}; artifacts are published by renaming over the old version: use another volume"
     why = likely_cause(mounts, locks=not stale and bool(locks))
     known = f" ({why})" if why else ""
+    if first.check == LOCKED_UPDATES:
+        return f"{first.text}{known}; change the mount options, or use another volume"
     return f"{first.text}{known}; {alternative(stale=stale)}"
 
 
@@ -218,11 +236,11 @@ _NO_LOCKS = {
 _LOCAL_LOCKS = (
     "nolock", "nobrl", "localflock", "noflock", "mfsnobsdlock", "mfsnobsdlocks", "mfsnoposixlock", "mfsnoposixlocks",
 )  # fmt: skip
-_STALE = ("nocto", "cache=loose", "cache=mmap", "cache=fscache", "kernel_cache", "fsc")
+_STALE = (*STALE_OPTIONS, "cache=mmap", "cache=fscache", "kernel_cache", "fsc")
 _CACHES = {
     "overlay": "overlay is a container's own layer: nothing is mounted there",
     **dict.fromkeys(("nfs", "nfs4"), "NFS caches attributes: mount with noac,lookupcache=none"),
-    **dict.fromkeys(("cifs", "smb3"), "SMB caches attributes: mount with cache=none,actimeo=0"),
+    **dict.fromkeys(("cifs", "smb3"), "an SMB client caches files under a lease: mount with nolease"),
     "fuse.glusterfs": "GlusterFS caches by default: switch performance.quick-read, io-cache, write-behind, "
     "open-behind, stat-prefetch, read-ahead and flush-behind off, and mount with "
     "direct-io-mode=enable,attribute-timeout=0,entry-timeout=0,negative-timeout=0",
@@ -235,6 +253,8 @@ _CACHES = {
 
 
 _DEAD_MACHINES = {
+    "nfs4": "NFSv4 frees the locks of a machine that died or is cut off when its lease ends, usually after 90 seconds",
+    "nfs": "NFSv3 keeps the locks of a machine that died until it boots again under the same name",
     "ceph": "CephFS frees the locks of a machine that died after about a minute",
     "fuse.glusterfs": "GlusterFS frees the locks of a machine that died after about 45 seconds, and those of every "
     "client whose bricks restart in turn",

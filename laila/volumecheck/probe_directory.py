@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import json
 import os
 import re
 import secrets
@@ -19,9 +20,11 @@ from pathlib import Path
 
 from laila.common.system import macos
 from laila.common.system.durable_files import closing, fsync, open_or_create, reported
+from laila.common.system.mounts import mount_of
+from laila.common.system.revalidation import read_current, refresh_directory, revalidate
+from laila.common.system.volume_verdict import FILE, LAILA, VolumeVerdict
 from laila.errors import BadValue, Denied, StorageError
 
-LAILA = ".laila"
 STALE_AFTER = 3600.0
 """Seconds, by the volume's clock, after which the next check removes the directory of a killed check."""
 _PROBE = re.compile(r"[0-9a-f]{16}")
@@ -54,11 +57,9 @@ def open_volume(path: str, roots: Sequence[Path] | None = None) -> int:
     return volume
 
 
-def open_laila(volume: int, *, make: bool) -> int:
-    """Open `.laila` in the directory `volume`; with `make`, create it with the mode of `volume`. Raises OSError."""
-    if make:
-        return _make(LAILA, volume, stat.S_IMODE(os.fstat(volume).st_mode) & 0o1777)
-    return os.open(LAILA, _DIRECTORY | os.O_NOFOLLOW, dir_fd=volume)
+def _make_laila(volume: int) -> int:
+    """Open `.laila` in the directory `volume`; create it with the mode of `volume` if it is missing. Raises OSError."""
+    return _make(LAILA, volume, stat.S_IMODE(os.fstat(volume).st_mode) & 0o1777)
 
 
 def _make(name: str, parent: int, mode: int) -> int:
@@ -68,6 +69,7 @@ def _make(name: str, parent: int, mode: int) -> int:
         os.mkdir(name, 0o700, dir_fd=parent)
     except FileExistsError:
         made = False
+        revalidate(f"/proc/self/fd/{parent}/{name}")  # NFS may remember that the name was missing
     directory = os.open(name, _DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
     if made:
         with contextlib.suppress(PermissionError, NotImplementedError):  # a volume without modes
@@ -98,6 +100,20 @@ def write_and_rename(descriptor: int, temporary: str, name: str, directory: int,
         raise
 
 
+def keep(path: str | os.PathLike[str], verdict: VolumeVerdict) -> Path:
+    """Write the verdict to `path`/.laila/volume.json, atomically and durably; return that path. Raises StorageError."""
+    temporary = f"{FILE}.{secrets.token_hex(4)}"
+    data = json.dumps(verdict.to_dict(), ensure_ascii=False, indent=1).encode("utf-8", "replace")
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+    parent = open_volume(str(Path(path).absolute()))
+    with closing(parent), reported(f"store the verdict at {path}/{LAILA}/{FILE}"):
+        with closing(_make_laila(parent)) as laila:
+            write_and_rename(os.open(temporary, flags, 0o644, dir_fd=laila), temporary, FILE, laila, data)
+            sync_directory_entries(laila)
+        sync_directory_entries(parent)
+    return Path(path, LAILA, FILE)
+
+
 class ProbeDirectory:
     """One node's access to the directory of a check. `close` closes the descriptors, `remove` removes the directory."""
 
@@ -106,8 +122,10 @@ class ProbeDirectory:
             raise BadValue("the id of a check must be 16 hexadecimal digits")
         self.path = path
         self._name = f"probe-{probe}"
+        self.location = Path(path, LAILA, self._name)
         with closing(open_volume(path, roots)) as volume, reported(f"write in {path}"):
-            self._laila = open_laila(volume, make=True)
+            self.fstype = mount_of(volume).fstype
+            self._laila = _make_laila(volume)
         try:
             with reported(f"write in {path}/{LAILA}"):
                 self.directory = _make(self._name, self._laila, 0o777)  # nodes may run as different users
@@ -115,21 +133,33 @@ class ProbeDirectory:
             os.close(self._laila)
             raise
 
-    def open(self, name: str, flags: int) -> int:
-        """Open one of the check's files and return its descriptor. Raises BadValue, OSError."""
+    def path_of(self, name: str) -> Path:
+        """Return the path of one of the check's files. Raises BadValue."""
         if not _NAME.fullmatch(name):
             raise BadValue(f"{name[:80]!r} is not a valid file name for a check")
-        flags |= os.O_NOFOLLOW | os.O_CLOEXEC
+        return self.location / name
+
+    def open(self, name: str, flags: int) -> int:
+        """Open one of the check's files and return its descriptor. Raises BadValue, OSError."""
+        self.path_of(name)
         if not flags & os.O_CREAT or flags & os.O_EXCL:
-            return os.open(name, flags, 0o666, dir_fd=self.directory)
-        descriptor = open_or_create(name, flags, directory=self.directory)
+            return os.open(name, flags | os.O_NOFOLLOW | os.O_CLOEXEC, 0o666, dir_fd=self.directory)
+        return self.open_for_all(name, flags)
+
+    def open_for_all(self, name: str, flags: int) -> int:
+        """Open or create a file that all users may write. The caller has checked the name. Raises OSError."""
+        descriptor = open_or_create(name, flags | os.O_NOFOLLOW, directory=self.directory)
         with contextlib.suppress(PermissionError):  # another user created it, and set its mode
             if stat.S_IMODE(os.fstat(descriptor).st_mode) != 0o666:
                 os.fchmod(descriptor, 0o666)
         return descriptor
 
     def read(self, name: str) -> bytes:
-        """Open the file again and return its bytes. Raises OSError."""
+        """Return the bytes of a file, read as laila reads them. Raises OSError."""
+        return read_current(self.path_of(name), self.fstype, lambda: self.read_plainly(name))
+
+    def read_plainly(self, name: str) -> bytes:
+        """Open the file and return its bytes, as any program would. Raises OSError."""
         descriptor = self.open(name, os.O_RDONLY)
         with os.fdopen(descriptor, "rb") as file:
             return file.read(_MAX_FILE)
@@ -192,19 +222,23 @@ def version_of(data: bytes) -> int | None:
     return int(head) if head.isdigit() and data == version_bytes(int(head)) else None
 
 
-def _remove(laila: int, name: str) -> None:
+def _remove(parent: int, name: str) -> None:
     for attempt in range(5):  # files that other nodes have open may remain for a moment under another name
         try:
-            with closing(os.open(name, _DIRECTORY | os.O_NOFOLLOW, dir_fd=laila)) as directory:
+            with closing(os.open(name, _DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)) as directory:
+                refresh_directory(f"/proc/self/fd/{directory}")
                 for entry in sorted(os.listdir(directory)):  # noqa: PTH208  # it is a descriptor
                     with contextlib.suppress(FileNotFoundError):
-                        os.unlink(entry, dir_fd=directory)
-            os.rmdir(name, dir_fd=laila)
+                        if stat.S_ISDIR(os.stat(entry, dir_fd=directory, follow_symlinks=False).st_mode):
+                            _remove(directory, entry)
+                        else:
+                            os.unlink(entry, dir_fd=directory)
+            os.rmdir(name, dir_fd=parent)
             return
         except FileNotFoundError:
             return
         except OSError as error:
-            if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
+            if error.errno not in (errno.ENOTEMPTY, errno.EEXIST, errno.ESTALE, errno.EBUSY):
                 raise
             time.sleep(0.1 * attempt)
     raise StorageError(

@@ -30,13 +30,17 @@ from pathlib import Path
 from typing import Any
 
 from laila.common.system import macos
-from laila.common.system.durable_files import closing, reported
+from laila.common.system.bounded_calls import BoundedCalls, NoResponse
+from laila.common.system.durable_files import closing, replace_durably, reported
 from laila.common.system.mounts import mount_of
-from laila.errors import BadValue
+from laila.common.system.revalidation import MISSING, await_current
+from laila.common.system.staging import Staging
+from laila.common.system.volume_verdict import VolumeVerdict
+from laila.errors import BadValue, LockError, LockTimeout
+from laila.locks import FlockService, Hold
 from laila.volumecheck import locking
 from laila.volumecheck.locking import EXCLUSIVE, FLOCK, METHODS, MODES, errno_name, release, try_lock
-from laila.volumecheck.probe_directory import ProbeDirectory, version_bytes, version_of
-from laila.volumecheck.verdict import VolumeVerdict, keep
+from laila.volumecheck.probe_directory import ProbeDirectory, keep, version_bytes, version_of
 
 MAX_WAIT = 5.0
 """Maximum seconds that one step may wait or work; a coordinator that wants more asks again."""
@@ -59,7 +63,6 @@ HOLDER_START_TIMEOUT = 15.0
 """Maximum seconds until a process that takes a lock has answered."""
 _PAUSE = 0.002
 _SPIN = 0.0005
-_MISSING = (errno.ENOENT, errno.ESTALE)
 _FAILED = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.ENOTCONN)
 """Errors of a rename that say nothing about renames."""
 
@@ -103,6 +106,7 @@ class ProbeRunner:
         self._files: ProbeDirectory | None = None
         self._held: dict[str, Callable[[], None]] = {}
         """How each lock that is held here is released, by file."""
+        self._calls = BoundedCalls("laila-volume-probe")
 
     def run(self, step: Mapping[str, Any]) -> Answer:
         """Run one step. Raises BadValue for an invalid step, StorageError when the volume fails, Denied."""
@@ -235,6 +239,32 @@ class ProbeRunner:
             os.close(descriptor)
         return {"held": held, "error": error, "seconds": time.monotonic() - started}
 
+    def first_lock(self, file: str, wait: float) -> Answer:
+        """Try a lock, with whatever result. Returns whether the server has `answered` within `wait` seconds."""
+
+        def attempt() -> None:
+            # Later trials report the error.
+            with contextlib.suppress(OSError), closing(self.files.open(file, os.O_RDWR | os.O_CREAT)) as lock:
+                try_lock(lock, FLOCK, EXCLUSIVE)
+
+        try:
+            self._calls.run(attempt, wait)
+        except NoResponse:
+            return {"answered": False}
+        return {"answered": True}
+
+    def look(self, file: str) -> Answer:
+        """Return the version that a `plain` open finds, and the one that `laila` finds after it. None is no file."""
+        found: Answer = {}
+        for reader, read in (("plain", self.files.read_plainly), ("laila", self.files.read)):
+            try:
+                found[reader] = version_of(read(file))
+            except OSError as error:
+                if error.errno not in MISSING:
+                    raise
+                found[reader] = None
+        return found
+
     def hold(self, file: str, how: str) -> Answer:
         """Start a process that takes the lock; `unlock` kills it. Returns `held` or `error`."""
         self._require_free(file)
@@ -316,6 +346,36 @@ class ProbeRunner:
                 time.sleep(random.uniform(0.0, HOLD_TIME))  # noqa: S311  else polling nodes never get the lock
         return {"holds": [list(hold) for hold in holds], "refused": refused, "corrupt": corrupt}
 
+    def update(self, file: str, seconds: float, start: object = None) -> Answer:
+        """Increment the counter in `file` until the time is up, with the locks and the renames of laila's stores.
+
+        The result has `written` (the numbers), and `error` if an increment failed.
+        """
+        path, written = self.files.path_of(file), list[int]()
+        for name in (f"{file}.lock", f".{file}.gate", f".{file}.ceiling"):  # nodes may run as different users
+            os.close(self.files.open_for_all(name, os.O_RDWR))
+        with FlockService(self.files.location, create=False) as service:
+            end = _await_start(start) + seconds
+            while (left := end - time.monotonic()) > 0 and len(written) < MAX_ROUNDS:
+                try:
+                    with service.lock(file).acquire(left) as hold:
+                        written.append(self._increment(path, hold))
+                except LockTimeout:
+                    break
+                except (LockError, OSError) as error:
+                    return {"written": written, "error": str(error)}
+        return {"written": written, "error": None}
+
+    def _increment(self, path: Path, hold: Hold) -> int:
+        directory = path.parent
+        with Staging(
+            directory, directory / "staging", path.name, self.files.fstype, check=hold.check
+        ) as staging:
+            await_current(path, self.files.fstype)
+            count = (parse_counter(self._text(path.name)) or 0) + 1
+            replace_durably(path, b"%0*d" % (COUNTER_WIDTH, count), 0o666, rename=staging.replace)
+        return count
+
     def race(self, kind: str, file: str, seconds: float, gap: float, start: object = None) -> Answer:
         """Race to create `file-i` in round i, at time start + i * gap, using O_EXCL or a hard link.
 
@@ -389,7 +449,7 @@ class ProbeRunner:
                 count["torn"] += seen is None
                 missing = None
             except OSError as error:
-                if error.errno not in _MISSING:
+                if error.errno not in MISSING:
                     raise
                 count["gone"] += 1
                 now = time.monotonic()
@@ -411,7 +471,7 @@ STEPS: Mapping[str, Callable[..., Answer]] = {
     name: getattr(ProbeRunner, name)
     for name in (
         "hello", "time", "begin", "end", "remove", "clock", "write", "read", "lock", "unlock", "hold", "hammer",
-        "race", "publish", "observe", "keep",
+        "race", "publish", "observe", "keep", "first_lock", "look", "update",
     )
 }  # fmt: skip
 

@@ -6,6 +6,8 @@ done with `flock` and with `fcntl` byte ranges, since a volume may support only 
 With files: one winner by O_EXCL and by link, and new versions by rename. Once a version is renamed into place, the next
 open must see it. The name may be missing for a moment, which is only reported. An old version after a newer one was
 acknowledged is stale, and half a version is torn.
+
+With laila's own code: updates under its locks, and its reads, which see through the caches of NFS and SMB clients.
 """
 
 from __future__ import annotations
@@ -17,10 +19,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from laila.common.system.revalidation import NFS, SMB
+from laila.common.system.volume_verdict import BAD, NEW_NAMES, NOTE, OK, Evidence
 from laila.volumecheck.locking import EXCLUSIVE, FCNTL, FLOCK, SHARED
 from laila.volumecheck.participants import Participant, Participants, Request
 from laila.volumecheck.steps import COUNTER_WIDTH, MAX_WAIT, parse_counter
-from laila.volumecheck.verdict import BAD, NOTE, OK, Evidence
 
 GRANT_TIMEOUT = 2.0
 """Seconds within which a node must get a free lock."""
@@ -28,6 +31,8 @@ TAKEOVER_TIMEOUT = 15.0
 """Seconds within which a node must get the lock of a killed holder."""
 VISIBILITY_TIMEOUT = 3.0
 """Seconds within which another node must see a change."""
+GRACE_TIMEOUT = 120.0
+"""Seconds within which a server must answer the first request for a lock. The grace period of Linux's is 90 s."""
 MIN_HOLDS = 3
 """Minimum holds of each node; with fewer the result is unknown."""
 CONTENDED = 100
@@ -46,6 +51,7 @@ EXTRA_RACES = (1.0, 2.0, MAX_RACE_TIME, MAX_RACE_TIME, MAX_RACE_TIME)
 nine holds in five races of at most a second.
 """
 ONE_VOLUME = "one volume"
+GRACE_PERIOD, LOCKED_UPDATES = "grace period", "locked updates"
 RENAME = "atomic rename"
 VERSIONED = "versioned"
 _UNSUPPORTED = {"EPERM", "ENOTSUP", "EOPNOTSUPP", "ENOSYS", "EMLINK"}
@@ -106,6 +112,25 @@ class _Lock:
 
     def unsafe(self, text: str) -> UnsafeEvidence:
         return UnsafeEvidence(self.check, text, self.numbers)
+
+
+def grace_trial(group: Participants, kind: str, seconds: float) -> Iterator[Evidence]:
+    """Wait until the server answers requests for locks. After a restart it first lets old holders reclaim theirs."""
+    waited = 0.0
+    for number, member in enumerate(group.members):
+        while not group.ask(member, "first_lock", file=f"first-{number}.lock", wait=MAX_WAIT)["answered"]:
+            waited += MAX_WAIT
+            silence = f"the server has not answered the first request of {member} for a lock in {waited:g} s"
+            if waited >= GRACE_TIMEOUT:
+                advice = "if it has just started, wait for the end of its grace period; otherwise check the network"
+                yield Evidence(GRACE_PERIOD, "unknown", f"{silence}; {advice}", {"seconds": waited})
+                return
+            group.progress(f"{silence}; it may be in the grace period after a start")
+    if waited:
+        text = (
+            f"the first lock took over {waited:g} s, as in the grace period of a server that has just started"
+        )
+        yield Evidence(GRACE_PERIOD, NOTE, text, {"seconds": waited})
 
 
 def exclusion_trial(group: Participants, how: str, seconds: float) -> Iterator[Evidence]:
@@ -333,6 +358,34 @@ def read_after_write_trial(group: Participants, how: str, seconds: float) -> Ite
     yield Evidence(f"{how} read-after-write", BAD if stale else OK, text, numbers)
 
 
+def update_trial(group: Participants, kind: str, seconds: float) -> Iterator[Evidence]:
+    """Increment a counter on all nodes with the code of laila's stores. No update may fail or be lost."""
+    group.progress(f"laila's locks: all nodes wait for a lock and replace a file for {seconds:.1f} s")
+    written: list[int] = []
+    per_node = Counter({member.name: 0 for member in group.members})
+    steps: list[Request] = [(member, "update", {"file": "updated"}) for member in group.members]
+    for length in _race_durations(seconds, lambda: min(per_node.values()) >= MIN_HOLDS):
+        answers = dict(zip(per_node, group.ask_all(steps, length), strict=True))
+        for name, answer in answers.items():
+            written += map(int, answer["written"])
+            per_node[name] += len(answer["written"])
+        if lost := len(written) - len(set(written)):
+            text = f"{lost} of {len(written)} updates by laila's own code were lost"
+            raise UnsafeEvidence("laila read-after-write", text, {"updates": len(written), "lost": lost})
+        for name, answer in answers.items():
+            if answer["error"]:
+                raise UnsafeEvidence(
+                    LOCKED_UPDATES, f"an update by laila's own code failed on {name}: {answer['error']}"
+                )
+    share = ", ".join(f"{name} {count}" for name, count in per_node.items())
+    if min(per_node.values()) < MIN_HOLDS:
+        text = f"too few updates to be conclusive ({share}); a slow volume needs a longer --time"
+        yield Evidence(LOCKED_UPDATES, "unknown", text)
+    else:
+        text = f"all {len(written)} updates by laila's own code succeeded and were kept ({share})"
+        yield Evidence(LOCKED_UPDATES, OK, text, {"updates": len(written)})
+
+
 # -- files ----------------------------------------------------------------------------------------------------------
 
 
@@ -356,6 +409,43 @@ def visibility_trial(group: Participants, kind: str, seconds: float) -> Iterator
             slowest = max(slowest, float(answer["seconds"]))
     text = f"every node reads the writes of the others, after at most {slowest * 1000:.1f} ms"
     yield Evidence(ONE_VOLUME, OK, text, {"seconds": round(slowest, 4)})
+
+
+def cached_names_trial(group: Participants, kind: str, seconds: float) -> Iterator[Evidence]:
+    """Look for a name on one node, create it on another, replace it, and report what the first then reads."""
+    group.progress("a node reads a file that it has looked for before")
+    missed = Counter(new=0, replaced=0)
+    for number, (reader, writer) in enumerate(group.pairs):
+        file = f"sought-{number}"
+        group.ask(reader, "look", file=file)
+        for version, change in enumerate(missed, 1):
+            if group.ask(writer, "publish", file=file, version=version)["error"]:
+                return  # the trial of renames reports it
+            seen = group.ask(reader, "look", file=file)
+            missed[change] += seen["plain"] != version
+            if seen["laila"] != version and change == "new":
+                raise UnsafeEvidence(
+                    NEW_NAMES, f"{reader} did not find a file that {writer} had just created"
+                )
+    yield Evidence(NEW_NAMES, OK, "a name that was missing was found as soon as another node had created it")
+    yield Evidence("reads without a lock", NOTE, _plain_reads(group, missed), dict(missed))
+
+
+def _plain_reads(group: Participants, missed: Counter[str]) -> str:
+    effects = {
+        "new": "miss a file that another machine has created",
+        "replaced": "read a file that was replaced",
+    }
+    fstype = group.members[0].mount.fstype
+    text = "laila finds the current file without a lock too"
+    if fstype in SMB:
+        text += ", unless another process on its machine still has the old one open"
+    if not (seen := [effects[change] for change in +missed]):
+        return f"{text}; so did other programs"
+    text += f"; other programs may {' or '.join(seen)}, even under a lock"
+    if fstype in NFS:
+        return f"{text}, for up to `acdirmax` (60 s by default), unless it is mounted with lookupcache=none"
+    return f"{text}, for a second" if fstype in SMB else text
 
 
 def clock_trial(group: Participants, kind: str, seconds: float) -> Iterator[Evidence]:
@@ -491,17 +581,20 @@ def _replace_continuously(group: Participants, version: int, seconds: float) -> 
 
 Trial = Callable[[Participants, str, float], Iterator[Evidence]]
 TRIALS: Sequence[tuple[str, Trial, str, float]] = (
+    (GRACE_PERIOD, grace_trial, "", 0.0),
     (ONE_VOLUME, visibility_trial, "", 0.0),
     ("clock", clock_trial, "", 0.0),
     (FLOCK, exclusion_trial, FLOCK, 0.0),
     (FCNTL, exclusion_trial, FCNTL, 0.0),
     ("flock holder killed", killed_holder_trial, FLOCK, 0.0),
     ("fcntl holder killed", killed_holder_trial, FCNTL, 0.0),
-    ("flock hammer", contention_trial, FLOCK, 0.3),
-    ("fcntl hammer", contention_trial, FCNTL, 0.2),
+    ("flock hammer", contention_trial, FLOCK, 0.25),
+    ("fcntl hammer", contention_trial, FCNTL, 0.15),
     ("flock read-after-write", read_after_write_trial, FLOCK, 0.08),
     ("fcntl read-after-write", read_after_write_trial, FCNTL, 0.07),
     ("rename", rename_trial, "", 0.15),
+    (NEW_NAMES, cached_names_trial, "", 0.0),
+    (LOCKED_UPDATES, update_trial, "", 0.1),
     ("O_EXCL", creation_race_trial, "O_EXCL", 0.1),
     ("link", creation_race_trial, "link", 0.1),
 )

@@ -156,7 +156,8 @@ MOUNTS = """
 import os, shutil, subprocess, sys
 from pathlib import Path
 from laila.common.system.mounts import mount_of
-from laila.volumecheck.verdict import VolumeVerdict, assess, find_verdict, keep
+from laila.volumecheck.probe_directory import keep
+from laila.common.system.volume_verdict import VolumeVerdict, assess, find_verdict
 place = Path(sys.argv[1])
 def sh(*words): subprocess.run(words, check=True)
 def verdict_of(path): return (lambda v: None if v is None else v.answer)(find_verdict(path)[0])

@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from laila.common.line_channel import Output
+from laila.common.system.volume_verdict import VolumeVerdict
 from laila.errors import DeadlineExceeded, PeerLost
 from laila.lab import drivers, run_registry
 from laila.lab.drivers.base import Driver, NodeState
@@ -19,7 +20,6 @@ from laila.lab.process_id import ProcessId
 from laila.selfcheck.topologies import shared_volume
 from laila.volumecheck import check
 from laila.volumecheck.nodes import PROBE, NodeLink, step_error
-from laila.volumecheck.verdict import VolumeVerdict
 from tests.support.effort import amount
 from tests.support.fault_holder import is_ready
 from tests.support.waiting import wait_until

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
+import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from laila.node import status
 from tests.support.running_nodes import Nodes, laila
 
 pytestmark = pytest.mark.real
@@ -48,3 +52,18 @@ def test_a_node_without_volumes_offers_none(nodes: Nodes, tmp_path: Path) -> Non
     )
     assert done.returncode == 2
     assert b"this node offers no service 'volume'" in done.stdout
+
+
+def test_the_status_names_a_volume_that_does_not_respond(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answering, statvfs = threading.Event(), os.statvfs
+    monkeypatch.setattr(os, "statvfs", lambda path: answering.wait(60) and statvfs(path))
+    monkeypatch.setattr(status, "PROBE_TIMEOUT", 0.05)
+    policy = Mock(**{"memory.pools": {}, "communication.links.return_value": []})
+    node = status.NodeStatus("n1", "1", "ready", policy=policy, volumes=(tmp_path,))
+    (reason,) = node.document()["reasons"]
+    assert f"the volume of {tmp_path} does not respond" in reason
+    answering.set()
+    monkeypatch.setattr(status, "PROBE_TIMEOUT", 60)
+    assert node.reasons() == []

@@ -49,19 +49,6 @@ class TestFilesystemPool(DurablePoolConformance):
         assert list((path / ".tmp").iterdir()) == []
 
 
-def test_what_a_killed_writer_of_an_earlier_version_left_is_removed(tmp_path: Path) -> None:
-    dead, alive = tmp_path / ".tmp" / "0a", tmp_path / ".tmp" / "0b"
-    for directory in (dead, alive):
-        directory.mkdir(parents=True)
-        for name in ("lock", "0", "1"):
-            (directory / name).touch()
-    with (alive / "lock").open() as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        FilesystemPool(tmp_path).close()
-    assert not dead.exists()
-    assert len(list(alive.iterdir())) == 3
-
-
 def test_pools_that_are_opened_at_any_moment_leave_a_writers_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -20,13 +20,14 @@ from laila.common.limits import Limits
 from laila.common.system import syncfs
 from laila.common.system.durable_files import sync_directory
 from laila.common.system.mounts import mount_of
+from laila.common.system.staging import DIRECT
 from laila.futures import FutureGroup
 from laila.lab.drivers.linux import disks
 from laila.macros.defaults import DefaultPolicy, DefaultTCPIPProtocol
 from laila.peering import keyed_executor
 from laila.peering.call_future import CallFuture
 from laila.peering.memory_api import MemoryApi
-from laila.pools import FilesystemPool, filesystem
+from laila.pools import FilesystemPool
 
 pytestmark = pytest.mark.disk
 
@@ -199,7 +200,7 @@ def test_a_call_that_fails_in_a_group_fails_alone(
     caller: str, pool: FilesystemPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The entries before it are not written twice: that could undo the write of another process."""
-    bad, place, placed = entries("")[COUNT // 2].global_id, filesystem._place, []
+    bad, place, placed = entries("")[COUNT // 2].global_id, DIRECT.replace, []
 
     def refuse_one(temporary: str, name: str, directory: int) -> None:
         if name.startswith(bad):
@@ -207,7 +208,7 @@ def test_a_call_that_fails_in_a_group_fails_alone(
         placed.append(name)
         place(temporary, name, directory)
 
-    monkeypatch.setattr(filesystem, "_place", refuse_one)
+    monkeypatch.setattr(DIRECT, "replace", refuse_one)
     with serving(pool, caller) as (node, memory):
         futures = memorize_each(node, memory, entries("new"))
         (failed,) = (future for future in futures if future.exception)
@@ -361,7 +362,7 @@ def test_a_power_loss_between_the_two_syncs_tears_no_entry(
     disk: tuple[Path, Callable[[], None], Callable[[], None]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, cut, restart = disk
-    place, placed = filesystem._place, []
+    place, placed = DIRECT.replace, []
 
     def place_half(temporary: str, name: str, directory: int) -> None:
         if len(placed) == COUNT // 2:
@@ -372,7 +373,7 @@ def test_a_power_loss_between_the_two_syncs_tears_no_entry(
 
     with FilesystemPool(path) as pool:
         pool.put_many([(one.global_id, one.record) for one in entries("old")])
-        monkeypatch.setattr(filesystem, "_place", place_half)
+        monkeypatch.setattr(DIRECT, "replace", place_half)
         with pytest.raises(errors.StorageError):
             pool.put_many([(one.global_id, one.record) for one in entries("new")])
     restart()

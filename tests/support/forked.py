@@ -45,7 +45,7 @@ MODULES = (
     "laila.stores.replicated.storage.directory_replica",
     "laila.stores.replicated.store",
     "laila.stores.shared",
-    "laila.volumecheck.verdict",
+    "laila.common.system.volume_verdict",
 )
 _starting = threading.Lock()
 

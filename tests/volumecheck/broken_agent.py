@@ -11,8 +11,11 @@ import functools
 import os
 import sys
 import time
+from pathlib import Path
 from typing import Any
 
+from laila.common.system.durable_files import try_flock
+from laila.locks import lock_file_state
 from laila.volumecheck import locking, service, steps
 from laila.volumecheck.probe_directory import ProbeDirectory
 from laila.volumecheck.steps import HOLD_TIME, ProbeRunner
@@ -64,6 +67,33 @@ def stale_read(self: ProbeDirectory, name: str) -> bytes:
     return cache[name].pop()
 
 
+missing: set[str] = set()
+
+
+def remembers_missing(self: ProbeDirectory, name: str) -> bytes:
+    """A name that was missing once stays so: negative caching that nothing clears."""
+    try:
+        if name not in missing:
+            return read(self, name)
+    except FileNotFoundError:
+        missing.add(name)
+    raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
+
+
+def grace(descriptor: int, how: str, mode: str) -> bool:
+    """No request for a lock is answered until the file of the second argument exists."""
+    while not Path(sys.argv[2]).exists():
+        time.sleep(0.02)
+    return take(descriptor, how, mode)
+
+
+def busy_is_an_error(descriptor: int, operation: int) -> bool:
+    """The volume is fine, but laila's own locks misread one of its answers."""
+    if not try_flock(descriptor, operation):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+    return True
+
+
 def open_anyway(self: ProbeDirectory, name: str, flags: int) -> int:
     """O_EXCL is not passed on: s3fs."""
     return open_file(self, name, flags & ~os.O_EXCL)
@@ -96,12 +126,14 @@ def no_link(self: ProbeDirectory, source: str, name: str) -> None:
 
 
 def break_it(how: str) -> None:
-    if how in ("no_lock", "no_flock", "refuse_locks"):
+    if how in ("no_lock", "no_flock", "refuse_locks", "grace"):
         steps.try_lock = globals()[how]
     elif how == "leaky_lock":
         steps.STEPS = {**steps.STEPS, "hammer": leaky_hammer}
-    elif how == "stale_read":
-        ProbeDirectory.read = stale_read  # type: ignore[method-assign]
+    elif how == "busy_is_an_error":
+        lock_file_state.try_flock = busy_is_an_error
+    elif how in ("stale_read", "remembers_missing"):
+        ProbeDirectory.read = globals()[how]  # type: ignore[method-assign]
     elif how == "open_anyway":
         ProbeDirectory.open = open_anyway  # type: ignore[method-assign]
     elif how in ("overwrite", "no_rename"):

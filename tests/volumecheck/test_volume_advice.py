@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from laila.common.system.mounts import Mount, mount_of
+from laila.common.system.volume_verdict import BAD, Evidence, VolumeVerdict
 from laila.volumecheck.check import alternative, dead_machine_note, likely_cause
-from laila.volumecheck.verdict import BAD, Evidence, VolumeVerdict
 
 LOCAL = Mount("ext4", "/dev/vda", (), "254:0")
 LOCKS = [
@@ -27,7 +27,7 @@ CACHES = [
     ("nfs4", (), "noac,lookupcache=none"),
     ("nfs", ("nocto",), "mounted with nocto, which serves stale bytes"),
     ("9p", ("cache=loose",), "mounted with cache=loose, which"),
-    ("cifs", ("cache=strict",), "cache=none,actimeo=0"),
+    ("cifs", ("cache=strict",), "mount with nolease"),
     ("fuse.glusterfs", (), "attribute-timeout=0"),
     ("fuse.sshfs", (), "dir_cache=no"),
     ("fuse.mergerfs", (), "cache.files=off"),

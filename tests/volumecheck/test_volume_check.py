@@ -14,11 +14,11 @@ from typing import Any
 
 import pytest
 
+from laila.common.system.volume_verdict import VolumeVerdict, find_verdict
 from laila.errors import BadValue
 from laila.volumecheck import volume_trials
 from laila.volumecheck.check import run
 from laila.volumecheck.nodes import LOCAL, AgentNode, NodeLink
-from laila.volumecheck.verdict import VolumeVerdict, find_verdict
 
 pytestmark = pytest.mark.real
 
@@ -80,7 +80,7 @@ def test_a_local_file_system_is_safe_and_one_kernel(tmp_path: Path) -> None:
     assert set(outcomes(verdict)) == {
         "nodes", "one volume", "clock", "flock", "fcntl", "flock holder killed", "fcntl holder killed", "flock hammer",
         "fcntl hammer", "flock counter", "fcntl counter", "flock read-after-write", "fcntl read-after-write",
-        "rename", "replace", "O_EXCL", "link",
+        "rename", "replace", "O_EXCL", "link", "new names", "reads without a lock", "locked updates",
     }  # fmt: skip
     assert {line.outcome for line in verdict.evidence} == {"ok", "note"}
     assert left(tmp_path) == []
@@ -128,9 +128,18 @@ MUTANTS = {
     ),
     "leaky_lock": ({"flock hammer"}, "two nodes held one flock lock at the same time"),
     "stale_read": (
-        {"flock counter", "fcntl counter", "flock read-after-write", "fcntl read-after-write", "rename"},
+        {
+            "flock counter",
+            "fcntl counter",
+            "flock read-after-write",
+            "fcntl read-after-write",
+            "rename",
+            "laila read-after-write",
+        },
         "the lock excludes, but nodes read stale bytes under it; no lock service helps",
     ),
+    "remembers_missing": ({"new names"}, "did not find a file that n2 had just created"),
+    "busy_is_an_error": ({"locked updates"}, "an update by laila's own code failed"),
     "open_anyway": ({"O_EXCL"}, "O_EXCL: two nodes created the same name in"),
     "overwrite": ({"replace"}, "reads were torn"),
     "no_rename": (
@@ -156,7 +165,11 @@ def test_a_broken_volume_is_unsafe(how: str, tmp_path: Path, monkeypatch: pytest
     assert expected_text in verdict.reason
     bad = {check for check, outcome in outcomes(verdict).items() if outcome == "bad"}
     assert bad >= caught, verdict.evidence
-    if how not in ("leaky_lock", "no_lock"):  # whose counters and reads go wrong by chance
+    if how not in (
+        "leaky_lock",
+        "no_lock",
+        "remembers_missing",
+    ):  # whose counters and reads go wrong by chance
         assert bad <= caught | {"replace", "one volume"}, verdict.evidence
     kept = find_verdict(tmp_path)[0]
     assert kept is not None
@@ -169,6 +182,31 @@ def test_no_hard_links_are_no_fault(tmp_path: Path, only: Callable[..., None]) -
     verdict = checked(tmp_path, agents(None, None, argv=(sys.executable, str(BROKEN), "no_link")))
     assert verdict.answer == "SAFE"
     assert "the volume does not support hard links (ENOTSUP)" in [line.text for line in verdict.evidence]
+
+
+@pytest.mark.parametrize(
+    ("limit", "answer", "outcome"), [(120.0, "SAFE", "note"), (0.1, "UNKNOWN", "unknown")]
+)
+def test_a_grace_period_is_awaited_and_named(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    only: Callable[..., None],
+    limit: float,
+    answer: str,
+    outcome: str,
+) -> None:
+    only("grace period", "flock")
+    monkeypatch.setattr(volume_trials, "MAX_WAIT", 0.1)
+    monkeypatch.setattr(volume_trials, "GRACE_TIMEOUT", limit)
+
+    def end_it(line: str) -> None:
+        if "grace period" in line:
+            (tmp_path / "granting").touch()
+
+    argv = (sys.executable, str(BROKEN), "grace", str(tmp_path / "granting"))
+    verdict = checked(tmp_path, agents(None, None, argv=argv), progress=end_it)
+    assert (verdict.answer, outcomes(verdict)["grace period"]) == (answer, outcome)
+    assert answer == "SAFE" or "wait for the end of its grace period" in verdict.reason
 
 
 DYING = """

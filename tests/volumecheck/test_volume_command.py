@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from laila.common.system.mounts import mount_of
-from laila.volumecheck.verdict import VolumeVerdict, find_verdict
+from laila.common.system.volume_verdict import VolumeVerdict, find_verdict
 from tests.support import forked
 
 pytestmark = pytest.mark.real

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from laila.volumecheck.verdict import BAD
+from laila.common.system.volume_verdict import BAD
 from laila.volumecheck.volume_trials import (
     CONTENDED,
     HeldSpan,

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from laila.common.system.mounts import Mount, mount_of
+from laila.common.system.volume_verdict import Evidence, VolumeVerdict, assess, find_verdict
 from laila.errors import BadValue, StorageError
-from laila.volumecheck.verdict import Evidence, VolumeVerdict, assess, find_verdict, keep
+from laila.volumecheck.probe_directory import keep
 
 EVIDENCE = (Evidence("flock", "bad", "both held it \N{SNOWMAN}", {"times": 3, "share": 0.5, "who": "n2"}),)
 

@@ -13,15 +13,19 @@ import os
 import secrets
 import stat
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
 from laila.common.system.home import expanded
+from laila.common.system.revalidation import revalidate
 from laila.errors import BadConfig, LailaError, StorageError
 
 if TYPE_CHECKING:
     from laila.codec import Buffer
+
+Rename = Callable[[Path, str | os.PathLike[str]], None]
+"""A replacement for `os.rename`, such as that of a lock's holder (staging.py)."""
 
 TEMPORARY = ".tmp"
 OLD = 60.0
@@ -30,6 +34,9 @@ _TRIES = 3
 _DIRECTORY = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _NO_FLUSH = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 """Errors of file systems without F_FULLFSYNC, such as network volumes. There fsync is all that can be done."""
+NO_LINKS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK)
+"""Errors of file systems without hard links."""
+_BUSY = (errno.EAGAIN, errno.EACCES)
 _DISK_FULL = "free space on it; the files there are unchanged"
 _NOT_ALLOWED = "ask its owner for permission, or run as another user"
 _UNREACHABLE = "the volume was unmounted or its server is unreachable: check the mount, then try again"
@@ -40,7 +47,7 @@ _ADVICE = {
     errno.EPERM: _NOT_ALLOWED,
     errno.EROFS: "it is mounted read-only: only reading works there",
     errno.ENOTDIR: "a file is where a directory is expected",
-    errno.ESTALE: _UNREACHABLE,
+    errno.ESTALE: "another machine has removed it, or it is no longer exported: try again, then check the mount",
     errno.ENOTCONN: _UNREACHABLE,
     errno.EIO: _UNREACHABLE,
     errno.EHOSTDOWN: _UNREACHABLE,
@@ -67,8 +74,11 @@ def make_directory(path: Path, *, private: bool = False, below: Path | None = No
     """
     missing = list(itertools.takewhile(lambda one: one != below and not one.exists(), [path, *path.parents]))
     for directory in reversed(missing):
-        with contextlib.suppress(FileExistsError):  # another process created it first
+        try:
             directory.mkdir(mode=0o700 if private else 0o777)
+        except FileExistsError:  # another process created it first, and NFS may remember that it was missing
+            revalidate(directory)
+        else:
             if not private:
                 share(directory, directory.parent)
         sync_directory(directory.parent)
@@ -266,9 +276,11 @@ class AtomicWrite:
         """Like `sync`, but skip the file's timestamps."""
         fdatasync(self._descriptor)
 
-    def publish(self, target: str | os.PathLike[str], *, durably: bool = True) -> os.stat_result:
+    def publish(
+        self, target: str | os.PathLike[str], *, durably: bool = True, rename: Rename | None = None
+    ) -> os.stat_result:
         """Rename the file to `target`. Return its status there. Without `durably`, the caller syncs the directory."""
-        os.rename(self.path, target)  # noqa: PTH104  # Path.rename builds a path for its result
+        (rename or os.rename)(self.path, target)
         self._published = True
         if durably:
             sync_directory(Path(target).parent)
@@ -276,7 +288,12 @@ class AtomicWrite:
 
 
 def replace_durably(
-    path: Path, data: Buffer, mode: int | None = 0o644, *, directory: Path | None = None
+    path: Path,
+    data: Buffer,
+    mode: int | None = 0o644,
+    *,
+    directory: Path | None = None,
+    rename: Rename | None = None,
 ) -> None:
     """Replace a small file atomically and durably: after a crash it has either the old or the new content.
 
@@ -289,7 +306,21 @@ def replace_durably(
         if mode is not None:
             os.fchmod(file._descriptor, mode)
         file.sync()
-        file.publish(path)
+        file.publish(path, rename=rename)
+
+
+def try_flock(descriptor: int, operation: int) -> bool:
+    """Take a flock without waiting. Return False if another holder has it. Raises OSError.
+
+    The SMB client of Linux reports a held lock as EACCES, where flock(2) has EWOULDBLOCK.
+    """
+    try:
+        fcntl.flock(descriptor, operation | fcntl.LOCK_NB)
+    except OSError as error:
+        if error.errno in _BUSY:
+            return False
+        raise
+    return True
 
 
 def sweep(directory: Path, older: float = OLD, *, suffix: str = TEMPORARY) -> int:
@@ -307,11 +338,9 @@ def sweep(directory: Path, older: float = OLD, *, suffix: str = TEMPORARY) -> in
 def remove_unlocked(path: str | Path, access: int = os.O_RDWR) -> bool:
     """Remove a file and return True, unless another process has locked it (flock). Raises OSError."""
     with closing(os.open(path, access | os.O_CLOEXEC | os.O_NOFOLLOW)) as descriptor:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            os.unlink(path)  # noqa: PTH108  # scandir gives a str
-        except BlockingIOError:
+        if not try_flock(descriptor, fcntl.LOCK_EX):
             return False
+        os.unlink(path)  # noqa: PTH108  # scandir gives a str
     return True
 
 
@@ -324,6 +353,7 @@ def add_name(path: Path, new: Path) -> bool:
         new.hardlink_to(path)
     except FileExistsError:
         # A network file system may have created the link, lost the answer, and tried again.
+        revalidate(new)
         return os.path.samestat(os.lstat(path), os.lstat(new))
     return True
 

@@ -30,12 +30,19 @@ from laila.common.system.durable_files import (
     replace_durably,
     reported,
 )
+from laila.common.system.revalidation import NFS, SMB
 from laila.errors import BadConfig, LailaError, StorageError
 
 ONE_KERNEL = frozenset(
     {"ext2", "ext3", "ext4", "xfs", "btrfs", "tmpfs", "overlay", "zfs", "f2fs", "apfs", "hfs"}
 )
 """File systems that only one kernel uses at a time: all locks on them go through that kernel."""
+NETWORK = (
+    NFS
+    | SMB
+    | {"ceph", "fuse.ceph", "fuse.ceph-fuse", "fuse.glusterfs", "fuse.mfs", "lustre", "gpfs", "beegfs"}
+)
+"""File systems that are made to be mounted by several machines. Others that are not `ONE_KERNEL` may be."""
 
 MOUNTINFO = Path("/proc/self/mountinfo")
 _PROC = Path("/proc")
@@ -47,7 +54,9 @@ _RELEVANT_OPTIONS = {
         "vers", "nolock", "local_lock", "noac", "actimeo", "acregmin", "acregmax", "acdirmin", "acdirmax",
         "lookupcache", "soft", "softerr", "nosharecache", "nocto", "fsc",
     },
-    "cifs": {"vers", "nobrl", "forcemandatorylock", "cache", "actimeo", "acregmax", "acdirmax", "nostrictsync"},
+    "cifs": {
+        "vers", "nobrl", "forcemandatorylock", "cache", "actimeo", "acregmax", "acdirmax", "nostrictsync", "nolease",
+    },
     "9p": {"trans", "version", "cache", "access"},
     "lustre": {"flock", "localflock", "noflock"},
     "ceph": {"noasyncreaddir", "nocto"},

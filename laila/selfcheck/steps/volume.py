@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple
 
+from laila.common.system.volume_verdict import BAD, SAFE, UNKNOWN
 from laila.errors import DeadlineExceeded, LabError, PeerLost
 from laila.lab.client_connection import Outcome
 from laila.lab.faults.base import FaultContext
@@ -26,7 +27,6 @@ from laila.lab.topology import VolumeSpec
 from laila.selfcheck.session import LailaSession
 from laila.volumecheck import check
 from laila.volumecheck.nodes import NodeLink, step_error
-from laila.volumecheck.verdict import BAD, SAFE, UNKNOWN
 
 STORE = "lab-check/store"
 """The directory of the checks' store on the volume."""

@@ -27,6 +27,7 @@ from laila.common.keyring import Secret, cluster_keyring
 from laila.common.name_rules import check_name
 from laila.common.system.durable_files import reported
 from laila.common.system.forks import unlocked_in_child
+from laila.common.system.volume_verdict import check_volume
 from laila.errors import ArtifactNotFound, BadValue, Closed, DeadlineExceeded, Denied
 from laila.peering.transport.identity import Identity
 from laila.stores.agents.claims import Claims
@@ -46,7 +47,6 @@ from laila.stores.agents.registry import AgentRegistry
 from laila.stores.agents.results import Results
 from laila.stores.agents.signed_files import AgentFiles
 from laila.stores.agents.summary import AgentSummary
-from laila.stores.shared.store_directory import check_volume
 from laila.stores.shared.store_locks import StoreLocks
 
 if TYPE_CHECKING:

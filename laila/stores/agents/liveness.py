@@ -45,6 +45,7 @@ from laila.common.system.durable_files import (
     reported_unless_missing,
 )
 from laila.common.system.forks import unlocked_in_child
+from laila.common.system.revalidation import MISSING, list_current
 from laila.errors import ArtifactNotFound, Denied, LailaError
 
 RESOLUTION = 50
@@ -156,7 +157,9 @@ class VolumeClock:
             return
         try:
             created = (self._directory / f"{top:015d}").stat().st_mtime_ns
-        except FileNotFoundError:
+        except OSError as error:
+            if error.errno not in MISSING:
+                raise
             return  # swept meanwhile, so the clock runs
         if self._one_clock:
             self._stopped_for = max(0, (_kernel_time() - created) // 1_000_000)
@@ -168,11 +171,8 @@ class VolumeClock:
 
     def _highest(self) -> int:
         try:
-            with (
-                reported_unless_missing(f"read the clock {self._directory}"),
-                os.scandir(self._directory) as entries,
-            ):
-                return max((_value_of(entry.name) for entry in entries), default=0)
+            with reported_unless_missing(f"read the clock {self._directory}"):
+                return max(map(_value_of, list_current(self._directory)), default=0)
         except FileNotFoundError:
             return 0
 

@@ -21,6 +21,7 @@ from laila.artifacts import create_maif
 from laila.artifacts.signing import agent_id_of
 from laila.common.name_rules import refuse_case_clash
 from laila.common.system.durable_files import reported, sync_directory
+from laila.common.system.revalidation import SMB
 from laila.errors import (
     ArtifactCorrupt,
     ArtifactError,
@@ -155,14 +156,18 @@ class AgentRegistry:
     def catch_up(self) -> None:
         """Set the clock to the newest heartbeat, for when the clock's files are missing. Raises StorageError."""
         for agent_id in names_in(self._files.agents, BEAT_SUFFIX):
-            beat = Heartbeat.read(self._files.beat(agent_id))
+            beat = self._heartbeat(agent_id)
             self._clock.advance_to(0 if beat is None else beat.at)
+
+    def _heartbeat(self, agent_id: str) -> Heartbeat | None:
+        path = self._files.beat(agent_id)
+        return self._files.read_current(path, lambda: Heartbeat.read(path))
 
     def _last_alive(self, registration: Registration) -> int:
         """The last time, by the volume's clock, at which the agent was certainly alive."""
         if registration.status == GONE:
             return registration.at
-        beat = Heartbeat.read(self._files.beat(registration.agent_id))
+        beat = self._heartbeat(registration.agent_id)
         return registration.at if beat is None else max(beat.at, registration.at)
 
     # -- writing, by an agent ----------------------------------------------------------------------------
@@ -173,7 +178,9 @@ class AgentRegistry:
         Raises Denied when another key owns the id, LockTimeout, LockLost, LockUnavailable, StorageError.
         """
         path = self._files.registration(registration.agent_id)
-        if not path.exists() and (marker := self._write(None, registration, None)) is not None:
+        # On SMB a missing file may be one that is being replaced.
+        is_new = self._files.mount.fstype not in SMB and not self._files.exists(path)
+        if is_new and (marker := self._write(None, registration, None)) is not None:
             return marker
         with self._files.lock(f"the registration of {registration.agent_id}", path) as hold:
             for _ in range(_ATTEMPTS):

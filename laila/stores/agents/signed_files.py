@@ -12,6 +12,7 @@
     results/.claims/<hh>/<task>/<number>.maif    the log of a claimed task (claims.py)
     .laila/format                                the format of the directory, as in a shared store
     .laila/vouchers                              key certificates that were renewed
+    .laila/staging/                              a directory for each holder of the lock
     .laila/set-aside/                            quarantine: files that failed verification
 
 Rules
@@ -35,7 +36,6 @@ trusted is checked every time.
 from __future__ import annotations
 
 import contextlib
-import errno
 import hashlib
 import logging
 import os
@@ -46,7 +46,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from laila.artifacts import Signer, TrustSet, create_maif
 from laila.artifacts.canonical import parse_metadata
@@ -59,27 +59,24 @@ from laila.common.closable import Closable
 from laila.common.ids import node_id
 from laila.common.name_rules import check_name
 from laila.common.system.durable_files import (
+    NO_LINKS,
     AtomicWrite,
     add_name,
     make_directory,
-    move_durably,
     refuse_links,
     reported,
     reported_unless_missing,
+    sync_directory,
 )
 from laila.errors import ArtifactCorrupt, ArtifactError, ArtifactNotFound, LockLost
 from laila.stores.shared.certificate_file import CertificateFile
 from laila.stores.shared.store_directory import SUFFIX, StoreDirectory
-from laila.stores.shared.store_locks import StoreLocks
-from laila.stores.shared.version_reader import head_of, retry_transient
-
-if TYPE_CHECKING:
-    from laila.locks import Hold
+from laila.stores.shared.store_locks import StoreLocks, WriterHold
+from laila.stores.shared.version_reader import head_of
 
 log = logging.getLogger("laila.stores.agents")
 ABANDONED_AFTER = 3_600_000
 """Milliseconds by the volume's clock after which the writer of an unfinished file counts as dead."""
-_NO_LINKS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
 BEAT_SUFFIX = ".beat"
 SUMMARY = "agent_states"
 Record = TypeVar("Record")
@@ -217,7 +214,7 @@ class AgentFiles(StoreDirectory):
         attempt = partial(InputBuffer.open, path, read_up_to=max_size, max_size=max_size)
         try:
             with reported_unless_missing(f"read {path}"):
-                source = retry_transient(attempt, one_kernel=self.mount.one_kernel, retry_missing=expected)
+                source = self.read_current(path, attempt, expected=expected)
         except FileNotFoundError:
             return None
         known = self._verified(source)
@@ -256,14 +253,14 @@ class AgentFiles(StoreDirectory):
 
         Raises LockTimeout (naming the holder), LockUnavailable, StorageError.
         """
-        claimed = self.locking.claim(SUMMARY, purpose, lambda: _fence(path))
+        claimed = self.locking.claim(SUMMARY, path, purpose, lambda: _fence(self, path))
         assert claimed is not None
-        return FencedHold(self, *claimed)
+        return FencedHold(self, claimed)
 
     def try_lock(self, purpose: str, path: Path) -> FencedHold | None:
         """Like `lock`, but return None instead of waiting if the lock is held."""
-        claimed = self.locking.claim(SUMMARY, purpose, lambda: _fence(path), wait=False)
-        return None if claimed is None else FencedHold(self, *claimed)
+        claimed = self.locking.claim(SUMMARY, path, purpose, lambda: _fence(self, path), wait=False)
+        return None if claimed is None else FencedHold(self, claimed)
 
     def add(self, path: Path, data: bytes, hold: FencedHold | None = None) -> bool:
         """Publish a new file. Return False when there is one at `path`. The caller syncs the directory.
@@ -275,7 +272,7 @@ class AgentFiles(StoreDirectory):
             if (linked := _link(file.path, path)) is not None:
                 return linked
             with contextlib.nullcontext(hold) if hold else self.lock("a new file", path) as held:
-                if path.exists():
+                if self.exists(path):
                     return False
                 held.publish(file, path)
             return True
@@ -285,7 +282,7 @@ class AgentFiles(StoreDirectory):
         if (linked := _link(path, new)) is not None:
             return linked
         with reported(f"copy {path}"):
-            data = b"" if new.exists() else path.read_bytes()
+            data = b"" if self.exists(new) else path.read_bytes()
         return bool(data) and self.add(new, data)
 
     @contextlib.contextmanager
@@ -314,16 +311,19 @@ class FencedHold(Closable):
     """One hold of the lock, and its fencing token. Leaving the context releases it."""
 
     _files: AgentFiles
-    _hold: Hold
-    fence: int
+    _hold: WriterHold
+
+    @property
+    def fence(self) -> int:
+        return self._hold.fence
 
     def close(self) -> None:
-        self._hold.release()
+        self._hold.close()
 
     def check(self, path: Path) -> None:
         """Raise LockLost when the lock was lost, or a holder with a greater fencing token has replaced `path`."""
         self._hold.check()
-        if (fence := _fence(path)) > self.fence:
+        if (fence := _fence(self._files, path)) > self.fence:
             raise LockLost(
                 f"{path} was replaced under fence {fence}, which is newer than this holder's {self.fence}; try again"
             )
@@ -335,14 +335,13 @@ class FencedHold(Closable):
 
     def publish(self, file: AtomicWrite, path: Path, check: Callable[[], None] = lambda: None) -> None:
         """Like `replace`, with a file that has already been written."""
-        with self._files.locking.gate(SUMMARY):
-            self._files.require()
-            self.check(path)
-            check()
-            with contextlib.suppress(OSError):  # other users may read the old file; or there is none
-                file.path.chmod(stat.S_IMODE(file.path.stat().st_mode | path.stat().st_mode))
-            with reported(f"publish {path}"):
-                file.publish(path)
+        self._files.require()
+        self.check(path)
+        check()
+        with contextlib.suppress(OSError):  # other users may read the old file; or there is none
+            file.path.chmod(stat.S_IMODE(file.path.stat().st_mode | path.stat().st_mode))
+        with reported(f"publish {path}"):
+            file.publish(path, rename=self._hold.staging.replace)
 
     def quarantine(self, path: Path, why: ArtifactError) -> None:
         """Move a file that failed verification to quarantine, durably. Raises LockLost, StorageError."""
@@ -350,7 +349,9 @@ class FencedHold(Closable):
         target = self._files.quarantine_dir / f"{path.name}.{uuid.uuid4().hex[:8]}"
         with reported(f"set {path} aside"):
             make_directory(target.parent, below=self._files.root)
-            if move_durably(path, target):
+            if self._hold.staging.move(path, target):
+                sync_directory(target.parent)
+                sync_directory(path.parent)
                 log.warning("%s failed verification and was moved to %s: %s", path, target, why)
 
 
@@ -384,8 +385,8 @@ def _texts(document: ParsedFile) -> tuple[Text, ...]:
     return tuple(found)
 
 
-def _fence(path: Path) -> int:
-    head = head_of(path)
+def _fence(files: AgentFiles, path: Path) -> int:
+    head = head_of(files, path)
     return 0 if head is None else head.fence
 
 
@@ -395,6 +396,6 @@ def _link(path: Path, new: Path) -> bool | None:
         try:
             return add_name(path, new)
         except OSError as error:
-            if error.errno in _NO_LINKS:
+            if error.errno in NO_LINKS:
                 return None
             raise

@@ -143,7 +143,7 @@ class AgentSummary:
         if not self._due():
             return
         with self._files.lock("agent_states.maif", self._files.summary) as hold:
-            if (self._files.pending / marker).exists() and self._due():
+            if self._files.exists(self._files.pending / marker) and self._due():
                 self._rewrite(hold)
 
     def merge_overdue(self) -> None:
@@ -152,11 +152,11 @@ class AgentSummary:
         old, self._pending_before = pending & self._pending_before, pending
         if old and (hold := self._files.try_lock("agent_states.maif", self._files.summary)):
             with hold:
-                if any((self._files.pending / name).exists() for name in old):
+                if any(self._files.exists(self._files.pending / name) for name in old):
                     self._rewrite(hold)
 
     def _due(self) -> bool:
-        head = head_of(self._files.summary)
+        head = head_of(self._files, self._files.summary)
         count = 0 if head is None else unpack_file_header(head.header).blocks
         return count <= IMMEDIATE_LIMIT or len(self._markers()) * REWRITE_DIVISOR >= count
 
@@ -231,7 +231,7 @@ class AgentSummary:
 
         def check() -> None:
             if checked:
-                head = head_of(self._files.summary)
+                head = head_of(self._files, self._files.summary)
                 if before.digest != ("" if head is None else head.digest):
                     raise _Replaced
 
@@ -243,7 +243,7 @@ class AgentSummary:
         """The digest of the summary that laila wrote last."""
         path = self._files.agents / _DIGEST_FILE
         with contextlib.suppress(FileNotFoundError), reported_unless_missing(f"read {path}"):
-            return path.read_text(encoding="ascii", errors="replace")
+            return self._files.read_current(path, path.read_bytes).decode("ascii", "replace")
         return ""
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from laila.stores.shared.store_directory import UnprobedVolume
+from laila.common.system.volume_verdict import UnprobedVolume
 
 if TYPE_CHECKING:
     from laila.stores.shared.store import SharedArtifactStore

@@ -24,6 +24,8 @@ from laila.artifacts.trust import (
 from laila.common.keyring import Keyring
 from laila.common.system.durable_files import make_directory, replace_durably, reported_unless_missing
 from laila.common.system.format_file import REPLICA, REPLICA_WITH_TABLE, SHARED, FormatFile
+from laila.common.system.mounts import Disk
+from laila.common.system.revalidation import revalidate
 from laila.errors import ArtifactError
 from laila.stores.shared.store_directory import FORMAT, METADATA_DIR, SUFFIX, Fingerprint
 
@@ -36,11 +38,13 @@ class CertificateFile:
 
     def __init__(self, directory: str | os.PathLike[str]) -> None:
         self._path = Path(directory) / ".laila" / "vouchers"
+        self._fstype = Disk(Path(directory)).fstype
         self._read: tuple[list[CertifiedKey], Fingerprint | None] = ([], None)
 
     def read(self) -> list[CertifiedKey]:
         """The certificates, unverified; an empty list when the file cannot be read. Cheap while it is unchanged."""
         pairs, known = self._read
+        revalidate(self._path, self._fstype)
         try:
             status = os.lstat(self._path)
             if known is not None and known.matches(status):
@@ -131,6 +135,8 @@ def _artifacts(directory: Path) -> Iterator[Path]:
 
     for parent, subdirectories, names in os.walk(directory, onerror=stop):
         subdirectories[:] = [
-            one for one in subdirectories if one not in ("quarantine", "set-aside", "incoming", *_NOT_OURS)
+            one
+            for one in subdirectories
+            if one not in ("quarantine", "set-aside", "incoming", "staging", *_NOT_OURS)
         ]
         yield from (Path(parent, name) for name in names if name.endswith(SUFFIX))

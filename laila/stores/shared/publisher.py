@@ -2,16 +2,16 @@
 
 Protocol, under the exclusive lock and its fencing token:
 
-1. read the current head: the base. A trusted key must have signed it, and it must not be older than a version seen.
+1. revoke all earlier holders (staging.py), and read the current head: the base. A trusted key must have signed it, and
+   it must not be older than a version seen.
 2. the new version is base.sequence + 1, its parent is the base's Merkle root, and it carries the token.
 3. write it to a temporary file in the same directory, fsync (a crash up to here leaves the old version).
-4. the last check, within the gate (store_locks.py): the volume is mounted, the hold is valid, the head is still the
-   base.
-5. rename, fsync of the directory.
+4. check that the volume is mounted, the hold is valid, and no program without the lock has replaced the base.
+5. rename it through the staging directory, fsync of the directory.
 
-A holder that was overtaken fails at 4 with LockLost, and the current version stays. Tokens increase in each lineage: a
-holder whose token is not greater than the base's was overtaken, too. Removing an artifact leaves a signed version, so
-that the numbers continue when the name is used again.
+A holder that was overtaken fails at 4 or 5 with LockLost, and the current version stays. Tokens increase in each
+lineage: a holder whose token is not greater than the base's was overtaken, too. Removing an artifact leaves a signed
+version, so that the numbers continue when the name is used again.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ import contextlib
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from laila.artifacts import Artifact, Head, Signer, TrustSet, create_maif, read_head
 from laila.artifacts.signing import agent_id_of
@@ -38,16 +37,14 @@ from laila.errors import (
     BadValue,
     LailaError,
     LockLost,
+    LockUnavailable,
     RolledBack,
     StorageError,
 )
 from laila.stores.shared.rollback_guard import HighWaterMark, RollbackGuard
 from laila.stores.shared.store_directory import Fingerprint, StoreDirectory
-from laila.stores.shared.store_locks import StoreLocks
+from laila.stores.shared.store_locks import StoreLocks, WriterHold
 from laila.stores.shared.version_reader import RESTORED, VersionReader, head_of
-
-if TYPE_CHECKING:
-    from laila.locks import Hold
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +89,7 @@ class Publisher:
         self._directory.require()
         self._directory.format.write()
         self._prepared = True
-        with contextlib.suppress(OSError):  # the write that follows fails with the same error and reports it
+        with contextlib.suppress(OSError, LockUnavailable):  # the write that follows reports the same error
             for name, paths in self._directory.unfinished().items():
                 hold = self._locks.lock(name).try_acquire(purpose="sweeping")
                 if hold is not None:
@@ -103,7 +100,7 @@ class Publisher:
     @contextlib.contextmanager
     def exclusive(
         self, name: str, purpose: str, *, accept_invalid: bool = False
-    ) -> Iterator[tuple[Hold, BaseVersion]]:
+    ) -> Iterator[tuple[WriterHold, BaseVersion]]:
         """Hold the exclusive lock, and yield the hold and the base of the next version.
 
         Raises ArtifactError if the current file is damaged or untrusted, unless `accept_invalid` is true. Also raises
@@ -120,11 +117,10 @@ class Publisher:
                 bases.append(self._base_without_file(name, self._read_current(name)))
             return bases[-1].fence
 
-        claimed = self._locks.claim(name, purpose, current_fence)
-        assert claimed is not None
-        hold, fence = claimed
+        hold = self._locks.claim(name, self._directory.artifact(name), purpose, current_fence)
+        assert hold is not None
         with hold:
-            yield hold, replace(bases[-1], next_fence=fence)
+            yield hold, replace(bases[-1], next_fence=hold.fence)
 
     def _read_base(self, name: str) -> BaseVersion:
         self._directory.require()
@@ -132,7 +128,8 @@ class Publisher:
             contextlib.suppress(FileNotFoundError),
             reported_unless_missing(f"read {self._directory.artifact(name)}"),
         ):
-            head = self._reader.head_once(name)
+            path = self._directory.artifact(name)
+            head = self._directory.read_current(path, lambda: self._reader.head_once(name))
             return BaseVersion(head, head.sequence, head.root, head.fence)
         return self._base_without_file(name, None)
 
@@ -146,7 +143,7 @@ class Publisher:
             )
         return artifact
 
-    def publish(self, name: str, artifact: Artifact, base: BaseVersion, hold: Hold) -> None:
+    def publish(self, name: str, artifact: Artifact, base: BaseVersion, hold: WriterHold) -> None:
         """Make `artifact` the version after `base`, durably.
 
         Raises LockLost when another holder published in between, AlreadyPublished when the artifact was loaded before
@@ -157,7 +154,7 @@ class Publisher:
         self._save(name, artifact, self._base_for(name, artifact, base, hold), hold)
 
     @contextlib.contextmanager
-    def publishing_in_place(self, name: str, base: BaseVersion, hold: Hold) -> Iterator[None]:
+    def publishing_in_place(self, name: str, base: BaseVersion, hold: WriterHold) -> Iterator[None]:
         """Publish the file that the block leaves at the artifact's path as its next version, even if the block raises.
 
         Raises ArtifactError if readers would reject the file, and the errors of `publish`.
@@ -165,7 +162,8 @@ class Publisher:
         path = self._directory.artifact(name)
         before = _fingerprint(path)
         try:
-            yield
+            with hold.staging.guarding(path):
+                yield
         except BaseException as error:
             if _fingerprint(path) != before:
                 try:
@@ -178,7 +176,7 @@ class Publisher:
         if _fingerprint(path) != before:
             self._publish_in_place(name, base, hold)
 
-    def _publish_in_place(self, name: str, base: BaseVersion, hold: Hold) -> None:
+    def _publish_in_place(self, name: str, base: BaseVersion, hold: WriterHold) -> None:
         path = self._directory.artifact(name)
         current = self._read_current(name)
         if current is None:
@@ -200,12 +198,13 @@ class Publisher:
             return
         self.publish(name, artifact, replace(base, current=current), hold)
 
-    def write_tombstone(self, name: str, base: BaseVersion, hold: Hold) -> None:
+    def write_tombstone(self, name: str, base: BaseVersion, hold: WriterHold) -> None:
         """Remove the artifact, leaving a signed version that records the removal."""
         tombstone = create_maif(agent_id_of(name))
         tombstone.add_text(f"{name} was removed", title="Removed")
         with reported_unless_missing(f"remove {self._directory.artifact(name)}"):
             self._directory.make_tombstone_directory()
+            self._directory.revalidate(self._directory.removed(name))
             self._save(name, tombstone, base, hold, tombstone=True)
 
     def write_restore_record(self) -> None:
@@ -223,24 +222,21 @@ class Publisher:
     # -- steps -------------------------------------------------------------------------------------------
 
     def _save(
-        self, name: str, artifact: Artifact, base: BaseVersion, hold: Hold, *, tombstone: bool = False
+        self, name: str, artifact: Artifact, base: BaseVersion, hold: WriterHold, *, tombstone: bool = False
     ) -> None:
         """Write the version after `base` and rename it, with the last check in between."""
         artifact.name_as(name, sequence=base.sequence + 1, parent=base.root, fence=base.next_fence)
         path = self._directory.removed(name) if tombstone else self._directory.artifact(name)
-        with contextlib.ExitStack() as gate:
-            try:
+        try:
+            with hold.staging.guarding(path):
                 saved = artifact.save(
-                    path,
-                    key=self._signer,
-                    before_publish=lambda: self._check_before_rename(name, base, hold, gate),
+                    path, key=self._signer, before_publish=lambda: self._check_before_rename(name, base, hold)
                 )
-            except StorageError as error:
-                raise self._save_error(name, base, error) from error
-            share(path, path.parent)
-            if tombstone:  # within the gate: before another holder can publish
-                self._directory.artifact(name).unlink(missing_ok=True)
+        except StorageError as error:
+            raise self._save_error(name, base, error) from error
+        share(path, path.parent)
         if tombstone:
+            hold.staging.remove(self._directory.artifact(name))
             sync_directory(self._directory.root)
         self._guard.record(name, HighWaterMark(saved.sequence, saved.root))
 
@@ -259,7 +255,7 @@ class Publisher:
         path = self._directory.artifact(name)
         try:
             with reported_unless_missing(f"read {path}"):
-                return read_head(path)
+                return self._directory.read_current(path, lambda: read_head(path))
         except FileNotFoundError:
             return None
         except ArtifactError:
@@ -269,12 +265,12 @@ class Publisher:
         """The base when there is no valid current file: from the versions seen and the version that a removal left."""
         floor = self._guard.highest(name)
         known = BaseVersion(current) if floor is None else BaseVersion(current, floor.sequence, floor.root)
-        head = head_of(self._directory.removed(name), self._trust)
+        head = head_of(self._directory, self._directory.removed(name), self._trust)
         if head is None or head.name != name or head.sequence <= known.sequence:
             return known
         return BaseVersion(current, head.sequence, head.root, head.fence)
 
-    def _base_for(self, name: str, artifact: Artifact, base: BaseVersion, hold: Hold) -> BaseVersion:
+    def _base_for(self, name: str, artifact: Artifact, base: BaseVersion, hold: WriterHold) -> BaseVersion:
         """The base, or the artifact's own version when the name is new here and the artifact is from another store."""
         version = artifact.version
         if version is None:
@@ -296,11 +292,7 @@ class Publisher:
             )
         return base
 
-    def _check_before_rename(
-        self, name: str, base: BaseVersion, hold: Hold, stack: contextlib.ExitStack
-    ) -> None:
-        """The last check before the rename. The gate is held until `stack` is closed."""
-        stack.enter_context(self._locks.gate(name))
+    def _check_before_rename(self, name: str, base: BaseVersion, hold: WriterHold) -> None:
         self._directory.require()
         hold.check()
         now = self._read_current(name)

@@ -19,13 +19,15 @@ from laila.artifacts.signing import agent_id_of
 from laila.common.closable import Closable
 from laila.common.keyring import Secret, cluster_keyring
 from laila.common.limits import GIB
-from laila.common.system.durable_files import cache_home, private_directory
+from laila.common.system.durable_files import cache_home, private_directory, reported
+from laila.common.system.revalidation import SMB, await_current
+from laila.common.system.volume_verdict import check_volume
 from laila.errors import AlreadyPublished, ArtifactNotFound, BadValue, Closed
 from laila.stores.shared.cache import Cache
 from laila.stores.shared.certificate_file import CertificateFile
 from laila.stores.shared.publisher import Publisher
 from laila.stores.shared.rollback_guard import RollbackGuard
-from laila.stores.shared.store_directory import SUFFIX, StoreDirectory, check_volume, names_in
+from laila.stores.shared.store_directory import SUFFIX, StoreDirectory, names_in
 from laila.stores.shared.store_locks import StoreLocks
 from laila.stores.shared.version_reader import VersionReader
 
@@ -91,7 +93,8 @@ class SharedArtifactStore(Closable):
         home = Path(local_cache).absolute() if local_cache is not None else cache_home()
         self._directory = directory = StoreDirectory(shared_path, home)
         self.shared_path = str(directory.root)
-        check_volume(directory.root, has_lock_service=locks is not None)
+        example = 'SharedArtifactStore(path, locks="redis://HOST")'
+        check_volume(directory.root, has_lock_service=locks is not None, example=example)
         private = private_directory(home, directory.cache_name)
         self.local_cache = str(private)
         self._cache = Cache(private, cache_bytes)
@@ -114,7 +117,8 @@ class SharedArtifactStore(Closable):
         """Lock an artifact, and yield the path of its file.
 
         A file written in a "w" block becomes the next version when the block ends, even if it ends with an exception,
-        because the path is the real one. Use `edit` for an all-or-nothing change.
+        because the path is the real one. Use `edit` for an all-or-nothing change. If the lock was lost, `Artifact.save`
+        to that path raises LockLost and changes nothing. Nothing can stop a write to it by other means.
 
         Args:
             name: The artifact's name.
@@ -130,7 +134,12 @@ class SharedArtifactStore(Closable):
         """
         path = self._path(name)
         if mode == "r":
+            if self._directory.mount.fstype in SMB:
+                self._reader.exists(name)  # puts back a file that a dead writer has displaced
             with self._locks.shared(name, "reading"):
+                self._directory.revalidate(path)
+                with reported(f"read {path}"):
+                    await_current(path, self._directory.mount.fstype)
                 yield str(path)
         elif mode == "w":
             self._publisher.prepare()

@@ -4,6 +4,7 @@
 <shared>/<name>.lock                    its lock file
 <shared>/.<name>.maif.<random>.tmp      a version being written
 <shared>/.laila/format                  the format of the directory (format_file.py)
+<shared>/.laila/staging/                a directory for each holder of a lock (staging.py)
 <shared>/.laila/vouchers                key certificates that were renewed
 <shared>/.laila/restored.maif           a signed record that a backup was restored
 <shared>/.laila/removed/<name>.maif     a signed version that records that the artifact was removed
@@ -19,19 +20,21 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-import threading
 import time
-import warnings
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from operator import attrgetter
 from pathlib import Path
+from typing import TypeVar
 
 from laila.common.name_rules import check_name, is_name
 from laila.common.system.durable_files import identity, make_directory, refuse_links, reported_unless_missing
-from laila.common.system.forks import unlocked_in_child
 from laila.common.system.format_file import SHARED, FormatFile
 from laila.common.system.mounts import Mount, mount_of, remember, require_mounted
-from laila.errors import StorageError, UnsafeVolume
+from laila.common.system.revalidation import SMB, list_current, read_current, revalidate
+from laila.errors import RolledBack, StorageError
+
+T = TypeVar("T")
 
 SUFFIX = ".maif"
 _TEMPORARY = re.compile(r"\.(?P<name>.+)\.maif\.[0-9a-f]{12}\.tmp", re.DOTALL)
@@ -48,10 +51,12 @@ class StoreDirectory:
         """`home`: the directory of this user's caches and of the mount records (see mounts.py)."""
         self.root = Path(shared_path).absolute()
         with reported_unless_missing(f"use {self.root} as a store"):
+            revalidate(self.root / FORMAT, mount_of(self.root).fstype)
             if not self.root.is_dir() or _empty(self.root):
                 require_mounted(self.root, home)
                 make_directory(self.root)
             self._opened = identity(self.root)
+            self.staging = self.root / METADATA_DIR / "staging"
             self.restored = self.root / METADATA_DIR / "restored.maif"
             refuse_links(self.root / METADATA_DIR, self.root / METADATA_DIR / _REMOVED)
         self.format = FormatFile(self.root, self.root / FORMAT, SHARED)
@@ -69,6 +74,31 @@ class StoreDirectory:
     def removed(self, name: str) -> Path:
         """The path of the version that records the removal of an artifact."""
         return self.root / METADATA_DIR / _REMOVED / f"{check_name('artifact', name)}{SUFFIX}"
+
+    def revalidate(self, path: Path) -> None:
+        """Make the next access to `path` see the changes of other machines."""
+        revalidate(path, self.mount.fstype)
+
+    def exists(self, path: Path) -> bool:
+        """Whether there is a file at `path` now. Raises OSError."""
+        try:
+            return self.read_current(path, lambda: self.require_file(path))
+        except FileNotFoundError:
+            return False
+
+    def require_file(self, path: Path) -> bool:
+        """Return True, or raise FileNotFoundError. Unlike `stat`, opening a file on SMB always asks the server."""
+        if self.mount.fstype not in SMB:
+            return bool(path.stat())
+        os.close(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+        return True
+
+    def read_current(self, path: Path, read: Callable[[], T], *, expected: bool = False) -> T:
+        """Call `read` on the current file at `path`. If that file is `expected`, try again while it is missing."""
+        if self.mount.one_kernel:
+            return read()
+        transient = (RolledBack, FileNotFoundError) if expected else RolledBack
+        return read_current(path, self.mount.fstype, read, lambda error: isinstance(error, transient))
 
     def unfinished(self) -> dict[str, list[Path]]:
         """The temporary files by artifact: of versions that are being written, and of writers that were killed."""
@@ -115,7 +145,7 @@ def names_in(directory: Path, suffix: str = "", *, checked: bool = True) -> list
     """
     with reported_unless_missing(f"list {directory}"):
         try:
-            files = os.listdir(directory)  # noqa: PTH208  # names are wanted
+            files = list_current(directory)
         except (FileNotFoundError, NotADirectoryError):
             return []
     names = (file[: len(file) - len(suffix)] for file in files if file.endswith(suffix))
@@ -164,60 +194,3 @@ class Fingerprint:
     def matches(self, later: os.stat_result) -> bool:
         """Whether a later `lstat` result shows the file unchanged since this fingerprint."""
         return not self.unsettled and self.stat_fields == _stat_fields(later)
-
-
-_warned: set[tuple[str, ...]] = set()
-_mutex = unlocked_in_child(threading.Lock())
-
-
-class UnprobedVolume(UserWarning):
-    """Issued when a store opens a network volume that `laila volume check` has not tested.
-
-    It is then unknown whether locks exclude other nodes, and whether their writes are visible immediately.
-    """
-
-
-def check_volume(
-    path: Path,
-    *,
-    has_lock_service: bool = False,
-    example: str = 'SharedArtifactStore(path, locks="redis://HOST")',
-) -> None:
-    """Check that the volume at `path` is safe for a store.
-
-    Warns once per process and volume if it has never been checked.
-
-    Args:
-        path: The directory of the store.
-        has_lock_service: Whether the store uses a lock service instead of flock on the volume.
-        example: Code that opens the same store with a lock service, for the error message.
-
-    Raises:
-        UnsafeVolume: Nodes are known to read stale files there, or the store relies on flock and it is known not to
-            provide mutual exclusion.
-    """
-    from laila.volumecheck.verdict import UNKNOWN, UNSAFE, assess
-
-    verdict = assess(path)
-    if verdict.stale:
-        raise UnsafeVolume(
-            f"{path} is a volume on which nodes silently overwrite each other's updates, whichever locks they use: "
-            f"{verdict.reason}",
-            reason="UNSAFE",
-        )
-    if verdict.answer == UNSAFE and not has_lock_service:
-        raise UnsafeVolume(
-            f"{path} is a volume on which locks do not exclude ({verdict.reason}); keep the files there, but lock "
-            f'elsewhere: {example}, or "etcd://HOST:2379", "postgresql://HOST/DB", "kubernetes://NAMESPACE"',
-            reason="UNSAFE",
-        )
-    with _mutex:
-        if verdict.answer != UNKNOWN or verdict.mount.identity in _warned:
-            return
-        _warned.add(verdict.mount.identity)
-    warnings.warn(
-        f"it is not known whether {'' if has_lock_service else 'locks exclude other nodes and '}files of other nodes "
-        f"appear at once on {path} ({verdict.mount}): run `laila volume check {path} --with NODE`",
-        UnprobedVolume,
-        stacklevel=3,
-    )

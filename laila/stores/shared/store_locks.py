@@ -1,19 +1,8 @@
 """The locks of a store: one per artifact, from the lock service that the store was given, or flock on its own volume.
 
-Guarantees when locks on the volume are exclusive (`laila volume check` says SAFE):
-
-- flock on the volume (the default): one exclusive holder at a time. A stopped holder keeps its lock, so no other
-  process overtakes it. It can be overtaken only if it loses its lock (a replaced lock file, a file system that dropped
-  the lock after a partition): then the lock file is a different file or has a greater token, and its publishing is
-  refused.
-- a leased service (Redis, etcd): a stopped holder *is* overtaken when its lease ends. Therefore each publication takes
-  the volume's own flock during the last check and the rename (`gate`). Between the two no other process can publish,
-  and a holder that was overtaken finds its lease ended or another version, and changes nothing.
-
-When the volume cannot lock, and a service elsewhere is used, the gate does not exclude other nodes. Then a window of a
-few microseconds remains between the last check and the rename: a holder that is stopped exactly there, for longer than
-its lease, replaces its successor's version when it continues. No check before a rename can close that window. But it is
-detected: both versions have the same number, so readers that saw the first refuse the second (RolledBack).
+A holder can be overtaken at any moment: its lease ends while it is paused, its lock file is replaced, or the file
+server drops its lock during a partition. So a writer's hold includes a staging directory (staging.py), through which it
+makes every change. Once its successor has started, the file system refuses those changes.
 
 Fencing tokens increase with each version of a file, even when the lock service changes. A writer that was overtaken has
 a lower token than its successor, and must not publish. But only tokens of one service can be compared, and only while
@@ -26,20 +15,50 @@ service's count did not continue.
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING
 
-from laila.common.system.durable_files import make_directory, replace_durably, reported_unless_missing
-from laila.errors import LockUnavailable
+from laila.common.closable import Closable
+from laila.common.system.durable_files import (
+    make_directory,
+    replace_durably,
+    reported,
+    reported_unless_missing,
+)
+from laila.common.system.revalidation import await_current
+from laila.common.system.staging import Staging
+from laila.errors import LockReentered, LockUnavailable
 from laila.stores.shared.store_directory import StoreDirectory
 
 if TYPE_CHECKING:
     from laila.locks import Hold, Lock, LockService
 
-log = logging.getLogger("laila.stores.shared")
+
+@dataclass(eq=False, slots=True)
+class WriterHold(Closable):
+    """An exclusive hold, whose predecessors can no longer change anything. Closing it releases the lock."""
+
+    _hold: Hold
+    staging: Staging
+    fence: int
+    """The fencing token for the next version."""
+    _undo: contextlib.ExitStack
+
+    @property
+    def token(self) -> int:
+        """The token of the lock service, without the offset."""
+        return self._hold.token
+
+    def check(self) -> None:
+        """Raise LockLost if the lock service knows that the lock was lost."""
+        self._hold.check()
+
+    def close(self) -> None:
+        self._undo.close()
 
 
 class StoreLocks:
@@ -58,23 +77,21 @@ class StoreLocks:
         Deadline(timeout)
         self._directory = directory
         self._timeout = timeout
-        self._flock = FlockService(directory.root, node=node)
-        if isinstance(locks, str):
-            self.service: LockService = connect(locks, node=node)
+        if locks is None:
+            self.service: LockService = FlockService(directory.root, node=node)
         else:
-            self.service = self._flock if locks is None else locks
-        self._owns_service = isinstance(locks, str)
-        self._gated = self.service.kind != self._flock.kind
-        self._warned = False
+            self.service = connect(locks, node=node) if isinstance(locks, str) else locks
+        self._owns_service = self.service is not locks
+        self._on_volume = self.service.kind == FlockService.kind
         self._offset_file = directory.root / ".laila" / "fencing"
 
     def claim(
-        self, name: str, purpose: str, current_fence: Callable[[], int], *, wait: bool = True
-    ) -> tuple[Hold, int] | None:
-        """Acquire the exclusive lock. Return the hold, and a fencing token greater than `current_fence()`.
+        self, name: str, path: Path, purpose: str, current_fence: Callable[[], int], *, wait: bool = True
+    ) -> WriterHold | None:
+        """Acquire the exclusive lock for changing `path`, with a fencing token greater than `current_fence()`.
 
         Returns None if the lock is taken and `wait` is False. The lock may be acquired twice. Raises LockTimeout,
-        LockReentered, LockUnavailable, StorageError and the errors of `current_fence`.
+        LockReentered, LockLost, LockUnavailable, StorageError and the errors of `current_fence`.
         """
         seen = -1
         while True:
@@ -83,17 +100,28 @@ class StoreLocks:
             hold = lock.acquire(self._timeout, purpose=purpose) if wait else lock.try_acquire(purpose=purpose)
             if hold is None:
                 return None
-            try:
+            with contextlib.ExitStack() as undo:
+                undo.enter_context(hold)
+                directory = self._directory
+                staging = Staging(
+                    directory.root, directory.staging, name, directory.mount.fstype, check=hold.check
+                )
+                with reported(f"take over {path}"):
+                    undo.enter_context(staging)
+                    await_current(path, directory.mount.fstype)
                 fence, current = self._offset() + hold.token, current_fence()
                 if fence <= current == seen:
                     fence = self.raise_offset(current, hold.token)
                 if fence > current:
-                    return hold, fence
-            except BaseException:
-                hold.release()
-                raise
-            hold.release()  # another holder may have overtaken it: a new hold is later than that version
-            seen = current
+                    return WriterHold(hold, staging, fence, undo.pop_all())
+            seen = current  # another holder may have overtaken it: a new hold is later than that version
+
+    def settled(self, name: str) -> AbstractContextManager[object]:
+        """Keep writers out, and finish what a dead one has left, if this process can. See staging.py on SMB."""
+        with contextlib.suppress(LockReentered, LockUnavailable):
+            if hold := self.claim(name, self._directory.artifact(name), "reading", lambda: 0):
+                return hold
+        return contextlib.nullcontext()
 
     def raise_offset(self, fence: int, token: int) -> int:
         """Raise the offset, so that this token and all later ones are greater than `fence`. Return the token.
@@ -111,7 +139,8 @@ class StoreLocks:
             contextlib.suppress(FileNotFoundError, ValueError),
             reported_unless_missing(f"read {self._offset_file}"),
         ):
-            return max(0, int(self._offset_file.read_bytes()[:32]))
+            content = self._directory.read_current(self._offset_file, self._offset_file.read_bytes)
+            return max(0, int(content[:32]))
         return 0
 
     def shared(self, name: str, purpose: str) -> AbstractContextManager[Hold | None]:
@@ -124,31 +153,11 @@ class StoreLocks:
         try:
             return lock.acquire(self._timeout, shared=True, purpose=purpose)
         except LockUnavailable:
-            if self._gated or self._lockable(name):
+            if not self._on_volume or self._lockable(name):
                 raise
             return contextlib.nullcontext()
 
-    def gate(self, name: str) -> AbstractContextManager[object]:
-        """Keep other stores from publishing this name. When the store's locks are flock already, it does nothing.
-
-        Raises LockTimeout, as when another holder was stopped within the gate.
-        """
-        if not self._gated:
-            return contextlib.nullcontext()
-        try:
-            return self._flock.lock(name, timeout=self._timeout).acquire(self._timeout, purpose="publishing")
-        except LockUnavailable as error:
-            if not self._warned:
-                log.warning(
-                    "the volume itself cannot lock, so only the %s locks are used: %s",
-                    self.service.kind,
-                    error,
-                )
-                self._warned = True
-            return contextlib.nullcontext()
-
     def close(self) -> None:
-        self._flock.close()
         if self._owns_service:
             self.service.close()
 

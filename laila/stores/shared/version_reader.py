@@ -15,8 +15,6 @@ written. Write access to the volume is not enough to create a record, and an old
 from __future__ import annotations
 
 import contextlib
-import errno
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
@@ -25,6 +23,7 @@ from laila.artifacts import Artifact, Head, TrustSet, Version, read_head
 from laila.artifacts.input_buffer import READ_UP_TO
 from laila.common.name_rules import refuse_case_clash
 from laila.common.system.durable_files import reported_unless_missing, storage_error, sync_directory
+from laila.common.system.revalidation import SMB
 from laila.errors import (
     ArtifactCorrupt,
     ArtifactError,
@@ -42,9 +41,6 @@ from laila.stores.shared.store_locks import StoreLocks
 T = TypeVar("T")
 RESTORED = "laila-restored"
 """The name of the record of a restored backup."""
-
-_RETRY_DELAYS = (0.0, 0.005, 0.01, 0.02, 0.04, 0.08, 0.1, 0.1)
-"""Seconds between attempts, on file systems that several machines share."""
 
 
 class VersionReader:
@@ -79,7 +75,7 @@ class VersionReader:
     def exists(self, name: str) -> bool:
         """Return whether the artifact's file exists, without verifying it. Raises StorageError."""
         try:
-            return self._retry(name, lambda: bool(self._directory.artifact(name).stat()))
+            return self._retry(name, lambda: self._directory.require_file(self._directory.artifact(name)))
         except ArtifactNotFound:
             return False
 
@@ -172,7 +168,7 @@ class VersionReader:
         """The newest record of a restored backup; None when there is none, or it is damaged or untrusted."""
         path = self._directory.restored
         with contextlib.suppress(FileNotFoundError, ArtifactError), reported_unless_missing(f"read {path}"):
-            record = Artifact.load(path, trust=self._trust)
+            record = self._directory.read_current(path, lambda: Artifact.load(path, trust=self._trust))
             if record.name == RESTORED:
                 return record
         return None
@@ -194,9 +190,9 @@ class VersionReader:
                 return self._retry(name, lambda: attempt(name))
 
     def _retry(self, name: str, attempt: Callable[[], T]) -> T:
-        """Call `attempt` through `retry_transient`, and convert OSError into one of laila's errors."""
+        """Call `attempt` until no transient error remains, and convert OSError into one of laila's errors."""
         try:
-            return retry_transient(attempt, one_kernel=self._directory.mount.one_kernel)
+            return self._read_current(name, attempt)
         except LailaError:
             raise
         except OSError as error:
@@ -209,36 +205,21 @@ class VersionReader:
                 f"there is no artifact {name!r} in {self._directory.root}{before}; names() lists the existing ones"
             ) from error
 
+    def _read_current(self, name: str, attempt: Callable[[], T]) -> T:
+        path = self._directory.artifact(name)
+        if self._directory.mount.fstype not in SMB:
+            return self._directory.read_current(path, attempt, expected=True)
+        with contextlib.suppress(FileNotFoundError):
+            return self._directory.read_current(path, attempt)
+        with self._locks.settled(name):
+            return self._directory.read_current(path, attempt)
 
-def head_of(path: Path, trust: TrustSet | None = None) -> Head | None:
+
+def head_of(directory: StoreDirectory, path: Path, trust: TrustSet | None = None) -> Head | None:
     """Return the head of a file, or None if it is missing, invalid, or not trusted by `trust`. Raises StorageError."""
     with contextlib.suppress(FileNotFoundError, ArtifactError), reported_unless_missing(f"read {path}"):
-        head = read_head(path)
+        head = directory.read_current(path, lambda: read_head(path))
         if trust is not None:
             head.require(trust)
         return head
     return None
-
-
-def retry_transient(attempt: Callable[[], T], *, one_kernel: bool, retry_missing: bool = True) -> T:
-    """Call `attempt`, retrying for a bounded time after errors that may be transient.
-
-    No error is transient on a volume that only `one_kernel` uses. A missing file counts only with `retry_missing`.
-    """
-    for pause in () if one_kernel else _RETRY_DELAYS:
-        try:
-            return attempt()
-        except (OSError, RolledBack) as error:
-            if not _is_transient(error, retry_missing):
-                raise
-        time.sleep(pause)
-    return attempt()
-
-
-def _is_transient(error: Exception, retry_missing: bool) -> bool:
-    """Whether the error may be temporary."""
-    if isinstance(error, LailaError):
-        return isinstance(error, RolledBack)
-    return (retry_missing and isinstance(error, FileNotFoundError)) or getattr(
-        error, "errno", None
-    ) == errno.ESTALE

@@ -16,6 +16,7 @@ from laila.artifacts import TrustSet, create_maif, load_maif, read_head
 from laila.artifacts.canonical import content_hash
 from laila.artifacts.layout import BLOCK_HEADER, FILE_HEADER, FOOTER, unpack_block
 from laila.common.secret import new_secret
+from laila.common.system.volume_verdict import UNSAFE, VolumeVerdict, assess
 from laila.errors import (
     ArtifactNotFound,
     BadValue,
@@ -34,7 +35,7 @@ from laila.stores.agents import summary as summary_module
 from laila.stores.agents.agent import AgentDirectory
 from laila.stores.agents.records import Registration
 from laila.stores.agents.signed_files import FencedHold
-from laila.volumecheck.verdict import UNSAFE, VolumeVerdict, assess, keep
+from laila.volumecheck.probe_directory import keep
 from tests.stores.agents.conftest import Nodes
 from tests.stores.agents.support import flip, ids, mounts, seed_class
 from tests.stores.shared.child import at_once, run

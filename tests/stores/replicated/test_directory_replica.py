@@ -21,6 +21,7 @@ from laila.artifacts import TrustSet
 from laila.codec import Buffer
 from laila.common.system.durable_files import AtomicWrite
 from laila.common.system.mounts import mount_of
+from laila.common.system.volume_verdict import UNSAFE, VolumeVerdict
 from laila.errors import ArtifactError, MembershipStale, StorageError, UnsafeVolume, UntrustedSigner
 from laila.locks import connect
 from laila.maif import load_maif
@@ -31,7 +32,7 @@ from laila.stores.replicated.storage import directory_layout, directory_storage
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from laila.stores.replicated.storage.index import File, unchanged
 from laila.stores.shared.store_directory import Fingerprint
-from laila.volumecheck.verdict import UNSAFE, VolumeVerdict, keep
+from laila.volumecheck.probe_directory import keep
 from tests.stores.replicated.replica_conformance import ReplicaConformance, found, held
 from tests.stores.replicated.timing import override_timeouts
 from tests.stores.replicated.versions import (
@@ -732,6 +733,7 @@ def steps(monkeypatch: pytest.MonkeyPatch, path: Path) -> list[str]:
 
     monkeypatch.setattr(os, "fsync", synced)
     monkeypatch.setattr(os, "rename", renamed)
+    monkeypatch.setattr(os, "replace", renamed)
     monkeypatch.setattr(os, "unlink", removed)
     return done
 
@@ -803,13 +805,13 @@ def test_a_version_of_a_group_is_synced_by_a_thread_that_finds_it_early(
     """Between its rename and the sync of the group it must not be reported as if it were on disk."""
     rename, early = os.rename, []
 
-    def renamed(source: object, target: str) -> None:
-        rename(source, target)
+    def renamed(source: object, target: str, **options: Any) -> None:
+        rename(source, target, **options)
         if target.endswith("b.maif"):
             steps.clear()
             early.extend([found(replica, "a").sequence, *steps])
 
-    monkeypatch.setattr(os, "rename", renamed)
+    monkeypatch.setattr(os, "replace", renamed)
     replica.put_many([author.version(name, 1) for name in "ab"], 0)
     assert early == [1, "sync /"]
 

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import warnings
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from laila.common.system import volume_verdict
 from laila.common.system.mounts import mount_of
+from laila.common.system.volume_verdict import BAD, SAFE, UNKNOWN, UNSAFE, Evidence, VolumeVerdict
 from laila.errors import LockUnavailable, StorageError, UnsafeVolume
-from laila.stores.shared import SharedArtifactStore, store_directory
-from laila.volumecheck.verdict import BAD, SAFE, UNKNOWN, UNSAFE, Evidence, VolumeVerdict, keep
+from laila.pools import FilesystemPool, SqlitePool
+from laila.stores.shared import SharedArtifactStore
+from laila.volumecheck.probe_directory import keep
 from tests.stores.shared.child import run
 from tests.stores.shared.mounts import mounted
 
@@ -83,7 +87,43 @@ def test_a_volume_that_nobody_checked_is_warned_of_once(shared: Path) -> None:
 
 
 def test_a_verdict_of_unknown_warns_too(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store_directory, "_warned", set())
+    monkeypatch.setattr(volume_verdict, "_warned", set())
     judge(shared, UNKNOWN)
     with pytest.warns(UserWarning, match="laila volume check"), SharedArtifactStore(shared) as store:
         store.create("doc", "one")
+
+
+@pytest.mark.parametrize("kind", [FilesystemPool, SqlitePool])
+def test_pools_obey_the_verdict_too(shared: Path, monkeypatch: pytest.MonkeyPatch, kind: type) -> None:
+    monkeypatch.setattr(volume_verdict, "_warned", set())
+    judge(shared, UNSAFE)
+    with pytest.raises(UnsafeVolume, match="both nodes held the lock at once.*another volume"):
+        kind(shared / "pool")
+    judge(shared, UNKNOWN)
+    with pytest.warns(UserWarning, match="laila volume check"):
+        kind(shared / "pool").close()
+
+
+def pretend(shared: Path, monkeypatch: pytest.MonkeyPatch, fstype: str, *options: str) -> None:
+    shared.mkdir()
+    mount = replace(mount_of(shared), fstype=fstype, options=options)
+    monkeypatch.setattr(volume_verdict, "mount_of", lambda path: mount)
+
+
+@pytest.mark.parametrize("fstype", ["nfs4", "cifs"])
+def test_sqlite_is_refused_on_a_network_volume(
+    shared: Path, monkeypatch: pytest.MonkeyPatch, fstype: str
+) -> None:
+    pretend(shared, monkeypatch, fstype)
+    with pytest.raises(UnsafeVolume, match="use a FilesystemPool"):
+        SqlitePool(shared / "entries.sqlite")
+    assert list(shared.iterdir()) == []
+
+
+@pytest.mark.parametrize(("fstype", "option"), [("nfs4", "nocto"), ("cifs", "cache=loose")])
+def test_an_option_that_serves_old_files_is_refused_by_name(
+    shared: Path, monkeypatch: pytest.MonkeyPatch, fstype: str, option: str
+) -> None:
+    pretend(shared, monkeypatch, fstype, option)
+    with pytest.raises(UnsafeVolume, match=f"mounted with {option}"):
+        SharedArtifactStore(shared, locks="redis://127.0.0.1:1/0?timeout=1")

@@ -15,7 +15,6 @@ from laila.artifacts import Artifact
 from laila.errors import LockError, LockLost, LockTimeout, NotAnArtifact
 from laila.maif import create_maif, load_maif
 from laila.stores.shared import SharedArtifactStore
-from laila.stores.shared.store_locks import StoreLocks
 from tests.locks.servers import RedisServer, running
 from tests.stores.shared.child import Child
 
@@ -41,19 +40,12 @@ with SharedArtifactStore(sys.argv[1], sys.argv[2], locks=sys.argv[3] or None) as
 """
 
 STOPPED_AT_THE_RENAME = """
-import os, pathlib, signal, sys
-rename = pathlib.Path.replace
-def stop_before(self, target):
-    if self.name.endswith(".tmp") and self.name.startswith(".doc"):
+import os, signal, sys
+def stop_before(event, arguments):
+    if event == "os.rename" and str(arguments[1]).endswith("doc.maif"):
         print("about to rename", flush=True)
         os.kill(os.getpid(), signal.SIGSTOP)
-    return rename(self, target)
-"""
-ARMED = "pathlib.Path.replace = stop_before\n"
-WITHOUT_GATE = """
-import contextlib
-from laila.stores.shared.store_locks import StoreLocks
-StoreLocks.gate = lambda self, name: contextlib.nullcontext()
+sys.addaudithook(stop_before)
 """
 
 
@@ -160,7 +152,7 @@ def test_the_last_check_is_after_everything_was_written(
 def test_a_locked_block_says_that_it_was_overtaken(
     store: SharedArtifactStore, shared: Path, made: str
 ) -> None:
-    """It has the path itself, so nothing can keep it from writing there; but it is told."""
+    """Its successor has not written yet, so its save goes through; but it is told."""
     store.create("doc", "first")
     with pytest.raises(LockLost), store.locked_artifact("doc", "w") as path:
         (shared / "doc.lock").unlink()
@@ -216,50 +208,20 @@ def test_a_stopped_holder_of_a_lease_is_overtaken_and_cannot_publish(
     assert texts(store) == ["first", "by the successor"]
 
 
-def test_one_stopped_between_its_last_check_and_the_rename_is_not_overtaken(
+def test_one_stopped_between_its_last_check_and_the_rename_is_refused_by_the_file_system(
     open_store: Open, redis: str, tmp_path: Path
 ) -> None:
-    """The gate: its lease ends, but until it goes on nobody else publishes, and it does no harm."""
-    store = open_store(locks=redis, timeout=6.0)
-    store.create("doc", "first")
-    code = STOPPED_AT_THE_RENAME + EDITING.replace(
-        "            input()\n", f"            input()\n            {ARMED}"
-    )
-    with Child(code, store.shared_path, tmp_path / "cache", redis) as child:
-        assert child.hear() == "holding"
-        child.say()
-        assert child.hear() == "about to rename"
-        wait_until_stopped(child)
-        with pytest.raises(LockTimeout, match="publishing"):
-            store.add("doc", "by another")
-        assert texts(store) == ["first"]
-        child.process.send_signal(signal.SIGCONT)
-        assert child.hear() == "published"
-    store.add("doc", "by another")
-    assert texts(store) == ["first", "by the one who was stopped", "by another"]
-
-
-def test_without_the_gate_it_would_overwrite_its_successor(
-    open_store: Open, redis: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """What is left where the volume has no locks of its own: it is lost, but not silently."""
-    monkeypatch.setattr(StoreLocks, "gate", lambda self, name: contextlib.nullcontext())
     store = open_store(locks=redis, timeout=WAIT_TIMEOUT)
     store.create("doc", "first")
-    code = WITHOUT_GATE + STOPPED_AT_THE_RENAME + EDITING.replace(
-        "            input()\n", f"            input()\n            {ARMED}"
-    )  # fmt: skip
-    with Child(code, store.shared_path, tmp_path / "cache", redis) as child:
+    with Child(STOPPED_AT_THE_RENAME + EDITING, store.shared_path, tmp_path / "cache", redis) as child:
         assert child.hear() == "holding"
         child.say()
         assert child.hear() == "about to rename"
         wait_until_stopped(child)
         store.add("doc", "by the successor")
-        assert texts(store) == ["first", "by the successor"]
         child.process.send_signal(signal.SIGCONT)
-        assert child.hear() == "published"
-    with pytest.raises(Exception, match="two versions 2"):
-        store.load("doc")
+        assert child.hear().startswith("LockLost")
+    assert texts(store) == ["first", "by the successor"]
 
 
 def test_a_lock_service_that_is_away(

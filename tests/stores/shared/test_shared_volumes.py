@@ -325,8 +325,11 @@ def test_housekeeping_is_not_written_through_a_link(
     store: SharedArtifactStore, shared: Path, tmp_path: Path
 ) -> None:
     (tmp_path / "elsewhere").mkdir()
-    (shared / ".laila").symlink_to(tmp_path / "elsewhere")
     store.create("doc", "one")
+    (shared / ".laila").rename(shared / "moved")
+    (shared / ".laila").symlink_to(tmp_path / "elsewhere")
+    with pytest.raises(StorageError, match="symbolic link"):
+        store.add("doc", "two")
     with pytest.raises(StorageError, match="symbolic link"):
         store.remove("doc")
     assert list((tmp_path / "elsewhere").iterdir()) == []

@@ -111,11 +111,11 @@ def detach(directory: str | os.PathLike[str], *, copy: bool = False) -> None:
     with reported(f"detach {layout.root}"), contextlib.ExitStack() as held:
         stripes = held.enter_context(contextlib.closing(Stripes(layout)))
         layout.make_metadata_dirs()
-        for record in ("stamp", "membership", "ballot"):
-            held.enter_context(stripes.record(record))
-        # The identity goes last: until then the replica remains a clone.
-        for file in (layout.ballot, layout.membership, layout.identity):
-            file.unlink(missing_ok=True)
+        changes = {
+            name: held.enter_context(stripes.record(name)) for name in ("stamp", "membership", "ballot")
+        }
+        for name in reversed(changes):  # the identity goes last: until then the replica remains a clone
+            changes[name].remove(layout.records[name])
         sync_directory(layout.metadata_dir)
 
 

@@ -14,6 +14,7 @@
 <directory>/.laila/incoming/              versions that are being written
 <directory>/.laila/log/                   the write-ahead log
 <directory>/.laila/locks/                 lock files
+<directory>/.laila/staging/               on a network volume: a directory for each holder of a lock (staging.py)
 
 - No symbolic link below the directory itself is followed.
 - A directory that lost its identity (unmounted, another disk mounted) counts as unavailable, not as empty.
@@ -34,6 +35,7 @@ import time
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
+from typing import TypeVar
 
 from laila.common.system.durable_files import (
     closing,
@@ -41,20 +43,25 @@ from laila.common.system.durable_files import (
     fsync,
     identity,
     make_directory,
-    move_durably,
     open_shared,
     replace_durably,
     reported,
     storage_error,
     sync_directory,
+    try_flock,
 )
 from laila.common.system.format_file import REPLICA, REPLICA_WITH_TABLE, SHARED, FormatFile
 from laila.common.system.macos import IS_MACOS
-from laila.errors import LockTimeout, LockUnavailable, StorageError
+from laila.common.system.mounts import ONE_KERNEL, Disk
+from laila.common.system.revalidation import NFS, refresh_directory, refresh_name
+from laila.common.system.staging import DIRECT, Changes, Staging
+from laila.errors import LockLost, LockTimeout, LockUnavailable, StorageError
 from laila.locks import LockService, connect
 from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS, Timeouts
 from laila.stores.replicated.model.versions import Suspect, is_version_name
 from laila.stores.shared.store_directory import FORMAT, METADATA_DIR, SUFFIX, names_in
+
+AnyPath = TypeVar("AnyPath", str, Path)
 
 READING = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
 """The flags for opening a file that any program may have put there."""
@@ -97,6 +104,8 @@ class DirectoryLayout:
         self.format = FormatFile(
             self.root, self.root / FORMAT, REPLICA, adopts=(SHARED,), upgraded=REPLICA_WITH_TABLE
         )
+        self.fstype = ""
+        """The type of the file system, once the directory is open."""
         self.is_local = False
         """Whether only one kernel uses the file system, so that a `stat` shows every change immediately."""
         self._create = create
@@ -107,11 +116,16 @@ class DirectoryLayout:
 
     def live_file(self, name: str) -> str:
         """The path of a live version. The caller has checked the name."""
-        return f"{self._live}{name}{SUFFIX}"
+        return self.current(f"{self._live}{name}{SUFFIX}")
 
     def gone_file(self, name: str) -> str:
         """The path of a tombstone. The caller has checked the name."""
-        return f"{self._tombstones}{name}{SUFFIX}"
+        return self.current(f"{self._tombstones}{name}{SUFFIX}")
+
+    def current(self, path: AnyPath) -> AnyPath:
+        """Return `path`, once it leads to the file that it had on the server at the last `revalidate`, or later."""
+        refresh_name(path, self.fstype)
+        return path
 
     def open(self) -> None:
         """Create the directory if it is missing and `create` is set. Raises StorageError."""
@@ -126,8 +140,38 @@ class DirectoryLayout:
                 )
             if not self.root.is_dir():
                 raise NotADirectoryError(20, "it is not a directory")
+        self.fstype = Disk(self.root).fstype
+        self.revalidate()
         self.format.check()
         self.require_real()
+
+    def revalidate(self) -> None:
+        """Make the next accesses see the changes of other machines."""
+        if self.fstype in NFS:
+            for directory in (self.root, self.metadata_dir, self.gone, self.suspect, self.values):
+                refresh_directory(directory)
+            for file in (self.root / FORMAT, self.table, *self.records.values()):
+                refresh_name(file, self.fstype)
+
+    @contextlib.contextmanager
+    def changing(self, lock: str) -> Iterator[Changes]:
+        """Yield the means to rename and remove files under this lock, which the caller has just acquired.
+
+        Raises StorageError.
+        """
+        if self.fstype in ONE_KERNEL:
+            yield DIRECT
+            return
+        try:
+            with contextlib.ExitStack() as stack:
+                with reported(f"write to {self.root}"):
+                    staging = stack.enter_context(
+                        Staging(self.root, self.metadata_dir / "staging", lock, self.fstype)
+                    )
+                self.revalidate()
+                yield staging
+        except LockLost as error:
+            raise StorageError(f"cannot write to {self.root}: {error}", reason="ENOLCK") from error
 
     def inode(self) -> tuple[int, int]:
         """Return the device and inode, which tell this directory from another at the same path. Raises StorageError."""
@@ -164,9 +208,11 @@ class DirectoryLayout:
         self.format.write(self.incoming)
         self._made = True
 
-    def set_aside(self, path: str, name: str) -> None:
+    def set_aside(self, path: str, name: str, changes: Changes) -> None:
         """Move a damaged file to quarantine, if it exists. The caller holds the lock of the name. Raises OSError."""
-        move_durably(Path(path), self.quarantine / f"{name}.{secrets.token_hex(4)}{SUFFIX}")
+        if changes.move(path, self.quarantine / f"{name}.{secrets.token_hex(4)}{SUFFIX}"):
+            sync_directory(self.quarantine)
+            sync_directory(Path(path).parent)
 
     def quarantine_file_of_entry(self, name: str) -> Path:
         """Return a new path for a damaged entry. Its name may not be a file name, so it is written beside it."""
@@ -194,7 +240,7 @@ class DirectoryLayout:
     def mark_of(self, name: str) -> Suspect | None:
         """Return the mark of this name, or None if it is not suspect."""
         try:
-            descriptor = os.open(self._marks + name, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
+            descriptor = os.open(self.current(self._marks + name), os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
         except FileNotFoundError:
             return None
         with closing(descriptor):
@@ -217,9 +263,9 @@ class DirectoryLayout:
             fsync(descriptor)
         sync_directory(self.suspect)
 
-    def clear_mark(self, name: str) -> None:
+    def clear_mark(self, name: str, changes: Changes) -> None:
         """Remove the mark. A power failure may bring it back, which costs one comparison."""
-        (self.suspect / name).unlink(missing_ok=True)
+        changes.remove(self.suspect / name)
 
     def marked(self) -> set[str]:
         """Return the names that have a mark."""
@@ -237,22 +283,27 @@ class Stripes:
 
     def __init__(self, layout: DirectoryLayout, timeouts: Timeouts = DEFAULT_TIMEOUTS) -> None:
         self._timeouts = timeouts
+        self._layout = layout
         self._directory, self._root = layout.locks, layout.root
         self._mutex = threading.Lock()
         self._service: LockService | None = None
         self._closed = False
 
-    def name(self, name: str, timeout: float | None = None) -> contextlib.AbstractContextManager[object]:
+    def name(self, name: str, timeout: float | None = None) -> contextlib.AbstractContextManager[Changes]:
         """Hold the lock of a name against all other writers. Raises StorageError."""
         if not IS_MACOS:
             return self.record(_stripe(name), timeout)
-        with contextlib.ExitStack() as held:  # names that differ only in case may share one file
-            for stripe in sorted({_stripe(name), _stripe(name.casefold())}):
-                held.enter_context(self.record(stripe, timeout))
-            return held.pop_all()
+        return self._both_cases(name, timeout)
 
     @contextlib.contextmanager
-    def record(self, record: str, timeout: float | None = None) -> Iterator[None]:
+    def _both_cases(self, name: str, timeout: float | None) -> Iterator[Changes]:
+        with contextlib.ExitStack() as held:  # names that differ only in case may share one file
+            stripes = sorted({_stripe(name), _stripe(name.casefold())})
+            changes = {stripe: held.enter_context(self.record(stripe, timeout)) for stripe in stripes}
+            yield changes[_stripe(name)]
+
+    @contextlib.contextmanager
+    def record(self, record: str, timeout: float | None = None) -> Iterator[Changes]:
         """Hold the lock of a record against all other writers. Raises StorageError after `timeout` seconds."""
         service, seconds = self._opened(), self._timeouts.lock if timeout is None else timeout
         try:
@@ -269,10 +320,8 @@ class Stripes:
                 reason = OSError(number, os.strerror(number))
                 raise storage_error(f"write to {self._root}", reason) from error
             raise StorageError(f"cannot write to {self._root}: {error}", reason="ENOLCK") from error
-        try:
-            yield
-        finally:
-            hold.release()
+        with hold, self._layout.changing(record) as changes:
+            yield changes
 
     def close(self) -> None:
         with self._mutex:
@@ -350,12 +399,9 @@ class ShortLock:
 
     def _flock(self, operation: int, deadline: float) -> None:
         pause = _MIN_LOCK_PAUSE
-        while True:
-            try:
-                return fcntl.flock(self._descriptor, operation | fcntl.LOCK_NB)
-            except BlockingIOError:
-                if time.monotonic() >= deadline:
-                    raise self._busy() from None
+        while not try_flock(self._descriptor, operation):
+            if time.monotonic() >= deadline:
+                raise self._busy()
             time.sleep(pause)
             pause = min(2 * pause, _MAX_LOCK_PAUSE)
 

@@ -24,6 +24,8 @@ from laila.artifacts import TrustSet
 from laila.artifacts.trust import CertifiedKey
 from laila.common.system.durable_files import make_directory, reported, sweep
 from laila.common.system.mounts import Disk, mount_of, remember, require_mounted
+from laila.common.system.revalidation import SMB
+from laila.common.system.volume_verdict import check_volume
 from laila.errors import StorageError, UnsafeVolume
 from laila.stores.replicated.model.ballots import Grant, NameAcceptor, judge
 from laila.stores.replicated.model.replica import (
@@ -46,7 +48,7 @@ from laila.stores.replicated.storage.known_names import Slot
 from laila.stores.replicated.storage.name_table import GONE, LIVE, SUSPECT
 from laila.stores.replicated.storage.replica_log import ReplicaLog
 from laila.stores.replicated.storage.write_ahead_log import Logged
-from laila.stores.shared.store_directory import Fingerprint, check_volume
+from laila.stores.shared.store_directory import Fingerprint
 
 _RECORDS_RECHECK = 0.25
 """Seconds after which the fast path reads the records again, because damage in place does not change `.laila`."""
@@ -334,6 +336,7 @@ class DirectoryReplica(Replica):
             inode = self._storage.layout.inode()
         if inode != self._inode:
             self._reopen(inode)
+        self._storage.layout.revalidate()
         self._storage.layout.format.check()
 
     def _open(self) -> None:
@@ -344,6 +347,12 @@ class DirectoryReplica(Replica):
             if not layout.root.exists():
                 require_mounted(layout.root)
             layout.open()
+            if layout.fstype in SMB:
+                raise UnsafeVolume(
+                    f"{layout.root} cannot be a replica: an SMB client remembers missing files for a second whatever "
+                    "its options, so it would overlook versions; use a directory on a local disk or on NFS",
+                    reason="UNSAFE",
+                )
             try:
                 check_volume(layout.root)
             except UnsafeVolume as error:

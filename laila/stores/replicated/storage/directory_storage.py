@@ -35,6 +35,8 @@ from laila.common.system.durable_files import (
     sweep,
     sync_directory,
 )
+from laila.common.system.mounts import Disk
+from laila.common.system.staging import Changes
 from laila.errors import (
     ArtifactCorrupt,
     ArtifactError,
@@ -106,6 +108,7 @@ class DirectoryStorage(Storage[IndexEntry]):
         old_wal = self.wal
         self.close()
         self._use(DirectoryLayout(self.layout.root, create=False))
+        self.layout.fstype = Disk(self.layout.root).fstype
         old_wal.close()
 
     def close(self) -> None:
@@ -152,12 +155,12 @@ class DirectoryStorage(Storage[IndexEntry]):
         return data
 
     def update_record(self, record: str, action: str, update: Callable[[ReadRecord], bytes | None]) -> None:
-        with self._writing(action), self._stripes.record(record):
+        with self._writing(action), self._stripes.record(record) as changes:
             after = update(partial(self.read_record, record))
             if after is not None:
                 checksum = hashlib.sha256(after).digest() if record == BALLOT else b""
                 path, incoming = self.layout.records[record], self.layout.incoming
-                replace_durably(path, checksum + after, None, directory=incoming)
+                replace_durably(path, checksum + after, None, directory=incoming, rename=changes.replace)
 
     # -- names --
 
@@ -222,10 +225,12 @@ class DirectoryStorage(Storage[IndexEntry]):
             _sync(files, self.timeouts)
             placed = {}
             for (copy, slot), file in zip(plain.items(), files, strict=True):
-                with self._stripes.name(copy.name):
+                with self._stripes.name(copy.name) as changes:
                     if self._unchanged(copy.name, slot):
                         self._record_ballot(copy.name, slot, copy.info)
-                        status = file.publish(self.layout.live_file(copy.name), durably=False)
+                        status = file.publish(
+                            self.layout.live_file(copy.name), durably=False, rename=changes.replace
+                        )
                         placed[copy] = IndexEntry.of(
                             _written_now(status, copy.info, copy.certificate), None, None
                         )
@@ -256,12 +261,12 @@ class DirectoryStorage(Storage[IndexEntry]):
             self.read_verified(name, slot, uncached=True), ArtifactError
         )
 
-        def change() -> IndexEntry:
-            self._quarantine(name, slot, newest=damaged)
+        def change(changes: Changes) -> IndexEntry:
+            self._quarantine(name, slot, changes, newest=damaged)
             live, gone = self.layout.live_file(name), self.layout.gone_file(name)
             self._record_ballot(name, slot, info)
-            status = written.publish(gone if info.gone else live)
-            _remove(live if info.gone else gone)
+            status = written.publish(gone if info.gone else live, rename=changes.replace)
+            _remove(live if info.gone else gone, changes)
             file = _written_now(status, info, certificate)
             return (
                 IndexEntry.of(None, file, slot.suspect)
@@ -281,19 +286,19 @@ class DirectoryStorage(Storage[IndexEntry]):
             )
 
     def mark(self, name: str, slot: IndexEntry, reason: str, writing: bool) -> IndexEntry | None:
-        return self._locked(name, slot, "mark", lambda: self.layout.mark(name, reason))
+        return self._locked(name, slot, "mark", lambda changes: self.layout.mark(name, reason))
 
     def set_aside(self, name: str, slot: IndexEntry, reason: str) -> IndexEntry | None:
-        def change() -> None:
+        def change(changes: Changes) -> None:
             self.layout.mark(name, reason)
-            self._quarantine(name, slot, newest=True)
+            self._quarantine(name, slot, changes, newest=True)
 
         return self._locked(name, slot, "quarantine", change)
 
     def clear_mark(self, name: str, slot: IndexEntry) -> IndexEntry | None:
-        def change() -> None:
-            self._quarantine(name, slot)
-            self.layout.clear_mark(name)
+        def change(changes: Changes) -> None:
+            self._quarantine(name, slot, changes)
+            self.layout.clear_mark(name, changes)
 
         return self._locked(name, slot, "clear the mark of", change)
 
@@ -314,18 +319,18 @@ class DirectoryStorage(Storage[IndexEntry]):
         name: str,
         slot: IndexEntry,
         action: str,
-        change: Callable[[], IndexEntry | None],
+        change: Callable[[Changes], IndexEntry | None],
         timeout: float | None = None,
     ) -> IndexEntry | None:
         """Change a name under its lock, if it is still in this state. Return the new state, or None after a conflict.
 
         Raises the errors of `_require_usable`.
         """
-        with self._writing(f"{action} {name!r}"), self._stripes.name(name, timeout):
+        with self._writing(f"{action} {name!r}"), self._stripes.name(name, timeout) as changes:
             if not self._unchanged(name, slot):
                 return None
             self._require_usable(name, slot)
-            return change() or dict(self._index.stat([name]))[name]
+            return change(changes) or dict(self._index.stat([name]))[name]
 
     def _unchanged(self, name: str, slot: IndexEntry) -> bool:
         """Return whether the name is still in this state."""
@@ -349,14 +354,14 @@ class DirectoryStorage(Storage[IndexEntry]):
         files = (self.layout.live_file(name), slot.live), (self.layout.gone_file(name), slot.gone)
         return [(path, file) for path, file in files if file is not None]
 
-    def _quarantine(self, name: str, slot: IndexEntry, *, newest: bool = False) -> None:
+    def _quarantine(self, name: str, slot: IndexEntry, changes: Changes, *, newest: bool = False) -> None:
         """Quarantine the unreadable files. With `newest`, quarantine the newest version if there are none."""
         files = self._files(name, slot)
         damaged = [path for path, file in files if isinstance(file.found, Suspect)]
         if newest and not damaged:
             damaged = [path for path, file in files if file.found == slot.info]
         for path in damaged:
-            self.layout.set_aside(path, name)
+            self.layout.set_aside(path, name, changes)
 
     @contextlib.contextmanager
     def _writing(self, action: str) -> Iterator[None]:
@@ -410,8 +415,7 @@ def _write(file: AtomicWrite, copy: VersionFile) -> None:
         raise ArtifactCorrupt(f"the copy of {copy.name!r} changed while it was being read", path=copy.name)
 
 
-def _remove(path: str) -> None:
+def _remove(path: str, changes: Changes) -> None:
     """Remove a file durably, if it exists."""
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(path)  # noqa: PTH108  # the path is a str
+    if changes.remove(path):
         sync_directory(Path(path).parent)

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from laila.codec import Buffer
 from laila.common.system.durable_files import AtomicWrite, replace_durably, reported, reported_unless_missing
-from laila.errors import ArtifactCorrupt, StorageError
+from laila.errors import ArtifactCorrupt, LockLost, StorageError
 from laila.stores.replicated.model.ballots import later_promise
 from laila.stores.replicated.model.version_file import SMALL, VersionFile
 from laila.stores.replicated.model.versions import Found, Suspect, VersionInfo, is_entry
@@ -150,7 +150,7 @@ class EntryStorage(VersionStorage[Slot]):
     def place(self, name: str, slot: Slot, info: VersionInfo, body: Buffer | AtomicWrite) -> Slot | None:
         def change(row: NameRow) -> NameRow:
             if isinstance(body, AtomicWrite) and body.path.exists():  # this runs again after a salvage
-                body.publish(self._file_of(info))
+                body.publish(self._file_of(info), rename=self._table.file.changes.replace)
             return row._replace(info=info, body=0)
 
         return self._change(name, slot, change, None if isinstance(body, AtomicWrite) else body)
@@ -164,7 +164,9 @@ class EntryStorage(VersionStorage[Slot]):
                 target = self._layout.quarantine_file_of_entry(name)
                 replace_durably(target, data, None, directory=self._layout.incoming)
             elif row.info is not None and os.path.lexists(self._file_of(row.info)):
-                self._file_of(row.info).rename(self._layout.quarantine_file_of_entry(name))
+                self._table.file.changes.move(
+                    self._file_of(row.info), self._layout.quarantine_file_of_entry(name)
+                )
             return NameRow(row.promise, suspect=new_mark(reason))
 
         return self._change(name, slot, change)
@@ -196,12 +198,12 @@ class EntryStorage(VersionStorage[Slot]):
                 unused.append(self._file_of(old.info))
         self._table.write(changes)
         for path in unused:
-            with contextlib.suppress(OSError):  # the next sweep removes it
-                path.unlink()
+            with contextlib.suppress(OSError, LockLost):  # the next sweep removes it
+                self._table.file.changes.remove(path)
 
     def _file_of(self, info: VersionInfo) -> Path:
         """Return the file of a large entry. The digest covers the name, so no two names share one."""
-        return self._layout.values / info.tag.digest
+        return self._layout.current(self._layout.values / info.tag.digest)
 
     # -- maintenance --
 
@@ -223,7 +225,7 @@ class EntryStorage(VersionStorage[Slot]):
 
     def _remove_unused_files(self) -> None:
         for path in self._unused_files():
-            path.unlink()
+            self._table.file.changes.remove(path)
 
 
 class DirectoryVersions:

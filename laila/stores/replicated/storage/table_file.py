@@ -9,6 +9,8 @@ sequential, and a process finds the changes of others by reading the ids above t
 - The file uses a rollback journal. SQLite's own write-ahead log needs shared memory, which network volumes lack, and
   drops committed transactions without an error when it is damaged.
 - Every access holds a flock, which is the kind of lock that `laila volume check` verifies.
+- On a network volume that lock can be lost, and nothing would stop a late write to the file or its journal. So the file
+  is never changed there: each commit is made in a copy, which replaces it through a staging directory (staging.py).
 """
 
 from __future__ import annotations
@@ -39,6 +41,8 @@ from laila.common.system.durable_files import (
     sync_directory,
     sync_file,
 )
+from laila.common.system.mounts import ONE_KERNEL
+from laila.common.system.staging import DIRECT, Changes
 from laila.errors import Corrupt, LailaError, StorageError
 from laila.stores.replicated.model.timeouts import Timeouts
 from laila.stores.replicated.storage.directory_layout import (
@@ -111,6 +115,8 @@ class TableFile:
         self._lock = ShortLock(layout, "table", timeouts)
         self._connection: sqlite3.Connection | None = None
         self._for_writing = False
+        self.changes: Changes = DIRECT
+        """The means to rename and remove files, while the lock is held for writing."""
         self.inode: tuple[int, int] | None = None
         """The device and inode of the file that was last opened, or None if it was missing."""
         self._closed = False
@@ -127,16 +133,25 @@ class TableFile:
             if writing and not self._for_writing:
                 self.disconnect()  # SQLite may have opened the file read-only, before its disk became writable
                 self._for_writing = True
-            yield
+            if writing:
+                with self._layout.changing("table") as self.changes:
+                    yield
+            else:
+                self._layout.revalidate()
+                yield
         except BaseException as error:
             self.disconnect()  # rolls back
             if isinstance(error, LailaError) or not isinstance(error, (OSError, *_ERRORS)):
                 raise
             raise self._translated(error, "write" if writing else "read") from error
         finally:
-            if self._closed:
+            if self._closed or not self._in_place:
                 self.disconnect()
             self._lock.release()
+
+    @property
+    def _in_place(self) -> bool:
+        return self._layout.fstype in ONE_KERNEL
 
     def close(self) -> None:
         """Close the connection now, or at the end of a running call, whose disk may hang."""
@@ -211,14 +226,9 @@ class TableFile:
 
     def commit(self, changes: Transaction, summary: TableSummary) -> Fingerprint:
         """Write the changes atomically and durably. Return the fingerprint of the file."""
-        connection, heads = self._connected(), _head_rows(changes.heads, summary)
-        connection.execute("BEGIN IMMEDIATE")
-        for table in (HEADS, SPARE_HEADS):
-            _delete(connection, table, changes.old_heads)
-            _insert(connection, table, heads)
-        _delete(connection, _BODIES, changes.old_bodies)
-        _insert(connection, _BODIES, changes.bodies)
-        connection.execute("COMMIT")
+        if not self._in_place:
+            return self._commit_in_copy(changes, summary)
+        _apply(self._connected(), changes, summary)
         # A write in the same tick of the kernel's clock would leave the mtime as it is. It cannot once that lies in the
         # past, so the fingerprint need not settle.
         past = time.time_ns() - 1_000_000_000 | 1
@@ -230,13 +240,29 @@ class TableFile:
         fingerprint = Fingerprint.of(status)
         return Fingerprint(fingerprint.stat_fields) if status.st_mtime_ns == past else fingerprint
 
+    def _commit_in_copy(self, changes: Transaction, summary: TableSummary) -> Fingerprint:
+        self.disconnect()
+        with AtomicWrite(self._layout.incoming) as file:
+            shutil.copyfile(self.path, file.path)
+            with contextlib.closing(self._connect_unpublished(file)) as copy:
+                _apply(copy, changes, summary)
+            file.sync()
+            status = file.publish(self.path, rename=self.changes.replace)
+        self.inode = status.st_dev, status.st_ino
+        return Fingerprint.of(status)
+
+    def _connect_unpublished(self, file: AtomicWrite) -> sqlite3.Connection:
+        # Where flock is emulated, SQLite's locks would conflict with that of the temporary file.
+        connection = self._connect(file.path, "nolock=1")
+        connection.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
+        return connection
+
     def rewrite(self, heads: Sequence[bytes], bodies: Iterable[int]) -> None:
         """Create the file anew, with these heads, and these bodies of the old file, which is quarantined."""
         summary = TableSummary(max(map(id_of, heads), default=0), sum(map(checksum_of, heads)))
         with AtomicWrite(self._layout.incoming) as file:
-            # Where flock is emulated, SQLite's locks would conflict with that of the temporary file.
-            with contextlib.closing(self._connect(file.path, "nolock=1")) as new:
-                new.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; BEGIN")
+            with contextlib.closing(self._connect_unpublished(file)) as new:
+                new.execute("BEGIN")
                 for table in (HEADS, SPARE_HEADS, _BODIES):
                     new.execute(f"CREATE TABLE {table} (id INTEGER PRIMARY KEY, data BLOB)")
                 for table in (HEADS, SPARE_HEADS):
@@ -246,7 +272,7 @@ class TableFile:
             file.sync()
             self.disconnect()
             self._quarantine()
-            file.publish(self.path)
+            file.publish(self.path, rename=self.changes.replace)
 
     # -- damage --
 
@@ -366,6 +392,17 @@ def _is_intact(id: int, data: object) -> bool:
 
 def _head_rows(heads: Iterable[bytes], summary: TableSummary) -> list[tuple[int, bytes]]:
     return [(0, sealed(_SUMMARY.pack(*summary), 0)), *sorted((id_of(head), head) for head in heads)]
+
+
+def _apply(connection: sqlite3.Connection, changes: Transaction, summary: TableSummary) -> None:
+    heads = _head_rows(changes.heads, summary)
+    connection.execute("BEGIN IMMEDIATE")
+    for table in (HEADS, SPARE_HEADS):
+        _delete(connection, table, changes.old_heads)
+        _insert(connection, table, heads)
+    _delete(connection, _BODIES, changes.old_bodies)
+    _insert(connection, _BODIES, changes.bodies)
+    connection.execute("COMMIT")
 
 
 def _insert(connection: sqlite3.Connection, table: str, rows: Iterable[tuple[int, Buffer]]) -> None:

@@ -40,7 +40,7 @@ def puts_into_memory(module):
     class Hasty(module.AtomicWrite):
         sync = sync_data = nothing
 
-        def publish(self, target, durably=True):
+        def publish(self, target, durably=True, rename=None):
             self.path.rename(target)
             self._published = True
             return os.fstat(self._descriptor)

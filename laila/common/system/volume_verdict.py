@@ -9,30 +9,29 @@ from __future__ import annotations
 
 import json
 import os
-import secrets
+import threading
 import time
+import warnings
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from laila.common.system.durable_files import closing, reported
+from laila.common.system.durable_files import closing
+from laila.common.system.forks import unlocked_in_child
 from laila.common.system.mounts import Mount, mount_of
+from laila.common.system.revalidation import revalidate
 from laila.common.tables import build
-from laila.errors import BadValue
-from laila.volumecheck.probe_directory import (
-    LAILA,
-    open_laila,
-    open_volume,
-    sync_directory_entries,
-    write_and_rename,
-)
+from laila.errors import BadValue, UnsafeVolume
 
 SAFE, UNSAFE, UNKNOWN = "SAFE", "UNSAFE", "UNKNOWN"
 OK, BAD, NOTE = "ok", "bad", "note"
-FILE = "volume.json"
+LAILA, FILE = ".laila", "volume.json"
 ONE_KERNEL = "this is one kernel, and no evidence for a network volume"
-STALE_CHECKS = ("read-after-write", "rename", "replace", "one volume")
+STALE_OPTIONS = ("nocto", "cache=loose")
+"""Mount options with which opening a file does not ask the server whether it has changed (nfs(5), mount.cifs(8))."""
+MOUNT_OPTIONS, NEW_NAMES = "mount options", "new names"
+STALE_CHECKS = ("read-after-write", "rename", "replace", "one volume", MOUNT_OPTIONS, NEW_NAMES)
 """The name suffixes of the checks whose failure means stale or missing data, regardless of locks."""
 
 _MAX_BYTES = 1 << 20
@@ -125,18 +124,9 @@ class VolumeVerdict:
         return build(cls, value, "the verdict", others=True, defaults=False)
 
 
-def keep(path: str | os.PathLike[str], verdict: VolumeVerdict) -> Path:
-    """Write the verdict to `path`/.laila/volume.json, atomically and durably; return that path. Raises StorageError."""
-    temporary = f"{FILE}.{secrets.token_hex(4)}"
-    data = json.dumps(verdict.to_dict(), ensure_ascii=False, indent=1).encode("utf-8", "replace")
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-    parent = open_volume(str(Path(path).absolute()))
-    with closing(parent), reported(f"store the verdict at {path}/{LAILA}/{FILE}"):
-        with closing(open_laila(parent, make=True)) as laila:
-            write_and_rename(os.open(temporary, flags, 0o644, dir_fd=laila), temporary, FILE, laila, data)
-            sync_directory_entries(laila)
-        sync_directory_entries(parent)
-    return Path(path, LAILA, FILE)
+def stale_option(mount: Mount) -> str:
+    """Return the option with which this mount reads old files whatever a program does, or "" if it has none."""
+    return next((option for option in mount.options if option in STALE_OPTIONS), "")
 
 
 def assess(path: str | os.PathLike[str]) -> VolumeVerdict:
@@ -152,6 +142,11 @@ def assess(path: str | os.PathLike[str]) -> VolumeVerdict:
         layer = ", a container's own layer that no other sees" if mount.fstype == "overlay" else ""
         reason = f"{mount.fstype}{layer}: {ONE_KERNEL}"
         return VolumeVerdict(SAFE, reason, (), mount, at=time.time(), one_kernel=True)
+    if option := stale_option(mount):
+        reason = (
+            f"it is mounted with {option}, so this machine may read old files; mount it without that option"
+        )
+        return VolumeVerdict(UNSAFE, reason, (Evidence(MOUNT_OPTIONS, BAD, reason),), mount, at=time.time())
     reason = (
         f"{mount.fstype} may or may not support locks{f' ({why_not})' if why_not else ''}; "
         f"run `laila volume check {os.fspath(path)} --with NODE` from two nodes"
@@ -171,6 +166,7 @@ def find_verdict(path: str | os.PathLike[str]) -> tuple[VolumeVerdict | None, st
     for parent in (start, *start.parents):
         if not parent.is_relative_to(mount.point or "/"):
             break
+        revalidate(parent / LAILA / FILE, mount.fstype)
         try:
             verdict = _read(parent, above=parent != start)
         except FileNotFoundError:
@@ -188,8 +184,9 @@ def find_verdict(path: str | os.PathLike[str]) -> tuple[VolumeVerdict | None, st
 
 def _read(parent: Path, *, above: bool) -> VolumeVerdict:
     """Read a verdict. Raises OSError, BadValue or ValueError; FileNotFoundError when there is none."""
-    with closing(os.open(parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as directory:
-        with closing(open_laila(directory, make=False)) as laila:
+    flags = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+    with closing(os.open(parent, flags)) as directory:
+        with closing(os.open(LAILA, flags | os.O_NOFOLLOW, dir_fd=directory)) as laila:
             file = os.open(FILE, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK, dir_fd=laila)
         with os.fdopen(file, "rb") as stream:
             owner = os.fstat(stream.fileno()).st_uid
@@ -199,3 +196,61 @@ def _read(parent: Path, *, above: bool) -> VolumeVerdict:
     if len(data) > _MAX_BYTES:
         raise BadValue(f"it has over {_MAX_BYTES} bytes")
     return VolumeVerdict.from_dict(json.loads(data))
+
+
+_warned: set[tuple[str, ...]] = set()
+_mutex = unlocked_in_child(threading.Lock())
+
+
+class UnprobedVolume(UserWarning):
+    """Issued when a store or pool opens a network volume that `laila volume check` has not tested.
+
+    It is then unknown whether locks exclude other nodes, and whether their writes are visible immediately.
+    """
+
+
+def check_volume(
+    path: Path,
+    *,
+    has_lock_service: bool = False,
+    example: str = "",
+) -> VolumeVerdict:
+    """Check that the volume at `path` is safe for a store or pool, and return the verdict.
+
+    Warns once per process and volume if it has never been checked.
+
+    Args:
+        path: The directory of the store.
+        has_lock_service: Whether the store uses a lock service instead of flock on the volume.
+        example: Code that opens the same store with a lock service, for the error message, if it can have one.
+
+    Raises:
+        UnsafeVolume: Nodes are known to read stale files there, or the store relies on flock and it is known not to
+            provide mutual exclusion.
+    """
+    verdict = assess(path)
+    if verdict.stale:
+        raise UnsafeVolume(
+            f"{path} is a volume on which nodes silently overwrite each other's updates, whichever locks they use: "
+            f"{verdict.reason}",
+            reason="UNSAFE",
+        )
+    if verdict.answer == UNSAFE and not has_lock_service:
+        remedy = "use a directory on another volume"
+        if example:
+            others = '"etcd://HOST:2379", "postgresql://HOST/DB", "kubernetes://NAMESPACE"'
+            remedy = f"keep the files there, but lock elsewhere: {example}, or {others}"
+        raise UnsafeVolume(
+            f"{path} is a volume on which locks do not exclude ({verdict.reason}); {remedy}", reason="UNSAFE"
+        )
+    with _mutex:
+        if verdict.answer != UNKNOWN or verdict.mount.identity in _warned:
+            return verdict
+        _warned.add(verdict.mount.identity)
+    warnings.warn(
+        f"it is not known whether {'' if has_lock_service else 'locks exclude other nodes and '}files of other nodes "
+        f"appear at once on {path} ({verdict.mount}): run `laila volume check {path} --with NODE`",
+        UnprobedVolume,
+        stacklevel=3,
+    )
+    return verdict
