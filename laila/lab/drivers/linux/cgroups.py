@@ -116,6 +116,8 @@ class Group:
             directory.mkdir(exist_ok=True)
             for pid in pids:
                 _move(pid, directory)
+            if controller == MEMORY:
+                _allow_swap(directory, False)  # otherwise the limit only makes the processes slow
             (directory / files.limit).write_text(str(maximum), encoding="ascii")
         except OSError as error:
             raise LabError(f"could not set the {controller} limit of {self.name}: {error}") from error
@@ -132,6 +134,8 @@ class Group:
                 [files.unlimited] if files.unlimited else [write_limit(device, 0) for device in devices]
             ):
                 limit.write_text(unlimited, encoding="ascii")
+            if controller == MEMORY:
+                _allow_swap(directory, True)
             if not _unified() or not _limited(directory):
                 _empty_and_remove(directory, files.group_of())
         except OSError as error:
@@ -184,6 +188,13 @@ class Group:
                     fields = dict(line.split() for line in (directory / file).read_text("ascii").splitlines())
                     return int(fields.get("oom_kill", 0))
         return 0
+
+
+def _allow_swap(directory: Path, allowed: bool) -> None:
+    """Let a group use swap or not. A kernel that does not account for swap has no such file."""
+    name, value = ("memory.swap.max", "max") if _unified() else ("memory.swappiness", "60")
+    if (directory / name).exists():
+        (directory / name).write_text(value if allowed else "0", encoding="ascii")
 
 
 def _limited(directory: Path) -> bool:

@@ -75,7 +75,7 @@ class ProcessDiskThrottling(DiskThrottling):
 
 
 class ProcessLimits(ResourceLimits):
-    """Swap is not limited. Of the programs on a node, only those that start after a limit is set count towards it."""
+    """A node with a memory limit gets no swap. Only the programs on it that start after a limit count towards it."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
