@@ -46,6 +46,11 @@ sharedVolume:
   size: 10Gi
   storageClass: "" # must support ReadWriteMany
   existingClaim: ""
+  # An export of your NFS server, instead of a storage class. User 10001 must be able to write there.
+  nfs:
+    server: ""
+    path: /
+    mountOptions: [] # laila needs none; for example [nfsvers=4.2]
 
 # How long an updated pod must be ready before the next one is updated.
 minReadySeconds: 15

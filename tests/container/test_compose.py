@@ -132,3 +132,13 @@ def test_files_and_topologies_say_the_same(name: str, secret: Path) -> None:
         assert [one["source"] for one in service["secrets"]] == ["laila_secret"]
         assert environment["LAILA_SECRET_FILE"] == "/run/secrets/laila_secret"  # noqa: S105  a path
     assert all(network["internal"] for network in config["networks"].values())
+
+
+def test_the_shared_volume_can_be_an_nfs_export(secret: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    project, words = Project("shared-volume", secret), ("-f", str(ROOT / "compose/nfs-volume.yaml"), "config")
+    assert "set it to" in project.run(*words, check=False).stderr
+    monkeypatch.setenv("LAILA_NFS_SERVER", "files.example.org")
+    monkeypatch.setenv("LAILA_NFS_PATH", "/exports/laila")
+    volume = json.loads(project.run(*words, "--format", "json").stdout)["volumes"]["shared"]
+    options = {"type": "nfs", "device": ":/exports/laila", "o": "addr=files.example.org,nfsvers=4.2"}
+    assert volume["driver_opts"] == options

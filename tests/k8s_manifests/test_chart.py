@@ -87,6 +87,21 @@ def test_the_backup_component_equals_the_chart(k8s: Path) -> None:
     assert comparable(m) == comparable(template({"backup": {"enabled": True, "existingClaim": "backups"}}))
 
 
+def test_an_nfs_export_becomes_a_volume_that_only_the_claim_can_take() -> None:
+    export = {"server": "files.example.org", "path": "/exports/laila"}
+    m = template(
+        {"topology": "shared-volume", "sharedVolume": {"nfs": export | {"mountOptions": ["nfsvers=3"]}}}
+    )
+    volume, claim = m.one("PersistentVolume"), m.one("PersistentVolumeClaim")
+    assert (volume["spec"]["nfs"], volume["spec"]["mountOptions"]) == (export, ["nfsvers=3"])
+    assert volume["spec"]["claimRef"] == {"namespace": NAMESPACE, "name": claim["metadata"]["name"]}
+    assert (claim["spec"]["volumeName"], claim["spec"]["storageClassName"]) == (
+        volume["metadata"]["name"],
+        "",
+    )
+    assert m.volume_of("/mnt/shared")["persistentVolumeClaim"] == {"claimName": claim["metadata"]["name"]}
+
+
 def test_monitoring_is_the_same_in_both_forms(observability: Manifests) -> None:
     chart = template(MONITORING)
     for rule in (rule for group in chart.one("PrometheusRule")["spec"]["groups"] for rule in group["rules"]):
@@ -167,6 +182,7 @@ def test_alerts_see_only_their_release() -> None:
         ({"replicaCount": 0}, "replicaCount"),
         ({"replicaCount": MAX_MEMBERS + 1}, "replicaCount"),
         ({"topology": "shared"}, "shared-volume"),
+        ({"sharedVolume": {"nfs": {"server": "files"}}}, "needs topology=shared-volume"),
         ({"image": {"repository": "laila-node:dev"}}, "repository"),
         ({"persistence": {"size": "10GB"}}, "size"),
         ({"networkPolicy": {"apiServer": {"ports": []}}}, "ports"),  # would open every port

@@ -55,7 +55,7 @@ def test_every_object_is_valid(everything: dict[str, Manifests], name: str, vers
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-@pytest.mark.parametrize("file", ["all-options", "shared-volume"])
+@pytest.mark.parametrize("file", ["all-options", "shared-volume", "nfs-volume"])
 def test_every_object_of_the_chart_is_valid(file: str, version: str) -> None:
     for thing in template(yaml.safe_load((CHART / f"ci/{file}-values.yaml").read_text())).things:
         if thing["kind"] not in FOREIGN[OBSERVABILITY]:

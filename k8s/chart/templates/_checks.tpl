@@ -12,6 +12,13 @@
     (printf "The name %q must start with a letter, and have at most 45 letters, digits and hyphens." $name)
     "Choose another release name, or set fullnameOverride.") -}}
 {{- end -}}
+{{- with .Values.sharedVolume -}}
+  {{- if and .nfs.server (or .storageClass .existingClaim (ne $.Values.topology "shared-volume")) -}}
+    {{- include "laila.refuse" (list
+      "sharedVolume.nfs needs topology=shared-volume, and replaces storageClass and existingClaim."
+      "Set the topology, and remove the other two.") -}}
+  {{- end -}}
+{{- end -}}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
   {{- $topology := dig "metadata" "annotations" "laila.topology" $.Values.topology . -}}
   {{- if ne $topology $.Values.topology -}}

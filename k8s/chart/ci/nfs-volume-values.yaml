@@ -1,0 +1,3 @@
+topology: shared-volume
+sharedVolume:
+  nfs: {server: files.example.org, path: /exports/laila}
