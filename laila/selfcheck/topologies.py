@@ -11,9 +11,11 @@ from typing import Any
 from laila.common.tables import build
 from laila.errors import BadConfig, BadValue
 from laila.lab import topology_file
-from laila.lab.topology import MAX_NODES, PLAIN, KubernetesSpec, NodeSpec, Topology, VolumeSpec
+from laila.lab.topology import MAX_NODES, PLAIN, VOLUME_KINDS, KubernetesSpec, NodeSpec, Topology, VolumeSpec
 from laila.lab.topology_file import Table
 from laila.selfcheck.chart import DEAD_AFTER
+from laila.selfcheck.file_server.session import SERVER_KINDS
+from laila.selfcheck.file_server.system import file_server
 from laila.selfcheck.nodes import DEFAULT_POOLS, PORTS, STORE, LailaNode, ReplicaSpec
 from laila.selfcheck.promises import SHORT_DEAD_AFTER, PromisesSystem
 from laila.selfcheck.system import MIN_REPLICAS, STRANGER, LailaSystem
@@ -32,7 +34,11 @@ def replicated(nodes: int = 3) -> Topology:
 
 
 def shared_volume(nodes: int = 3, kind: str = PLAIN) -> Topology:
-    """Nodes that all mount one volume at /mnt/shared. `kind` is one of VOLUME_KINDS."""
+    """Nodes that all mount one volume at /mnt/shared. `kind` is one of VOLUME_KINDS or SERVER_KINDS."""
+    if kind in SERVER_KINDS:
+        return file_server(nodes, kind)
+    if kind not in VOLUME_KINDS:
+        raise BadConfig(f"the volume kind {kind!r} is not one of {', '.join((*VOLUME_KINDS, *SERVER_KINDS))}")
     return _mesh("shared-volume", nodes, LailaNode(), VolumeSpec("shared", "/mnt/shared", kind=kind))
 
 

@@ -167,7 +167,7 @@ def test_the_volumes_of_the_check_are_not_part_of_the_topology() -> None:
             ["replicated", "--volume", "glusterfs", "--driver", "process"],
             "--volume only applies to shared-volume",
         ),
-        (["shared-volume", "--volume", "nfs", "--driver", "process"], "docker, glusterfs"),
+        (["shared-volume", "--volume", "afs", "--driver", "process"], "docker, glusterfs"),
         (["shared-volume", "--volume", "glusterfs", "--driver", "process"], "use --driver docker"),
     ],
 )

@@ -87,5 +87,24 @@ install_python() {
   "${pip[@]}" --python "$python" install "$@"
 }
 
+# private_apt DIRECTORY SUITE : sets up an apt for a release of Debian; use it with APT_CONFIG=DIRECTORY/apt.conf.
+# It considers no package installed, and has only the proxy and validity settings of this machine.
+private_apt() {
+  local work=$1 suite=$2 mirror keyring=/usr/share/keyrings/debian-archive-keyring.gpg
+  mkdir -p "$work"/apt/{etc/apt/{apt.conf,preferences}.d,var/{lib/apt/lists,cache/apt/archives}/partial}
+  # The mirror is taken from this machine's package lists, which a fresh one may lack.
+  mirror=$("$ROOT/tools/lib/debian-mirror") || { apt-get -q update || true; mirror=$("$ROOT/tools/lib/debian-mirror"); }
+  echo "deb [signed-by=$keyring arch=$(dpkg --print-architecture)] $mirror $suite main" >"$work/apt/etc/apt/sources.list"
+  apt-config dump | grep -E '^Acquire::(http|https)::Proxy |^Acquire::Check-' >"$work/apt.conf" || true
+  cat >>"$work/apt.conf" <<CONF
+Dir "$work/apt";
+Dir::State::status "/dev/null";
+APT::Sandbox::User "root";
+Acquire::Retries "3";
+Acquire::Languages "none";
+CONF
+  APT_CONFIG=$work/apt.conf apt-get -q update --error-on=any
+}
+
 is_root() { [[ $(id -u) == 0 ]]; }
 is_debian() { [[ -r /etc/os-release ]] && grep -qxE 'ID=debian' /etc/os-release && command -v apt-get >/dev/null; }

@@ -132,8 +132,8 @@ _NODES = (
     ),
     option(
         "--volume KIND",
-        "volume type for shared-volume: docker (default, a local file system), glusterfs, glusterfs-default, "
-        "sshfs or s3fs",
+        "volume type for shared-volume: docker (default, a local file system), nfs, nfs3, smb, ganesha, "
+        "glusterfs, glusterfs-default, sshfs or s3fs",
     ),
     option("--nodes N", "number of nodes (default: 3)"),
     option("--image NAME", "container image of the nodes (default: laila-node:dev)"),

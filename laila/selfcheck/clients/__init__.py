@@ -15,6 +15,7 @@ KINDS = {
     "locks": "volume.LocksClient",
     "agents": "volume.AgentsClient",
     "entries": "replicas.EntriesClient",
+    "lists": "lists.ListsClient",
     "files": "files.FilesClient",
 }
 

@@ -1,0 +1,428 @@
+"""Tests that run in the guest, on two clients of a real server. test_guest.py starts them.
+
+The functions without `test_` run on a client, where `KEPT` holds their objects between calls.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import multiprocessing
+import os
+import subprocess
+import sys
+import threading
+import time
+import urllib.request
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from laila.codec import decode, encode
+from laila.common.concurrency import wait_until
+from laila.common.system.mounts import mount_of
+from laila.common.system.revalidation import revalidate
+from laila.errors import LockTimeout, UnsafeVolume
+from laila.locks import connect
+from laila.pools import FilesystemPool, SqlitePool
+from laila.selfcheck.file_server.session import SERVER_KINDS
+from laila.stores.agents import DistributedAgent
+from laila.stores.replicated.storage.directory_replica import DirectoryReplica
+from laila.stores.shared import SharedArtifactStore
+from tests.guest.machines import TIMEOUT, Client, Machines
+from tests.stores.replicated.versions import IDENTITY, ME, Author, put, trust_of
+
+SECRET = "0123456789abcdef" * 4
+ADDED = [f"added{number}" for number in range(8)]
+NAMES = ["removed", "replaced", *ADDED]
+NOBODY = 65534
+KEPT: dict[Any, Any] = {}
+
+
+@pytest.fixture(scope="module", params=SERVER_KINDS)
+def machines(request: pytest.FixtureRequest) -> Iterator[Machines]:
+    with Machines(request.param) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def clients(machines: Machines) -> tuple[Client, Client]:
+    return machines.client(), machines.client()
+
+
+@pytest.fixture
+def place(machines: Machines, request: pytest.FixtureRequest) -> Path:
+    return machines.mount / request.node.originalname
+
+
+def kept(kind: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    if (kind, arguments) not in KEPT:
+        KEPT[kind, arguments] = kind(*arguments, **options)
+    return KEPT[kind, arguments]
+
+
+# -- locks
+
+
+def acquire(place: Path, timeout: float, shared: bool = False) -> int:
+    KEPT["hold"] = kept(connect, str(place)).lock("job").acquire(timeout, shared=shared)
+    return KEPT["hold"].token
+
+
+def release() -> None:
+    KEPT.pop("hold").release()
+
+
+def remove_all(place: Path) -> None:
+    for path in place.iterdir():
+        path.unlink()
+
+
+def test_waiters_get_the_lock_in_turn(clients: tuple[Client, Client], place: Path) -> None:
+    holder, waiter = clients
+    last = holder(acquire, place, TIMEOUT)
+    with pytest.raises(LockTimeout, match="still held"):
+        waiter(acquire, place, 0.3)
+    for shared in (False, False, True):
+        waiting = waiter.begin(acquire, place, TIMEOUT, shared)
+        time.sleep(1.2)  # so that the ceiling must be raised while there is a waiter
+        assert not waiting.done()
+        holder(release)
+        token = waiting.result(TIMEOUT)
+        assert token == last if shared else token > last
+        last, holder, waiter = token, waiter, holder
+    holder(release)
+
+
+def ask_beside_the_holder(place: Path, shared: bool) -> None:
+    """Use the lock from another service of this process, and from another process on this machine."""
+
+    def ask() -> None:
+        with connect(str(place)) as service:
+            service.lock("job").holder()
+            with contextlib.suppress(LockTimeout):
+                service.lock("job").acquire(0.2, shared=shared).release()
+
+    for kind in (threading.Thread, multiprocessing.get_context("fork").Process):
+        other = kind(target=ask)
+        other.start()
+        other.join()
+
+
+def test_others_on_the_holders_machine_do_not_end_its_lock(
+    clients: tuple[Client, Client], place: Path
+) -> None:
+    first, second = clients
+    for shared in (False, True):
+        first(acquire, place, TIMEOUT, shared)
+        first(ask_beside_the_holder, place, shared)
+        with pytest.raises(LockTimeout):
+            second(acquire, place, 0.3)
+        first(release)
+        second(acquire, place, TIMEOUT)
+        second(release)
+
+
+def test_idle_lock_files_may_be_removed_elsewhere(
+    machines: Machines, clients: tuple[Client, Client], place: Path
+) -> None:
+    first, second = clients
+    first(acquire, place, TIMEOUT)
+    first(release)
+    time.sleep(1.2)
+    second(remove_all, place)
+    first(acquire, place, TIMEOUT)
+    with pytest.raises(LockTimeout):
+        second(acquire, place, 0.3)
+    first(release)
+
+
+def test_a_timeout_holds_in_a_partition(clients: tuple[Client, Client], place: Path) -> None:
+    first, second = clients
+    first(acquire, place, TIMEOUT)
+    first(release)
+    first.cut()
+    try:
+        with pytest.raises(LockTimeout, match="does not respond"):
+            first(acquire, place, 2)
+    finally:
+        first.heal()
+    for client in (first, second):
+        client(acquire, place, TIMEOUT / 2)
+        client(release)
+
+
+def is_lost() -> bool:
+    return KEPT["hold"].lost
+
+
+def test_a_holder_learns_of_its_loss_and_can_lock_again(
+    machines: Machines, clients: tuple[Client, Client], place: Path
+) -> None:
+    first, second = clients
+    first(acquire, place, TIMEOUT)
+    first.cut()
+    if not SERVER_KINDS[machines.kind].has_lease:
+        machines.do("restart", machines.kind)
+    second(acquire, place, TIMEOUT)
+    first.heal()
+    assert first(is_lost)
+    first(release)
+    waiting = first.begin(acquire, place, 30)
+    time.sleep(1)
+    assert not waiting.done()
+    second(release)
+    waiting.result(TIMEOUT)
+    first(release)
+
+
+# -- names
+
+
+def fill(place: Path, others: int) -> None:
+    place.mkdir()
+    for number in range(others):
+        os.close(os.open(place / f"{number:0200}", os.O_CREAT))
+    for name in ("replaced", "removed"):
+        (place / name).write_text("old")
+        os.link(place / name, place / f"{name}.kept")  # so that its handle does not become stale
+
+
+def change(place: Path) -> None:
+    for name in (*ADDED, "new"):
+        (place / name).write_text("new")
+    (place / "new").replace(place / "replaced")
+    (place / "removed").unlink()
+
+
+def look(place: Path) -> None:
+    """Cache the names. After this first access, Linux asks for a delegation together with the attributes."""
+    assert [(place / name).exists() for name in NAMES] == [True, True, *[False] * len(ADDED)]
+
+
+def read_all(place: Path) -> list[str | None]:
+    found: list[str | None] = []
+    for name in NAMES:
+        revalidate(place / name, mount_of(place).fstype)
+        found.append((place / name).read_text() if (place / name).exists() else None)
+    return found
+
+
+def as_user(user: int, function: Callable[[Path], Any], place: Path) -> Any:
+    os.seteuid(user)
+    try:
+        return function(place)
+    finally:
+        os.seteuid(0)
+
+
+def test_names_are_current_after_revalidation(
+    machines: Machines, clients: tuple[Client, Client], place: Path
+) -> None:
+    if machines.kind == "smb":
+        pytest.skip("an SMB client caches names for a second only")
+    first, second = clients
+    machines.directory.chmod(0o755)
+    for others, user in itertools.product((0, 600), (0, NOBODY)):  # a long listing does not refresh all names
+        directory = place.with_name(f"names-{others}-{user}")
+        second(fill, directory, others)
+        first(as_user, user, look, directory)
+        second(change, directory)
+        assert first(as_user, user, read_all, directory) == [None, "new", *["new"] * len(ADDED)], (
+            directory.name
+        )
+
+
+# -- pools and stores
+
+
+def increment(place: Path, times: int) -> None:
+    pool = kept(FilesystemPool, place)
+    while times:
+        before = pool.get("counter")
+        times -= pool.swap("counter", before, encode(decode(before) + 1 if before else 1))
+
+
+def read_counter(place: Path, times: int = 1) -> list[int]:
+    pool = kept(FilesystemPool, place)
+    return [decode(found) if (found := pool.get("counter")) else 0 for _ in range(times)]
+
+
+def test_reads_beside_a_writer_never_fail_or_go_back(clients: tuple[Client, Client], place: Path) -> None:
+    writer, reader = clients
+    assert reader(read_counter, place) == [0]
+    writer(increment, place, 1)
+    writing, seen = writer.begin(increment, place, 100), []
+    while not writing.done():
+        seen += reader(read_counter, place, 50)
+    writing.result()
+    assert seen == sorted(seen)
+    assert seen[0] >= 1
+
+
+def increment_in_threads(place: Path) -> None:
+    kept(FilesystemPool, place)
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(increment, [place] * 2, [10] * 2))
+
+
+def test_concurrent_swaps_lose_nothing(clients: tuple[Client, Client], place: Path) -> None:
+    for running in [client.begin(increment_in_threads, place) for client in clients]:
+        running.result(TIMEOUT)
+    clients[0](increment, place, 1)
+    assert clients[0](read_counter, place) == [41]
+
+
+def add(place: Path, text: str) -> list[str]:
+    store = kept(SharedArtifactStore, place, secret=SECRET)
+    with store.edit("doc", create=True) as artifact:
+        artifact.add_text(text)
+    return store.load("doc").texts
+
+
+def keep_open(path: Path, seconds: float) -> None:
+    """Leave another process behind that has the file open."""
+    with path.open("rb") as file:
+        KEPT["reader"] = subprocess.Popen(["sleep", str(seconds)], stdin=file)
+
+
+def test_a_file_that_is_open_elsewhere_is_replaced_and_not_built_upon(
+    clients: tuple[Client, Client], place: Path
+) -> None:
+    first, second = clients
+    first(add, place, "one")
+    first(keep_open, place / "doc.maif", 4)
+    second(add, place, "two")
+    assert first(add, place, "three") == ["one", "two", "three"]
+
+
+def die_while_replacing(place: Path) -> None:
+    if not (pid := os.fork()):
+        sys.addaudithook(
+            lambda event, args: event == "os.rename" and str(args[1]).endswith("/doc.maif") and os._exit(9)
+        )
+        add(place, "never")
+        os._exit(0)
+    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 9
+
+
+def load(place: Path) -> list[str]:
+    return kept(SharedArtifactStore, place, secret=SECRET).load("doc").texts
+
+
+def test_a_writer_that_dies_before_its_rename_leaves_the_old_version(
+    clients: tuple[Client, Client], place: Path
+) -> None:
+    first, second = clients
+    first(add, place, "one")
+    first(die_while_replacing, place)
+    assert second(load, place) == ["one"]
+
+
+def test_sqlite_is_refused(clients: tuple[Client, Client], place: Path) -> None:
+    with pytest.raises(UnsafeVolume, match="network volume"):
+        clients[0](SqlitePool, place / "entries.sqlite")
+
+
+# -- agents and replicas
+
+
+def agent(place: Path, name: str, method: str, *arguments: Any) -> Any:
+    return getattr(kept(DistributedAgent, name, place, secret=SECRET, expiry=600), method)(*arguments)
+
+
+def test_agents_see_what_they_have_looked_for(clients: tuple[Client, Client], place: Path) -> None:
+    first, second = clients
+    first(agent, place, "a", "register")
+    assert len(first(agent, place, "a", "get_active_agents")) == 1
+    assert first(agent, place, "a", "get_result", "task") is None
+    second(agent, place, "b", "register")
+    assert len(first(agent, place, "a", "get_active_agents")) == 2
+    assert second(agent, place, "b", "claim_task", "task")
+    assert not first(agent, place, "a", "claim_task", "task")
+    second(agent, place, "b", "publish_result", "task", {"done": True})
+    assert first(agent, place, "a", "get_result", "task") is not None
+    second(agent, place, "b", "deregister")
+    assert len(first(agent, place, "a", "get_active_agents")) == 1
+
+
+def replica(place: Path) -> DirectoryReplica:
+    if "replica" not in KEPT:
+        KEPT["replica"] = DirectoryReplica(place, trust_of(ME))
+    return KEPT["replica"]
+
+
+def begin_replica(place: Path) -> None:
+    replica(place).set_identity(IDENTITY)
+
+
+def vote(place: Path, sequence: int, gone: bool) -> None:
+    replica(place).adopt_promises({"doc": sequence})
+    put(replica(place), Author(ME, trust_of(ME)).version("doc", sequence, gone=gone))
+
+
+def state(place: Path) -> tuple[Any, Any]:
+    (found,) = replica(place).stat(["doc"], 0)
+    return found and found.tag.sequence, replica(place).promises("", 10)
+
+
+def test_two_machines_serve_one_replica(
+    machines: Machines, clients: tuple[Client, Client], place: Path
+) -> None:
+    if machines.kind == "smb":
+        with pytest.raises(UnsafeVolume, match="SMB"):
+            clients[0](begin_replica, place)
+        return
+    clients[0](begin_replica, place)
+    assert clients[1](state, place) == (None, [])
+    for sequence in range(1, 7):
+        clients[sequence % 2 - 1](vote, place, sequence, sequence == 3)
+        assert [client(state, place) for client in clients] == [(sequence, [("doc", sequence)])] * 2
+
+
+# -- nodes
+
+
+def start_node(place: Path) -> None:
+    place.mkdir()
+    secret = Path(os.environ["LAILA_STATE_DIR"], "secret")
+    secret.touch(0o600)
+    secret.write_text(SECRET)
+    settings = {
+        "LAILA_SECRET_FILE": str(secret),
+        "LAILA_VOLUMES": str(place),
+        "LAILA_STATUS": "127.0.0.1:7480",
+    }
+    settings["LAILA_POOLS"] = f"files=filesystem:{place}/pool"
+    argv = [sys.executable, "-m", "laila.cli.main", "node", "--name", "n1"]
+    KEPT["node"] = subprocess.Popen(argv, env=os.environ | settings)
+
+
+def status() -> dict[str, Any]:
+    with (
+        contextlib.suppress(OSError),
+        urllib.request.urlopen("http://127.0.0.1:7480/status.json", timeout=60) as page,
+    ):
+        return json.load(page)
+    return {"ready": False, "reasons": []}
+
+
+def stop_node() -> None:
+    KEPT["node"].kill()
+
+
+def test_a_node_says_that_its_volume_does_not_respond(clients: tuple[Client, Client], place: Path) -> None:
+    client = clients[0]
+    client(start_node, place)
+    try:
+        wait_until(lambda: client(status)["ready"], TIMEOUT, interval=0.5, what="the node")
+        client.cut()
+        assert f"the volume of {place} does not respond" in "".join(client(status)["reasons"])
+        client.heal()
+        wait_until(lambda: client(status)["ready"], TIMEOUT, interval=0.5, what="the node to recover")
+    finally:
+        client(stop_node)
