@@ -34,6 +34,8 @@ _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 _NO_SYNC = {errno.EINVAL, errno.ENOSYS, errno.ENOTSUP}
 """Errors of file systems whose directories cannot be synced, and need no sync."""
 _MAX_FILE = 1 << 20
+_MODE_WAIT = 1.0
+"""Seconds for another user, who has just created a file, to make it writable."""
 MIN_VERSION_SIZE = 8192
 """Minimum bytes of a published version."""
 
@@ -148,7 +150,15 @@ class ProbeDirectory:
 
     def open_for_all(self, name: str, flags: int) -> int:
         """Open or create a file that all users may write. The caller has checked the name. Raises OSError."""
-        descriptor = open_or_create(name, flags | os.O_NOFOLLOW, directory=self.directory)
+        deadline = time.monotonic() + _MODE_WAIT
+        while True:
+            try:
+                descriptor = open_or_create(name, flags | os.O_NOFOLLOW, directory=self.directory)
+                break
+            except PermissionError:
+                if time.monotonic() > deadline:
+                    raise
+                time.sleep(0.01)
         with contextlib.suppress(PermissionError):  # another user created it, and set its mode
             if stat.S_IMODE(os.fstat(descriptor).st_mode) != 0o666:
                 os.fchmod(descriptor, 0o666)

@@ -12,9 +12,13 @@ import pytest
 
 import laila
 from laila.common.concurrency import wait_until
-from tests.support.tiny_labs import tiny
 
 ROOT = Path(__file__).parents[2]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def loop_devices() -> None:
+    subprocess.run(["modprobe", "loop"], check=True)
 
 
 def test_the_machine_is_like_those_of_our_users() -> None:
@@ -23,7 +27,7 @@ def test_the_machine_is_like_those_of_our_users() -> None:
     assert len(Path("/proc/swaps").read_text().splitlines()) > 1
 
 
-@pytest.mark.lab(tiny(1), driver="process")
+@pytest.mark.lab(str(ROOT / "tests/guest/one-node.toml"), driver="process")
 @pytest.mark.parametrize("kind", ["oom", "pids", "pause", "kill", "disk-full", "slow-fsync"])
 def test_a_node_fault_has_its_effect_and_heals(faults: Any, kind: str) -> None:
     with faults(kind):
