@@ -55,7 +55,7 @@ from laila.common.system.forks import unlocked_in_child
 from laila.common.system.format_file import POOL, FormatFile
 from laila.common.system.mounts import ONE_KERNEL, Disk, remember, require_mounted
 from laila.common.system.record_locks import OPEN_FLAGS, RecordLock
-from laila.common.system.revalidation import SMB, await_current, read_current, refresh_directory, revalidate
+from laila.common.system.revalidation import SMB, await_current, read_current, refresh_listing, revalidate
 from laila.common.system.staging import DIRECT, Changes, Staging
 from laila.common.system.volume_verdict import check_volume
 from laila.errors import LailaError, StorageError
@@ -296,7 +296,7 @@ class FilesystemPool(StoredPool):
 
     def _scan(self, directory: Path) -> contextlib.AbstractContextManager[Iterator[os.DirEntry[str]]]:
         if not self._is_local:
-            refresh_directory(directory)
+            refresh_listing(directory)
         return os.scandir(directory)
 
     def _file(self, raw: bytes) -> Path:

@@ -25,7 +25,7 @@ import pytest
 from laila.codec import decode, encode
 from laila.common.concurrency import wait_until
 from laila.common.system.mounts import mount_of
-from laila.common.system.revalidation import revalidate
+from laila.common.system.revalidation import list_current, read_current, revalidate
 from laila.errors import LockTimeout, UnsafeVolume
 from laila.locks import connect
 from laila.pools import FilesystemPool, SqlitePool
@@ -235,6 +235,25 @@ def test_names_are_current_after_revalidation(
         assert first(as_user, user, read_all, directory) == [None, "new", *["new"] * len(ADDED)], (
             directory.name
         )
+
+
+def look_now(path: Path) -> tuple[bool, bool]:
+    exists = read_current(path, mount_of(path.parents[2]).fstype, path.exists)
+    return exists, path.name in list_current(path.parent)
+
+
+def test_a_name_is_found_that_was_created_in_the_tick_of_the_last_change(
+    clients: tuple[Client, Client], place: Path
+) -> None:
+    first, second = clients
+    for number in range(150):
+        path = place / str(number) / "name"
+        second(os.makedirs, path.parent)
+        first(look_now, path)
+        second(os.mkdir, path.with_name("other"))
+        assert first(look_now, path) == (False, False)
+        second(os.mkdir, path)
+        assert first(look_now, path) == (True, True), number
 
 
 # -- pools and stores

@@ -6,6 +6,9 @@ NFS (nfs(5), `acdirmax` and `lookupcache`), and for a second on SMB. Taking a lo
 Asking the server about the directory makes NFS forget its names, unless the client has directory delegations. Linux 7.2
 overlooks a change that it learns of together with a delegation, and keeps the old names indefinitely
 (findings/nfs-directory-delegation-hides-changes.sh). Listings are still right, and so is the lookup before a link.
+
+NFSv3 notices a change only by its timestamp, and servers before Linux 6.13 give all changes in one tick of their clock
+the same. So there a name is looked up again too, and cached listings and contents are dropped.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ T = TypeVar("T")
 
 NFS, SMB = frozenset({"nfs", "nfs4"}), frozenset({"cifs", "smb3"})
 """The types of these file systems."""
+_NFS3 = "nfs"
 MISSING = (errno.ENOENT, errno.ESTALE)
 """The errors for a file that is gone. NFS reports ESTALE if another machine removed it after it was looked up."""
 RETRY_DELAYS = (0.0, 0.0, 0.0, 0.005, 0.01, 0.02, 0.04, 0.08, 0.1, 0.1)
@@ -60,21 +64,44 @@ def revalidate(path: str | os.PathLike[str], fstype: str | None = None) -> None:
 
 
 def refresh_directory(path: str | os.PathLike[str]) -> bool:
-    """Ask the server whether a directory has changed, so that its listing is current. Return False if it is missing."""
+    """Ask the server whether a directory has changed, so that NFS forgets its names. Return False if it is missing."""
     return _statx()(os.fsencode(path)) not in MISSING
 
 
 def refresh_name(path: str | os.PathLike[str], fstype: str | None) -> None:
     """Do the rest of `revalidate` for a file on NFS whose directory has been refreshed. Never raises."""
-    if fstype not in ("nfs4", None) or not _has_directory_delegations():
+    if fstype != _NFS3 and not (fstype in ("nfs4", None) and _has_directory_delegations()):
         return
     _look_up_again(path)
     for _ in range(_REPAIR_ATTEMPTS):
         with contextlib.suppress(OSError):
+            if os.path.lexists(path):
+                return
+            if fstype == _NFS3:
+                _drop_pages(Path(path).parent)
             # In a small directory the listing itself corrects the name.
-            if os.path.lexists(path) or listed_inode(path) is None or os.path.lexists(path):
+            if listed_inode(path) is None or os.path.lexists(path):
                 return
             _forget_missing(path)
+
+
+def refresh_listing(directory: str | os.PathLike[str]) -> None:
+    """Make the next listing show what other machines have just changed, even if that is the directory itself."""
+    if not refresh_directory(directory):
+        revalidate(directory)
+    _drop_pages(directory)
+
+
+def _drop_pages(path: str | os.PathLike[str]) -> None:
+    """Drop the cached contents of a file or directory, if it exists. macOS has no call for that."""
+    if not hasattr(os, "posix_fadvise"):
+        return
+    with contextlib.suppress(OSError):
+        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        try:
+            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+        finally:
+            os.close(descriptor)
 
 
 def _look_up_again(path: str | os.PathLike[str]) -> None:
@@ -89,7 +116,7 @@ def _look_up_again(path: str | os.PathLike[str]) -> None:
 def _forget_missing(path: str | os.PathLike[str]) -> None:
     """Make NFS forget that a file was missing. Raises OSError."""
     try:
-        os.utime(Path(path).parent)  # gives the delegation back
+        os.utime(Path(path).parent)  # a change that the client notices; it also returns a delegation
     except OSError as error:
         if error.errno not in (errno.EACCES, errno.EROFS):
             raise
@@ -141,16 +168,21 @@ def read_current(
 
     `is_transient` selects further errors after which to try again. The error of the last attempt is raised.
     """
-    for delay in RETRY_DELAYS:
+
+    def attempt() -> T:
         revalidate(path, fstype)
+        if fstype == _NFS3:
+            _drop_pages(path)
+        return read()
+
+    for delay in RETRY_DELAYS:
         try:
-            return read()
+            return attempt()
         except (OSError, LailaError) as error:
             if not (is_stale(error) or is_transient(error)):
                 raise
         time.sleep(delay)
-    revalidate(path, fstype)
-    return read()
+    return attempt()
 
 
 def await_current(path: str | os.PathLike[str], fstype: str) -> None:
@@ -183,9 +215,8 @@ def listed_inode(path: str | os.PathLike[str]) -> int | None:
 
 
 def list_current(directory: str | os.PathLike[str]) -> list[str]:
-    """Like `os.listdir`, but with what other machines have just changed, even if that is the directory itself."""
-    if not refresh_directory(directory):
-        revalidate(directory)
+    """Like `os.listdir`, but with what other machines have just changed."""
+    refresh_listing(directory)
     return os.listdir(directory)  # noqa: PTH208  # names are wanted
 
 

@@ -43,7 +43,7 @@ from typing import Protocol, Self
 from urllib.parse import unquote
 
 from laila.common.system.durable_files import NO_LINKS, TEMPORARY, closing, make_directory, refuse_links
-from laila.common.system.revalidation import MISSING, SMB, refresh_directory, revalidate
+from laila.common.system.revalidation import MISSING, SMB, refresh_listing, revalidate
 from laila.errors import LockLost, StorageError
 
 EVIDENCE_LIFETIME = 24 * 3600.0
@@ -363,7 +363,7 @@ class Staging:
             else:
                 return
             with _unless_missing(), closing(os.open(name, _DIRECTORY, dir_fd=parent)) as directory:
-                refresh_directory(self._parent / name)
+                refresh_listing(self._parent / name)
                 # Displaced files come last, when nothing can take their place any more.
                 for file in sorted(os.listdir(directory)):  # noqa: PTH208  # it is a descriptor
                     with _unless_missing():

@@ -128,6 +128,7 @@ end_grace() {
 }
 
 restart() {
+  [[ $1 != nfs3 ]] || echo "$directory/share" >/proc/fs/nfsd/unlock_filesystem # Linux 6.1 would keep these locks
   [[ $1 != nfs* ]] || rpc.nfsd 0
   local groups
   mapfile -t groups </run/daemons
