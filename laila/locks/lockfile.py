@@ -67,7 +67,7 @@ def _open_without_atime(path: str, flags: int) -> int:
 def _open(path: str, create: bool, flags: int = 0) -> tuple[int, int]:
     """Return a descriptor, and the errno that forced it to be read-only or 0. Raises as `LockFile.open` does."""
     if not create:
-        revalidate(path)
+        revalidate(path, _fstype_of_directory(Path(path).parent))
     try:
         return _open_without_atime(path, flags | os.O_RDWR | (os.O_CREAT if create else 0)), 0
     except OSError as error:
@@ -96,6 +96,13 @@ def _fstype(device: int, path: str) -> str:
             known = ""
         _by_device[device] = known
     return known
+
+
+def _fstype_of_directory(directory: Path) -> str | None:
+    try:
+        return _fstype(directory.stat().st_dev, str(directory)) or None
+    except OSError:  # NFS may remember that it was missing
+        return None
 
 
 class LockFile:

@@ -16,6 +16,7 @@ import pytest
 from laila.common.system.mounts import mount_of
 from laila.errors import LockTimeout, LockUnavailable
 from laila.locks import FlockService, flock, lockfile
+from laila.locks.lockfile import LockFile
 from tests.support.waiting import wait_until
 
 REAL = fcntl.flock
@@ -89,3 +90,15 @@ def test_a_silent_server_does_not_outlast_the_timeout_and_its_late_grant_is_rele
     wait_until(lambda: (tmp_path / "job.lock").stat().st_size, "the late grant")
     with FlockService(tmp_path) as other, other.lock("job", timeout=30):
         pass
+
+
+def test_a_lock_file_is_revalidated_as_its_file_system_requires(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without the type, NFSv3 may go on missing the file, and a local disk gets needless system calls."""
+    types: list[str | None] = []
+    monkeypatch.setattr("laila.locks.lockfile.revalidate", lambda path, fstype=None: types.append(fstype))
+    for directory in (tmp_path, tmp_path / "missing"):
+        with pytest.raises(FileNotFoundError):
+            LockFile.open(str(directory / "job.lock"), create=False)
+    assert types == [mount_of(tmp_path).fstype, None]
