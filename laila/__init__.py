@@ -111,8 +111,8 @@ if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
     from laila.peering.policy import watch as watch
     from laila.peering.policy import watch_async as watch_async
     from laila.peering.transport.tcp import Listener as Listener
-    from laila.pools.base import Pool
-    from laila.pools.pool_registry import PoolRegistry
+    from laila.pooling.base import Pool
+    from laila.pooling.pool_registry import PoolRegistry
     from laila.stores.agents import DistributedAgent as DistributedAgent
     from laila.stores.replicated.store import ReplicatedStore as ReplicatedStore
     from laila.stores.shared import SharedArtifactStore as SharedArtifactStore

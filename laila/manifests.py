@@ -12,7 +12,7 @@ from laila.errors import BadValue
 from laila.peering import policy
 from laila.peering.call_future import CallFuture
 from laila.peering.memory_api import Target
-from laila.pools.manifest_index import list_record
+from laila.pooling.manifest_index import list_record
 
 
 class Manifest(Entry):

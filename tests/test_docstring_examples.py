@@ -10,8 +10,8 @@ import pytest
 
 MODULES = (
     "codec common.activity common.ids common.limits entries errors futures manifests peering.communication "
-    "peering.memory_api peering.peer peering.policy peering.transport.tcp pools.base pools.filesystem pools.key_value "
-    "pools.memory pools.postgres pools.redis pools.s3 pools.sqlite"
+    "peering.memory_api peering.peer peering.policy peering.transport.tcp pooling.base pools.filesystem "
+    "pools.key_value pooling.memory pools.postgres pools.redis pools.s3 pools.sqlite"
 )
 PROGRAM = """
 import doctest, importlib, sys

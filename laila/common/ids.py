@@ -51,9 +51,9 @@ DIGEST, COPY = "@manifest_digest=", "@manifest_copy="
 """Select an entry by the digest of its record: see `Entry.content_reference`."""
 MEMBERS, NAMED_VERSION, LOCK = "@manifest_members", "@manifest_version=", "@manifest_lock"
 NAMED_ID = "@manifest_id"
-"""The records of pools/manifest_index.py."""
+"""The records of pooling/manifest_index.py."""
 EXPIRY = "@expiry"
-"""The record of pools/expiry.py."""
+"""The record of pooling/expiry.py."""
 MAX_ID = 255
 """The maximum number of characters in the id of a variable with a history."""
 MAX_NICKNAMES = 10_000

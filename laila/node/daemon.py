@@ -36,8 +36,8 @@ from laila.node.status import NodeStatus, routes
 from laila.node.stopping import StopGuard
 from laila.peering.policy import Policy
 from laila.peering.transport.tcp import Listener
-from laila.pools.memory import MemoryPool
-from laila.pools.pool_registry import ALPHA
+from laila.pooling.memory import MemoryPool
+from laila.pooling.pool_registry import ALPHA
 from laila.version import VERSION
 
 if TYPE_CHECKING:

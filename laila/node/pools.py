@@ -31,10 +31,10 @@ from laila.node.settings import (
     text_of,
     within,
 )
-from laila.pools.pool_registry import ALPHA
+from laila.pooling.pool_registry import ALPHA
 
 if TYPE_CHECKING:
-    from laila.pools.base import Pool
+    from laila.pooling.base import Pool
 
 log = logging.getLogger("laila.node.pools")
 

@@ -10,7 +10,7 @@ from laila.common.keyring import Keyring
 from laila.node.replicas import PEER_TIMEOUT, ServedReplica
 from laila.node.settings import ListenAddress
 from laila.peering.policy import Policy
-from laila.pools.base import Pool
+from laila.pooling.base import Pool
 from laila.stores.replicated.members.replica_addresses import SCHEME
 from laila.stores.replicated.pool import ReplicatedPool
 from laila.stores.replicated.register.entries import Entries

@@ -27,7 +27,7 @@ from laila.common.system.durable_files import storage_error
 from laila.errors import LailaError
 from laila.node.http import Response, Route
 from laila.node.replicas import STATES
-from laila.pools.base import Pool
+from laila.pooling.base import Pool
 
 if TYPE_CHECKING:
     from prometheus_client import Metric

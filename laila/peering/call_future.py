@@ -31,7 +31,7 @@ from laila.peering.wire.messages import (
     new_tuple,
     unpack,
 )
-from laila.pools.listing import is_row, listing
+from laila.pooling.listing import is_row, listing
 
 _last_logged = ""
 _quiet = False

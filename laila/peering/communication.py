@@ -50,7 +50,7 @@ from laila.peering.transport.multiplexer import LinkState, Multiplexer, finish_c
 from laila.peering.transport.reactor import Reactor
 from laila.peering.transport.tcp import ContextCache, Listener, ServerSocket, check_address
 from laila.peering.wire.messages import Hello
-from laila.pools.pool_registry import PoolRegistry
+from laila.pooling.pool_registry import PoolRegistry
 from laila.version import VERSION
 
 _DRAIN_TIMEOUT = 5.0

@@ -30,7 +30,7 @@ from laila.errors import Busy, Closed, LailaError, PeerLost
 
 if TYPE_CHECKING:
     from laila.peering.pool_operations import Put
-    from laila.pools.base import Pool
+    from laila.pooling.base import Pool
 
 MAX_GROUP = 2048
 """The maximum number of puts in one group commit."""

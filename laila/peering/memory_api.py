@@ -40,11 +40,11 @@ from laila.peering.wire.messages import (
     REMEMBER,
     Opcode,
 )
-from laila.pools.listing import check_prefix
-from laila.pools.manifest_index import list_record
+from laila.pooling.listing import check_prefix
+from laila.pooling.manifest_index import list_record
 
 if TYPE_CHECKING:
-    from laila.pools.base import Pool
+    from laila.pooling.base import Pool
 
 Ids = str | Entry | Iterable[str | Entry]
 Entries = Entry | Iterable[Entry]

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from laila.peering.services import Services
     from laila.peering.transport.identity import Identity
     from laila.peering.transport.tcp import Listener
-    from laila.pools.base import Pool
+    from laila.pooling.base import Pool
 
 Node = TypeVar("Node", bound=MemoryApi)
 NO_TASKS = "laila runs no tasks, since they travel as code; use concurrent.futures, or offer the function as a service"
@@ -90,7 +90,7 @@ class Policy(MemoryApi, Closable):
     ) -> None:
         global _active, _reset_reason
         from laila.common.limits import Limits
-        from laila.pools.pool_registry import PoolRegistry
+        from laila.pooling.pool_registry import PoolRegistry
 
         self.name = name
         self.limits = limits or Limits()
@@ -297,7 +297,7 @@ class Policy(MemoryApi, Closable):
             return others[0]
 
     def _check_pool(self, pool: object) -> None:
-        from laila.pools.base import Pool
+        from laila.pooling.base import Pool
 
         if not isinstance(pool, Pool):
             raise BadValue(f"expected a pool, or its nickname or id, not {pool!r}")

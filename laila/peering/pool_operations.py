@@ -10,10 +10,10 @@ from laila.common.ids import COPY, DIGEST, MEMBERS, split_reference
 from laila.entries import Entry
 from laila.errors import EntryNotFound
 from laila.peering.wire.messages import EXISTS, FORGET, MEMORIZE, REMEMBER, Opcode
-from laila.pools import manifest_index
+from laila.pooling import manifest_index
 
 if TYPE_CHECKING:
-    from laila.pools.base import Pool
+    from laila.pooling.base import Pool
 
 
 class Put(NamedTuple):
@@ -100,7 +100,7 @@ def _without_digest(reference: str) -> str:
 
 def require_found(references: Sequence[str], found: Sequence[object], nickname: str | None) -> None:
     if missing := [one for one, there in zip(references, found, strict=True) if there is None]:
-        from laila.pools.pool_registry import ALPHA  # `import laila` needs no pools
+        from laila.pooling.pool_registry import ALPHA  # `import laila` needs no pools
 
         nickname = nickname or ALPHA
         shown = ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if len(missing) > 3 else "")

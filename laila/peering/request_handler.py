@@ -72,8 +72,8 @@ from laila.peering.wire.messages import (
     split_records,
     unpack_call,
 )
-from laila.pools.base import Pool, check_key
-from laila.pools.pool_registry import ALPHA, PoolRegistry
+from laila.pooling.base import Pool, check_key
+from laila.pooling.pool_registry import ALPHA, PoolRegistry
 
 Out = tuple[bytes, Sequence[Buffer]]
 """The envelope and the buffers of an answer."""

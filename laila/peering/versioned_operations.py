@@ -28,11 +28,11 @@ from laila.errors import (
 from laila.peering.long_poll import MAX_HOLD, LongPoll
 from laila.peering.pool_operations import may_block, require_found
 from laila.peering.wire.messages import ServiceAnswer
-from laila.pools import manifest_index
+from laila.pooling import manifest_index
 
 if TYPE_CHECKING:
     from laila.peering.keyed_executor import KeyedExecutor
-    from laila.pools.base import Pool
+    from laila.pooling.base import Pool
 
 SERVICE = "laila/versions"
 READ, WRITE, WAIT = "read", "write", "wait"
@@ -264,7 +264,7 @@ def _put_if(pool: Pool, key: str, record: Encoded, version: str | None) -> str |
     try:
         return pool.put_if(key, record, version)
     except StorageError as error:
-        from laila.pools.server import MAYBE_CHANGED  # `import laila` needs no pools
+        from laila.pooling.base import MAYBE_CHANGED  # `import laila` needs no pools
 
         if isinstance(error, PoolClosed) or (
             error.reason in _REFUSALS and MAYBE_CHANGED not in error.message

@@ -5,9 +5,9 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from laila.pools.base import Pool, PoolCapabilities
-from laila.pools.listing import EntryKey
-from laila.pools.memory import DefaultPool, MemoryPool
+from laila.pooling.base import Pool, PoolCapabilities
+from laila.pooling.listing import EntryKey
+from laila.pooling.memory import DefaultPool, MemoryPool
 
 if TYPE_CHECKING:
     from laila.pools.filesystem import FilesystemPool

@@ -59,8 +59,9 @@ from laila.common.system.revalidation import SMB, await_current, read_current, r
 from laila.common.system.staging import DIRECT, Changes, Staging
 from laila.common.system.volume_verdict import check_volume
 from laila.errors import LailaError, StorageError
-from laila.pools.base import PoolCapabilities, StoredPool, check_key, pool_path
-from laila.pools.listing import Peek
+from laila.pooling.base import PoolCapabilities, StoredPool, check_key, pool_path
+from laila.pooling.listing import Peek
+from laila.pooling.subscriptions import FEED_TURN, Feed, Notifications
 from laila.pools.record_format import (
     HASHED_SUFFIX,
     PREFIX_BYTES,
@@ -72,7 +73,6 @@ from laila.pools.record_format import (
     peek_many,
     unpack,
 )
-from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 from laila.pools.unfinished_files import announce, remove_dead, write_records
 
 T = TypeVar("T")

@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 from laila.codec import Encoded
 from laila.common.system.forks import unlocked_in_child
 from laila.errors import BadConfig, BadValue, LailaError, StorageError
-from laila.pools.base import Pool, PoolCapabilities, check_key
+from laila.pooling.base import Pool, PoolCapabilities, check_key
 from laila.pools.record_format import pack, unpack
 
 

@@ -38,11 +38,11 @@ from laila.common.servers.server_address import (
 )
 from laila.common.system import forks
 from laila.errors import Corrupt
-from laila.pools.base import PoolCapabilities, StoredPool
-from laila.pools.listing import Peek
+from laila.pooling.base import PoolCapabilities, StoredPool
+from laila.pooling.listing import Peek
+from laila.pooling.subscriptions import FEED_TURN, Feed, Notifications
 from laila.pools.record_format import pack, peek_many, unpack
 from laila.pools.server import ServerNamespace, ServerOptions, system_reason
-from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 
 CHUNK = 16 << 20
 """Bytes of an entry in one row."""

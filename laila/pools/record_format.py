@@ -26,7 +26,7 @@ from laila.codec import Buffer, Encoded
 from laila.common import buffers
 from laila.common.system.durable_files import open_directory
 from laila.errors import Corrupt
-from laila.pools.listing import PEEK, Peek
+from laila.pooling.listing import PEEK, Peek
 
 MAX_STEM = 128
 """Longest encoded file name; for longer keys the name is a hash."""

@@ -23,11 +23,11 @@ from laila.common import buffers
 from laila.common.servers.redis_client import Command, RedisClient, RedisReply
 from laila.common.servers.server_address import UnsuitableServerError, client_library
 from laila.errors import LimitExceeded
-from laila.pools.base import PoolCapabilities, StoredPool
-from laila.pools.listing import Peek
+from laila.pooling.base import PoolCapabilities, StoredPool
+from laila.pooling.listing import Peek
+from laila.pooling.subscriptions import FEED_TURN, Feed, Notifications
 from laila.pools.record_format import PREFIX_BYTES, pack, peek_many, unpack
 from laila.pools.server import ServerNamespace, ServerOptions, system_reason
-from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 
 MAX_VALUE = 512 << 20
 """Maximum bytes of one value, by the server's default setting."""

@@ -31,8 +31,8 @@ from laila.common.concurrency import in_parallel
 from laila.common.servers.server_address import ServerAddress, client_library
 from laila.common.system import forks
 from laila.errors import BadConfig, Corrupt, StorageError
-from laila.pools.base import MAX_KEY_BYTES, PoolCapabilities, StoredPool
-from laila.pools.listing import Peek
+from laila.pooling.base import MAX_KEY_BYTES, PoolCapabilities, StoredPool
+from laila.pooling.listing import Peek
 from laila.pools.record_format import (
     HASHED_SUFFIX,
     RECORD_SUFFIX,

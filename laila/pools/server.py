@@ -11,11 +11,10 @@ from typing import Any
 
 from laila.common.servers.server_address import LOGIN_ADVICE, ServerAddress, split
 from laila.errors import BadConfig, StorageError
-from laila.pools.base import NAME
+from laila.pooling.base import MAYBE_CHANGED, NAME
 
 DEFAULT_POOL = "laila"
 DEFAULT_TIMEOUT = 10.0
-MAYBE_CHANGED = "the change may have been made: check before trying again"
 
 
 @dataclass(frozen=True, slots=True)

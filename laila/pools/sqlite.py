@@ -20,8 +20,8 @@ from typing import Any, ClassVar, TypeVar
 from laila.codec import Encoded
 from laila.common import buffers
 from laila.errors import Corrupt
-from laila.pools.base import PoolCapabilities, StoredPool, check_key, pool_path
-from laila.pools.listing import PEEK, Peek
+from laila.pooling.base import PoolCapabilities, StoredPool, check_key, pool_path
+from laila.pooling.listing import PEEK, Peek
 from laila.pools.record_format import chunks
 from laila.pools.sqlite_database import Database
 

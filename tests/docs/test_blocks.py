@@ -315,7 +315,7 @@ def test_the_examples_in_the_help_of_the_commands_are_accepted() -> None:
 def test_the_examples_in_docstrings_run(tmp_path: Path) -> None:
     """tests/stores/agents runs the one of the agents."""
     program = (
-        "import doctest, laila.locks, laila.pools.pool_registry as registry\n"
+        "import doctest, laila.locks, laila.pooling.pool_registry as registry\n"
         "results = [doctest.testmod(module) for module in (laila, laila.locks, registry)]\n"
         "assert all(one.attempted and not one.failed for one in results)"
     )

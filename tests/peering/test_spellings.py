@@ -20,7 +20,8 @@ from laila.macros.defaults import DefaultPolicy, DefaultTCPProtocol
 from laila.peering import policy as policies
 from laila.peering.memory_api import MemoryApi
 from laila.peering.peer import Peer
-from laila.pools import FilesystemPool, MemoryPool, Pool, manifest_index, variable_index
+from laila.pooling import manifest_index, variable_index
+from laila.pools import FilesystemPool, MemoryPool, Pool
 from tests.peering.support import FAST, SECRET, node
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until

@@ -9,7 +9,7 @@ import pytest
 
 from laila import pools
 from laila.errors import BadValue, UnknownPool
-from laila.pools.pool_registry import PoolRegistry
+from laila.pooling.pool_registry import PoolRegistry
 
 
 def test_the_public_names_are_these() -> None:

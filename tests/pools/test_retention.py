@@ -18,7 +18,8 @@ from laila.entries import Entry
 from laila.peering.call_future import ListingFuture
 from laila.peering.peer import Peer
 from laila.peering.wire.messages import KEYS, pack
-from laila.pools import FilesystemPool, MemoryPool, Pool, SqlitePool, expiry, manifest_index
+from laila.pooling import expiry, manifest_index
+from laila.pools import FilesystemPool, MemoryPool, Pool, SqlitePool
 from tests.support.clock import ManualClock
 from tests.support.waiting import wait_until
 

@@ -25,10 +25,10 @@ from laila.common.keyring import Secret, cluster_keyring
 from laila.common.system.forks import unlocked_in_child
 from laila.entries import deadline_of
 from laila.errors import BadConfig, LailaError
+from laila.pooling.base import PoolCapabilities, StoredPool, check_key
+from laila.pooling.listing import PEEK, Peek
+from laila.pooling.subscriptions import Feed
 from laila.pools import record_format
-from laila.pools.base import PoolCapabilities, StoredPool, check_key
-from laila.pools.listing import PEEK, Peek
-from laila.pools.subscriptions import Feed
 from laila.stores.replicated.members.replica_addresses import ReplicaPlace
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.model.versions import ENTRY, VersionInfo, is_version_name

@@ -40,7 +40,7 @@ from laila.errors import (
 )
 from laila.locks.callers import in_thread
 from laila.peering.policy import policies
-from laila.pools.subscriptions import Notifications, Subscriptions
+from laila.pooling.subscriptions import Notifications, Subscriptions
 from laila.stores.replicated.members.bootstrap import Bootstrap
 from laila.stores.replicated.members.member_connections import MemberConnections
 from laila.stores.replicated.members.reconfiguration import FINISH_OR_UNDO, Reconfiguration

@@ -17,8 +17,8 @@ from laila.common.ids import COPY, DIGEST, INDEX, MEMBERS, NAMED_ID, NAMED_VERSI
 from laila.entries import Entry
 from laila.errors import BadValue, Corrupt
 from laila.manifests import Manifest
-from laila.pools.expiry import NOTICE_KEY
-from laila.pools.manifest_index import LOCK_KEY, read_list
+from laila.pooling.expiry import NOTICE_KEY
+from laila.pooling.manifest_index import LOCK_KEY, read_list
 from laila.stores.replicated.backup.archive import BackupSummary, BackupWriter, OnProgress, no_progress
 from laila.stores.replicated.model.replica import MAX_BATCH, PARALLEL
 from laila.stores.replicated.model.version_file import CHUNK, VersionFile

@@ -227,7 +227,7 @@ class ReplicaAddresses:
             from laila.peering.communication import Communication
             from laila.peering.keyed_executor import KeyedExecutor
             from laila.peering.transport.identity import Identity
-            from laila.pools.pool_registry import PoolRegistry
+            from laila.pooling.pool_registry import PoolRegistry
 
             executor = KeyedExecutor(1, "replicas")
             self._undo.callback(executor.close)

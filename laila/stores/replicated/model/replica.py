@@ -29,7 +29,7 @@ from laila.artifacts.trust import CertifiedKey
 from laila.common.clock import Clock
 from laila.common.concurrency import in_parallel
 from laila.peering.call_future import CallFuture
-from laila.pools.subscriptions import Subscriptions
+from laila.pooling.subscriptions import Subscriptions
 from laila.stores.replicated.model.ballots import Grant
 from laila.stores.replicated.model.version_file import CHUNK, IncomingVersion, VersionFile
 from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo

@@ -1,4 +1,4 @@
-"""Finds out which watched names the members of a store have stored, whoever wrote them (pools/subscriptions.py).
+"""Finds out which watched names the members of a store have stored, whoever wrote them (pooling/subscriptions.py).
 
 Each node holds one `wait` request for all watched names, and a replica in this process reports its puts directly. All
 members are followed, so the report of the last one in a write's quorum comes when a read is sure to find the write.
@@ -17,7 +17,7 @@ from itertools import islice
 
 from laila.errors import BadValue, LailaError, MembershipStale
 from laila.futures import Future
-from laila.pools.subscriptions import FEED_TURN, Notifications, Subscriptions
+from laila.pooling.subscriptions import FEED_TURN, Notifications, Subscriptions
 from laila.stores.replicated.members.member_connections import MemberConnections
 from laila.stores.replicated.model.replica import PendingRequest, Replica
 from laila.stores.replicated.model.versions import Found

@@ -21,7 +21,7 @@ from laila.common.mutex import new_mutex
 from laila.common.system.forks import unlocked_in_child
 from laila.entries import EXPIRING
 from laila.errors import LimitExceeded
-from laila.pools.base import Pool, PoolCapabilities, check_key
+from laila.pooling.base import Pool, PoolCapabilities, check_key
 
 _SHORT_KEY = 256  # characters; an ASCII key up to this length cannot exceed MAX_KEY_BYTES
 

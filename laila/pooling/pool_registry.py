@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 from laila.common.display.prompt import Facts, HtmlRepr
 from laila.errors import BadValue, Closed, UnknownPool
-from laila.pools.base import Pool
-from laila.pools.memory import MemoryPool
+from laila.pooling.base import Pool
+from laila.pooling.memory import MemoryPool
 
 ALPHA = "alpha"
 """Nickname of the default pool."""

@@ -45,11 +45,11 @@ from laila.common.ids import (
 )
 from laila.entries import Entry, content_digest, deadline_of
 from laila.errors import Busy, Corrupt, EntryNotFound, Immutable, LimitExceeded, StorageError
-from laila.pools.listing import deadlines
-from laila.pools.variable_index import check_id
+from laila.pooling.listing import deadlines
+from laila.pooling.variable_index import check_id
 
 if TYPE_CHECKING:
-    from laila.pools.base import Pool
+    from laila.pooling.base import Pool
 
 LOCK_KEY = f"laila{LOCK}"
 LEASE = 30.0

@@ -29,8 +29,8 @@ from laila.common.ids import COPY, EXPIRY, pin_key, split_reference
 from laila.common.system import forks
 from laila.entries import EXPIRING, deadline_of
 from laila.errors import Corrupt, LailaError, StorageError
-from laila.pools.listing import EntrySummary, ListedStore, deadlines, matching
-from laila.pools.variable_index import RecordStore, VariableIndex
+from laila.pooling.listing import EntrySummary, ListedStore, deadlines, matching
+from laila.pooling.variable_index import RecordStore, VariableIndex
 
 NOTICE_KEY = f"laila{EXPIRY}"
 SCAN_INTERVAL = 600.0

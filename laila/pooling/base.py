@@ -39,10 +39,10 @@ from laila.common.system.forks import unlocked_in_child
 from laila.common.system.home import expanded
 from laila.entries import Entry, constant, payload, record_digest
 from laila.errors import BadConfig, BadValue, Corrupt, EntryNotFound, LailaError, LimitExceeded, PoolClosed
-from laila.pools.expiry import NOTICE_KEY, Expiry
-from laila.pools.listing import PEEK, EntryListing, Peek, check_prefix, listing
-from laila.pools.subscriptions import Feed, Subscriptions
-from laila.pools.variable_index import VariableIndex
+from laila.pooling.expiry import NOTICE_KEY, Expiry
+from laila.pooling.listing import PEEK, EntryListing, Peek, check_prefix, listing
+from laila.pooling.subscriptions import Feed, Subscriptions
+from laila.pooling.variable_index import VariableIndex
 
 MAX_KEY_BYTES = 65_536
 """Longest key, in bytes of UTF-8."""
@@ -51,6 +51,8 @@ _FINGERPRINT_FROM = 1 << 16
 """Bytes from which reading a watched record again costs more than asking for its fingerprint."""
 _MAX_FINGERPRINTS = 1024
 _SWAP_TRIES = 10
+MAYBE_CHANGED = "the change may have been made: check before trying again"
+"""Ends the message of a StorageError if the outcome of the write is unknown."""
 
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 """A name that is valid in every server and file system."""
