@@ -13,6 +13,7 @@ import stat
 import threading
 import time
 from collections.abc import Iterable, Sequence
+from enum import IntEnum
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,17 @@ RELOAD_INTERVAL = 0.5
 """Seconds between two reads of the files, and for which a change must be at rest before it counts."""
 _USUAL_LENGTH = 43
 """The length of a secret from `new_secret`."""
+
+
+class Role(IntEnum):
+    """What a peer may do, by what it has proved. Each role includes the lower ones."""
+
+    READ = 1
+    """It has the read-only credential."""
+    WRITE = 2
+    """It has the read-write credential."""
+    NODE = 3
+    """It knows the cluster's secret."""
 
 
 class Keyring:

@@ -285,7 +285,7 @@ class RequestHandler:
         request = arguments_of(INVOKE, arguments, buffers)
         if self.access.rules:
             self.access.check(caller, f"service:{service}", write=True)
-        return partial(_invoked, self.services.find(service), caller, request, buffers)
+        return partial(_invoked, self.services.find(service, caller), caller, request, buffers)
 
     def _answer_within_budget(
         self, op: Opcode, pool: Pool, nickname: str, arguments: Any, buffers: Sequence[Buffer]

@@ -22,6 +22,7 @@ from typing import Any
 
 from laila.codec import Buffer
 from laila.common.ids import has_name, is_node_id
+from laila.common.keyring import Role
 from laila.common.mutex import new_mutex
 from laila.errors import AccessDenied, BadConfig, BadValue, UnknownService
 from laila.peering.keyed_executor import KeyedExecutor
@@ -45,6 +46,15 @@ class Caller:
     node_id: str
     name: str
     origin: tuple[str, str] | None = None
+    role: Role = Role.NODE
+    """For a relayed call, the lower of the relay's role and the original caller's."""
+
+    def require(self, role: Role, action: str) -> None:
+        """Raise AccessDenied unless the caller has at least this role. `action` is a phrase like "change members"."""
+        if self.role < role:
+            held = "read-only" if self.role is Role.READ else "read-write"
+            needed = "the cluster's secret" if role is Role.NODE else "the read-write credential"
+            raise AccessDenied(f"a {held} credential may not {action}; connect with {needed}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,12 +145,12 @@ class Services:
     """The services of one node."""
 
     def __init__(self, name: str) -> None:
-        self._handlers: dict[str, Handler] = {}
+        self._handlers: dict[str, tuple[Handler, Role]] = {}
         self._lock = new_mutex()
         self.executor = KeyedExecutor(WORKERS, f"{name}-services")
         """The threads that answer requests."""
 
-    def offer(self, name: str, handler: Handler) -> None:
+    def offer(self, name: str, handler: Handler, *, role: Role = Role.NODE) -> None:
         """Offer a service to peers, which call it with `Peer.ask`.
 
         Args:
@@ -148,6 +158,7 @@ class Services:
             handler: Called in a worker thread as `handler(caller, request, buffers)`. It returns a dict or a
                 `ServiceAnswer`. A laila error that it raises reaches the caller as the same class, and any other
                 exception as RemoteError.
+            role: The least role that may call the service. By default, callers need the cluster's secret.
 
         Raises:
             BadValue: The name is taken, or is not a non-empty string.
@@ -157,14 +168,17 @@ class Services:
         with self._lock:
             if name in self._handlers or name == SERVICE:
                 raise BadValue(f"service {name!r} is already offered; choose another name")
-            self._handlers[name] = handler
+            self._handlers[name] = handler, role
 
-    def find(self, name: str | None) -> Handler:
-        """The handler of a service. Raises UnknownService."""
-        handler = self._handlers.get(name or "")
-        if handler is None:
+    def find(self, name: str | None, caller: Caller | None = None) -> Handler:
+        """The handler of a service. Raises UnknownService, or AccessDenied if the caller's role is too low."""
+        found = self._handlers.get(name or "")
+        if found is None:
             offered = ", ".join(sorted(self._handlers)) or "none"
             raise UnknownService(f"this node offers no service {name!r}; it offers: {offered}")
+        handler, role = found
+        if caller is not None:
+            caller.require(role, f"call the service {name!r}")
         return handler
 
     def close(self) -> None:
