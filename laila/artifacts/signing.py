@@ -20,9 +20,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from laila.artifacts.layout import DID_PREFIX, MAX_AGENT_ID
 from laila.common.concurrency import in_parallel
-from laila.common.keyring import Keyring, Secret, keyring_of
+from laila.common.keyring import Keyring, Role, Secret, keyring_of, role_of
 from laila.common.system.home import expanded
-from laila.errors import BadName, BadValue
+from laila.errors import BadConfig, BadName, BadValue
 from laila.peering.transport.identity import Identity
 
 T = TypeVar("T")
@@ -77,7 +77,7 @@ class Signer:
     def of(
         cls, key: Identity | Ed25519PrivateKey, secret: Secret | None = None, *, agent_id: str | None = None
     ) -> Signer:
-        """Return a signer for `key`. If the cluster's `secret` is given, its authority certifies the key."""
+        """Return a signer for `key`. The cluster's `secret` or its read-write credential certifies the key."""
         signer = cls(key, agent_id=agent_id)
         if secret is not None:
             signer._keyring = keyring_of(secret)
@@ -88,7 +88,8 @@ class Signer:
         """The key's certificate. One that comes from a secret file changes when the secret is rotated."""
         if self._keyring is None:
             return self._certificate
-        return _cached_certificate(self._keyring.own, self.public_key)
+        secret = self._keyring.own
+        return None if role_of(secret) is Role.READ else _cached_certificate(secret, self.public_key)
 
     def sign(self, message: Any) -> bytes:
         """Return the 64-byte signature of a buffer. The GIL is released while signing."""
@@ -124,9 +125,11 @@ def agent_id_of(name: str) -> str:
 
 
 def certify(secret: str, public_key: bytes) -> bytes:
-    """Return the 64-byte certificate of a raw public key, signed by the authority derived from `secret`."""
-    from laila.peering.transport.tls import authority_key  # loads TLS, which few signers need
+    """Return the 64-byte certificate of a raw public key. Raises BadConfig for a read-only credential."""
+    from laila.peering.transport.authorities import authority_key  # few signers need it
 
+    if role_of(secret) is Role.READ:
+        raise BadConfig("a read-only credential certifies no signer; give the read-write one, or the secret")
     return authority_key(secret).sign(CERTIFICATE_SCHEME + public_key)
 
 

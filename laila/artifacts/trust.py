@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from laila.artifacts.signing import CERTIFICATE_SCHEME, Signer, default_identity, verify_signature
 from laila.common.ids import node_id
-from laila.common.keyring import Secret, cluster_keyring, keyring_of
+from laila.common.keyring import Role, Secret, cluster_keyring, keyring_of
 from laila.common.system.forks import unlocked_in_child
 from laila.errors import BadValue
 from laila.peering.transport.identity import Identity
@@ -126,7 +126,8 @@ class TrustSet:
             `Signer`.
         node_ids: The ids of trusted nodes, which are hashes of their keys. Either a collection, which may change later
             as `policy.peers` does, or a function that returns one.
-        secret: The cluster's secret, or the `Path` of its file. Every key certified by its authority is trusted.
+        secret: The cluster's secret or a credential, or the `Path` of its file. Every key that was certified with the
+            secret or with the read-write credential is trusted.
         also_accept: Additional secrets, for use while the cluster rotates its secret.
 
     Raises:
@@ -269,6 +270,8 @@ def _issued(authorities: Iterable[bytes], public_key: bytes, certificate: bytes)
 
 @functools.lru_cache(maxsize=16)
 def _authorities_of(secrets: tuple[str, ...]) -> tuple[bytes, ...]:
-    from laila.peering.transport.tls import authority_key  # loads TLS
+    from laila.peering.transport.authorities import public_keys  # few readers need it
 
-    return tuple(sorted(authority_key(secret).public_key().public_bytes_raw() for secret in secrets))
+    return tuple(
+        sorted({public_keys(secret)[role] for secret in secrets for role in (Role.NODE, Role.WRITE)})
+    )

@@ -17,7 +17,14 @@ from enum import IntEnum
 from pathlib import Path
 from typing import Any
 
-from laila.common.secret import CONTAINER_SECRET, SECRETS_DIR, check_secret, read_secrets, read_text
+from laila.common.secret import (
+    CONTAINER_SECRET,
+    CREDENTIAL_PREFIXES,
+    SECRETS_DIR,
+    check_secret,
+    read_secrets,
+    read_text,
+)
 from laila.common.system.forks import unlocked_in_child
 from laila.errors import BadConfig
 
@@ -38,8 +45,15 @@ class Role(IntEnum):
     """It knows the cluster's secret."""
 
 
+def role_of(secret: str) -> Role:
+    """Return the role of whoever holds this secret or credential."""
+    if not secret.startswith(CREDENTIAL_PREFIXES):
+        return Role.NODE
+    return Role[secret.partition(".")[0].removeprefix("laila-").upper()]
+
+
 class Keyring:
-    """Secrets without duplicates, the process's own first. Raises WeakSecret."""
+    """Secrets or credentials without duplicates, the process's own first. Raises WeakSecret."""
 
     def __init__(self, secrets: Iterable[str]) -> None:
         self.replace(secrets)
@@ -140,7 +154,7 @@ class ReloadingKeyring(Keyring):
 
 
 Secret = str | Path | Keyring
-"""A secret, the file that contains it, or a keyring."""
+"""A secret or a credential, the file that contains it, or a keyring."""
 
 
 def file_versions(files: Iterable[Path]) -> list[list[int] | None]:

@@ -3,7 +3,7 @@
 The rules are strict because every client of a listener sees a certificate that is derived from the secret. It can test
 candidates against it offline, as fast as its machines allow. A random secret of 128 bits cannot be found that way; a
 sentence can. The secret is the first line of a file, and is never part of a message. Further lines are secrets that
-are also accepted during a rotation.
+are also accepted during a rotation. Wherever a program only dials, a credential may stand in for the secret.
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ MAX_FILE_BYTES = 4096
 MIN_LENGTH = 22
 """22 characters of base64 are 132 bits."""
 MIN_BITS = 80
+CREDENTIAL_PREFIXES = ("laila-read.", "laila-write.")
+_CREDENTIAL = re.compile(r"laila-(read|write)(\.[0-9a-f]{64}){3}")
 _ADVICE = "make one with `laila secret new` (or uuid.uuid4().hex) and give it to all nodes as a file"
 _COMMON_WORDS = re.compile(
     r"pass(word|wort|phrase)|secret|letmein|qwert|asdf|admin|welcome|changeme|change-me|example|laila|hunter2|"
@@ -65,6 +67,11 @@ def check_secret(secret: object) -> str:
     """Return the secret if it is strong. Raises WeakSecret, which never shows the secret."""
     if not isinstance(secret, str) or not secret:
         raise WeakSecret(f"no shared secret was given; {_ADVICE}")
+    if secret.strip().startswith(CREDENTIAL_PREFIXES) and not _CREDENTIAL.fullmatch(secret):
+        raise WeakSecret(
+            "the credential is cut short or has extra characters; give one line of `laila secret credential`, "
+            "without white space"
+        )
     reason = weakness(secret)
     if reason is not None and weakness(secret.strip()) is None:
         raise WeakSecret(f"the shared secret is too weak: {reason}; remove that with .strip()")

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from laila.common.clock import Pace
-from laila.common.keyring import RELOAD_INTERVAL, Keyring, ReloadingKeyring
+from laila.common.keyring import RELOAD_INTERVAL, Keyring, ReloadingKeyring, Role, role_of
 from laila.errors import BadConfig, LailaError
 from laila.node.http import Route
 from laila.node.status import json_response
@@ -48,6 +48,9 @@ class NodeSecrets:
         except BadConfig as error:
             own = str(error).startswith(tuple(f"{config.secret_file.absolute()}{end}" for end in " :"))
             raise config.problem("secret_file" if own else "also_accept", str(error)) from error
+        if any(role_of(secret) is not Role.NODE for secret in self._files.secrets):
+            setting = "also_accept" if role_of(self._files.own) is Role.NODE else "secret_file"
+            raise config.problem(setting, "it contains a credential; a node needs the cluster's secret")
         # Copies, so that no thread that serves a request waits for the files.
         self.keyring = Keyring(self._files.secrets)
         self.trusted = Keyring(self.keyring.secrets)

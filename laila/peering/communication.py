@@ -192,7 +192,7 @@ class Communication(Completable):
         """Start a listener and return it. Afterwards `protocol.port` is the bound port.
 
         Raises:
-            BadConfig: The address cannot be bound, or the listener was already added.
+            BadConfig: The address cannot be bound, the listener was already added, or its secret is a credential.
             Unreachable: The host name does not resolve.
         """
         if protocol in self._listeners:
@@ -258,7 +258,7 @@ class Communication(Completable):
         Args:
             host: The node's host name or IP address.
             port: The node's port.
-            secret: The shared secret that this node proves, as for `laila.add_peer`.
+            secret: The secret or credential that this node proves, as for `laila.add_peer`.
             also_accept: Other secrets that the listener may prove instead.
             timeout: The maximum time to wait, in seconds. The default is `Limits.connect_timeout` plus 2 seconds.
         """
@@ -465,6 +465,8 @@ class Communication(Completable):
     # ---- links' owner ----
 
     def authenticated(self, link: Link) -> None:
+        source = self._links.get(link)
+        link.identify(() if source is None else source.context.keyring.secrets)
         # A node that has dialed itself learns that from the hello.
         if link.peer_id != self.identity.node_id and not self._admits(link, link.peer_id):
             raise AuthenticationFailed(f"node {link.peer_id} is not in this node's list of allowed nodes")

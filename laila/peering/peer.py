@@ -14,6 +14,7 @@ from laila.codec import Buffer, Encoded
 from laila.common.display.formatting import plain, size
 from laila.common.display.prompt import Facts, HtmlRepr
 from laila.common.ids import has_name, resolve_ids
+from laila.common.keyring import Role
 from laila.common.limits import Limits
 from laila.common.mutex import new_mutex
 from laila.errors import (
@@ -433,11 +434,18 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
         return self._peers.copy().values()
 
     def named(self, target: str) -> Peer:
-        """Return the peer with this id or name. Raises UnknownPeer if there is none, or if the name is ambiguous."""
+        """Return the peer with this id or name. Raises UnknownPeer if there is none, or if the name is ambiguous.
+
+        A peer that has only a credential is found by its id alone, since it could take the name of a node.
+        """
         peer = self._peers.get(target)
         if peer is not None:
             return peer
-        claimants = [peer for peer in list(self._peers.values()) if has_name(peer.name, target)]
+        claimants = [
+            peer
+            for peer in list(self._peers.values())
+            if has_name(peer.name, target) and peer.last_link is not None and peer.last_link.role is Role.NODE
+        ]
         matches = [peer for peer in claimants if self._trusts_name_of(peer.global_id)]
         if claimants and not matches:
             raise UnknownPeer(

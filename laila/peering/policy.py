@@ -548,7 +548,7 @@ def listen(
         closed; you need not keep a reference to it.
 
     Raises:
-        BadConfig: The address is malformed or cannot be bound.
+        BadConfig: The address is malformed or cannot be bound, or the secret is only a credential.
         Unreachable: The host name does not resolve.
         WeakSecret: The secret is too easy to guess. `laila.new_secret()` generates a strong one.
     """
@@ -570,8 +570,8 @@ def add_peer(
 
     Args:
         uri: The node's address: "host:port", "[::1]:port" or "tcp://host:port".
-        secret: The shared secret, or the `Path` of its file. Defaults to the file in LAILA_SECRET_FILE. A file is read
-            again when it changes, so the link survives a rotation.
+        secret: The shared secret or a credential from `laila secret credential`, or the `Path` of its file. Defaults to
+            the file in LAILA_SECRET_FILE. A file is read again when it changes, so the link survives a rotation.
         timeout: The maximum time to wait, in seconds. The default is `Limits.connect_timeout` plus 2 seconds.
         failover: If this node is lost, send its calls to whichever node answers at the address next. Use it for a load
             balancer, and only with pools that all nodes behind it share, such as a replicated pool. Calls wait up to

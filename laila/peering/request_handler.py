@@ -23,6 +23,7 @@ from laila.codec import Buffer, Encoded
 from laila.common.activity import Abandoned, Activity
 from laila.common.buffers import MAP_FROM, counted
 from laila.common.ids import resolve_ids
+from laila.common.keyring import Role
 from laila.common.limits import Limits
 from laila.common.stats import Stats
 from laila.errors import (
@@ -121,6 +122,8 @@ class RequestHandler:
         """
         started = time.perf_counter()
         values: list[Any] = []
+        if link.role is Role.READ and op in WRITES:
+            return values
         try:
             pool = self.memory.pool(name or ALPHA)
             if self.access.rules:
@@ -160,7 +163,7 @@ class RequestHandler:
                 )
             if next_hop is link:
                 raise UnknownPeer(f"{target!r} is the caller itself; name another node")
-            envelope = pack_call(op, pool, arguments, ["from", link.peer_id, link.peer.name])
+            envelope = pack_call(op, pool, arguments, ["from", link.peer_id, link.peer.name, int(link.role)])
             if waits:
                 activity.on_abandon = partial(next_hop.cancel, relay)
             # Without ids: the asking node keeps the order of its own calls.
@@ -185,6 +188,8 @@ class RequestHandler:
                 return
             else:
                 nickname, pool = self.memory.find(name)
+                if op in WRITES and (route is not None or link.role is Role.READ):
+                    _caller(link, route).require(Role.WRITE, f"write to pool {nickname!r}")
                 if self.access.rules:
                     self.access.check(_caller(link, route), nickname, write=op in WRITES)
                 if may_block(pool) or (op is KEYS and (arguments is not None or pool._expiry.in_use)):
@@ -216,9 +221,11 @@ class RequestHandler:
             request, name = VersionedRequest.from_wire(call[3], buffers)
             nickname, pool = self.memory.find(name)
             check_key(request.key)
-            check_access = partial(self.access.check, _caller(link, call[2]), nickname)
+            caller = _caller(link, call[2])
+            check_access = partial(self.access.check, caller, nickname)
             check_access(write=False)  # the outcome of a conditional write tells about the entry too
             if request.do == WRITE:
+                caller.require(Role.WRITE, f"write to pool {nickname!r}")
                 check_access(write=True)
         except LailaError as error:
             self.stats.served(_NAMES[INVOKE], time.perf_counter() - started, error)
@@ -326,7 +333,8 @@ class RequestHandler:
                 "kind": pool.kind,
                 "durable": pool.capabilities.durable,
                 "read": self.access.allowed(caller.node_id, caller.name, nickname, False),
-                "write": self.access.allowed(caller.node_id, caller.name, nickname, True),
+                "write": caller.role >= Role.WRITE
+                and self.access.allowed(caller.node_id, caller.name, nickname, True),
             }
             for nickname, pool in self.memory.pools.items()
         ]
@@ -379,9 +387,11 @@ def _stored(error: Exception | None) -> Out:
     return pack(1), ()
 
 
-def _caller(link: Multiplexer, route: list[str] | None) -> Caller:
+def _caller(link: Multiplexer, route: list[Any] | None) -> Caller:
     assert link.peer is not None
-    return Caller(link.peer_id, link.peer.name, None if route is None else (route[1], route[2]))
+    if route is None:
+        return Caller(link.peer_id, link.peer.name, None, link.role)
+    return Caller(link.peer_id, link.peer.name, (route[1], route[2]), min(link.role, Role(route[3])))
 
 
 def _keys_of(op: Opcode, arguments: Any) -> Sequence[str]:

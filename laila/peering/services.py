@@ -5,8 +5,8 @@ Access rules say which pools a peer may read or write. There is one rule per lin
     allow PEER read,write POOL      allow * read durable
     deny PEER POOL                  deny * private
 
-PEER is a node id or `*`; POOL is a nickname or `*`. Without rules every peer may use every pool, since every peer knows
-the secret. A peer proves its id but chooses its name, so only `deny` accepts a name, as a guard against mistakes.
+PEER is a node id or `*`; POOL is a nickname or `*`. Without rules every peer may use every pool, as far as its role
+allows. A peer proves its id but chooses its name, so only `deny` accepts a name, as a guard against mistakes.
 
 A service is a function. It takes one map of plain values (the types of msgpack) and buffers, and returns the same;
 buffers are sent without a copy. Services run in their own worker threads, so that a slow service delays no pool. Access

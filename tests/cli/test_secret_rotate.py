@@ -10,8 +10,10 @@ import pytest
 from laila.cli.secret import rotation
 from laila.cli.secret.deployments import LocalDeployment, LocalSecretFile, run_tool
 from laila.cli.secret.report import SecretReport, fingerprints
+from laila.common.keyring import Role
 from laila.common.secret import new_secret, read_secrets
 from laila.errors import BadConfig, DeadlineExceeded, Unreachable
+from laila.peering.transport.authorities import credential
 
 OLD = new_secret()
 
@@ -44,7 +46,10 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
 def rotate(files: list[Path], overrides: SecretReport | None = None, *, force: bool = False) -> None:
     nodes = InstantNodes(list(map(str, files)))
     nodes.overrides = overrides
-    rotation.SecretRotation(nodes, [], files[0].with_name("old"), 0, 0, force, lambda line: None).run()
+    credentials = list(map(LocalSecretFile, sorted(files[0].parent.glob("*-credential"))))
+    rotation.SecretRotation(
+        nodes, credentials, files[0].with_name("old"), 0, 0, force, lambda line: None
+    ).run()
 
 
 @pytest.mark.parametrize("writes", range(1, 6))
@@ -68,6 +73,37 @@ def test_it_resumes_with_the_same_new_secret(
     rotate(files)
     assert list(map(read_secrets, files)) == [[written[0][1]]] * 2
     assert files[0].stat().st_ino == inode, "a bind mount follows"
+
+
+@pytest.mark.parametrize("writes", range(1, 12))
+def test_credentials_follow_after_any_interruption(
+    files: list[Path], monkeypatch: pytest.MonkeyPatch, writes: int
+) -> None:
+    held = {role: files[0].with_name(f"{role.name}-credential") for role in (Role.READ, Role.WRITE)}
+    for role, file in held.items():
+        file.write_text(credential(OLD, role))
+    write, written = LocalSecretFile.write, []
+
+    def interrupted(self: LocalSecretFile, secrets: Sequence[str]) -> None:
+        write(self, secrets)
+        written.append(secrets)
+        if len(written) == writes:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(LocalSecretFile, "write", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        rotate(files)
+    rotate(files)
+    new = written[0][1]
+    assert list(map(read_secrets, files)) == [[new]] * 2
+    assert [read_secrets(file) for file in held.values()] == [[credential(new, role)] for role in held]
+
+
+def test_the_credential_of_another_cluster_is_not_replaced(files: list[Path]) -> None:
+    files[0].with_name("other-credential").write_text(credential(new_secret(), Role.READ))
+    with pytest.raises(BadConfig, match="other-credential is not derived"):
+        rotate(files)
+    assert files[0].read_text() == OLD
 
 
 @pytest.mark.parametrize(

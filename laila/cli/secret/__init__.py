@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from laila.cli.command import UsageError, command, group, option, timeout_option
 from laila.cli.output import address_of, print_result
 from laila.cli.secret.report import SecretReport, node_report
-from laila.common.keyring import command_keyring
+from laila.common.keyring import Role, command_keyring
 from laila.common.secret import new_secret
 from laila.errors import BadConfig
 
@@ -52,6 +52,31 @@ _NEEDS = {
 def new(arguments: argparse.Namespace) -> None:
     secret = new_secret()
     print_result(arguments, {"secret": secret}, secret)
+
+
+def _role_argument(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("role", choices=("read", "write"), help="only read, or read and write")
+
+
+@command(
+    "Print a credential for applications, which use it in place of the secret. It can connect to the\n"
+    "nodes and use their pools and stores, but cannot be a node or change the members.\n"
+    "During a rotation there is one line for each secret.",
+    "examples:\n  laila secret credential write --secret-file secret > credential && chmod 600 credential\n"
+    "  kubectl exec laila-0 -- laila secret credential read",
+    _role_argument,
+    option("--secret-file FILE", "the secret of the cluster (or LAILA_SECRET_FILE)"),
+    summary="print a read-only or read-write credential for applications",
+    json='print {"credentials": ["…"]}',
+)
+def credential(arguments: argparse.Namespace) -> None:
+    from laila.peering.transport import authorities
+
+    role = Role[arguments.role.upper()]
+    lines = [
+        authorities.credential(secret, role) for secret in command_keyring(arguments.secret_file).secrets
+    ]
+    print_result(arguments, {"credentials": lines}, "\n".join(lines))
 
 
 @command(
@@ -109,7 +134,7 @@ def _deployment_options(parser: argparse.ArgumentParser) -> None:
     option("--remote-laila COMMAND", "how to run laila on the hosts (default: from PATH or /opt/laila/bin)"),
     option(
         "--secret-file [HOST:]FILE",
-        "another copy of the secret to change, such as a program's or your own; may be repeated",
+        "another copy of the secret or of a credential to change, such as a program's; may be repeated",
         action="append",
         default=[],
     ),
@@ -172,6 +197,8 @@ def _rotation_lines(result: dict[str, Any]) -> Iterator[str]:
     yield from (f"skipped: {one}" for one in result["skipped"])
     yield f"rotated the secret of {', '.join(result['nodes'])} in {result['seconds']:g} s"
     yield f"the new secret is in {', '.join(result['written'])}; back it up"
+    if result["credentials"]:
+        yield f"the new credentials are in {', '.join(result['credentials'])}"
     yield f"the old secret, under which earlier backups are signed, was written to {result['old_secret_file']}"
 
 
@@ -202,7 +229,7 @@ def _status_lines(report: SecretReport) -> Iterator[str]:
 
 GROUP = group(
     "secret",
-    "Generate or rotate the secret that all nodes of a cluster share.",
+    "Generate or rotate the secret that all nodes of a cluster share, and derive credentials from it.",
     None,
-    [new, rotate, status, renew],
+    [new, credential, rotate, status, renew],
 )

@@ -24,6 +24,7 @@ from laila.common.system.durable_files import fsync, reported
 from laila.errors import BadConfig, ProtocolError, Unreachable, VersionMismatch
 
 COMMAND_TIMEOUT = 60.0
+_CREDENTIALS = ("read-credential", "write-credential")
 _STATUS = ("laila", "secret", "status", "--json")
 
 
@@ -68,7 +69,7 @@ def _lines(secrets: Sequence[str]) -> str:
 
 
 class SecretCopy(ABC):
-    """One place where the cluster's secrets are stored. Its `str` names it."""
+    """One place where the cluster's secrets, or the credentials of one role, are stored. Its `str` names it."""
 
     @abstractmethod
     def read(self) -> Sequence[str]:
@@ -138,6 +139,10 @@ class DeployedNodes(ABC):
     def copy_of(self, node: str, files: Sequence[str]) -> SecretCopy:
         """Return what must be written to change these files of a node. Raises BadConfig."""
 
+    def credentials(self) -> Sequence[SecretCopy]:
+        """Return the credentials that this kind of deployment hands to applications."""
+        return ()
+
     def hasten(self) -> None:  # noqa: B027  # most files need no help
         """Make a written secret reach the nodes sooner."""
 
@@ -189,10 +194,14 @@ class ComposeDeployment(DeployedNodes):
 
     def __init__(self) -> None:
         ids = run_tool("docker", "compose", "ps", "--all", "--quiet").split()
-        self._mounts = {
-            container["Name"].lstrip("/"): container["Mounts"]
+        nodes = [
+            container
             for container in (json.loads(run_tool("docker", "inspect", *ids)) if ids else ())
             if "laila node" in " ".join([container["Path"], *container["Args"]])
+        ]
+        self._mounts = {node["Name"].lstrip("/"): node["Mounts"] for node in nodes}
+        self._directories = {
+            node["Config"]["Labels"]["com.docker.compose.project.working_dir"] for node in nodes
         }
         if not self._mounts:
             raise BadConfig(
@@ -214,6 +223,10 @@ class ComposeDeployment(DeployedNodes):
                     Path(mount["Source"], file.relative_to(mount["Destination"])).resolve()
                 )
         raise BadConfig(f"{file} in {node} is not mounted from this machine; define the secret with `file:`")
+
+    def credentials(self) -> Sequence[SecretCopy]:
+        files = (Path(directory, f"{name}.txt") for directory in self._directories for name in _CREDENTIALS)
+        return [LocalSecretFile(file.resolve()) for file in files if file.is_file()]
 
 
 @dataclass(frozen=True)
@@ -255,7 +268,11 @@ class KubernetesSecret(SecretCopy):
         if self._owners and not self._store_command:
             raise BadConfig(
                 f"{self} belongs to {self._owners[0]}, which would undo a change; "
-                "pass --store-command with a command that writes to your secret store"
+                + (
+                    "let nothing else manage the Secret of a credential"
+                    if self._name.endswith(_CREDENTIALS)
+                    else "pass --store-command with a command that writes to your secret store"
+                )
             )
         values = (base64.b64decode(found.get("data", {}).get(key) or "") for key in self.KEYS)
         return b"\n".join(values).decode(errors="replace").split()
@@ -307,6 +324,15 @@ class KubernetesDeployment(DeployedNodes):
             f"{node} must mount a Secret as a directory, without subPath, and name its keys `secret` and "
             "`also-accept` in LAILA_SECRET_FILE and LAILA_ALSO_ACCEPT"
         )
+
+    def credentials(self) -> Sequence[SecretCopy]:
+        names = [f"{self._name}-{name}" for name in _CREDENTIALS]
+        found = run_tool(*self._kubectl.argv("get", "secret", *names, "--ignore-not-found", "--output=name"))
+        return [
+            self._secrets.setdefault(name, KubernetesSecret(self._kubectl, name, None))
+            for name in names
+            if f"secret/{name}" in found.split()
+        ]
 
     def hasten(self) -> None:
         """A kubelet refreshes the volumes of a pod that has changed. This includes the pods of programs."""

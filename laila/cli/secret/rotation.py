@@ -19,10 +19,12 @@ from typing import Any
 
 from laila.cli.secret.deployments import DeployedNodes, LocalSecretFile, SecretCopy
 from laila.cli.secret.report import SecretReport, fingerprints
+from laila.common.keyring import Role, role_of
 from laila.common.secret import new_secret, weakness
 from laila.common.system.durable_files import fsync, reported
 from laila.common.system.home import expanded
 from laila.errors import BadConfig, ConditionFailed, DeadlineExceeded, LailaError, Unreachable
+from laila.peering.transport.authorities import credential
 
 ROUNDS = ("accept the new secret too", "use the new secret", "retire the old secret")
 POLL_INTERVAL = 1.0
@@ -47,13 +49,31 @@ def _tagged(random: str, old: str) -> str:
     return random + hmac.digest(random.encode(), old.encode(), "sha256").hex()[:_TAG_LENGTH]
 
 
-def _stages(old: str, new: str) -> list[tuple[str, ...]]:
-    """The secrets before the rotation, and after each round."""
+def _stages(old: str, new: str, role: Role = Role.NODE) -> list[tuple[str, ...]]:
+    """What a role holds before the rotation, and after each round."""
+    old, new = credential(old, role), credential(new, role)
     return [(old,), (old, new), (new, old), (new,)]
 
 
-def _position(contents: Mapping[SecretCopy, tuple[str, ...]]) -> tuple[str, str, int]:
+def _position(
+    contents: Mapping[SecretCopy, tuple[str, ...]], roles: Mapping[SecretCopy, Role]
+) -> tuple[str, str, int]:
     """Return the old secret, the new one, and the last round that was begun. Raises BadConfig."""
+    old, new, begun = _secret_position(
+        {copy: one for copy, one in contents.items() if roles[copy] is Role.NODE}
+    )
+    for copy, content in contents.items():
+        stages = _stages(old, new, roles[copy])
+        if content not in stages:
+            raise BadConfig(
+                f"nothing was changed: the credential in {copy} is not derived from the secret of these nodes; "
+                "replace it with the output of `laila secret credential`"
+            )
+        begun = max(begun, stages.index(content))
+    return old, new, begun
+
+
+def _secret_position(contents: Mapping[SecretCopy, tuple[str, ...]]) -> tuple[str, str, int]:
     found = set(contents.values())
     secrets = {secret for content in found for secret in content}
     if len(secrets) == len(found) == 1:
@@ -93,8 +113,10 @@ class SecretRotation:
                 f"nothing was changed, because every node must take part: {'; '.join(problems)}"
             )
         own = {node: self.deployment.copy_of(node, report["files"]) for node, report in reports.items()}
-        copies = list(dict.fromkeys([*own.values(), *self.other_copies]))
-        old, new, begun = _position({copy: _read(copy) for copy in copies})
+        copies = list(dict.fromkeys([*own.values(), *self.other_copies, *self.deployment.credentials()]))
+        contents = {copy: _read(copy) for copy in copies}
+        roles = {copy: role_of(content[0]) if content else Role.NODE for copy, content in contents.items()}
+        old, new, begun = _position(contents, roles)
         stages = _stages(old, new)
         if begun:
             self.progress(f"continuing the rotation that stopped in round {begun}")
@@ -107,12 +129,15 @@ class SecretRotation:
         skipped: list[str] = []
         for number in range(begun or 1, len(stages)):
             self.progress(f"round {number} of {len(ROUNDS)}: {ROUNDS[number - 1]}")
-            for copy in copies:
-                _write(copy, stages[number], expected=stages[: number + 1])
+            # To continue after an interruption, each credential must be derivable from a secret that is still stored.
+            for copy in sorted(copies, key=roles.__getitem__, reverse=number == 1):
+                held = _stages(old, new, roles[copy])
+                _write(copy, held[number], expected=held[: number + 1])
             skipped += self._wait(stages[number], skipped)
         return {
             "nodes": list(reports),
-            "written": list(map(str, copies)),
+            "written": [str(copy) for copy in copies if roles[copy] is Role.NODE],
+            "credentials": [str(copy) for copy in copies if roles[copy] is not Role.NODE],
             "old_secret_file": str(saved),
             "resumed": bool(begun),
             "skipped": skipped,

@@ -1,19 +1,25 @@
 """Which secrets the other side of a link has proved: one in the handshake, and any number later.
 
 TLS checks a secret only once. When the secrets of either side change, it sends a proof of each over the open link. So a
-link outlives a rotation if both sides follow it, and ends when the last secret that it proved is retired.
+link outlives a rotation if both sides follow it, and ends when the last secret that it proved is retired. The
+handshake decides the other side's role, and only proofs of that role count. A proof is a signature, so that a
+credential can verify those of a node but cannot make them.
 """
 
 from __future__ import annotations
 
-import hmac
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from laila.common.keyring import Role
+from laila.errors import AuthenticationFailed
+from laila.peering.transport.authorities import authority_key, signed_by
 from laila.peering.transport.tls import issued_under
 
 SCHEME = b"laila link proof, version 1\0"
-PROOF_SIZE = 32
+PROOF_SIZE = 64
+MAX_PROOFS = 16
+"""Further proofs are ignored, because each costs a verification."""
 
 
 @dataclass(slots=True, repr=False)
@@ -28,24 +34,36 @@ class LinkCredentials:
     """A value that only this TLS connection has, so that a proof is worthless on any other."""
     received: bytes = b""
     """The latest proofs of the other side, that of its own secret first."""
+    role: Role = Role.READ
+    """The role of the other side."""
+
+    def identify(self, secrets: Sequence[str]) -> None:
+        """Set `role` by the authority that issued the certificate. Raises AuthenticationFailed."""
+        for role in [Role.NODE] if self.dialed else reversed(Role):
+            if any(issued_under(self.certificate, secret, role) for secret in secrets):
+                self.role = role
+                return
+        raise AuthenticationFailed(
+            "the certificate was not issued under an accepted secret; give both sides the current secret file"
+        )
 
     def proofs(self, secrets: Iterable[str]) -> bytes:
         """Return this side's proofs of these secrets."""
-        return b"".join(self._proof(secret, self.dialed) for secret in secrets)
+        return b"".join(authority_key(secret).sign(self._message(self.dialed)) for secret in secrets)
 
     def knows(self, secret: str) -> bool:
-        """Return whether the other side has proved this secret."""
-        offsets = range(0, len(self.received), PROOF_SIZE)
-        return self._proved(secret, offsets) or issued_under(self.certificate, secret)
+        """Return whether the other side has proved this secret, or its credential for the link's role."""
+        return self._proved(secret, MAX_PROOFS) or issued_under(self.certificate, secret, self.role)
 
     def uses(self, secret: str) -> bool:
         """Return whether this is the secret with which the other side connects and signs."""
-        return self._proved(secret, [0]) if self.received else issued_under(self.certificate, secret)
+        return self._proved(secret, 1) if self.received else issued_under(self.certificate, secret, self.role)
 
-    def _proved(self, secret: str, offsets: Iterable[int]) -> bool:
-        expected = self._proof(secret, not self.dialed)
-        return any(hmac.compare_digest(self.received[at : at + PROOF_SIZE], expected) for at in offsets)
+    def _proved(self, secret: str, count: int) -> bool:
+        proofs, message = self.received[: count * PROOF_SIZE], self._message(not self.dialed)
+        offsets = range(0, len(proofs), PROOF_SIZE)
+        return any(signed_by(secret, self.role, proofs[at : at + PROOF_SIZE], message) for at in offsets)
 
-    def _proof(self, secret: str, by_dialer: bool) -> bytes:
-        # Without the role, a peer could return the proof that it has just received.
-        return hmac.digest(secret.encode(), SCHEME + bytes([by_dialer]) + self.binding, "sha256")
+    def _message(self, by_dialer: bool) -> bytes:
+        # Without the direction, a peer could return the proof that it has just received.
+        return SCHEME + bytes([by_dialer]) + self.binding

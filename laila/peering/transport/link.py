@@ -15,6 +15,7 @@ from typing import Protocol
 
 from laila import errors
 from laila.common.buffers import ReceiveBudget
+from laila.common.keyring import Role
 from laila.common.limits import Limits
 from laila.errors import (
     AuthenticationFailed,
@@ -158,6 +159,11 @@ class Link(Multiplexer):
 
     # ---- secrets ----
 
+    def identify(self, secrets: tuple[str, ...]) -> None:
+        """Find the other side's role. This side's secrets may have changed since the connection was made."""
+        self.credentials.identify((*self.credentials.secrets, *secrets))
+        self.role = self.credentials.role
+
     def require_secret(self, secrets: tuple[str, ...]) -> None:
         """Raise AuthenticationFailed if this side's secrets have changed, and the other side has proved none."""
         if secrets != self.credentials.secrets and not any(map(self.credentials.knows, secrets)):
@@ -196,7 +202,8 @@ class Link(Multiplexer):
                 return
             # The answers must not include more bodies than this node accepts at once.
             max_requests = min(hello.max_requests, self._limits.max_requests)
-            self.peer = hello._replace(max_requests=max_requests)
+            listen = hello.listen if self.role is Role.NODE else ""  # or it could claim a node's address
+            self.peer = hello._replace(max_requests=max_requests, listen=listen)
             self._batch_limit = max_requests
             self.state = LinkState.OPEN
             if not self.dialed:

@@ -20,6 +20,7 @@ from typing import Any, Protocol
 from laila.codec import Buffer
 from laila.common.activity import Activity
 from laila.common.buffers import ReceiveBudget
+from laila.common.keyring import Role
 from laila.common.limits import Limits
 from laila.errors import (
     Busy,
@@ -77,7 +78,7 @@ class Multiplexer(Channel):
     __slots__ = (
         "_accepted", "_answering", "_batch_limit", "_budget", "_burst", "_checked_at", "_limits", "_order",
         "_progressed_at", "_receipts", "_receiving_since", "_renewed", "_served", "_server", "activities", "address",
-        "errors", "peer", "peer_id", "pending", "requests_out", "round_trips", "serving", "state",
+        "errors", "peer", "peer_id", "pending", "requests_out", "role", "round_trips", "serving", "state",
     )  # fmt: skip
 
     def __init__(
@@ -95,6 +96,8 @@ class Multiplexer(Channel):
         self.address = address
         self.state = LinkState.HANDSHAKE
         self.peer_id = ""
+        self.role = Role.READ
+        """What the other side has proved in the handshake."""
         self.peer: Hello | None = None
         self._server = server
         self._burst = False

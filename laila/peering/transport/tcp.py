@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Self
 
 from laila.common.host_port import format_address
-from laila.common.keyring import Keyring, Secret, keyring_of
+from laila.common.keyring import Keyring, Role, Secret, keyring_of, role_of
 from laila.common.secret import new_secret
 from laila.errors import BadConfig, Unreachable
 from laila.peering.transport.identity import Identity
@@ -168,6 +168,8 @@ class ServerSocket:
         accepted: Callable[[socket.socket, str, ServerSocket], None],
         has_room: Callable[[], bool],
     ) -> None:
+        if role_of(protocol.secret) is not Role.NODE:
+            raise BadConfig("a credential can only dial; to listen, give the cluster's secret")
         self.protocol = protocol
         self.context = ContextCache(identity, protocol._keyring, server=True)
         self.context()  # a wrong secret or clock must fail here, not at the first connection

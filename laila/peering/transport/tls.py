@@ -1,8 +1,8 @@
 """Mutual TLS 1.3 from a shared secret: certificates, contexts and the encrypted stream.
 
-secret -> HKDF-SHA256 -> Ed25519 key of a certificate authority, the same for all nodes with that secret. Each node
-issues a short-lived leaf certificate for its own identity key under that authority, and both sides verify strictly. Of
-the data derived from the secret, only the authority's *public* key and the proofs of credentials.py leave the process.
+Each process issues a short-lived leaf certificate for its own identity key under the authority of its role
+(authorities.py), and both sides verify strictly. A listener accepts all three authorities, and a dialer only that of
+the nodes. Of the data derived from the secret, only *public* keys and signatures leave the process.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
-from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from laila.common.ids import node_id
+from laila.common.keyring import Role
 from laila.errors import AuthenticationFailed
+from laila.peering.transport.authorities import authority_key, public_keys, signed_by
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.pollers import forced
 
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from laila.peering.wire.frames import Event
     from laila.peering.wire.session import Session
 
-SCHEME = b"laila peering authority, version 1"
 LEAF_LIFETIME = datetime.timedelta(days=7)
 BACKDATE = datetime.timedelta(hours=1)
 """The largest difference between the clocks of two nodes."""
@@ -46,25 +45,32 @@ _SEND_ROUNDS = 32
 _CA_NAME = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "laila peers")])
 
 
-def authority_key(secret: str) -> Ed25519PrivateKey:
-    """The authority's key, derived from the secret."""
-    seed = HKDF(algorithm=hashes.SHA256(), length=32, salt=SCHEME, info=b"ed25519 seed").derive(
-        secret.encode()
-    )
-    return Ed25519PrivateKey.from_private_bytes(seed)
-
-
 def authority(secret: str) -> tuple[Ed25519PrivateKey, x509.Certificate]:
-    """The authority's key and certificate. All nodes get the same bytes (Ed25519 is deterministic)."""
+    """The key and certificate of the holder's authority. All holders get the same bytes (Ed25519 is deterministic)."""
     key = authority_key(secret)
-    public = key.public_key()
-    certificate = (
+    return key, _trust_anchor(key.public_key(), key)
+
+
+def _trust_anchor(public: Ed25519PublicKey, signer: Ed25519PrivateKey) -> x509.Certificate:
+    """An authority's certificate. Any key may sign it: a trust anchor only carries a name and a key (RFC 5280, 6.1)."""
+    return (
         _certificate(_CA_NAME, public, _CA_FROM, _CA_UNTIL, ca=True)
         .serial_number(1)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
-        .sign(key, None)
+        .sign(signer, None)
     )
-    return key, certificate
+
+
+@functools.lru_cache(maxsize=64)
+def _trust_anchors(secret: str, server: bool) -> str:
+    """The authorities that one side accepts, as PEM."""
+    signer = authority_key(secret)
+    anchors = (
+        _trust_anchor(Ed25519PublicKey.from_public_bytes(key), signer)
+        for role, key in public_keys(secret).items()
+        if server or role is Role.NODE
+    )
+    return "".join(one.public_bytes(serialization.Encoding.PEM).decode() for one in anchors)
 
 
 def issue_leaf(
@@ -122,7 +128,7 @@ def make_context(
     identity: Identity, secret: str, also_accept: Sequence[str] = (), *, server: bool
 ) -> ssl.SSLContext:
     """Create the TLS context for one side. `also_accept` lists additional secrets to accept during a rotation."""
-    leaf, ca = issue_leaf(identity, secret)
+    leaf, _ = issue_leaf(identity, secret)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False  # a node is identified by its key, not by its address
@@ -131,9 +137,8 @@ def make_context(
     context.options |= ssl.OP_NO_COMPRESSION | ssl.OP_NO_TICKET
     if server:
         context.num_tickets = 0
-    authorities = [ca, *(authority(other)[1] for other in also_accept)]
     context.load_verify_locations(
-        cadata="".join(one.public_bytes(serialization.Encoding.PEM).decode() for one in authorities)
+        cadata="".join(_trust_anchors(one, server) for one in (secret, *also_accept))
     )
     load = _load_from_memory if os.access(_DESCRIPTORS, os.F_OK) and not forced() else _load_encrypted
     load(context, leaf.public_bytes(serialization.Encoding.PEM), identity)
@@ -186,14 +191,10 @@ def peer_identity(der: bytes | None) -> str:
 
 
 @functools.lru_cache(maxsize=4096)
-def issued_under(der: bytes, secret: str) -> bool:
-    """Return whether the authority of this secret signed the certificate."""
+def issued_under(der: bytes, secret: str, role: Role) -> bool:
+    """Return whether this secret's authority for the role signed the certificate itself."""
     leaf = x509.load_der_x509_certificate(der)
-    try:
-        authority_key(secret).public_key().verify(leaf.signature, leaf.tbs_certificate_bytes)
-    except InvalidSignature:
-        return False
-    return True
+    return signed_by(secret, role, leaf.signature, leaf.tbs_certificate_bytes)
 
 
 class TlsStream:

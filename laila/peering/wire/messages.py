@@ -1,8 +1,8 @@
 """The content of frames: hello, requests, answers and errors, as msgpack, checked when received.
 
 A request's envelope is `[op, pool, route, arguments]`. `route` is nil, `["to", peer]` (relay this request to that peer
-of yours) or `["from", id, name]` (relayed for that peer). Records stay encoded: their heads are in the envelope, their
-buffers are the message's buffers, and `counts` has the number of buffers of each head (nil: there are none).
+of yours) or `["from", id, name, role]` (relayed for that peer). Records stay encoded: their heads are in the envelope,
+their buffers are the message's buffers, and `counts` has the number of buffers of each head (nil: there are none).
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Hello(NamedTuple):
     max_body: int = 0
 
 
-Call = tuple[Opcode, str | None, list[str] | None, Any]
+Call = tuple[Opcode, str | None, list[Any] | None, Any]
 """An unpacked request: op, pool, route, and the arguments, which `arguments_of` checks."""
 
 
@@ -161,7 +161,7 @@ def unpack_call(envelope: bytes) -> Call:
     if pool is not None and type(pool) is not str:
         raise ProtocolError("the other side sent a pool name that is not a string")
     match route:
-        case None | ["to", str()] | ["to" | "from", str(), str()]:
+        case None | ["to", str()] | ["from", str(), str(), int(1 | 2 | 3)]:
             return op, pool, route, arguments
     raise ProtocolError("the other side sent a route that cannot be read")
 
