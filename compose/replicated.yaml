@@ -7,6 +7,8 @@
 #   docker compose -f compose/replicated.yaml exec node1 laila replicas status
 #   docker compose -f compose/replicated.yaml down --volumes
 #
+# Applications get a credential instead of the secret, as the service `app` does (docs/operate/compose.md, Connect).
+#
 # The secret file is mounted with its owner and mode unchanged, and the nodes read it as uid 10001. For a stricter mode
 # than 644, run as root: chown 10001 compose/secret.txt && chmod 400 compose/secret.txt
 # Set LAILA_SECRET_FILE to use another file, and LAILA_IMAGE to use another image.
@@ -78,6 +80,15 @@ services:
       LAILA_NAME: node3
       LAILA_ADVERTISE: node3:7400
       LAILA_PEERS: node1:7400,node2:7400
+  app: # a pattern for your own services; it starts only with `docker compose run app COMMAND`
+    <<: *node
+    profiles: [app]
+    restart: "no"
+    healthcheck: {disable: true}
+    secrets: [{source: laila_write_credential, target: laila_secret}] # or laila_read_credential
+    environment:
+      LAILA_SECRET_FILE: /run/secrets/laila_secret
+      LAILA_STATE_DIR: /tmp/state
 
 networks:
   peers:
@@ -91,3 +102,8 @@ volumes:
 secrets:
   laila_secret:
     file: ${LAILA_SECRET_FILE:-./secret.txt}
+  # `laila secret rotate --compose` finds these two by their names.
+  laila_write_credential:
+    file: ./write-credential.txt
+  laila_read_credential:
+    file: ./read-credential.txt

@@ -1,5 +1,5 @@
 # Resources common to every cluster. Do not apply this directly: overlays/ add the stores.
-# The Secret `laila-secret` is not among them, so that no apply can undo a rotation.
+# The Secret `laila-secret` and the applications' credentials are not among them, so that no apply can undo a rotation.
 # tests/k8s_manifests/test_chart.py keeps the overlays equal to the chart.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization

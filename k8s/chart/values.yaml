@@ -23,6 +23,7 @@ secret:
   # A Secret of your own, with the keys `secret` and `also-accept` (empty except during a rotation). By default,
   # `helm install` generates NAME-secret, which no upgrade, rollback or uninstall touches.
   # `helm template` and Argo CD never generate one.
+  # Each install and upgrade derives NAME-read-credential and NAME-write-credential from it, for applications.
   existingSecret: ""
 
 # The nodes' environment (docs/operate/node.md). These variables take precedence over those that the chart sets.

@@ -3,10 +3,18 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from api_server import ApiServer
 from rendering import CLUSTERS, OBSERVABILITY, ROOT, Manifests, others, render
+
+
+@pytest.fixture
+def api_server(tmp_path: Path) -> Iterator[ApiServer]:
+    with ApiServer(tmp_path / "kubeconfig") as server:
+        yield server
 
 
 @pytest.fixture(scope="session")

@@ -60,8 +60,10 @@ def helm(major: int = 4) -> Path:
     return Path(tool("conda-forge", f"helm{major}", f"kubernetes-helm={major}").strip()) / "helm"
 
 
-def template(values: Thing, release: str = "laila", major: int = 4, chart: Path = CHART) -> Manifests:
-    """What `helm template` renders. Raises ValueError with Helm's message if the chart refuses."""
+def template(
+    values: Thing, release: str = "laila", major: int = 4, chart: Path = CHART, kubeconfig: Path | None = None
+) -> Manifests:
+    """What `helm template` renders, or with a `kubeconfig` an install. Raises ValueError if the chart refuses."""
     argv = [
         helm(major),
         "template",
@@ -70,6 +72,11 @@ def template(values: Thing, release: str = "laila", major: int = 4, chart: Path 
         f"--namespace={NAMESPACE}",
         "--kube-version=1.27.0",
         "--values=-",
+        *(
+            [f"--kubeconfig={kubeconfig}", "--dry-run=server", "--disable-openapi-validation"]
+            if kubeconfig
+            else []
+        ),
     ]
     done = subprocess.run(argv, input=yaml.safe_dump(values), capture_output=True, text=True, timeout=60)
     if done.returncode:

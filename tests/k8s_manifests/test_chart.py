@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 import yaml
+from api_server import ApiServer
 from policies import HERE, PEERS, config_of
 from policy_network import admits
 from rendering import CHART, NAMESPACE, ROOT, Manifests, Thing, helm, matches, render, template
@@ -45,14 +46,14 @@ def without_helm(value: Any) -> Any:
 
 
 def comparable(manifests: Manifests) -> dict[tuple[str, str], Thing]:
-    """The objects without the test pod, and with the nodes' environment as the kubelet computes it."""
+    """The objects, with the nodes' environment as the kubelet computes it."""
     m = manifests.copy()
     m.node["env"] = m.environment("laila-0", {})
     m.node.pop("envFrom", None)
     return {
         (thing["kind"], thing["metadata"]["name"]): without_helm(thing)
         for thing in m.things
-        if thing["kind"] not in ("ConfigMap", "Pod")
+        if thing["kind"] != "ConfigMap"
     }
 
 
@@ -122,7 +123,7 @@ def test_no_value_is_ignored(file: Path) -> None:
 def test_optional_objects_can_be_left_out() -> None:
     values = {name: {"enabled": False} for name in ("networkPolicy", "podDisruptionBudget")}
     values |= {name: {"create": False} for name in ("rbac", "serviceAccount")}
-    assert {thing["kind"] for thing in template(values).things} == {"StatefulSet", "Service", "Pod"}
+    assert {thing["kind"] for thing in template(values).things} == {"StatefulSet", "Service"}
     shared = template({"topology": "shared-volume", "sharedVolume": {"existingClaim": "mine"}})
     assert not shared.all("PersistentVolumeClaim")
     assert shared.volume_of("/mnt/shared")["persistentVolumeClaim"] == {"claimName": "mine"}
@@ -146,8 +147,8 @@ def test_a_small_cluster_names_only_its_own_pods(count: int) -> None:
     assert f"laila-{count}." not in json.dumps(m.things)
 
 
-def test_two_releases_stay_apart() -> None:
-    shop, other = template(MONITORING, "shop"), template(MONITORING)
+def test_two_releases_stay_apart(api_server: ApiServer) -> None:
+    shop, other = (template(MONITORING, name, kubeconfig=api_server.kubeconfig) for name in ("shop", "laila"))
     assert all(thing["metadata"]["name"].startswith("shop-laila") for thing in shop.things)
     assert not re.search(r"(?<!shop-)laila-(peers|secret|\d\.laila)", json.dumps(shop.things))
 

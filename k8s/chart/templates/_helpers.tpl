@@ -13,6 +13,11 @@
 {{ .Values.secret.existingSecret | default (printf "%s-secret" (include "laila.fullname" .)) }}
 {{- end }}
 
+{{/* Empty under `helm template` and Argo CD. With a cluster, a lookup of a list returns an object even without items. */}}
+{{- define "laila.connected" -}}
+{{ if lookup "apps/v1" "StatefulSet" .Release.Namespace "" }}yes{{ end }}
+{{- end }}
+
 {{- define "laila.serviceAccountName" -}}
 {{ .Values.serviceAccount.name | default (include "laila.fullname" .) }}
 {{- end }}

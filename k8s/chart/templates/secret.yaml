@@ -3,11 +3,12 @@ The Secret is a hook, so it is not part of any revision: a rollback cannot undo 
 with the volumes. It is rendered only if the cluster says that there is none. Without a cluster (`helm template`,
 Argo CD), every rendering would have another secret, and applying it would replace the one in use.
 
-A lookup of a list tells the two cases apart: with a cluster it returns an object, even if that has no items.
+The credentials are hooks too. They are derived from the secret in the cluster, and rendered only if they differ.
 */ -}}
 {{- $name := include "laila.secretName" . -}}
 {{- $namespace := .Release.Namespace -}}
-{{- $connected := lookup "apps/v1" "StatefulSet" $namespace "" -}}
+{{- $connected := include "laila.connected" . -}}
+{{- $data := (lookup "v1" "Secret" $namespace $name).data -}}
 {{- if and $connected (not .Values.secret.existingSecret) (not (lookup "v1" "Secret" $namespace $name)) -}}
 {{- $claim := printf "state-%s-0" (include "laila.fullname" .) -}}
 {{- if lookup "v1" "PersistentVolumeClaim" $namespace $claim -}}
@@ -16,6 +17,7 @@ A lookup of a list tells the two cases apart: with a cluster it returns an objec
     "Nodes with a new secret would not trust the data. Restore the Secret, or name it in secret.existingSecret."
     "To start again without the data, delete the claims.") -}}
 {{- end -}}
+{{- $data = dict "secret" (randBytes 32 | sha256sum | b64enc) -}}
 apiVersion: v1
 kind: Secret
 metadata:
@@ -24,6 +26,29 @@ metadata:
   annotations:
     helm.sh/hook: pre-install,pre-upgrade
 data:
-  secret: {{ randBytes 32 | sha256sum | b64enc | quote }}
+  secret: {{ $data.secret | quote }}
   also-accept: ""
+{{- end }}
+{{- if and $data $data.secret }}
+{{- $secrets := regexFindAll "\\S+" (print (b64dec $data.secret) "\n" (get $data "also-accept" | b64dec)) -1 }}
+{{- range $role := list "read" "write" }}
+{{- $lines := list }}
+{{- range $secrets }}
+  {{- $lines = include "laila.credential" (dict "secret" . "role" $role) | append $lines }}
+{{- end }}
+{{- $wanted := dict "secret" (first $lines | b64enc) "also-accept" (rest $lines | join "\n" | b64enc) }}
+{{- $credential := printf "%s-%s-credential" (include "laila.fullname" $) $role }}
+{{- if not (deepEqual $wanted (lookup "v1" "Secret" $namespace $credential).data) }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $credential }}
+  {{- include "laila.metadata" $ | nindent 2 }}
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+data:
+  {{- toYaml $wanted | nindent 2 }}
+{{- end }}
+{{- end }}
 {{- end }}

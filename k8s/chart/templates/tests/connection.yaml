@@ -1,3 +1,5 @@
+{{- /* `helm template | kubectl apply` would start this pod, and then fail to change it: a pod's spec is immutable. */ -}}
+{{- if include "laila.connected" . -}}
 {{- $name := include "laila.fullname" . -}}
 # `helm test`: uses the cluster as an application does, through DNS and the network policy, with the secret.
 apiVersion: v1
@@ -46,3 +48,4 @@ spec:
         {{- include "laila.volumeMounts" . | nindent 8 }}
   volumes:
     {{- include "laila.volumes" . | nindent 4 }}
+{{- end }}

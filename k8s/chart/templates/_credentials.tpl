@@ -1,0 +1,41 @@
+{{/*
+Derives a credential from the secret, as laila/peering/transport/authorities.py does. Helm has SHA-256 and X.509, but
+no function for HMAC or for public keys. All keys are passed in hex.
+*/}}
+{{- define "laila.credential" -}}
+{{- $key := include "laila.hmac" (list (printf "%x" "laila peering authority, version 1") .secret) -}}
+{{- $seeds := dict -}}
+{{- range list "ed25519" "write" "read" -}}
+  {{- $_ := include "laila.hmac" (list $key (printf "%s seed\x01" .)) | set $seeds . -}}
+{{- end -}}
+{{- $node := include "laila.publicKey" $seeds.ed25519 -}}
+laila-{{ .role }}.{{ $node }}.{{ include "laila.publicKey" $seeds.write }}.{{ get $seeds .role }}
+{{- end }}
+
+{{/* HMAC-SHA256 (RFC 2104) of a list: a key of at most 64 bytes, and a message. */}}
+{{- define "laila.hmac" -}}
+{{- $inner := "" -}}
+{{- $outer := "" -}}
+{{- range $n, $digit := print (first .) (repeat 128 "0") | trunc 128 | splitList "" -}}
+  {{- /* Each string lists the digits 0 to f after an XOR with one half of the pad, 0x36 or 0x5c. */ -}}
+  {{- $at := int (print "0x" $digit) -}}
+  {{- $high := eq (mod $n 2) 0 -}}
+  {{- $inner = index (ternary "32107654ba98fedc" "67452301efcdab89" $high) $at | printf "%s%c" $inner -}}
+  {{- $outer = index (ternary "54761032dcfe98ba" "cdef89ab45670123" $high) $at | printf "%s%c" $outer -}}
+{{- end -}}
+{{- $digest := print (include "laila.bytes" $inner) (last .) | sha256sum -}}
+{{- print $outer $digest | include "laila.bytes" | sha256sum -}}
+{{- end }}
+
+{{/* The public key of an Ed25519 seed, read from a certificate for it. The constants are DER prefixes (RFC 8410). */}}
+{{- define "laila.publicKey" -}}
+{{- $private := print "302e020100300506032b657004220420" . | include "laila.bytes" | b64enc -}}
+{{- $pem := printf "-----BEGIN %[1]s-----\n%[2]s\n-----END %[1]s-----\n" "PRIVATE KEY" $private -}}
+{{- $certificate := regexReplaceAll "-----.*-----|\n" (genCAWithKey "laila" 1 $pem).Cert "" | b64dec | printf "%x" -}}
+{{- regexFind "302a300506032b6570032100.{64}" $certificate | trunc -64 | required "Helm made no Ed25519 key" -}}
+{{- end }}
+
+{{/* Decodes hex, as the percent escapes of a URL's path. */}}
+{{- define "laila.bytes" -}}
+{{- (regexReplaceAll ".." . "%${0}" | print "file:///x" | urlParse).path | trimPrefix "/x" -}}
+{{- end }}

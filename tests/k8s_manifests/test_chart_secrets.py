@@ -1,0 +1,59 @@
+"""The Secrets that the chart renders, with and without a cluster."""
+
+from __future__ import annotations
+
+import base64
+
+import pytest
+from api_server import ApiServer
+from rendering import Thing, template
+
+from laila.cli.secret.rotation import successor
+from laila.common.keyring import Role
+from laila.common.secret import new_secret
+from laila.peering.transport.authorities import credential
+
+pytestmark = [pytest.mark.real, pytest.mark.parametrize("major", [3, 4])]
+
+
+def data(own: str, *others: str) -> dict[str, str]:
+    texts = {"secret": own, "also-accept": "\n".join(others)}
+    return {key: base64.b64encode(text.encode()).decode() for key, text in texts.items()}
+
+
+def credentials(*secrets: str) -> dict[str, dict[str, str]]:
+    return {
+        f"laila-{role.name.lower()}-credential": data(*(credential(secret, role) for secret in secrets))
+        for role in (Role.READ, Role.WRITE)
+    }
+
+
+def rendered(server: ApiServer, major: int, values: Thing) -> dict[str, dict[str, str]]:
+    secrets = template(values, major=major, kubeconfig=server.kubeconfig).all("Secret")
+    assert all("helm.sh/hook" in one["metadata"]["annotations"] for one in secrets), (
+        "a rollback would restore it"
+    )
+    return {one["metadata"]["name"]: one["data"] for one in secrets}
+
+
+def test_an_install_derives_the_credentials_and_an_upgrade_changes_nothing(
+    api_server: ApiServer, major: int
+) -> None:
+    api_server.secrets = rendered(api_server, major, {})
+    secret = base64.b64decode(api_server.secrets["laila-secret"]["secret"]).decode()
+    assert api_server.secrets == {"laila-secret": data(secret), **credentials(secret)}
+    assert rendered(api_server, major, {}) == {}
+
+
+def test_the_credentials_follow_an_existing_secret(api_server: ApiServer, major: int) -> None:
+    values = {"secret": {"existingSecret": "mine"}}
+    assert rendered(api_server, major, values) == {}
+    secrets = [old := new_secret(), successor(old), *(new_secret() for _ in range(8))]
+    api_server.secrets = {"mine": data(f"{old}\n", *secrets[1:]), **credentials(new_secret())}
+    assert rendered(api_server, major, values) == credentials(*secrets)
+
+
+def test_helm_template_can_be_applied_again(major: int) -> None:
+    first = template({}, major=major)
+    assert not {thing["kind"] for thing in first.things} & {"Secret", "Pod", "Job"}
+    assert template({}, major=major).things == first.things
