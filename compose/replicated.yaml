@@ -80,7 +80,7 @@ services:
       LAILA_NAME: node3
       LAILA_ADVERTISE: node3:7400
       LAILA_PEERS: node1:7400,node2:7400
-  app: # a pattern for your own services; it starts only with `docker compose run app COMMAND`
+  app: # a pattern for your own services; `docker compose run app ARGUMENTS` runs `laila ARGUMENTS` in it
     <<: *node
     profiles: [app]
     restart: "no"

@@ -95,7 +95,7 @@ def test_another_secret_and_what_was_signed_under_the_old_one(walked: Walk, tmp_
     python = 'docker compose exec -T -e LAILA_SECRET_FILE=/run/secrets/laila_secret node2 python3 -c "${}"'
     before = "cp compose/secret.txt before"
     steps = [commands("First start"), commands("Connect"), before, python.format("{SAVE}")]
-    app = "docker compose run --rm -T app laila remember --nickname seven --node node1:7400 --pool durable"
+    app = "docker compose run --rm -T app remember --nickname seven --node node1:7400 --pool durable"
     said = walked(*steps, commands("Rotate the secret"), python.format("{LOAD}"), app)
     assert "content: kept" in said
     assert "7" in said.splitlines(), "the application's credential was rotated too"

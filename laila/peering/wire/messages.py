@@ -142,7 +142,7 @@ def unpack_goodbye(payload: bytes) -> tuple[str, str]:
 # ---- requests ----
 
 
-def pack_call(op: int, pool: str | None, arguments: Any, route: list[str] | None = None) -> bytes:
+def pack_call(op: int, pool: str | None, arguments: Any, route: list[Any] | None = None) -> bytes:
     try:
         return pack((op, pool, route, arguments))
     except UnicodeEncodeError as error:
