@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from deployment import INSTALL, UPGRADE, UserShell, user_shell
 
-SECRET = "kubectl get secret laila-{secret,read-credential,write-credential} -o jsonpath='{..data}'"  # noqa: S105  a command
+SECRET = "kubectl get secret laila-secret laila-{read,write}-credential -o jsonpath='{..data}'"  # noqa: S105  a command
 MEMBERS = "kubectl exec laila-0 -- laila replicas members"
 WRITE = "kubectl exec laila-0 -- laila memorize --pool cluster --nickname greeting '\"hello\"'"
 READ = "kubectl exec laila-0 -- laila remember --pool cluster --nickname greeting"

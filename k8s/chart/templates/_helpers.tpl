@@ -13,7 +13,7 @@
 {{ .Values.secret.existingSecret | default (printf "%s-secret" (include "laila.fullname" .)) }}
 {{- end }}
 
-{{/* Empty under `helm template` and Argo CD. With a cluster, a lookup of a list returns an object even without items. */}}
+{{/* Empty under `helm template` and Argo CD. With a cluster, a lookup of a list returns an object, even if empty. */}}
 {{- define "laila.connected" -}}
 {{ if lookup "apps/v1" "StatefulSet" .Release.Namespace "" }}yes{{ end }}
 {{- end }}

@@ -1,4 +1,4 @@
-{{- /* `helm template | kubectl apply` would start this pod, and then fail to change it: a pod's spec is immutable. */ -}}
+{{- /* `helm template | kubectl apply` would start this pod, and later fail to change its immutable spec. */ -}}
 {{- if include "laila.connected" . -}}
 {{- $name := include "laila.fullname" . -}}
 # `helm test`: uses the cluster as an application does, through DNS and the network policy, with the secret.
