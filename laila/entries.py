@@ -8,7 +8,8 @@ returned, do not affect it. A record is the codec's encoding of one of these lis
     [kind, nickname, evolution, timestamp, history, data]                a variable with a bounded history
     [kind, nickname, evolution, timestamp, history, ttl, expires, data]  an entry that expires
 
-The timestamp is a string for a variable with a history, and a Unix time for all other entries.
+The timestamp is a string for a variable with a history, and a Unix time for all other entries. `history` is true if the
+variable names no bound of its own, so that the pool keeps the one that it has.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from laila.common.ids import (
 from laila.errors import BadValue, Corrupt, EntryNotFound, Immutable, UnsupportedType
 
 DEFAULT_HISTORY = 10
-"""How many versions of a variable a pool keeps by default."""
+"""How many versions of a variable a pool keeps until it is given another bound."""
 MAX_VERSIONS = 100_000
 """The maximum number of versions of a variable in a pool."""
 MAX_TIME = 1e11
@@ -76,6 +77,7 @@ class Retention(NamedTuple):
     """How many versions a pool keeps, for how many seconds, and until which Unix time. None means no limit."""
 
     history: int | None = None
+    """True means the bound that the pool already has for this variable."""
     ttl: float | None = None
     expires: float | None = None
 
@@ -437,7 +439,7 @@ def variable(
     *,
     nickname: str | None = None,
     global_id: str | None = None,
-    history: int = DEFAULT_HISTORY,
+    history: int = True,
     ttl: float | None = None,
     constitution: None = None,
     manifest: None = None,
@@ -459,8 +461,9 @@ def variable(
         data: The first value.
         nickname: A name from which the id is derived, so that it is the same in every process.
         global_id: An explicit id. Without this and without a nickname, the id is random.
-        history: How many of the most recently memorized versions a pool keeps, up to 100,000; True means the default.
-            Each `memorize` sends and writes the payload twice, unless this is 0 or False.
+        history: How many of the most recently memorized versions a pool keeps, up to 100,000. True leaves the bound
+            of a stored variable as it is, and means 10 for a new one. Each `memorize` sends and writes the payload
+            twice, unless this is 0 or False.
         ttl: The time to live of each version, in seconds from its creation. After that, pools treat the version as
             absent and remove it.
         constitution: Not supported, because laila never runs code from a pool.
@@ -494,7 +497,7 @@ def _header(
 def _checked_history(history: object) -> int:
     if not isinstance(history, int) or not 0 <= history <= MAX_VERSIONS:
         raise BadValue(f"history= takes the number of versions to keep, 0 to {MAX_VERSIONS}, not {history!r}")
-    return DEFAULT_HISTORY if history is True else int(history)
+    return history or 0
 
 
 def _timestamp(seconds: float) -> str:
@@ -564,7 +567,7 @@ def _is_time(seconds: object) -> bool:
 
 def _is_valid(retention: Retention) -> bool:
     history, ttl, expires = retention
-    if history is not None and (type(history) is not int or history < 1):
+    if history is not None and (not isinstance(history, int) or history < 1):
         return False
     return ttl is expires is None or (_is_time(ttl) and _is_time(expires))
 

@@ -7,7 +7,7 @@ exception: a version that is stored while another program forgets the variable m
 The same swap bounds the history: it moves the least recently stored versions from `kept` to `surplus`. They are deleted
 once the new version is stored, and the next swap drops them from the index. So a writer that dies leaks nothing. A
 manifest pins a version before it reads the index, and a writer changes the index before it looks for pins. So either
-the version stays, or the manifest is refused.
+the version stays, or the manifest is refused. The index also holds the bound, for versions that name none.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from laila.common.ids import (
     resolve_global_id,
     split_reference,
 )
-from laila.entries import MAX_VERSIONS, record_header, retention_of
+from laila.entries import DEFAULT_HISTORY, MAX_VERSIONS, record_header, retention_of
 from laila.errors import BadValue, Busy, Corrupt, LimitExceeded
 
 _PER_CALL = 2 * MAX_VERSIONS
@@ -54,6 +54,8 @@ class Versions(NamedTuple):
     kept: Ranges
     """The versions within the bound, in the order in which they were stored."""
     surplus: Ranges
+    bound: int | None = 0
+    """How many versions are kept. None means all, and 0 that only the versions themselves tell."""
 
 
 class RecordStore(Protocol):
@@ -137,9 +139,12 @@ class VariableIndex:
             yield from filter(None, pool._get_many([key]))
             pool = pool.upstream
 
-    def _timestamp(self, key: str) -> float | str | None:
+    def _record(self, key: str) -> Encoded | None:
         with counted(lambda _: None, lambda _: None):  # the record is not part of an answer
-            record = next(self._records(key), None)
+            return next(self._records(key), None)
+
+    def _timestamp(self, key: str) -> float | str | None:
+        record = self._record(key)
         return None if record is None else record_header(record).timestamp
 
     def _versions(self, global_id: str) -> Iterator[str]:
@@ -180,7 +185,9 @@ class VariableIndex:
                 self._pool.delete_many(surplus)
 
     def _with(self, global_id: str, numbers: list[int], bound: int | None, versions: Versions) -> Versions:
-        """Return the index after adding these versions."""
+        """Return the index after adding these versions. If `bound` is True, the stored one applies."""
+        if bound is True:
+            bound = self._stored_bound(global_id, versions)
         earlier = list(self._keys(global_id, _without(versions.surplus, numbers)))
         present = list(compress(earlier, self._pool._exists_many(earlier))) if earlier else []
         gone = [_number(key) for key in set(earlier).difference(present)]
@@ -190,8 +197,16 @@ class VariableIndex:
         excess = 0 if bound is None else min(_count(recent) - bound, len(numbers) + _CATCH_UP)
         surplus, kept = _split(recent, excess)
         return Versions(
-            _merged([*_without(versions.listed, gone), *added]), kept, _merged(undeleted + surplus)
+            _merged([*_without(versions.listed, gone), *added]), kept, _merged(undeleted + surplus), bound
         )
+
+    def _stored_bound(self, global_id: str, versions: Versions) -> int | None:
+        if versions.bound != 0:
+            return versions.bound
+        for key in self._keys(global_id, versions.kept):
+            if (record := self._record(key)) and (bound := retention_of(record).history) is not True:
+                return bound
+        return DEFAULT_HISTORY
 
     def _unpinned(self, keys: list[str]) -> list[str]:
         pinned = self._pool._exists_many([str(pin_key(key)) for key in keys]) if keys else []
@@ -201,7 +216,7 @@ class VariableIndex:
         """Return the versions among these keys that are listed here, but which only a manifest can keep."""
         found = []
         for global_id, by_number in self._numbers(keys).items():
-            listed, kept, _ = self._read(global_id)[1]
+            listed, kept = self._read(global_id)[1][:2]
             kept = _merged(kept)
             found += [key for one, key in by_number.items() if _has(listed, one) and not _has(kept, one)]
         return found
@@ -230,7 +245,7 @@ class VariableIndex:
         for global_id, numbers in self._numbers([key]).items():
             self.discard([key])
             if self._pool._exists_many([key])[0]:  # it was stored again meanwhile
-                self._change(global_id, partial(self._with, global_id, list(numbers), None))
+                self._change(global_id, partial(self._with, global_id, list(numbers), True))
             index, versions = self._read(global_id)
             if index is None or versions.kept:
                 return
@@ -279,14 +294,17 @@ class VariableIndex:
         """Read an index. A peer may have written it, so it is checked."""
         self._charge(len(index.head) // 16)
         try:
-            listed, *others = map(_checked, msgpack.unpackb(index.head)[3:6])
+            fields = msgpack.unpackb(index.head)
+            listed, *others = map(_checked, fields[3:6])
             kept, surplus = others or (_merged(listed), [])  # earlier builds wrote only the first list
+            [bound] = fields[6:] or [0]
             valid = _count(listed) - _count(surplus) <= MAX_VERSIONS
+            valid = valid and (bound is None or (type(bound) is int and bound >= 0))
         except (ValueError, TypeError, LookupError, msgpack.UnpackException):
             valid = False
         if not valid:
             raise Corrupt(f"the list of versions of {global_id} is damaged; forget {global_id + INDEX!r}")
-        return Versions(_merged(listed), kept, surplus)
+        return Versions(_merged(listed), kept, surplus, bound)
 
     def _charge(self, versions: int) -> None:
         self._budget -= versions
@@ -315,15 +333,15 @@ def _number(key: str) -> int:
 
 
 def _discarded(numbers: list[int], versions: Versions) -> Versions:
-    return Versions(*(_without(ranges, numbers) for ranges in versions))
+    listed, kept, surplus = (_without(ranges, numbers) for ranges in versions[:3])
+    return Versions(listed, kept, surplus, versions.bound)
 
 
 def _included(numbers: list[int], versions: Versions) -> Versions:
     kept = _merged(versions.kept)
     added = _merged([number, number] for number in numbers if not _has(kept, number))
-    return Versions(
-        _merged(versions.listed + added), added + versions.kept, _without(versions.surplus, numbers)
-    )
+    surplus = _without(versions.surplus, numbers)
+    return Versions(_merged(versions.listed + added), added + versions.kept, surplus, versions.bound)
 
 
 def _released(numbers: list[int], versions: Versions) -> Versions:

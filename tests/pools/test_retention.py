@@ -250,6 +250,35 @@ def test_the_bound_stays_with_a_variable_until_it_is_changed(pool: Pool) -> None
     assert stored_versions(pool) == [20, 21]
 
 
+def test_only_an_explicit_history_changes_the_bound(peer: Peer, pool: Pool) -> None:
+    memorize_versions(laila.variable(0, nickname="v", history=20), 15)
+    peer.memorize(laila.variable("fresh", nickname="v")).wait()
+    assert stored_versions(pool) == list(range(15))
+    memorize_versions(laila.remember("v").wait(), 30)
+    assert stored_versions(pool) == list(range(10, 30))
+    memorize_versions(laila.variable(0, nickname="v", history=10), 1)
+    assert stored_versions(pool) == [0, *range(21, 30)]
+
+
+def test_a_forgotten_variable_leaves_no_bound_behind(pool: Pool) -> None:
+    memorize_versions(laila.variable(0, nickname="v", history=20), 1)
+    laila.forget("v").wait()
+    memorize_versions(laila.variable(0, nickname="v"), 12)
+    assert len(stored_versions(pool)) == 10
+
+
+@pytest.mark.parametrize(("bound", "expected"), [([12], 12), ([], 15)])
+def test_an_index_without_a_bound_takes_that_of_its_versions(
+    pool: Pool, bound: list[int], expected: int
+) -> None:
+    for number in range(12):
+        header = ["variable", None, number, "2026-01-01T00:00:00.000+00:00", *bound]
+        pool.put(f"v@evolution={number}", encode([*header, 0]))
+    pool.put("v@index", encode(["constant", None, 0, [[0, 11]], [[0, 11]], []]))
+    memorize_versions(laila.variable(0, global_id="v"), 15)
+    assert len(stored_versions(pool)) == expected
+
+
 def test_a_program_that_starts_again_at_zero_keeps_its_own_versions(pool: Pool) -> None:
     for count in (8, 2):
         memorize_versions(laila.variable(0, nickname="v", history=3), count)
