@@ -1,8 +1,10 @@
 """Entries that expire: hiding them from reads, and reclaiming their space.
 
-A record contains its own deadline, so a read only has to compare that with this process's clock. Space is reclaimed by
-a thread, which runs while this process knows of a deadline: from a write, a read or a scan. It deletes conditionally,
-so it never removes a newer write.
+A record contains its own deadline, so a read only has to compare that with the pool's clock. Space is reclaimed by a
+thread, which runs while this process knows of a deadline: from a write, a read or a scan. It deletes conditionally, so
+it never removes a newer write.
+
+If the pool has a server, its clock is the server's. Reads use an estimate of it, and each deletion a new reading.
 
 A pool outside of memory gets the record `laila@expiry` before its first expiring entry. Without that notice, `exists`
 and `keys` need not read any header. The notice contains the time until which writers may go on without renewing it.
@@ -17,7 +19,7 @@ import math
 import threading
 import time
 import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import compress
 from typing import Protocol
 
@@ -30,6 +32,7 @@ from laila.common.system import forks
 from laila.entries import EXPIRING, deadline_of
 from laila.errors import Corrupt, LailaError, StorageError
 from laila.pooling.listing import EntrySummary, ListedStore, deadlines, matching
+from laila.pooling.server_clock import ServerClock
 from laila.pooling.variable_index import RecordStore, VariableIndex
 
 NOTICE_KEY = f"laila{EXPIRY}"
@@ -39,6 +42,8 @@ MAX_SCHEDULED = 100_000
 """The maximum number of deadlines in memory for one pool. A scan finds the other entries."""
 _MAX_SCHEDULED_KEY = 300
 _MAX_SLEEP = 10.0  # the clock may be set meanwhile
+_MIN_RETRY = 1.0  # a server may report only whole seconds
+_MAX_LAG = 2.0  # seconds by which a writer's clock may be behind the server's
 _STUB = Encoded(msgpack.packb(["constant", None, 0, 0.0, None, 1.0, 1.0, None]))
 """Replaces an expired record on a server that can write conditionally, but not delete conditionally."""
 
@@ -74,6 +79,21 @@ class Expiry:
         self._scan_at = self._check_at = math.inf
         self._last_scan = self._no_scan_before = -math.inf
 
+    # -- the time --
+
+    def use_server_clock(self, method: Callable[[], float], resolution: float = 0.0) -> None:
+        """Take the time from a method of the pool, which may round it down by `resolution` seconds."""
+        ask, pool = method.__name__, self._pool  # the thread must not keep the pool alive
+        self.clock = ServerClock(lambda: float(getattr(pool, ask)()), resolution)
+
+    def now(self) -> float:
+        """Return the pool's time. A server is asked for it every few seconds at most."""
+        return self.clock.recent() if isinstance(self.clock, ServerClock) else self.clock.wall()
+
+    def read_clock(self) -> float:
+        """Return the pool's time, which is never before one that any process has read earlier."""
+        return self.clock.read() if isinstance(self.clock, ServerClock) else self.clock.wall()
+
     # -- reading and writing --
 
     def hide(self, keys: Sequence[str], records: list[Encoded | None]) -> list[Encoded | None]:
@@ -89,8 +109,11 @@ class Expiry:
 
     def expired(self, found: Iterable[tuple[str, float | None]]) -> set[str]:
         """Return the keys whose deadline has passed and that no manifest names, and schedule their removal."""
-        now = self.clock.wall()
-        expired = self._unpinned([key for key, deadline in found if deadline and deadline <= now])
+        expiring = [(key, deadline) for key, deadline in found if deadline]
+        if not expiring:
+            return set()
+        now = self.now()
+        expired = self._unpinned([key for key, deadline in expiring if deadline <= now])
         for key in expired:
             self._schedule(key, now)
         return set(expired)
@@ -117,6 +140,7 @@ class Expiry:
         """Store the notice if any of these records expire. Return their deadlines, for `after_write`."""
         expiring = {key: deadline for key, record in items if (deadline := deadline_of(record))}
         if expiring:
+            self._refuse_slow_clock(expiring.values())
             self.in_use = True
             if self._needs_notice:
                 self._renew_notice()
@@ -126,8 +150,20 @@ class Expiry:
         for key, deadline in expiring.items():
             self._schedule(key, deadline)
 
+    def _refuse_slow_clock(self, expires: Iterable[float]) -> None:
+        """A record that expires on arrival only because this machine's clock is slow would erase a live entry."""
+        if not isinstance(self.clock, ServerClock):
+            return
+        now, own = self.now(), time.time()
+        if now - own > _MAX_LAG and any(own < deadline <= now for deadline in expires):
+            raise StorageError(
+                f"cannot write to {self._pool.place}: this machine's clock is {now - own:.0f} s behind the server's, "
+                "so the entry would expire at once (ETIME); synchronize the clocks",
+                reason="ETIME",
+            )
+
     def _renew_notice(self) -> None:
-        now, valid_until = self.clock.wall(), self._notice()
+        now, valid_until = self.now(), self._notice()
         if valid_until is None or abs(valid_until - now) > 2 * SCAN_INTERVAL or valid_until <= now:
             self._pool.put(NOTICE_KEY, Encoded(msgpack.packb(["constant", None, 0, now + SCAN_INTERVAL])))
             if valid_until is not None:
@@ -146,7 +182,7 @@ class Expiry:
 
     def scan(self) -> int:
         """Remove all expired records, schedule the other expiring ones, and return how many were removed."""
-        began, removed = self.clock.wall(), 0
+        began, removed = self.now(), 0
         for key, deadline in deadlines(self._pool, list(self._pool._all_keys())):
             if deadline and deadline > began:
                 self._schedule(key, deadline)
@@ -164,9 +200,9 @@ class Expiry:
         if record is None or not (deadline := deadline_of(record)) or record.head == _STUB.head:
             return False
         # The clock is read before the pin, and a manifest writes its pin before it reads the clock.
-        now = self.clock.wall()
+        now = self.read_clock()
         if deadline > now or not self._unpinned([key]):
-            self._schedule(key, deadline if deadline > now else now + SCAN_INTERVAL)
+            self._schedule(key, max(deadline, now + _MIN_RETRY) if deadline > now else now + SCAN_INTERVAL)
             return False
         try:
             removed = self._pool._replace_if(key, record, None)

@@ -224,7 +224,7 @@ def _store_pins(pool: Pool, pins: Mapping[str, Encoded], given: Collection[str])
     earlier = set(compress(pins, pool._exists_many(list(records))))
     pool.put_many(list(records.items()))
     keys = [key for key in pins if key not in earlier and key not in given]
-    now = pool._expiry.clock.wall()
+    now = pool._expiry.read_clock()
     late = pool.index.beyond_bound(keys)
     late += [key for key, deadline in deadlines(pool, keys) if deadline and deadline <= now]
     late += [key for key, is_present in zip(keys, pool.contains_many(keys), strict=True) if not is_present]

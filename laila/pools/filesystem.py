@@ -159,6 +159,27 @@ class FilesystemPool(StoredPool):
         self._identity, self._disk = identity(self.path), Disk(self.path)
         self._is_local = self._disk.fstype in ONE_KERNEL
         self.commits_groups = syncfs.is_safe(self._disk.fstype)
+        if not self._is_local:
+            self._expiry.use_server_clock(self._server_time)
+
+    def _server_time(self) -> float:
+        """Return the time that the file server gives a new file. On SMB, the client sets that of a changed one."""
+        self._check_root()
+        with reported(f"read the time of the file server of {self.path}"):
+            try:
+                path = Path(self._unfinished())
+                with closing(
+                    os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
+                ) as file:
+                    seconds = os.fstat(file).st_mtime
+                path.unlink()
+            except OSError as error:
+                if error.errno in (errno.EROFS, errno.EACCES, errno.EPERM):
+                    return time.time()  # this process cannot delete anything either
+                if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                    raise
+                return (self.path / TEMPORARY).stat().st_mtime  # an earlier time of the server
+            return seconds
 
     def empty(self) -> None:
         self._unlink([Path(entry.path) for entry in self._files()])

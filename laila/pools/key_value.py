@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import threading
+import time
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -22,7 +23,8 @@ class KeyValuePool(Pool):
 
     laila calls these methods in its worker threads, one at a time, and reports their exceptions as StorageError. `swap`
     is atomic only within this process, so the verbs refuse conditional writes unless you override `_swap`. If the store
-    is durable, declare that in `capabilities`.
+    is durable or shared, declare that in `capabilities`. A shared one reclaims expired entries only if you override
+    `_swap` and `_server_time`.
 
     Example:
         >>> from laila.pools import KeyValuePool
@@ -52,6 +54,8 @@ class KeyValuePool(Pool):
     def __init__(self, *, nickname: str | None = None, **settings: Any) -> None:
         super().__init__(nickname)
         self.__lock = unlocked_in_child(threading.RLock())
+        if self._has_server_time:
+            self._expiry.use_server_clock(self._checked_time)
         own = [cls for cls in type(self).__mro__ if cls not in KeyValuePool.__mro__]
         for name in {name for cls in own for name in inspect.get_annotations(cls)}:
             declared: Any = getattr(type(self), name, None)
@@ -100,6 +104,10 @@ class KeyValuePool(Pool):
             self._write(key, after)
         return True
 
+    def _server_time(self) -> float:
+        """Return the Unix time by which entries expire. Override it with the store's own clock, if it has one."""
+        return time.time()
+
     def _empty(self) -> None:
         """Remove all keys."""
         for key in list(self._keys()):
@@ -120,6 +128,14 @@ class KeyValuePool(Pool):
             raise
         except Exception as error:
             raise StorageError(f"cannot {doing} {self!r}: {error!r}", reason="EIO") from error
+
+    @property
+    def _has_server_time(self) -> bool:
+        return type(self)._server_time is not KeyValuePool._server_time
+
+    def _checked_time(self) -> float:
+        with self._translate_errors("read the time for"):
+            return float(self._server_time())
 
     def _get_many(self, keys: Sequence[str]) -> list[Encoded | None]:
         with self._translate_errors("read", keys):
@@ -150,6 +166,11 @@ class KeyValuePool(Pool):
     def _replace_if(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
         if after is None and self.capabilities.shared:
             self._require_atomic_swap()  # or else reclaiming an expired entry could remove a newer one
+            if not self._has_server_time:
+                raise BadValue(
+                    f"{type(self).__name__} cannot reclaim expired entries, because this machine's clock may be "
+                    "fast; override `_server_time` with the store's own clock"
+                )
         with self._translate_errors("write to", [key]):
             old, new = (None if one is None else b"".join(pack(key.encode(), one)) for one in (before, after))
             swapped = self._swap(key, old, new)

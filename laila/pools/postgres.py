@@ -160,6 +160,7 @@ class PostgresPool(StoredPool):
         self.server = self._sessions.server
         self._namespace = ServerNamespace(self.server, self.name)
         self._where = self._namespace.where
+        self._expiry.use_server_clock(self._server_time)
 
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
         rows = sorted((_Row.of(key, record) for key, record in batch.items()), key=lambda row: row.id)
@@ -230,6 +231,10 @@ class PostgresPool(StoredPool):
     def probe(self) -> None:
         self._prepare()
         self._use("use", lambda session: _require_fsync(session.read(_PROBE)))
+
+    def _server_time(self) -> float:
+        microseconds = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint"
+        return int(self._query("read the time for", microseconds)[0][0]) / 1e6
 
     def _total(self, what: str) -> int:
         rows = self._query("count", f"SELECT {what} FROM laila_records WHERE pool = $1", self.name)  # noqa: S608 - ours

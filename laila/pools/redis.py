@@ -110,6 +110,7 @@ class RedisPool(StoredPool):
         self.server = self._client.server
         self._namespace = ServerNamespace(self.server, self.name)
         self._where = self._namespace.where
+        self._expiry.use_server_clock(self._server_time)
 
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
         for part in _parts({key: _packed(key, record) for key, record in batch.items()}):
@@ -218,6 +219,10 @@ class RedisPool(StoredPool):
                 yield keys if message is None else message.decode(errors="replace").split("\0")
 
     # -- the server --------------------------------------------------------------------------------------
+
+    def _server_time(self) -> float:
+        seconds, microseconds = self._execute("read the time for", ("TIME",)).results[0]
+        return int(seconds) + int(microseconds) / 1e6
 
     def _change(
         self, doing: str, *commands: Command, keys: Iterable[bytes], repeatable: bool = True

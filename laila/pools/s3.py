@@ -176,6 +176,7 @@ class S3Pool(StoredPool):
         forks.connected.add(self)
         self._namespace = ServerNamespace(self.server, self.name)
         self._where = self._namespace.where
+        self._expiry.use_server_clock(self._server_time, resolution=1.0)
 
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
         def put(item: tuple[bytes, Encoded]) -> None:
@@ -454,6 +455,17 @@ class S3Pool(StoredPool):
             )
 
     # -- the server --------------------------------------------------------------------------------------
+
+    def _server_time(self) -> float:
+        from email.utils import mktime_tz, parsedate_tz  # boto3 has loaded it by now
+
+        with self._translate_errors("read"):
+            answer = self._client().list_objects_v2(Bucket=self.bucket, Prefix=self._prefix, MaxKeys=1)
+        date = parsedate_tz(answer["ResponseMetadata"]["HTTPHeaders"].get("date"))
+        if date is None:
+            problem, advice = "its answer has no Date header", "store entries with a ttl in another server"
+            raise self._namespace.error("read the time for", problem, "EPROTO", advice)
+        return mktime_tz(date)
 
     def _each(self, operation: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
         """Run `operation` on the items in parallel. The first error is raised once running calls have finished."""

@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
@@ -23,7 +23,7 @@ import writer
 from durable_conformance import SharedPoolConformance
 from pool_conformance import content, record
 
-from laila import errors
+from laila import constant, errors
 from laila.common.limits import MIB, Limits
 from laila.peering.request_handler import AnswerBudget
 from laila.pools import Pool
@@ -32,6 +32,22 @@ from tests.support.effort import amount
 from tests.support.ports import free_port
 
 CALL_TIMEOUT = 60.0
+
+
+def shift_clock(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+    monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9 + seconds)
+
+
+def assert_a_fast_clock_deletes_nothing(
+    open_pool: Callable[[], Pool], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with open_pool() as pool:
+        pool["live"] = constant("live", ttl=1200)
+    shift_clock(monkeypatch, 1800)
+    with open_pool() as pool:
+        assert pool.remove_expired() == 0
+        assert (pool.keys(), pool["live"]) == (["live"], "live")
+        assert not pool.put_if("live", constant("other").record, None)
 
 
 class ServedPoolConformance(SharedPoolConformance):
@@ -269,3 +285,21 @@ class ServedPoolConformance(SharedPoolConformance):
             errors.BadConfig, match=rf"needs {self.client}.*pip install 'laila-kit\[{self.extra}\]'"
         ):
             self.make_at(server.url)
+
+    # -- clocks ---------------------------------------------------------------------------------------------
+
+    def test_a_fast_clock_deletes_nothing(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        assert_a_fast_clock_deletes_nothing(lambda: self.make(tmp_path), monkeypatch)
+
+    def test_a_slow_clock_keeps_nothing_and_replaces_nothing(
+        self, pool: Pool, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        pool["live"] = "live"
+        shift_clock(monkeypatch, -5)
+        expired = constant("expired", ttl=0.001)
+        shift_clock(monkeypatch, 0)
+        pool["expired"] = expired
+        shift_clock(monkeypatch, -1800)
+        with pytest.raises(errors.StorageError, match=r"clock is 1\d{3} s behind"):
+            pool["live"] = constant("expired on arrival", ttl=1200)
+        assert (pool["live"], pool["expired"]) == ("live", None)
