@@ -22,7 +22,7 @@ def load(name_or_file: str, nodes: int | None = None, *, context: str = "") -> T
     """Return a built-in topology by its name, or the topology in a `.toml` file.
 
     Args:
-        name_or_file: `promises`, `replicated`, `shared-volume`, or the path of a file.
+        name_or_file: `promises`, `replicated`, `shared-volume`, `postgres`, `s3`, or the path of a file.
         nodes: The number of nodes of a built-in topology; 3 by default.
         context: The kubeconfig context in which to look for the pods of a file with `[kubernetes]`.
 

@@ -1,5 +1,6 @@
 # replicated: every node keeps a replica of one store, and serves it as the pool `cluster`.
 # shared-volume: all nodes mount one ReadWriteMany volume at /mnt/shared.
+# postgres, s3: the nodes are stateless, and serve the pool `cluster` from your server (see `server`).
 # An installed release cannot change its topology.
 topology: replicated
 
@@ -53,6 +54,12 @@ sharedVolume:
     path: /
     mountOptions: [] # laila needs none; for example [nfsvers=4.2]
 
+# For the topologies postgres and s3.
+server:
+  # The Secret whose key `url` holds the server's address with its password. The default is NAME-server. The network
+  # policy opens port 5432 or 443; for another port, set networkPolicy.extraEgress.
+  existingSecret: ""
+
 # How long an updated pod must be ready before the next one is updated.
 minReadySeconds: 15
 # For the topology replicated: the longest time that a terminating pod keeps serving because the majority needs it.
@@ -97,7 +104,7 @@ rbac:
   # A Role that lets the nodes read the size of their own StatefulSet. Members join and leave only with this right.
   create: true
 
-# For the topology replicated: the Service that leads to any ready node.
+# Except for the topology shared-volume: the Service that leads to any ready node.
 service:
   type: ClusterIP
   annotations: {}

@@ -17,6 +17,8 @@ PAGE_TIMEOUT = 0.5
 
 def node_status(driver: Driver, node: str) -> dict[str, Any]:
     """Return the URL of the node's status page, and the peers that the node itself lists."""
+    if "status" not in driver.topology.node(node).ports:  # the server behind laila's nodes
+        return {}
     address = ""
     with suppress(LabError):  # it is on no network, or this machine cannot reach its page
         address = driver.reach(node, driver.topology.node(node).ports["status"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from laila.selfcheck.file_server.session import SERVER_KINDS
 from laila.selfcheck.file_server.system import file_server
 from laila.selfcheck.nodes import DEFAULT_POOLS, PORTS, STORE, LailaNode, ReplicaSpec
 from laila.selfcheck.promises import SHORT_DEAD_AFTER, PromisesSystem
+from laila.selfcheck.stateless.system import stateless
 from laila.selfcheck.system import MIN_REPLICAS, STRANGER, LailaSystem
 
 COMPOSE_DIRECTORY = Path(__file__).parents[2] / "compose"
@@ -59,6 +61,8 @@ SHIPPED: Mapping[str, Callable[[int], Topology]] = {
     "replicated": replicated,
     "shared-volume": shared_volume,
     "promises": promises,
+    "postgres": partial(stateless, "postgres"),
+    "s3": partial(stateless, "s3"),
 }
 
 

@@ -103,6 +103,25 @@ def test_an_nfs_export_becomes_a_volume_that_only_the_claim_can_take() -> None:
     assert m.volume_of("/mnt/shared")["persistentVolumeClaim"] == {"claimName": claim["metadata"]["name"]}
 
 
+@pytest.mark.parametrize(("kind", "port"), [("postgres", 5432), ("s3", 443)])
+def test_one_value_makes_the_nodes_stateless(kind: str, port: int) -> None:
+    m = template({"topology": kind})
+    config = config_of(m)
+    place = f"{kind}:/run/secrets/server/url"
+    assert list(map(str, config.pools)) == ["scratch=memory", f"cluster={place}"]
+    assert m.environment("laila-0", {})["LAILA_RESTORE_INTO"] == place
+    assert m.volume_of("/run/secrets/server")["secret"]["secretName"] == "laila-server"
+    assert (config.replicas, config.statefulset, m.pod["automountServiceAccountToken"]) == ((), None, False)
+    assert not {"volumeClaimTemplates", "lifecycle"} & {*m.nodes, *m.node}
+    assert not m.all("Role") + m.all("PersistentVolumeClaim")
+    assert m.all("Service") == template({}).all("Service")
+    assert m.one("NetworkPolicy")["spec"]["egress"][2:] == [{"ports": [{"port": port, "protocol": "TCP"}]}]
+    test = json.dumps(m.one("Pod"))
+    assert "--pool cluster" in test
+    assert "replicas" not in test
+    assert "laila-server" not in test
+
+
 def test_monitoring_is_the_same_in_both_forms(observability: Manifests) -> None:
     chart = template(MONITORING)
     for rule in (rule for group in chart.one("PrometheusRule")["spec"]["groups"] for rule in group["rules"]):

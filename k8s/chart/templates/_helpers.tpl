@@ -22,6 +22,15 @@
 {{ .Values.serviceAccount.name | default (include "laila.fullname" .) }}
 {{- end }}
 
+{{/* The default port of the server behind stateless nodes. It is empty for the other topologies. */}}
+{{- define "laila.serverPort" -}}
+{{ get (dict "postgres" "5432" "s3" "443") .Values.topology }}
+{{- end }}
+
+{{- define "laila.serverSecretName" -}}
+{{ .Values.server.existingSecret | default (printf "%s-server" (include "laila.fullname" .)) }}
+{{- end }}
+
 {{- define "laila.sharedClaimName" -}}
 {{ .Values.sharedVolume.existingClaim | default (printf "%s-shared" (include "laila.fullname" .)) }}
 {{- end }}
@@ -105,6 +114,10 @@ LAILA_POOLS: {{ $pools }},cluster=replicated:store
 LAILA_REPLICAS: store=/var/lib/laila/replica
 LAILA_REPLICATED: {{ include "laila.replicated" . }}
 LAILA_STATEFULSET: {{ $name }}
+{{- else if include "laila.serverPort" . }}
+LAILA_PEERS: dns:{{ $name }}-peers:7400
+LAILA_POOLS: scratch=memory,cluster={{ .Values.topology }}:/run/secrets/server/url
+LAILA_RESTORE_INTO: {{ .Values.topology }}:/run/secrets/server/url
 {{- else }}
 LAILA_PEERS: dns:{{ $name }}-peers:7400
 LAILA_POOLS: {{ $pools }}

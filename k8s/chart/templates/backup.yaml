@@ -1,7 +1,7 @@
 {{- $backup := .Values.backup -}}
 {{- if $backup.enabled -}}
 {{- if ne .Values.topology "replicated" -}}
-  {{- fail "backup.enabled needs topology=replicated. Back up a shared volume with your storage system." -}}
+  {{- fail "backup.enabled needs topology=replicated. Back up a shared volume or a server with its own tools." -}}
 {{- end -}}
 {{- if eq (empty $backup.existingClaim) (empty $backup.s3.url) -}}
   {{- fail "backup.enabled needs one destination. Set either backup.existingClaim or backup.s3.url." -}}

@@ -56,6 +56,10 @@ spec:
         {{- end }}
       {{- end }}
     {{- end }}
+    {{- with include "laila.serverPort" . }}
+    - ports: # the server of the pool `cluster`
+        - {port: {{ . }}, protocol: TCP}
+    {{- end }}
     {{- with $policy.extraEgress }}
     {{- toYaml . | nindent 4 }}
     {{- end }}

@@ -12,7 +12,7 @@ spec:
   ports:
     - {name: peers, port: 7400, targetPort: peers, protocol: TCP}
     - {name: status, port: 7480, targetPort: status, protocol: TCP}
-{{- if eq .Values.topology "replicated" }}
+{{- if ne .Values.topology "shared-volume" }}
 ---
 # One address for clients of the pool `cluster`. It leads to any node that is ready.
 apiVersion: v1

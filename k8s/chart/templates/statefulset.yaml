@@ -1,6 +1,7 @@
 {{- include "laila.check" . -}}
 {{- $name := include "laila.fullname" . -}}
 {{- $replicated := eq .Values.topology "replicated" -}}
+{{- $stateless := include "laila.serverPort" . -}}
 {{- $selector := include "laila.selectorLabels" . | fromYaml -}}
 {{- $stopSeconds := add (int .Values.env.LAILA_GRACE) 40 -}}
 apiVersion: apps/v1
@@ -119,6 +120,9 @@ spec:
             {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - {name: state, mountPath: /var/lib/laila}
+            {{- if $stateless }}
+            - {name: server, mountPath: /run/secrets/server, readOnly: true}
+            {{- end }}
             {{- include "laila.volumeMounts" . | nindent 12 }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
@@ -128,6 +132,15 @@ spec:
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
+  {{- if $stateless }}
+        - name: state # only the node's identity, which is new in each pod
+          emptyDir: {}
+        - name: server
+          secret:
+            secretName: {{ include "laila.serverSecretName" . | quote }}
+            defaultMode: 0440
+            optional: true # as for the cluster's secret
+  {{- else }}
   volumeClaimTemplates:
     - metadata:
         name: state
@@ -139,3 +152,4 @@ spec:
         resources:
           requests:
             storage: {{ .Values.persistence.size }}
+  {{- end }}

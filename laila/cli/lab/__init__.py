@@ -120,7 +120,9 @@ exit codes: 0 at least one driver can run the topology, 2 none can
 _RUN = option("--run RUN", "id of the lab (default: the only persistent lab)", dest="run_id")
 _RUN_ARGUMENT = option("[RUN]", "id of the lab (default: the only persistent lab)", dest="run_id")
 _DIRECTORY = option("DIRECTORY", "output directory of a run, such as lab-runs/RUN")
-_TOPOLOGY = option("[TOPOLOGY]=replicated", "replicated (default), shared-volume, promises, or a .toml file")
+_TOPOLOGY = option(
+    "[TOPOLOGY]=replicated", "replicated (default), shared-volume, promises, postgres, s3, or a .toml file"
+)
 _NODES = (
     option(
         "--driver DRIVER=auto",
@@ -150,7 +152,10 @@ _TRIAL = (
 )
 OPTIONS: Mapping[str, Sequence[Option]] = {
     "check": [
-        option("[TOPOLOGY]=promises", "promises (default), replicated, shared-volume, or a .toml file"),
+        option(
+            "[TOPOLOGY]=promises",
+            "promises (default), replicated, shared-volume, postgres, s3, or a .toml file",
+        ),
         *_NODES,
         option(
             "--faults FAULTS",

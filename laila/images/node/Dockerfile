@@ -28,7 +28,7 @@ FROM checked AS wanted
 COPY pyproject.toml /
 RUN python3 -c "import tomllib; t = tomllib.load(open('/pyproject.toml', 'rb')); p = t['project']; \
     extras = p['optional-dependencies']; \
-    open('/requirements.txt', 'w').write('\n'.join(p['dependencies'] + extras['numpy'] + extras['s3'])); \
+    open('/requirements.txt', 'w').write('\n'.join(p['dependencies'] + extras['numpy'] + extras['s3'] + extras['postgres'])); \
     open('/build.txt', 'w').write('\n'.join(t['build-system']['requires']))"
 
 FROM checked AS packages
@@ -41,7 +41,8 @@ RUN --mount=type=secret,id=pip_conf,target=/etc/pip.conf --mount=type=secret,id=
       echo "pip cannot download laila's requirements; set PIP_INDEX_URL to an index that containers can reach" >&2; exit 1; \
     fi
 # numpy is included for lab clients that check arrays next to the node; its tests, headers and type stubs are removed.
-# boto3 is included for backups; of its 400 services, only S3 and those that issue credentials are kept.
+# psycopg and boto3 are included for stateless nodes, and boto3 also for backups; of its 400 services, only S3 and those
+# that issue credentials are kept.
 # Compile bytecode now: a read-only root cannot cache it, so every start and health check would compile it again.
 RUN /pip/bin/pip --python /opt/laila/bin/python install --no-index --no-compile --find-links /wheels -r /requirements.txt && \
     for numpy in /opt/laila/lib/python3*/site-packages/numpy; do \
@@ -53,7 +54,7 @@ RUN /pip/bin/pip --python /opt/laila/bin/python install --no-index --no-compile 
     done && \
     rm -f /opt/laila/bin/jp.py /opt/laila/bin/f2py /opt/laila/bin/numpy-config && \
     /opt/laila/bin/python -m compileall -q -j 0 --invalidation-mode unchecked-hash /opt/laila/lib && \
-    /opt/laila/bin/python -c "import boto3, cryptography.x509, msgpack, numpy, prometheus_client" && \
+    /opt/laila/bin/python -c "import boto3, cryptography.x509, msgpack, numpy, prometheus_client, psycopg" && \
     python3 -c "$SETTLE" /opt/laila
 
 FROM packages AS laila

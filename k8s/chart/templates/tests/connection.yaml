@@ -26,13 +26,15 @@ spec:
         - |
           # A network policy may take a moment to admit a new pod, and a replica to catch up.
           retry() { "$@" || { sleep 3; "$@"; } || { sleep 10; "$@"; }; }
-          {{- if eq .Values.topology "replicated" }}
+          {{- if ne .Values.topology "shared-volume" }}
           pool="--node {{ $name }}:7400 --pool cluster"
           id=$(retry laila memorize $pool 42)
           test "$(laila remember $pool "$id")" = 42
           laila forget $pool "$id"
+          {{- if eq .Values.topology "replicated" }}
           export LAILA_REPLICATED={{ include "laila.replicated" . }}
           retry laila replicas status
+          {{- end }}
           {{- else }}
           retry laila volume check /mnt/shared
           {{- range until (int .Values.replicaCount) }} --with {{ $name }}-{{ . }}.{{ $name }}-peers:7400{{ end }}

@@ -1,0 +1,2 @@
+topology: postgres
+server: {existingSecret: my-database}

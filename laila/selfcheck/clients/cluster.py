@@ -1,0 +1,63 @@
+"""The `cluster` client: registers in the pool `cluster` of the local node, used with the verbs of an application."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from laila.entries import constant
+from laila.errors import ConditionFailed, EntryNotFound, LailaError
+from laila.selfcheck.clients.base import Request, RequestRefused, string_field
+from laila.selfcheck.clients.node import NodeClient
+
+POOL = "cluster"
+
+
+class ClusterClient(NodeClient):
+    """Every key is the nickname of an entry. It has the options of `NodeClient`."""
+
+    ops = ("read", "write", "cas")
+
+    def open(self, options: Mapping[str, str]) -> None:
+        super().open({"wait": "40", **options})
+
+    def read(self, request: Request, timeout: float) -> dict[str, Any]:
+        return {"value": self._read(string_field(request, "key"), timeout)[0]}
+
+    def write(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Write a value. None forgets the entry."""
+        key, value = string_field(request, "key"), request.get("value")
+        if value is None:
+            self.node(None).forget(nickname=key, pool=POOL, missing_ok=True).wait(timeout)
+        else:
+            self._store(key, value, timeout)
+        return {}
+
+    def cas(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Replace the value `old`, on the condition that the entry still has the version that was read."""
+        key = string_field(request, "key")
+        while True:  # the value may be `old` again in a newer version, as after two deletes
+            try:
+                value, condition = self._read(key, timeout)
+            except LailaError as error:  # each unknown outcome multiplies the checker's work
+                raise RequestRefused(f"the read before the swap failed: {error}") from error
+            if value != request.get("old"):
+                return {"swapped": False}
+            with contextlib.suppress(ConditionFailed):
+                self._store(key, request.get("new"), timeout, **condition)
+                return {"swapped": True}
+
+    def _read(self, key: str, timeout: float) -> tuple[Any, dict[str, Any]]:
+        """Return the value, and the condition that it is unchanged."""
+        try:
+            entry = self.node(None).remember(nickname=key, pool=POOL, versioned=True).wait(timeout)
+        except EntryNotFound:
+            return None, {"if_absent": True}
+        return json.loads(entry.data), {"if_version": entry.version}
+
+    def _store(self, key: str, value: Any, timeout: float, **condition: Any) -> None:
+        self.node(None).memorize(constant(json.dumps(value), nickname=key), pool=POOL, **condition).wait(
+            timeout
+        )

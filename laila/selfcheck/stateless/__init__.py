@@ -1,0 +1,1 @@
+"""The checks of stateless nodes in front of PostgreSQL or S3."""

@@ -1,0 +1,36 @@
+#!/usr/bin/env bash
+# One machine of a stateless topology, in its state directory:
+#
+#   machine.sh server KIND STATE PASSWORD_FILE PORT PROGRAM
+#   machine.sh node KIND STATE PASSWORD_FILE SERVER_ADDRESS PYTHON
+set -euo pipefail
+role=$1 kind=$2 state=$3 password_file=$4 place=$5 program=$6
+umask 077
+cd "$state"
+
+case $role-$kind in
+  server-postgres)
+    # PostgreSQL refuses to run as root. In a user namespace, it can still use the run's private directory.
+    as_user=()
+    ((EUID)) || as_user=(unshare --map-user=65534 --map-group=65534 --ipc)
+    if [[ ! -d data ]]; then
+      rm -rf new
+      "${as_user[@]}" "${program%/*}/initdb" -D new -U laila -A scram-sha-256 --pwfile "$password_file" -E UTF8 --no-sync
+      sync -f new
+      mv new data
+    fi
+    # After a kill, its lock file names a process that may still be a zombie.
+    rm -f data/postmaster.pid
+    exec "${as_user[@]}" "$program" -D data -p "$place" -c listen_addresses=127.0.0.1 -c unix_socket_directories= \
+      -c shared_buffers=16MB -c dynamic_shared_memory_type=mmap
+    ;;
+  server-s3)
+    mkdir -p data/laila # the bucket
+    export MINIO_ROOT_USER=laila MINIO_ROOT_PASSWORD_FILE=$password_file
+    export MINIO_FS_OSYNC=on MINIO_BROWSER=off MINIO_UPDATE=off
+    exec "$program" server data --address "127.0.0.1:$place" --certs-dir certs
+    ;;
+  node-postgres) echo "postgresql://laila:$(<"$password_file")@$place/postgres?timeout=3" >url ;;
+  node-s3) echo "s3://laila:$(<"$password_file")@laila?endpoint=http://$place&timeout=3" >url ;;
+esac
+exec "$program" -m laila.cli.main node
