@@ -134,6 +134,21 @@ def test_files_and_topologies_say_the_same(name: str, secret: Path) -> None:
     assert all(network["internal"] for network in config["networks"].values())
 
 
+@pytest.mark.parametrize("kind", ["postgres", "s3"])
+def test_stateless_nodes_get_their_server_from_a_secret(
+    kind: str, secret: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("LAILA_SERVER_KIND", kind)
+    config = json.loads(Project("stateless", secret).run("config", "--format", "json").stdout)
+    place = f"{kind}:/run/secrets/laila_server"
+    assert tuple(config["services"]) == replicated().names
+    for service in config["services"].values():
+        assert "volumes" not in service
+        assert "laila_server" in [one["source"] for one in service["secrets"]]
+        assert service["environment"]["LAILA_POOLS"] == f"scratch=memory,cluster={place}"
+        assert service["environment"]["LAILA_RESTORE_INTO"] == place
+
+
 def test_the_shared_volume_can_be_an_nfs_export(secret: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     project, words = Project("shared-volume", secret), ("-f", str(ROOT / "compose/nfs-volume.yaml"), "config")
     assert "set it to" in project.run(*words, check=False).stderr

@@ -27,8 +27,8 @@ RUN python3 -B -c "import ensurepip, tomllib" || \
 FROM checked AS wanted
 COPY pyproject.toml /
 RUN python3 -c "import tomllib; t = tomllib.load(open('/pyproject.toml', 'rb')); p = t['project']; \
-    extras = p['optional-dependencies']; \
-    open('/requirements.txt', 'w').write('\n'.join(p['dependencies'] + extras['numpy'] + extras['s3'] + extras['postgres'])); \
+    extras = [one for name in ('numpy', 's3', 'postgres') for one in p['optional-dependencies'][name]]; \
+    open('/requirements.txt', 'w').write('\n'.join(p['dependencies'] + extras)); \
     open('/build.txt', 'w').write('\n'.join(t['build-system']['requires']))"
 
 FROM checked AS packages

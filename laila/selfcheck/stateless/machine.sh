@@ -15,11 +15,13 @@ case $role-$kind in
     ((EUID)) || as_user=(unshare --map-user=65534 --map-group=65534 --ipc)
     if [[ ! -d data ]]; then
       rm -rf new
-      "${as_user[@]}" "${program%/*}/initdb" -D new -U laila -A scram-sha-256 --pwfile "$password_file" -E UTF8 --no-sync
+      "${as_user[@]}" "${program%/*}/initdb" -D new -U laila -A scram-sha-256 --pwfile "$password_file" --no-sync
       sync -f new
       mv new data
     fi
-    # After a kill, its lock file names a process that may still be a zombie.
+    # After a kill, its children end a moment later. They inherit this lock, so the next server waits for them.
+    exec 9>lock
+    flock 9
     rm -f data/postmaster.pid
     exec "${as_user[@]}" "$program" -D data -p "$place" -c listen_addresses=127.0.0.1 -c unix_socket_directories= \
       -c shared_buffers=16MB -c dynamic_shared_memory_type=mmap
