@@ -265,6 +265,11 @@ class Entry(_Fields, Wrapper):
         return self
 
     @property
+    def removed(self) -> bool:
+        """Whether this stands for the removal of an entry, as `watch` yields it. Its `data` is then None."""
+        return False
+
+    @property
     def state(self) -> EntryState:
         return EntryState.READY
 
@@ -391,6 +396,28 @@ class _WithoutPayload(Entry):
     def _assign(self, other: Entry) -> None:
         object.__setattr__(self, "__class__", Entry)
         self._assign(other)
+
+
+class _Removal(Entry):
+    __slots__ = ()
+
+    @property
+    def removed(self) -> bool:
+        return True
+
+    @property
+    def scopes(self) -> list[str]:
+        return ["ENTRY"]
+
+    def __repr__(self) -> str:
+        return f"<removal of {self.global_id}>"
+
+
+def removal(global_id: str, version: str) -> Entry:
+    """Return what `watch` yields for the removal of an entry."""
+    entry = constant(None, global_id=global_id)._at_version(version)
+    object.__setattr__(entry, "__class__", _Removal)
+    return entry
 
 
 def entry_without_payload(reference: str, head: bytes) -> Entry:
@@ -541,6 +568,12 @@ def record_header(record: Encoded) -> RecordHeader:
     ):
         return RecordHeader(_KINDS[kind], nickname, evolution, timestamp, retention)
     raise Corrupt(_NO_RECORD)
+
+
+def header_of(record: Encoded) -> tuple[bytes, str | None]:
+    """Return the bytes of a record before its payload, and its nickname. Neither is checked."""
+    fields, end = _header_fields(record.head)
+    return bytes(record.head[:end]), fields[1] if fields and type(fields[1]) is str else None
 
 
 def _header_fields(head: bytes) -> tuple[list[Any], int]:

@@ -16,7 +16,7 @@ LailaError
 │   ├── ArtifactCorrupt (also Corrupt)      damaged; says what is wrong and where
 │   ├── Unsigned                            intact, but not signed
 │   ├── UntrustedSigner                     a valid signature by a key that this reader does not trust
-│   └── RolledBack                          older than what this reader has seen under the name
+│   └── RolledBack                          older than what this reader has seen
 ├── LockError                           an operation on a lock failed
 │   ├── LockTimeout (also TimeoutError)     the lock stayed held; says by whom
 │   ├── LockLost                            no longer held: the work that it protected must stop
@@ -42,10 +42,11 @@ LailaError
 │   ├── DuplicateNode                   another live node has the same identity
 │   └── SelfPeer                        a node was asked to peer with itself
 ├── ReplicaError                        an operation on replicas failed, or is not allowed
-│   ├── QuorumLost                          too few replicas answered; says which, why, and what may have been stored
-│   ├── OutcomeUnknown                      a lost answer or competing writes hide whether a write took effect
-│   ├── MixedReplicas                       a replica of another store, or one that is not a member
-│   ├── MembershipStale                     the request used an outdated membership; carries the new one
+│   ├── QuorumLost                          no majority answered; says why, and whether a write may have run
+│   ├── OutcomeUnknown                      a lost answer hides whether a write took effect
+│   ├── MixedReplicas                       a replica of another store, or a copy of a replica
+│   ├── NotLeader                           the member does not lead; clients then ask the one that does
+│   ├── HistoryCompacted                    a watch fell behind the changes that are kept
 │   └── MembershipBusy                      another membership change won, or is in progress
 ├── ConditionFailed                     a conditional write stored nothing: another write came first
 ├── DeadlineExceeded (also TimeoutError)
@@ -61,7 +62,7 @@ is raised as the same class in the caller.
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, ClassVar
 
 # Every part imports this module, so this check also runs where `laila/__init__.py` is no longer that of laila-kit.
@@ -210,7 +211,7 @@ class UntrustedSigner(ArtifactError):
 
 
 class RolledBack(ArtifactError):
-    """The artifact is older than a version that this reader has already seen under the same name."""
+    """An artifact or a replicated store is older than a version that this reader has already seen."""
 
 
 class NotFound(LailaError, LookupError):
@@ -368,61 +369,47 @@ class ReplicaError(LailaError):
 
 
 class QuorumLost(ReplicaError):
-    """Too few replicas answered. A write may or may not have taken effect.
+    """No majority of the replicas answered.
 
     Attributes:
-        needed: The size of the quorum.
-        stored: The replicas that stored the write.
-        maybe: The replicas that may have stored it.
-        reasons: For each replica that does not count, the reason.
-        unreachable: The disconnected replicas, if their return would make a quorum possible.
+        executed: "no" if the call cannot have taken effect; "maybe" for a write that still can, at most once.
+        reasons: For each replica that is known to have a problem, that problem.
     """
 
     retryable = True
 
     def __init__(
-        self,
-        message: str,
-        *,
-        needed: int = 0,
-        stored: Sequence[str] = (),
-        maybe: Sequence[str] = (),
-        reasons: Mapping[str, str] | None = None,
-        unreachable: Sequence[str] = (),
+        self, message: str, *, executed: str = "no", reasons: Mapping[str, str] | None = None
     ) -> None:
         super().__init__(message)
-        self.needed = needed
-        self.stored = list(stored)
-        self.maybe = list(maybe)
+        self.executed = executed
         self.reasons = dict(reasons or {})
-        self.unreachable = list(unreachable)
 
 
 class OutcomeUnknown(ReplicaError):
-    """A write may or may not have taken effect. Read the value before you repeat it.
-
-    It competed with others on replicas, or it had a condition and its answer was lost.
-    """
+    """A write may or may not have taken effect, because its answer was lost. Read the value before you repeat it."""
 
 
 class MixedReplicas(ReplicaError):
-    """A replica belongs to another store, or is not a member of this one."""
+    """A replica belongs to another store, or is a copy of a member."""
 
 
-class MembershipStale(ReplicaError):
-    """The other side knows a newer membership.
+class NotLeader(ReplicaError):
+    """The member does not lead its store. Clients handle this by asking the one that does.
 
     Attributes:
-        number: The number of that membership.
-        document: Its signed artifact, as bytes.
+        executed: "no" if the request was refused, and "maybe" if it had been added to the log.
     """
 
     retryable = True
 
-    def __init__(self, message: str, *, number: int = 0, document: bytes = b"") -> None:
+    def __init__(self, message: str, *, executed: str = "no") -> None:
         super().__init__(message)
-        self.number = number
-        self.document = document
+        self.executed = executed
+
+
+class HistoryCompacted(ReplicaError):
+    """A watch fell so far behind that the store no longer has the changes that it missed."""
 
 
 class MembershipBusy(ReplicaError):

@@ -12,6 +12,7 @@ from laila.errors import BadValue
 from laila.peering import policy
 from laila.peering.call_future import CallFuture
 from laila.peering.memory_api import Target
+from laila.peering.versioned_calls import NOT_GIVEN, NotGiven
 from laila.pooling.manifest_index import list_record
 
 
@@ -127,9 +128,14 @@ class Manifest(Entry):
         realized: dict[Any, Any] = _map_leaves(tree, entries.__getitem__)
         return realized
 
-    def memorize(self, **target: Unpack[Target]) -> CallFuture:
-        """Store the blueprint and the entries that the manifest was built from. `.data` is the manifest's id."""
-        return policy.memorize(self, **target)
+    def memorize(
+        self, *, if_absent: bool = False, if_version: str | NotGiven = NOT_GIVEN, **target: Unpack[Target]
+    ) -> CallFuture:
+        """Store the blueprint and the entries that the manifest was built from. `.data` is the manifest's id.
+
+        The conditions are those of `laila.memorize`, and apply to the blueprint.
+        """
+        return policy.memorize(self, if_absent=if_absent, if_version=if_version, **target)
 
     def remember(self, *, persist: bool = False, **target: Unpack[Target]) -> CallFuture:
         """Fetch all entries, for `realized`. `.data` is the list of their payloads."""

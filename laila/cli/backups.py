@@ -13,22 +13,32 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
-from laila.artifacts import TrustSet, default_identity
+from laila.artifacts import Signer, TrustSet, default_identity
 from laila.cli.output import ProgressBar, print_result, when
 from laila.common.display.formatting import plain, size
 from laila.common.keyring import Keyring, command_keyring
 from laila.common.secret import is_known, read_secret
 from laila.common.system.durable_files import reported
 from laila.errors import BadConfig, BadValue
+from laila.node.pools import open_pool, pools
+from laila.replication.client import Client
 from laila.stores.replicated.backup.archive import BackupSummary, VerifiedBackup
 from laila.stores.replicated.backup.dump import dump
 from laila.stores.replicated.backup.locations import backups_in, generated_name, open_folder, prune
-from laila.stores.replicated.backup.restore import OnConflict, restore_backup
-from laila.stores.replicated.store import ReplicatedStore
+from laila.stores.replicated.backup.restore import OnConflict, RestoreReport, restore_backup, restore_entries
 
-OpenStore = Callable[[], contextlib.AbstractContextManager[ReplicatedStore]]
+
+class OpenedStore(NamedTuple):
+    """A store, and what a command knows of its cluster."""
+
+    client: Client
+    trust: TrustSet
+    secret: Keyring | None
+
+
+OpenStore = Callable[[], contextlib.AbstractContextManager[OpenedStore]]
 
 _PIPE = "-"
 _KEEP_USAGE = (
@@ -48,7 +58,7 @@ def back_up(arguments: argparse.Namespace, open_store: OpenStore) -> int:
     lines += [f"deleted {name}" for name in result["deleted"]]
     with contextlib.redirect_stdout(sys.stderr if to_pipe else sys.stdout):
         print_result(arguments, result, "\n".join(lines))
-    return 1 if result["incomplete_manifests"] else 0
+    return 0
 
 
 def _to_pipe(open_store: OpenStore) -> dict[str, Any]:
@@ -64,7 +74,7 @@ def _to_pipe(open_store: OpenStore) -> dict[str, Any]:
         # With PYTHONUNBUFFERED, `sys.stdout.buffer` may write only a part of its argument.
         open(sys.stdout.fileno(), "wb", closefd=False) as output,
     ):
-        return _described(dump(store, output.write, bar.update), "standard output") | {"deleted": []}
+        return _described(_dump(store, output.write, bar), "standard output") | {"deleted": []}
 
 
 def _to_folder(open_store: OpenStore, target: str, keep: int | None) -> dict[str, Any]:
@@ -72,14 +82,16 @@ def _to_folder(open_store: OpenStore, target: str, keep: int | None) -> dict[str
         if name and keep:
             raise BadConfig(_KEEP_USAGE)
         with open_store() as store:
-            name = name or generated_name(store.view.store)
+            name = name or generated_name(store.client.transport.store)
             verify = partial(_verified, location=folder.location(name), trust=TrustSet([default_identity()]))
             with folder.create(name, verify) as write, ProgressBar("backing up") as bar:
-                summary = dump(store, write, bar.update)
-        deleted = (
-            prune(folder, summary.store, name, keep) if keep and not summary.incomplete_manifests else []
-        )
+                summary = _dump(store, write, bar)
+        deleted = prune(folder, summary.store, name, keep) if keep else []
         return _described(summary, folder.location(name)) | {"deleted": deleted}
+
+
+def _dump(store: OpenedStore, write: Callable[[Any], object], bar: ProgressBar) -> BackupSummary:
+    return dump(store.client, Signer.of(default_identity(), store.secret), store.trust, write, bar.update)
 
 
 def restore(arguments: argparse.Namespace, open_store: OpenStore) -> int:
@@ -97,17 +109,30 @@ def restore(arguments: argparse.Namespace, open_store: OpenStore) -> int:
         result = _described(backup.summary, location)
         lines = _summary_lines("verified", result)
         if not arguments.verify_only:
-            with open_store() as store, ProgressBar("restoring") as bar:
-                report = restore_backup(store, backup, secret, on_conflict, bar.update)
-            counts = {outcome: len(names) for outcome, names in asdict(report).items()}
-            result |= counts | {"contested": sorted(report.contested)}
+            counts = asdict(_restore(arguments.into, open_store, backup, on_conflict))
+            result |= counts
+            skipped = counts.pop("skipped")
             lines.append("names: " + ", ".join(f"{count:,} {outcome}" for outcome, count in counts.items()))
-            lines += [
-                f"{plain(name)} was written during the restore, and either version may have won; check it"
-                for name in result["contested"]
-            ]
+            if skipped:
+                lines.append(f"{skipped:,} artifacts were skipped, because a pool holds only entries")
     print_result(arguments, result, "\n".join(lines))
-    return 1 if result.get("contested") else 0
+    return 0
+
+
+def _restore(
+    into: str, open_store: OpenStore, backup: VerifiedBackup, on_conflict: OnConflict
+) -> RestoreReport:
+    with ProgressBar("restoring") as bar:
+        if not into:
+            with open_store() as store:
+                return restore_backup(
+                    store.client, backup, store.trust, store.secret, on_conflict, bar.update
+                )
+        config, *others = pools(f"target={into}", Path())
+        if others or config.kind in ("memory", "replicated"):
+            raise BadConfig("--into takes one persistent pool, such as postgres:/run/secrets/url_file")
+        with open_pool(config) as pool:
+            return restore_entries(pool, backup, on_conflict, bar.update)
 
 
 def _backup_signers(arguments: argparse.Namespace, secret: Keyring | None) -> TrustSet:
@@ -163,7 +188,7 @@ def _prepare_process() -> None:
 
 
 def _described(summary: BackupSummary, location: str) -> dict[str, Any]:
-    fields = ("store", "started", "artifacts", "entries", "bytes", "signer", "incomplete_manifests")
+    fields = ("store", "revision", "started", "artifacts", "entries", "bytes", "signer")
     return {"location": location} | {name: getattr(summary, name) for name in fields}
 
 
@@ -171,10 +196,6 @@ def _summary_lines(verb: str, found: dict[str, Any]) -> list[str]:
     return [
         f"{verb} {plain(found['location'])}",
         f"artifacts: {found['artifacts']:,}, entries: {found['entries']:,}, size: {size(found['bytes'])}",
-        f"store: {found['store'][:8]}, backup started: {when(found['started'])}",
+        f"store: {found['store'][:8]}, revision: {found['revision']}, backup started: {when(found['started'])}",
         f"signer: {found['signer']}",
-        *(
-            f"manifest {plain(id)} was replaced faster than it could be read, and may lack entries in this backup"
-            for id in found["incomplete_manifests"]
-        ),
     ]

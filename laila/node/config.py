@@ -210,8 +210,8 @@ class NodeConfig:
         (),
         read_replicas,
         "NAME=PATH[,…]",
-        "replicas that this node serves to peers, as laila://THIS-NODE/NAME: NAME=PATH for a directory, or "
-        "NAME=pool:NICKNAME for one of its pools; in a file, the table [replicas]",
+        "replicas that this node serves to peers, as laila://THIS-NODE/NAME: each in a directory; "
+        "in a file, the table [replicas]",
     )
     statefulset: str | None = _key(
         None,

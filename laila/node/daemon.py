@@ -1,9 +1,9 @@
 """The daemon: starts a node, runs it until it is asked to stop, and stops it, each in a fixed order.
 
-Start: log, status port (so that /healthz answers from the beginning), policy, pools, replicas, listener, dialers,
+Start: log, status port (so that /healthz answers from the beginning), policy, pools, listener, replicas, dialers,
 ready.
-Stop: not ready, dialing stops, the listener closes, running requests get the grace period, links say goodbye, pools
-close, replicas close, the status port last.
+Stop: not ready, leadership is handed over, running requests get the grace period, dialing stops, the listener closes,
+links say goodbye, pools close, replicas close, the status port last.
 """
 
 from __future__ import annotations
@@ -14,22 +14,22 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from secrets import token_hex
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from laila.common import startup
 from laila.common.secret import exposure
-from laila.errors import LailaError, StorageError, Unreachable
+from laila.errors import LailaError, Unreachable
 from laila.node import logs
 from laila.node.config import NodeConfig, misspelled_variables
 from laila.node.discovery import Discovery
 from laila.node.http import HttpServer
 from laila.node.logs import LinkLog
 from laila.node.pools import PoolConfig, default_max_bytes, open_pool
-from laila.node.replicas import SERVICE, ServedReplica, open_replica, survey_peers
+from laila.node.replicas import ServedReplica
 from laila.node.secrets import NodeSecrets
 from laila.node.settings import ListenAddress
 from laila.node.status import NodeStatus, routes
@@ -39,9 +39,6 @@ from laila.peering.transport.tcp import Listener
 from laila.pooling.memory import MemoryPool
 from laila.pooling.pool_registry import ALPHA
 from laila.version import VERSION
-
-if TYPE_CHECKING:
-    from laila.stores.replicated.store import ReplicatedStore
 
 log = logging.getLogger("laila.node")
 
@@ -95,17 +92,18 @@ class Daemon:
         undo.callback(lambda: policy.close(grace=self._grace))
         maintenance = undo.enter_context(contextlib.ExitStack())
         self._open_pools(policy)
-        state.replicas = tuple(self._serve_replicas(policy, replicas))
-        state.replicated_pools = dict(self._serve_replicated_pools(policy))
         with _attribute_errors(config, "access"):
             policy.communication.access.add(*config.access)
         policy.communication.access.allowed_nodes = frozenset(config.allow_nodes) or None
         self._offer_volumes(policy)
-        connection = self._listen(policy)
+        with policy.communication.paused():  # peers must not find a node that lacks some of its services
+            connection = self._listen(policy)
+            state.advertise = connection.advertise if config.advertise or not config.listen.wildcard else None
+            state.replicas = tuple(self._serve_replicas(policy, replicas))
+            state.replicated_pools = dict(self._serve_replicated_pools(policy))
         state.policy = policy
         state.directories, state.volumes = tuple(_data_directories(config)), config.volumes
         state.listen = str(ListenAddress(config.listen.host, connection.port))
-        state.advertise = connection.advertise if config.advertise or not config.listen.wildcard else None
         dial = partial(policy.communication.maintain, secret=secrets.keyring)
         discovery = Discovery(
             config.peers, dial, policy.communication.forget_dialer, every=config.resolve_every
@@ -113,11 +111,10 @@ class Daemon:
         undo.callback(discovery.close)
         discovery.start()
         state.discovery, state.await_names = discovery, config.await_names == "yes"
+        self._follow_statefulset()
         for served in state.replicas:
             maintenance.callback(served.end)
-            survey = partial(survey_peers, served.name, served.service.trust, policy, discovery)
-            served.maintain(partial(self._open_store, policy, served), survey)
-        self._follow_statefulset()
+            served.maintain(discovery)
         maintenance.callback(secrets.close)
         secrets.start(state)
         if state.replicated_pools:
@@ -129,6 +126,8 @@ class Daemon:
     def close(self) -> None:
         """Finish running requests and stop everything in order. Parts that were not started are skipped."""
         self.state.phase = "draining"
+        for served in self.state.replicas:
+            served.hand_over()
         self._undo.close()
 
     def _drain(self, policy: Policy) -> None:
@@ -160,29 +159,12 @@ class Daemon:
                     policy.memory.extend(opened, pool_nickname=pool.name)
 
     def _serve_replicas(self, policy: Policy, undo: contextlib.ExitStack) -> Iterator[ServedReplica]:
-        if not self.config.replicas:
-            return
-        from laila.artifacts import TrustSet  # few nodes need these
-        from laila.stores.replicated.members.reachability import probe_members
-        from laila.stores.replicated.members.replica_addresses import ReplicaAddresses
-        from laila.stores.replicated.remote.replica_service import ReplicaService
-
-        startup.share_malloc_arenas()
-        trust = TrustSet([policy.identity], secret=self._secrets.trusted)
-        addresses = partial(ReplicaAddresses, trust, policy, self._secrets.keyring)
-        cache = None if self.config.state_dir is None else self.config.state_dir / "cache"
         for replica in self.config.replicas:
+            startup.share_malloc_arenas()
             with _attribute_errors(self.config, "replicas", f"replica {replica.name!r} cannot be opened"):
-                opened = open_replica(replica, trust, policy, cache)
-                probe = partial(probe_members, opened, addresses)
-                service = ReplicaService(
-                    opened, trust, alive=policy.communication.is_connected, probe_members=probe
-                )
-                service.node_report = self._stop_guard.report
-                served = ServedReplica(replica.name, service, replica.path)
-                undo.callback(served.close)
-                opened.identity()  # an unusable replica must fail here, not at the first request of a peer
-                policy.services.offer(f"{SERVICE}{replica.name}", service)
+                served = ServedReplica(replica, policy, self._secrets.keyring, self.state.advertise)
+            undo.callback(served.service.close)
+            served.service.reports["intent"] = self._stop_guard.report
             yield served
 
     def _serve_replicated_pools(self, policy: Policy) -> Iterator[tuple[str, ServedReplica]]:
@@ -190,14 +172,12 @@ class Daemon:
         for pool in self.config.pools:
             if pool.replica is None:
                 continue
-            from laila.node.served_pool import ServedPool, create_store  # few nodes need these
+            from laila.pools.replicated import ReplicatedPool  # few nodes need it
 
             served = replicas[pool.replica]
             if pool.initial_members or self.config.statefulset:
-                served.create_store = partial(
-                    create_store, served, partial(self._initial_members, pool), policy, self._secrets.keyring
-                )
-            policy.memory.extend(ServedPool(served, policy.limits.request_timeout), pool.name, replace=True)
+                served.initial_members = partial(self._initial_members, pool)
+            policy.memory.extend(ReplicatedPool(served.client), pool.name, replace=True)
             yield pool.name, served
 
     def _initial_members(self, pool: PoolConfig) -> Sequence[ListenAddress]:
@@ -218,22 +198,6 @@ class Daemon:
             state.scaler = Scaler(pods, ScaleReader(name, os.environ), state.replicas)
         self._undo.callback(state.scaler.close)
         state.scaler.start()
-
-    def _open_store(self, policy: Policy, served: ServedReplica, own: str) -> ReplicatedStore:
-        from laila.stores.replicated.store import ReplicatedStore
-
-        # The store trusts the files in this directory, so no other program may write there.
-        state = None if self.config.state_dir is None else self.config.state_dir / "care"
-        return ReplicatedStore(
-            [served.replica.borrowed()],
-            identity=policy.identity,
-            trust=served.service.trust,
-            secret=self._secrets.keyring,
-            policy=policy,
-            state=state,
-            maintain=(own,),
-            create=False,
-        )
 
     def _offer_volumes(self, policy: Policy) -> None:
         volumes = self.config.volumes
@@ -269,7 +233,7 @@ class Daemon:
 def run(config: NodeConfig, stop: threading.Event) -> None:
     """Run a node until `asked` is set.
 
-    Raises BadConfig if the node cannot run, and StorageError if it has stopped with versions only in a write-ahead log.
+    Raises BadConfig if the node cannot run, and StorageError if a replica's last checkpoint fails.
     """
     secrets = NodeSecrets(config)
     logs.configure(config.log_level, config.log_format, config.name, secrets.seen)
@@ -284,26 +248,7 @@ def run(config: NodeConfig, stop: threading.Event) -> None:
         log.info("draining", extra={"grace": config.grace})
     finally:
         node.close()
-    _require_checkpointed(node.state.replicas)
     log.info("stopped")
-
-
-def _require_checkpointed(replicas: Iterable[ServedReplica]) -> None:
-    """Raise StorageError if the files of a closed replica are out of date. After a clean exit, people copy them."""
-    problems = []
-    for served in replicas:
-        if names := served.replica.only_in_log():
-            log.error(
-                "stopped with versions only in the log", extra={"replica": served.name, "names": len(names)}
-            )
-            problems.append(f"{len(names)} in {served.where}, such as {names[0]!r}")
-    if problems:
-        raise StorageError(
-            f"the node stopped with versions that are only in its write-ahead log ({'; '.join(problems)}). They are "
-            "not lost, but their *.maif files are out of date: keep .laila/log, free space or repair the disk, and "
-            "start the node again",
-            reason="EIO",
-        )
 
 
 def _warnings(config: NodeConfig) -> Iterator[str]:
@@ -324,8 +269,7 @@ def _data_directories(config: NodeConfig) -> Iterator[Path]:
         if pool.path is not None:
             yield pool.path if pool.path.is_dir() else pool.path.parent
     for replica in config.replicas:
-        if replica.path is not None:
-            yield replica.path
+        yield replica.path
 
 
 def _check_writable(directory: Path) -> None:

@@ -1,8 +1,7 @@
 """Keeps the members of a node's stores equal to the pods that its StatefulSet asks for.
 
 The number comes from the StatefulSet's scale subresource, which Helm, kustomize and `kubectl scale` all set. A missing
-pod is never a reason to remove a member: only that number is. Every node runs this loop, and they take turns by
-ordinal. The turns only save work, because concurrent changes of the membership are decided by Paxos.
+pod is never a reason to remove a member: only that number is. Every node reads it, and the leader acts on it.
 """
 
 from __future__ import annotations
@@ -21,9 +20,9 @@ from pathlib import Path
 from laila.errors import BadConfig, LailaError, Unreachable
 from laila.node.replicas import ServedReplica
 from laila.node.settings import ListenAddress
-from laila.stores.replicated.members.replica_addresses import SCHEME
-from laila.stores.replicated.model.configuration import MAX_MEMBERS, Configuration
-from laila.stores.replicated.store import ReplicatedStore
+from laila.replication.addresses import node_address
+from laila.replication.member.leadership import MAX_MEMBERS
+from laila.replication.raft.messages import Membership, membership_from_wire
 
 log = logging.getLogger("laila.node.scaling")
 
@@ -33,10 +32,6 @@ INTERVAL = 2.0
 API_TIMEOUT = 2.0
 SCALE_TTL = 60.0
 """Seconds for which the last scale holds pods back while it cannot be read. An uninstall removes the right to."""
-TURN = 15.0
-"""Seconds that a node leaves a change to each running member with a lower ordinal."""
-COPYING_TURN = 120.0
-"""The same for a change that has begun, because copying the data takes time."""
 _MAX_ANSWER = 1 << 16
 
 
@@ -115,9 +110,8 @@ class Scaler:
         self._count = 0
         """The scale at the last read; 0 if it has been unreadable for `SCALE_TTL`."""
         self._failing_since: float | None = None
-        self._problem = ""
-        self._noticed: dict[str, tuple[tuple[int, int], float]] = {}
-        """By replica: a membership number and a scale that differ, and the monotonic time since when they do."""
+        self.problem = ""
+        """Why the members do not follow the scale, or why this pod is not among them."""
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="laila-scaling", daemon=True)
 
@@ -125,36 +119,24 @@ class Scaler:
         self._thread.start()
 
     def close(self) -> None:
-        """Begin no more changes. A running one ends when its store is closed, and another node finishes it."""
+        """Begin no more changes. The next leader finishes a running one."""
         self._stopped.set()
 
     def initial_members(self) -> list[ListenAddress]:
         """Return the pods on which a new store is created; empty while the scale is unknown."""
         return self._pods.first(self._count)
 
-    def leaving(self, served: ServedReplica, view: Configuration) -> frozenset[str]:
+    def leaving(self, served: ServedReplica, members: Membership) -> frozenset[str]:
         """Return the ids of the members beyond the scale."""
         count = self._count
         if self._failing_since is None:  # the pod is asked to stop before the loop has seen the new number
             with contextlib.suppress(LailaError):
                 count = self._read_scale()
-        wanted = self._wanted(served, view, count)
-        return frozenset(member.id for member in view if count and member.where not in wanted)
-
-    def not_ready_reason(self, served: ServedReplica) -> str | None:
-        """Return why this pod is not a full member of an existing store, or None."""
-        member = served.is_member()
-        if member is not None and served.current_store is None:  # it may have been removed while it was down
-            return served.unavailable_reason() or f"replica {served.name} has not joined its store yet"
-        if member or (member is None and not (self._problem and served.not_ready_reason())):
-            return None
-        reason = self._problem or "the members add it when all new pods run and their names resolve"
-        if 0 < self._count <= self._pods.ordinal:
-            reason = f"the StatefulSet has {self._count} replicas"
-        return f"replica {served.name} is not a member: {reason}"
+        wanted = self._wanted(served, members, count)
+        return frozenset(member.id for member in members if count and member.address not in wanted)
 
     def reconcile(self) -> None:
-        """Read the scale, and change the members if it is this node's turn. Raises a LailaError."""
+        """Read the scale, and change the members if this node leads. Raises a LailaError."""
         try:
             self._count = count = self._read_scale()
         except LailaError:
@@ -166,49 +148,26 @@ class Scaler:
         if count > MAX_MEMBERS:
             raise BadConfig(f"a store has at most {MAX_MEMBERS} members; scale the StatefulSet down")
         for served in self._replicas if count else ():  # no pods is a pause, and the members stay
-            served.will_join = self._pods.ordinal < count
-            if (store := served.current_store) is not None:
-                self._reconcile(served, store, count)
+            status = served.status()
+            members = membership_from_wire(status["members"])
+            wanted = self._wanted(served, members, count)
+            if status["leader"] == status["id"] and {member.address for member in members} != set(wanted):
+                served.admin.set_members(wanted)
+                log.info("changed the members", extra={"replica": served.name, "members": wanted})
 
-    def _reconcile(self, served: ServedReplica, store: ReplicatedStore, count: int) -> None:
-        view = store.view
-        wanted = self._wanted(served, view, count)
-        matches = {member.where for member in view.next or view.members} == set(wanted)
-        if (matches and not view.next) or not self._has_turn(served, view, count):
-            return
-        if not view.next:
-            view = store.set_replicas(wanted)
-        else:
-            view = store.resume_change() if matches else store.cancel_change()
-        log.info("changed the members", extra={"replica": served.name, "members": list(view.where.values())})
-
-    def _has_turn(self, served: ServedReplica, view: Configuration, count: int) -> bool:
-        now, difference = time.monotonic(), (view.number, count)
-        noticed, since = self._noticed.get(served.name, (None, now))
-        if noticed != difference:
-            self._noticed[served.name], since = (difference, now), now
-        running = {member.where for member in view.members} - served.absent_members()
-        ahead = running.intersection(self._places(served, self._pods.ordinal))
-        turn = COPYING_TURN if view.next else TURN
-        return now - since >= turn * len(ahead) and bool(served.is_member())
-
-    def _wanted(self, served: ServedReplica, view: Configuration, count: int) -> list[str]:
-        """Return the locations of the first `count` pods, and of the members that are not pods of this set."""
-        pods = self._places(served, MAX_MEMBERS)
-        return pods[:count] + [
-            member.where for member in view.next or view.members if member.where not in pods
-        ]
-
-    def _places(self, served: ServedReplica, count: int) -> list[str]:
-        return [f"{SCHEME}{address}/{served.name}" for address in self._pods.first(count)]
+    def _wanted(self, served: ServedReplica, members: Membership, count: int) -> list[str]:
+        """Return the addresses of the first `count` pods, and of the members that are not pods of this set."""
+        pods = [node_address(str(address), served.name) for address in self._pods.first(MAX_MEMBERS)]
+        return pods[:count] + [member.address for member in members if member.address not in pods]
 
     def _run(self) -> None:
         while not self._stopped.is_set():
             try:
                 self.reconcile()
-                self._problem = ""
+                beyond = 0 < self._count <= self._pods.ordinal
+                self.problem = f"the StatefulSet has {self._count} replicas" if beyond else ""
             except Exception as error:  # the thread must survive every error
-                if str(error) != self._problem and not self._stopped.is_set():
+                if str(error) != self.problem and not self._stopped.is_set():
                     log.warning("cannot follow the StatefulSet yet", extra={"reason": str(error)})
-                self._problem = str(error)
+                self.problem = str(error)
             self._stopped.wait(INTERVAL)

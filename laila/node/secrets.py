@@ -150,7 +150,7 @@ class NodeSecrets:
         if len(secrets) == 1:
             return
         for served in replicas:
-            _certify_replica(served, secrets)
+            _certify_replica(served, self.trusted, secrets)
         errors = [error for volume in self._volumes for error in _certify_volume(volume, secrets)]
         with self._lock:
             self._certified, self._volume_errors = changes, errors
@@ -169,21 +169,24 @@ def _follows(link: Link, secrets: Sequence[str]) -> bool:
 
 def _store_view(served: ServedReplica) -> dict[str, Any] | None:
     """Return the replica's member id and the location of each member, or None if it belongs to no store."""
-    from laila.stores.replicated.model.configuration import SignedMembership  # few nodes need it
+    status = served.status()
+    members = {id: address for id, address, _ in status["members"]}
+    found = {
+        "store": status["store"],
+        "number": status["membership_index"],
+        "member": status["id"],
+        "members": members,
+    }
+    return found if members else None
 
-    document = served.replica.membership()
-    if document is None:
-        return None
-    view = SignedMembership.read(document, served.service.trust).view
-    member = served.replica.identity().replica
-    return {"store": view.store, "number": view.number, "member": member, "members": dict(view.where)}
 
+def _certify_replica(served: ServedReplica, trusted: Keyring, secrets: Sequence[str]) -> None:
+    from laila.artifacts import TrustSet  # few nodes need these
+    from laila.stores.replicated.rows import renew_certificates
 
-def _certify_replica(served: ServedReplica, secrets: Sequence[str]) -> None:
-    from laila.stores.replicated.members.member_connections import renew
-
-    store = _store_view(served)
-    if store and (keys := renew(served.replica, served.service.trust, secrets, store["number"])):
+    if served.client.transport.store and (
+        keys := renew_certificates(served.client, TrustSet(secret=trusted), secrets)
+    ):
         log.info("certified signers under every secret", extra={"replica": served.name, "keys": keys})
 
 

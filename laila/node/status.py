@@ -26,8 +26,8 @@ from laila.common.system.bounded_calls import BoundedCalls, NoResponse
 from laila.common.system.durable_files import storage_error
 from laila.errors import LailaError
 from laila.node.http import Response, Route
-from laila.node.replicas import STATES
 from laila.pooling.base import Pool
+from laila.replication.states import STATES
 
 if TYPE_CHECKING:
     from prometheus_client import Metric
@@ -163,9 +163,8 @@ class NodeStatus:
         pools = self.policy.memory.pools
         local = {name: pool for name, pool in pools.items() if name not in self.replicated_pools}
         found = sorted(silent) or [*pool_problems(local), *disk_problems(self.directories)]
-        found += filter(None, (served.not_ready_reason() for served in self.replicas))
-        if self.scaler is not None:
-            found += filter(None, map(self.scaler.not_ready_reason, self.replicas))
+        if of_replicas := list(filter(None, (served.not_ready_reason() for served in self.replicas))):
+            found += of_replicas + ([self.scaler.problem] if self.scaler and self.scaler.problem else [])
         if self.discovery is not None:
             found += self.discovery.authentication_errors()
             found += self.discovery.unresolved_reasons() if self.await_names else []
@@ -232,18 +231,16 @@ _LINKS = tuple((state, direction) for state in ("up", "lost") for direction in (
 
 # metric -> (its field in each replica of the status document, help)
 _REPLICA = {
-    "names": ("names", "Names stored in the local replica."),
-    "lag": ("lag", "Names that were out of date in the local replica at the last comparison."),
-    "owed": ("owed", "Pending hints: names for which other replicas missed a version."),
-    "suspect": ("suspect", "Local names that are excluded from quorums until they are repaired."),
-    "quarantined": ("quarantined", "Damaged names and write-ahead logs in the local quarantine."),
-    "membership": ("number", "Membership number; increases with each change."),
-    "quorum": ("quorum", "1 if the store has a quorum, otherwise 0."),
-    "compared_timestamp_seconds": ("compared", "Unix time of the last comparison of the replicas."),
-    "puts_total": ("puts", "Versions stored for peers."),
-    "fetches_total": ("fetches", "Versions served to peers."),
-    "repairs_total": ("repairs", "Versions that this node copied to replicas that lacked them."),
-    "quorum_failures_total": ("quorum_failures", "Times that too few replicas answered this node."),
+    "rows": ("rows", "Artifacts and entries in the local replica."),
+    "bytes": ("bytes", "Bytes of their values."),
+    "room_bytes": ("room", "Bytes that the local replica can still store."),
+    "lag": ("lag", "Committed log entries that the local replica lacks."),
+    "quarantined": ("quarantined", "Files and directories in the local quarantine."),
+    "quorum": ("quorum", "1 if the local member knows a leader, otherwise 0."),
+    "leader": ("leader", "1 if the local member is the leader, otherwise 0."),
+    "term": ("term", "Raft term; increases with each election."),
+    "revision": ("revision", "Revision of the local table; increases with each log entry."),
+    "repairs_total": ("repairs", "Damaged values that were replaced with another member's copy."),
 }
 
 
@@ -341,9 +338,6 @@ def _replicas(views: list[dict[str, Any]]) -> Iterator[Metric]:
     yield _metric(
         "replica_members", "Replicas of the store, as this node sees them.", ("store", "state"), members
     )
-    moved = {(view["store"], way): view[f"bytes_{way}"] for view in views for way in ("in", "out")}
-    text = "Bytes of versions received and served."
-    yield _metric("replica_bytes_total", text, ("store", "direction"), moved)
 
 
 def _metric(name: str, text: str, labels: Sequence[str], samples: Mapping[Any, float | None]) -> Metric:

@@ -9,18 +9,20 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
 
+from laila.common.concurrency import in_parallel
 from laila.common.keyring import Keyring
 from laila.errors import LailaError
 from laila.node.http import Response, Route
 from laila.node.status import NodeStatus, disk_problems, json_response
+from laila.replication.states import BEHIND, BLANK, NO_QUORUM, OK
 
 if TYPE_CHECKING:
     from laila.node.replicas import ServedReplica
-    from laila.stores.replicated.members.reachability import MemberSurvey
+    from laila.replication.raft.messages import Membership
 
 log = logging.getLogger("laila.node")
 
@@ -49,44 +51,67 @@ class StopVerdict:
         return self.code == "ok"
 
 
-def judge(survey: MemberSurvey, own: str, leaving: frozenset[str] = frozenset()) -> StopVerdict:
+@dataclass(frozen=True, slots=True)
+class MemberReport:
+    """What another voter says. `absent` is why it counts in no quorum, and `problem` why it cannot cover for long."""
+
+    absent: str = ""
+    intent: str = STAYING
+    problem: str = ""
+    cannot_reach: Collection[str] = field(default_factory=tuple)
+
+
+def judge(
+    members: Membership, own: str, reports: Mapping[str, MemberReport], leaving: frozenset[str] = frozenset()
+) -> StopVerdict:
     """Decide whether the member `own` may stop. `leaving` has the members that are about to be removed."""
-    view = survey.view
-    if own not in view.where:
+    voters = {member.id: member.address for member in members if member.voter}
+    if own not in voters:
         return StopVerdict("ok", "this node is not a member")
-    others = {id: state for id, state in survey.counting.items() if id != own}
-    absent = {id: reason for id, reason in survey.absent.items() if id != own}
-    if not view.has_quorum({own, *others}):
-        return StopVerdict("no-quorum", f"there is no quorum even with this node: {_listed(survey, absent)}")
+    absent = {id: report.absent for id, report in reports.items() if report.absent}
+    running = {id: report for id, report in reports.items() if not report.absent}
+
+    def listed() -> str:
+        return "; ".join(f"{voters[id]}: {reason}" for id, reason in absent.items())
+
+    if not _is_quorum({own, *running}, voters):
+        return StopVerdict("no-quorum", f"there is no quorum even with this node: {listed()}")
     if own in leaving:
         return StopVerdict("leaving", "this node is still a member; the others are removing it")
-    for id, state in others.items():
-        if reason := "it is stopping" if state.intent == STOPPING else state.problem:
+    for id, report in running.items():
+        if reason := "it is stopping" if report.intent == STOPPING else report.problem:
             absent[id] = reason
-    staying = others.keys() - absent.keys()
+    staying = running.keys() - absent.keys()
     for id in staying:
-        unreachable = staying.intersection(survey.unreachable.get(id, ()))
-        if unreachable and not view.has_quorum(staying - unreachable):
-            absent[id] = f"it cannot reach {', '.join(sorted(view.where[other] for other in unreachable))}"
+        unreachable = {other for other in staying if voters[other] in running[id].cannot_reach}
+        if unreachable and not _is_quorum(staying - unreachable, voters):
+            absent[id] = f"it cannot reach {', '.join(sorted(voters[other] for other in unreachable))}"
     staying -= absent.keys()
-    if leaving:
-        view = replace(view, next=tuple(member for member in view if member.id not in leaving))
-    if view.has_quorum(staying):
-        return StopVerdict("ok", f"{len(staying)} of {len(view.where)} members stay, which is a quorum")
-    if not absent and not leaving and not view.next:
+    if _is_quorum(staying, voters) and _is_quorum(staying, voters.keys() - leaving):
+        return StopVerdict("ok", f"{len(staying)} of {len(voters)} members stay, which is a quorum")
+    if not absent and not leaving and len(voters) == len(members):
         return StopVerdict(
-            "no-spare", f"a quorum needs all {len(view.where)} members; add more to avoid an outage"
+            "no-spare", f"a quorum needs all {len(voters)} members; add more to avoid an outage"
         )
-    if all(state.intent != STAYING for state in others.values()) and not leaving:
+    if all(report.intent != STAYING for report in running.values()) and not leaving:
         return StopVerdict("shutdown", "all running members are stopping, so none would be left for a quorum")
-    details = _listed(survey, absent) or "the membership is changing"
-    return StopVerdict("needed", f"the quorum needs this node: {details}")
+    return StopVerdict("needed", f"the quorum needs this node: {listed() or 'the membership is changing'}")
 
 
-def _listed(survey: MemberSurvey, reasons: Mapping[str, str]) -> str:
-    from laila.stores.replicated.model.quorum_call import listed  # few nodes need it
+def _is_quorum(ids: Collection[str], voters: Collection[str]) -> bool:
+    return 2 * sum(id in voters for id in ids) > len(voters)
 
-    return listed({survey.view.where[id]: reason for id, reason in reasons.items()})
+
+def _ask(served: ServedReplica, id: str, address: str) -> MemberReport:
+    ask = served.client.transport.to_member
+    try:
+        status: dict[str, Any] = ask(address, ("status", served.client.transport.store), SURVEY_TIMEOUT)
+        report = ask(address, ("intent", "", list(served.service.clients)), SURVEY_TIMEOUT)
+    except LailaError as error:
+        return MemberReport(absent=str(error))
+    if status["id"] != id or status["state"] not in (OK, BEHIND, NO_QUORUM):
+        return MemberReport(absent=status["reason"] or "it has lost its data")
+    return MemberReport("", report["intent"], report["problem"] or status["reason"], status["cannot_reach"])
 
 
 class StopGuard:
@@ -143,6 +168,8 @@ class StopGuard:
         verdict = self.check()
         if verdict.allowed:
             self._reserved_until = time.monotonic() + RESERVATION
+            for served in self._node.replicas:
+                served.hand_over()
         else:
             self._intent = WAITING, time.monotonic() + WAITING_LEASE
         if verdict.code != self._logged:
@@ -151,25 +178,25 @@ class StopGuard:
         return verdict
 
     def _disk_problems(self, *replicas: ServedReplica) -> list[str]:
-        return disk_problems(served.path for served in replicas or self._node.replicas if served.path)
+        return disk_problems(served.path for served in replicas or self._node.replicas)
 
     def _check_replica(self, served: ServedReplica) -> StopVerdict:
-        from laila.stores.replicated.members.reachability import survey_members  # few nodes need it
-
         try:
-            identity = served.replica.identity()
-        except (LailaError, OSError) as error:
+            status = served.status()
+        except LailaError as error:
             return StopVerdict("ok", f"it cannot be read, so no quorum includes it: {error}")
-        if not identity.store or identity.rebuilding or self._disk_problems(served):
-            return StopVerdict("ok", "it does not count in quorums")
-        if (store := served.current_store) is None:
-            if not served.is_member():
-                return StopVerdict("ok", "this node is not a member")
-            return StopVerdict("no-quorum", served.unavailable_reason() or "its store is not open yet")
-        survey = survey_members(store._members, served.service.clients(), SURVEY_TIMEOUT)
+        if status["state"] not in (OK, BEHIND, NO_QUORUM) or self._disk_problems(served):
+            return StopVerdict(
+                "ok", "it is blank" if status["state"] == BLANK else "it does not count in quorums"
+            )
+        members: Membership = status["members"]
+        others = {
+            member.id: member.address for member in members if member.voter and member.id != status["id"]
+        }
+        reports = in_parallel(lambda id: _ask(served, id, others[id]), others)
         scaler = self._node.scaler
-        leaving = frozenset() if scaler is None else scaler.leaving(served, survey.view)
-        return judge(survey, identity.replica, leaving)
+        leaving = frozenset() if scaler is None else scaler.leaving(served, members)
+        return judge(members, status["id"], reports, leaving)
 
 
 def _response(verdict: StopVerdict) -> Response:

@@ -11,8 +11,9 @@ import socket
 import threading
 import time
 import weakref
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import cast
 
 from laila.codec import Encoded
@@ -101,7 +102,7 @@ class Communication(Completable):
 
     _unlisted = (
         "abandon add_link advertised_address authenticated dialers forget_dialer forked hello_received instance keep "
-        "link_to lost may_close opened reactor resolver"
+        "link_to lost may_close opened paused reactor resolver"
     )
 
     def __init__(
@@ -397,6 +398,22 @@ class Communication(Completable):
                 )
                 self._reactor.call_later(self.limits.ping_interval / 4, self._tick)
             return self._reactor
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Keep the I/O thread from serving anything during the block."""
+        waiting, resumed = threading.Event(), threading.Event()
+
+        def wait() -> None:
+            waiting.set()
+            resumed.wait()
+
+        self.reactor.call_soon(wait)
+        try:
+            waiting.wait()
+            yield
+        finally:
+            resumed.set()
 
     def is_connected(self, peer_id: str) -> bool:
         peer = self.peers.get(peer_id)

@@ -77,7 +77,7 @@ class Dialer:
         """Set permanently by `close`, from any thread; the I/O thread may change `state` at the same moment."""
         self.last_error: LailaError | None = None
         self.peer_id = ""
-        self._advertised = ""
+        self._advertised: str | None = ""
         """The address that the peer advertised on this dialer's last link."""
         self.attempts = 0
         self.link: Link | None = None
@@ -117,6 +117,16 @@ class Dialer:
         self._communication.reactor.call_soon(partial(self._retry, self.attempts))
         return True
 
+    def resolve_again(self) -> None:
+        """Dial the address although a link is up, because it may lead to another node now."""
+
+        def attempt() -> None:
+            if self.state is DialerState.UP and not is_literal(self.host):
+                self._advertised = None
+                self._attempt()
+
+        self._communication.reactor.call_soon(attempt)
+
     # ---- in the I/O thread ----
 
     def _retry(self, attempts: int) -> None:
@@ -126,7 +136,8 @@ class Dialer:
 
     def _has_other_link(self) -> bool:
         """Return whether the peer is connected and has not moved. If it has, another node may have this address now."""
-        return self._communication.advertised_address(self.peer_id) == self._advertised
+        advertised = self._communication.advertised_address(self.peer_id)
+        return advertised is not None and advertised == self._advertised
 
     def _attempt(self) -> None:
         if self.closed:

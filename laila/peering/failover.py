@@ -3,6 +3,8 @@
 A call is sent again only if that cannot apply it twice: it is a read, or it is known not to have run. A node that is
 stopping refuses new calls in that way, so a planned restart fails no call. Calls keep their order: while one is held,
 later ones are held behind it, and none goes to another link until the previous link has answered all of its calls.
+
+A node that reports no quorum may be cut off from the others. Its link is given up, so that the address is dialed again.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from laila.common.limits import Limits
-from laila.errors import Busy, Closed, DeadlineExceeded, LailaError, PeerLost
+from laila.errors import Busy, Closed, DeadlineExceeded, LailaError, PeerLost, QuorumLost
 from laila.futures import Future
 from laila.peering.call_future import CallFuture
 from laila.peering.transport.link import Link
@@ -30,6 +32,7 @@ class _Call:
     future: CallFuture
     send: Callable[[Link], None]
     link: Link | None = None
+    lacked_quorum: bool = False
     deadline: float | None = None
     """The monotonic time at which it is given up. It is set when the call is first held."""
 
@@ -79,10 +82,15 @@ class Failover:
 
     def retry(self, future: CallFuture, error: LailaError) -> bool:
         """Hold a failed call if it may be sent again, and return whether it is held."""
-        if isinstance(error, PeerLost):
+        if isinstance(error, PeerLost | QuorumLost):
             repeatable = error.executed == "no" or future.op not in WRITES
         else:
             repeatable = isinstance(error, Closed) and _is_long_poll(future)
+        if isinstance(error, QuorumLost) and (sent := self._sent.get(future)) is not None:
+            repeatable, sent.lacked_quorum = repeatable and not sent.lacked_quorum, True
+            if sent.link is not None and not sent.link.retired_as:
+                sent.link.retire("closing", "this client tries another node, because that one has no quorum")
+                sent.link.end_long_polls()
         with self._changed:
             if not repeatable or self._closed or future not in self._sent:
                 return False

@@ -7,7 +7,7 @@ a list even for one id, as in the public library. A list of entries is one call 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
@@ -31,7 +31,7 @@ from laila.peering.versioned_calls import (
     watching,
     watching_async,
 )
-from laila.peering.versioned_operations import READ, WAIT, WRITE, VersionedRequest, check_version
+from laila.peering.versioned_operations import NEXT, READ, WAIT, VersionedRequest, check_version
 from laila.peering.wire.messages import (
     EXISTS,
     FORGET,
@@ -51,10 +51,6 @@ Entries = Entry | Iterable[Entry]
 FORKED = (
     "this process was forked, and the memory and the links of laila stay with its parent; "
     "create a laila.Policy() here, and connect it with laila.add_peer(address, secret)"
-)
-_NO_MANIFEST = (
-    "a manifest is stored as several records, which no condition covers at once; memorize it without a nickname, "
-    "and then store its `global_id` in another entry on the condition"
 )
 _CONSTANT = Kind.CONSTANT  # looking up a member of an enum takes as long as a call
 
@@ -94,7 +90,7 @@ class MemoryApi(HtmlRepr, ABC):
         policy: MemoryApi | str | None = None,
         pool_nickname: str | None = None,
         if_absent: bool = False,
-        if_version: str | NotGiven = NOT_GIVEN,
+        if_version: str | Sequence[str | None] | NotGiven = NOT_GIVEN,
         **others: Unpack[TargetAliases],
     ) -> CallFuture:
         """Store entries in a pool, replacing those with the same ids.
@@ -115,19 +111,27 @@ class MemoryApi(HtmlRepr, ABC):
             pool: The pool's nickname or id, or a local pool object. The default is the pool "alpha".
             policy: The policy or peer to work on, or its id or name. The default is the active one.
             pool_nickname: An alias for `pool`.
-            if_absent: Store the entry only if the pool has none with its id.
-            if_version: Store the entry only if the one in the pool still has this `Entry.version`.
+            if_absent: Store the entries only if the pool has none with their ids.
+            if_version: Store the entry only if the one in the pool still has this `Entry.version`. For a list of
+                entries, a list of versions, with None for an entry that must be absent.
 
         Returns:
             A future whose `.data` is the id, or the list of ids. It may raise UnknownPool, AccessDenied, StorageError,
-            LimitExceeded, PeerLost or DeadlineExceeded. A condition applies to a single entry; the future then raises
-            ConditionFailed if nothing was stored because of it, and OutcomeUnknown if the answer was lost.
+            LimitExceeded, PeerLost or DeadlineExceeded. With a condition, it raises ConditionFailed if nothing was
+            stored because of it, and OutcomeUnknown if the answer was lost. Only a replicated pool takes a condition on
+            a manifest or on several entries, which it stores in one transaction.
         """
         if if_absent or if_version is not NOT_GIVEN:
-            request = _conditional_write(args, entries, if_absent, if_version)
-            return self._start_versioned(
+            request, plural = _conditional_write(args, entries, if_absent, if_version)
+            future = self._start_versioned(
                 request, None, self._resolve_target(pool, policy, pool_nickname, others)
             )
+            future.named, future.plural, future.count = (
+                list(request.conditions),
+                plural,
+                len(request.conditions),
+            )
+            return future
         node, store = self, pool_nickname
         if pool is not None or policy is not None or others:
             if source := self._source(others):
@@ -372,7 +376,7 @@ class MemoryApi(HtmlRepr, ABC):
             PeerLost: The link was lost. The other errors of `remember` end the wait too.
             Closed: This policy or the peer was closed.
         """
-        entry = run(self._waiting(key, nickname, after, timeout, target)(after))
+        entry = run(self._waiting(WAIT, key, nickname, after, timeout, target)(after))
         return _in_time(entry, nickname or key, timeout)
 
     async def wait_for_async(
@@ -385,7 +389,7 @@ class MemoryApi(HtmlRepr, ABC):
         **target: Unpack[Target],
     ) -> Entry:
         """Like `wait_for`, for asyncio and trio. It needs no thread, and cancelling the task ends the wait."""
-        entry = await run_async(self._waiting(key, nickname, after, timeout, target)(after))
+        entry = await run_async(self._waiting(WAIT, key, nickname, after, timeout, target)(after))
         return _in_time(entry, nickname or key, timeout)
 
     def watch(
@@ -399,7 +403,9 @@ class MemoryApi(HtmlRepr, ABC):
     ) -> Iterator[Entry]:
         """Yield an entry as soon as it exists, and then each new version. The iterator raises like `wait_for`.
 
-        Of the versions that are written while the caller is busy, only the last is yielded. Removals are not reported.
+        A replicated pool yields every change in order, and for a removal an entry whose `removed` is true. It raises
+        HistoryCompacted if the caller falls too far behind. Other pools report no removals, and only the last of the
+        versions that are written while the caller is busy.
 
         Example:
             >>> import laila
@@ -414,7 +420,7 @@ class MemoryApi(HtmlRepr, ABC):
             timeout: Stop after this many seconds without a new version. By default the iterator never stops.
             **target: `pool` and `policy`, as for `remember`.
         """
-        return watching(self._waiting(key, nickname, after, timeout, target), after)
+        return watching(self._waiting(NEXT, key, nickname, after, timeout, target), after)
 
     def watch_async(
         self,
@@ -426,7 +432,7 @@ class MemoryApi(HtmlRepr, ABC):
         **target: Unpack[Target],
     ) -> AsyncIterator[Entry]:
         """Like `watch`, for `async for` in asyncio and trio."""
-        return watching_async(self._waiting(key, nickname, after, timeout, target), after)
+        return watching_async(self._waiting(NEXT, key, nickname, after, timeout, target), after)
 
     def _updating(
         self,
@@ -438,13 +444,14 @@ class MemoryApi(HtmlRepr, ABC):
     ) -> Steps[Entry]:
         node, pool = self._target(target)
         if isinstance(key, Entry) and key._members() is not None:
-            raise BadValue(_NO_MANIFEST)
+            raise BadValue("a manifest cannot be updated; memorize a new one with if_version=")
         reference = _one_key(key, None, "update")
         send = partial(node._pinned()._send, pool, None)
         return updating(send, key if isinstance(key, Entry) else reference, function, default, timeout)
 
     def _waiting(
         self,
+        do: str,
         key: str | Entry | None,
         nickname: str | None,
         after: str | None,
@@ -453,9 +460,11 @@ class MemoryApi(HtmlRepr, ABC):
     ) -> Callable[[str | None], Steps[Entry | None]]:
         """Check the arguments, and return the steps of a wait as a function of the version that was seen last."""
         node, pool = self._target(target)
-        request = VersionedRequest(WAIT, _one_key(key, nickname, "a wait"), after).checked()
+        request = VersionedRequest(do, _one_key(key, nickname, "a wait"), after).checked()
         deadline_of(timeout)
-        return partial(waiting, partial(node._pinned()._send, pool, nickname), request.key, timeout=timeout)
+        return partial(
+            waiting, partial(node._pinned()._send, pool, nickname), do, request.key, timeout=timeout
+        )
 
     @staticmethod
     def _start_versioned(request: VersionedRequest, nickname: str | None, place: Location) -> CallFuture:
@@ -566,22 +575,28 @@ def _copy(
 
 
 def _conditional_write(
-    args: tuple[Any, ...], entries: Any, if_absent: bool, if_version: str | NotGiven
-) -> VersionedRequest:
-    given, plural = _one_or_many(args, entries, "memorize takes an entry")
-    if plural:
-        raise BadValue("a condition applies to a single entry; memorize each one in a call of its own")
-    if not isinstance(entry := given[0], Entry):
-        raise _not_an_entry(entry, entry, given)
-    if entry._members() is not None:
-        raise BadValue(_NO_MANIFEST)
-    version = None
+    args: tuple[Any, ...], entries: Any, if_absent: bool, if_version: str | Sequence[str | None] | NotGiven
+) -> tuple[VersionedRequest, bool]:
+    """Return the request for the arguments of `memorize`, and whether its answer is a list."""
+    given, plural = _one_or_many(args, entries, "memorize takes an entry, or a list of entries")
+    for entry in given:
+        if not isinstance(entry, Entry):
+            raise _not_an_entry(entry, args[0] if args else entries, given)
+    versions: Sequence[Any] = [None] * len(given)
     if not isinstance(if_version, NotGiven):
         if if_absent:
             raise BadValue("give either if_absent= or if_version=, not both")
-        check_version(version := if_version)
-    key, record = entry._to_store()[0]
-    return VersionedRequest(WRITE, key, version, record=record)
+        if not plural:
+            check_version(if_version)
+        versions = if_version if plural else [if_version]
+    if not isinstance(versions, list | tuple) or not 0 < len({one.global_id for one in given}) == len(
+        given
+    ) == len(versions):
+        raise BadValue(
+            "a condition on a list needs distinct entries, and if_version= one version or None for each"
+        )
+    conditions = {entry.global_id: version for entry, version in zip(given, versions, strict=True)}
+    return VersionedRequest.write(conditions, [item for entry in given for item in entry._to_store()]), plural
 
 
 def _one_key(key: object, nickname: object, verb: str) -> str:

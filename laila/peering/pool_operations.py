@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from laila.codec import Encoded
-from laila.common.ids import COPY, DIGEST, MEMBERS, split_reference
+from laila.common.ids import COPY, DIGEST, MEMBERS, resolve_global_id, split_reference
 from laila.entries import Entry
 from laila.errors import EntryNotFound
 from laila.peering.wire.messages import EXISTS, FORGET, MEMORIZE, REMEMBER, Opcode
@@ -34,7 +34,7 @@ def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any
     """
     if op is REMEMBER:
         if len(arguments) == 1:
-            found = [pool.get(arguments[0])]
+            found = [_remember_one(pool, arguments[0])]
         else:  # a miss for each entry of a data set would triple the requests to a server
             found = pool.get_many([_without_digest(one) if DIGEST in one else one for one in arguments])
         if None in found:
@@ -49,26 +49,38 @@ def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any
         if len(ids) == 1 and "@" not in ids[0]:
             pool.put(ids[0], records[0])
         else:
-            manifest_index.store(pool, ids, records)
+            pool._atomically(lambda view: manifest_index.store(view, ids, records))
         return len(ids)
     if op is FORGET:
-        ids, missing_ok = arguments
-        manifests = {one.removesuffix(MEMBERS) for one in ids if one.endswith(MEMBERS)}
-        ids = [one for one in ids if not one.endswith(MEMBERS)]
-        keys = pool.index.find(ids, pool.contains_many(ids), forgetting=True)
-        if not missing_ok:
-            require_found(ids, keys, nickname)
-        return manifest_index.remove(pool, [key for key in keys if key is not None], manifests)
+        return pool._atomically(lambda view: _forget(view, nickname, *arguments), frees_space=True)
     if op is EXISTS:
         return [key is not None for key in pool.index.find(arguments, pool.contains_many(arguments))]
-    return sorted(pool.keys()) if arguments is None else pool._expiry.live_matching(arguments)
+    return sorted(pool.keys()) if arguments is None else pool._matching(arguments)
+
+
+def _remember_one(pool: Pool, reference: str) -> Encoded | None:
+    if not pool._is_log or pool.upstream is not None or "@" in reference:
+        return pool.get(reference)
+    # Asking for a nickname's id in the same read saves two round trips.
+    return next(
+        filter(None, pool.get_many(list(dict.fromkeys((reference, resolve_global_id(reference)))))), None
+    )
+
+
+def _forget(pool: Pool, nickname: str | None, ids: list[str], missing_ok: bool) -> int:
+    manifests = {one.removesuffix(MEMBERS) for one in ids if one.endswith(MEMBERS)}
+    ids = [one for one in ids if not one.endswith(MEMBERS)]
+    keys = pool.index.find(ids, pool.contains_many(ids), forgetting=True)
+    if not missing_ok:
+        require_found(ids, keys, nickname)
+    return manifest_index.remove(pool, [key for key in keys if key is not None], manifests)
 
 
 def persist(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> None:
     """Store remembered records under their own keys."""
     entries = [Entry.from_record(one, record) for one, record in zip(references, records, strict=True)]
     items = copies(references, entries)
-    manifest_index.store(pool, list(items), list(items.values()))
+    pool._atomically(lambda view: manifest_index.store(view, list(items), list(items.values())))
 
 
 def copies(references: Sequence[str], entries: Sequence[Entry]) -> dict[str, Encoded]:

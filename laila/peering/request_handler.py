@@ -45,7 +45,7 @@ from laila.peering.services import AccessRules, Caller, Handler, Services
 from laila.peering.transport.multiplexer import Multiplexer
 from laila.peering.versioned_operations import (
     SERVICE,
-    WAIT,
+    WAITS,
     WRITE,
     VersionedAnswer,
     VersionedOperation,
@@ -152,7 +152,7 @@ class RequestHandler:
         assert link.peer is not None
         activity = link.activities[request.request_id] = Activity()
         op, pool, _, arguments = call
-        waits = op is INVOKE and pool == SERVICE and type(arguments) is dict and arguments.get("do") == WAIT
+        waits = op is INVOKE and pool == SERVICE and type(arguments) is dict and arguments.get("do") in WAITS
         relay = PeerReply(link, request.request_id, activity, waits)
         try:
             peer = self.peers.named(target)
@@ -180,6 +180,9 @@ class RequestHandler:
                 envelope, out = self._pools(_caller(link, route))
             elif op is INVOKE:
                 work = self._invocation(_caller(link, route), name, arguments, buffers)
+                if name in self.services.inline:
+                    self._run(link, request_id, op, work, started, Exception)
+                    return
                 work = _while_awaited(link, request_id, work)
                 # An error of any kind is sent to the caller, which would wait forever without it.
                 self.services.executor.submit(
@@ -237,7 +240,7 @@ class RequestHandler:
             return self.answers.reading()
 
         operation = VersionedOperation(request, pool, nickname, self.executor, reading)
-        if request.do == WAIT:
+        if request.do in WAITS:
             self._hold(link, request_id, operation)
         else:
             op = MEMORIZE if request.do == WRITE else REMEMBER

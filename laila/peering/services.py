@@ -146,11 +146,13 @@ class Services:
 
     def __init__(self, name: str) -> None:
         self._handlers: dict[str, tuple[Handler, Role]] = {}
+        self.inline: set[str] = set()
+        """The services that are answered in the I/O thread."""
         self._lock = new_mutex()
         self.executor = KeyedExecutor(WORKERS, f"{name}-services")
         """The threads that answer requests."""
 
-    def offer(self, name: str, handler: Handler, *, role: Role = Role.NODE) -> None:
+    def offer(self, name: str, handler: Handler, *, role: Role = Role.NODE, inline: bool = False) -> None:
         """Offer a service to peers, which call it with `Peer.ask`.
 
         Args:
@@ -159,6 +161,7 @@ class Services:
                 `ServiceAnswer`. A laila error that it raises reaches the caller as the same class, and any other
                 exception as RemoteError.
             role: The least role that may call the service. By default, callers need the cluster's secret.
+            inline: Call the handler in the I/O thread instead. It must not block, and may return a `LongPoll`.
 
         Raises:
             BadValue: The name is taken, or is not a non-empty string.
@@ -169,6 +172,8 @@ class Services:
             if name in self._handlers or name == SERVICE:
                 raise BadValue(f"service {name!r} is already offered; choose another name")
             self._handlers[name] = handler, role
+            if inline:
+                self.inline.add(name)
 
     def find(self, name: str | None, caller: Caller | None = None) -> Handler:
         """The handler of a service. Raises UnknownService, or AccessDenied if the caller's role is too low."""

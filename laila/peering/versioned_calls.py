@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from laila.codec import Buffer
 from laila.common.ids import resolve_global_id, without_scope
 from laila.common.timers import call_later
-from laila.entries import Entry, variable
+from laila.entries import Entry, removal, variable
 from laila.errors import (
     BadValue,
     ConditionFailed,
@@ -25,15 +25,13 @@ from laila.errors import (
     PeerLost,
     ProtocolError,
     RemoteError,
-    UnknownService,
-    VersionMismatch,
 )
 from laila.futures import Future
 from laila.peering.call_future import CallFuture
 from laila.peering.long_poll import MAX_HOLD, LongPoll
 from laila.peering.versioned_operations import (
     READ,
-    WAIT,
+    WAITS,
     WRITE,
     VersionedAnswer,
     VersionedRequest,
@@ -64,15 +62,17 @@ class VersionedFuture(CallFuture):
     """The future of a conditional `memorize`, or of a `remember` whose entry has its version."""
 
     _unlisted = "answer_from request"
-    __slots__ = ("_operation", "_version", "request")
+    __slots__ = ("_operation", "_outcome", "_version", "request")
 
     def __init__(self, request: VersionedRequest, nickname: str | None = None) -> None:
         super().__init__(MEMORIZE if request.do == WRITE else REMEMBER, [request.key], False)
         self.request = request.checked()
-        self.long_poll = request.do == WAIT
+        self.long_poll = request.do in WAITS
         self.entries = []  # `data` then copies the buffers, which may be a local pool's
         self._version: str | None = None
         self._operation: LongPoll | None = None
+        self._outcome = (False, False)
+        """Whether the answer has a record, and whether it reports a removal."""
         if nickname is not None and self.op is REMEMBER:
             self.named = [nickname]
 
@@ -99,16 +99,14 @@ class VersionedFuture(CallFuture):
         if answer.key != self.request.key and answer.key != resolve_global_id(self.request.key):
             raise ProtocolError("the other side answered with another entry than was requested")
         self.ids, self._version = [answer.key], answer.version
-        self.request = self.request._replace(record=None)
+        self._outcome, self.request = (
+            (answer.record is not None, answer.removed),
+            self.request._replace(items=()),
+        )
         return [answer.record]
 
     def reject(self, error: BaseException, callbacks: bool = True) -> None:
-        if isinstance(error, UnknownService):
-            error = VersionMismatch(
-                "the other node runs an older laila, without versions, conditional writes and waiting; "
-                "nothing was stored. Upgrade that node"
-            )
-        elif self.op is MEMORIZE and (
+        if self.op is MEMORIZE and (
             isinstance(error, DeadlineExceeded | ProtocolError | RemoteError)
             or (isinstance(error, PeerLost) and error.executed != "no")
         ):
@@ -161,19 +159,23 @@ def deadline_of(timeout: float | None) -> float:
     return time.monotonic() + timeout
 
 
-def waiting(send: Send, key: str, after: str | None, timeout: float | None) -> Steps[Entry | None]:
+def waiting(send: Send, do: str, key: str, after: str | None, timeout: float | None) -> Steps[Entry | None]:
     """The steps that return the entry once it has another version than `after`, or None at the timeout."""
     deadline = deadline_of(timeout)
     while True:
         seconds = min(max(0.0, deadline - time.monotonic()), MAX_HOLD)
-        future = send(VersionedRequest(WAIT, key, after, seconds))
+        future = send(VersionedRequest(do, key, after, seconds))
         try:
             yield future
         finally:  # after Ctrl-C, or when the task was cancelled
             future.abandon()
-        if future.exception is not None or future._version is not None:
+        found, removed = future._outcome
+        if future.exception is not None or found:
             entry: Entry = future.result
             return entry
+        after = future._version or after
+        if removed and after is not None:
+            return removal(future.ids[0], after)
         if time.monotonic() >= deadline:
             return None
 
@@ -214,11 +216,11 @@ def updating(
         if isinstance(read.exception, EntryNotFound) and default is not NOT_GIVEN:
             # Through an entry, so that a function that changes its argument gets a fresh default in each attempt.
             entry = _first(named, function(variable(default, history=False)._writable_data()))
-            request = VersionedRequest(WRITE, entry.global_id, None, record=entry.record)
+            request = VersionedRequest.write({entry.global_id: None}, [(entry.global_id, entry.record)])
         else:
             old: Entry = read.result
             entry = old._updated(function(old._writable_data()))
-            request = VersionedRequest(WRITE, read.ids[0], old.version, record=entry.record)
+            request = VersionedRequest.write({entry.global_id: old.version}, entry._to_store())
         yield (write := send(request))
         if not isinstance(write.exception, ConditionFailed):
             write.wait()

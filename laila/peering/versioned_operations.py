@@ -7,12 +7,12 @@ cannot ignore a condition. A relay need not know it.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Hashable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from laila.codec import Buffer, Encoded
-from laila.common.ids import resolve_global_id, split_reference
+from laila.common.ids import MEMBERS, resolve_global_id, split_reference
 from laila.common.mutex import new_mutex
 from laila.common.timers import call_later
 from laila.entries import Entry
@@ -27,7 +27,7 @@ from laila.errors import (
 )
 from laila.peering.long_poll import MAX_HOLD, LongPoll
 from laila.peering.pool_operations import may_block, require_found
-from laila.peering.wire.messages import ServiceAnswer
+from laila.peering.wire.messages import MEMORIZE, ServiceAnswer, arguments_of, split_records
 from laila.pooling import manifest_index
 
 if TYPE_CHECKING:
@@ -35,7 +35,9 @@ if TYPE_CHECKING:
     from laila.pooling.base import Pool
 
 SERVICE = "laila/versions"
-READ, WRITE, WAIT = "read", "write", "wait"
+READ, WRITE, WAIT, NEXT = "read", "write", "wait", "next"
+"""`NEXT` waits like `WAIT`, but for the very next change if the pool keeps them all."""
+WAITS = (WAIT, NEXT)
 MAX_VERSION_LENGTH = 1024
 _REFUSALS = ("EACCES", "ECONNREFUSED", "ENOTSUP", "EROFS")
 """The reasons of a StorageError with which a backend refuses a write before it begins."""
@@ -44,65 +46,95 @@ _IDLE_FACTOR = 20
 
 
 class VersionedRequest(NamedTuple):
-    """A call on one entry. `version` is the one that a write requires, or that a wait ignores; None means absent."""
+    """A call on an entry. `version` is the one that a wait ignores; None means absent.
+
+    A write stores `items` if each key in `conditions` has its version. `key` is then the first of those.
+    """
 
     do: str
     key: str
     version: str | None = None
     seconds: float = 0.0
-    record: Encoded | None = None
+    conditions: Mapping[str, str | None] = {}
+    items: Sequence[tuple[str, Encoded]] = ()
+
+    @classmethod
+    def write(
+        cls, conditions: Mapping[str, str | None], items: Sequence[tuple[str, Encoded]]
+    ) -> VersionedRequest:
+        return cls(WRITE, next(iter(conditions)), conditions=conditions, items=items)
 
     def to_wire(self, pool: str | None) -> tuple[dict[str, Any], Sequence[Buffer]]:
-        head, buffers = self.record or (None, ())
-        fields = {"do": self.do, "pool": pool, "key": self.key, "version": self.version}
-        return {**fields, "seconds": float(self.seconds), "head": head}, buffers
+        if self.do != WRITE:
+            fields = {"do": self.do, "pool": pool, "key": self.key, "version": self.version}
+            return {**fields, "seconds": float(self.seconds)}, ()
+        heads, counts, buffers = split_records([record for _, record in self.items])
+        items = [[key for key, _ in self.items], heads, counts]
+        return {"do": WRITE, "pool": pool, "conditions": dict(self.conditions), "items": items}, buffers
 
     @classmethod
     def from_wire(cls, fields: Any, buffers: Sequence[Buffer]) -> tuple[VersionedRequest, str | None]:
         """Return a peer's request and the name of its pool. Raises BadValue."""
         match fields:
             case {
-                "do": "read" | "write" | "wait" as do,
+                "do": "read" | "wait" | "next" as do,
                 "pool": None | str() as pool,
                 "key": str(key),
                 "version": None | str() as version,
                 "seconds": float(seconds),
-                "head": None | bytes() as head,
-            } if seconds >= 0 and (head is not None) == (do == WRITE) and (head or not buffers):
-                record = None if head is None else Encoded(head, tuple(buffers))
-                return cls(do, key, version, min(seconds, MAX_HOLD), record).checked(), pool
+            } if seconds >= 0 and not buffers:
+                return cls(do, key, version, min(seconds, MAX_HOLD)).checked(), pool
+            case {
+                "do": "write",
+                "pool": None | str() as pool,
+                "conditions": dict(conditions),
+                "items": items,
+            }:
+                with suppress(ProtocolError):
+                    keys, records = arguments_of(MEMORIZE, items, buffers)
+                    if conditions and conditions.keys() <= set(keys):
+                        return cls.write(conditions, list(zip(keys, records, strict=True))).checked(), pool
         raise BadValue(f"this is not a valid request to the service {SERVICE}; see docs/reference/wire.md")
 
     def checked(self) -> VersionedRequest:
         """Return this request. Raises BadValue if its key or version cannot be used."""
-        if selector := split_reference(self.key)[1]:
-            raise BadValue(f"this call works on the latest version of an entry; leave out {selector[1:]}")
-        if self.version is not None:
-            check_version(self.version)
+        for key, version in (self.conditions or {self.key: self.version}).items():
+            if selector := split_reference(key)[1]:
+                raise BadValue(f"this call works on the latest version of an entry; leave out {selector[1:]}")
+            if version is not None:
+                check_version(version)
         return self
 
 
 class VersionedAnswer(NamedTuple):
-    """The key and version of an entry, and after a read its record. A wait that has run out has no version."""
+    """The key and version of an entry, and after a read its record.
+
+    A wait that has run out has no record. Its version, if it has one, is the point from which to continue.
+    """
 
     key: str
     version: str | None = None
     record: Encoded | None = None
+    removed: bool = False
 
     def to_wire(self) -> ServiceAnswer:
         head, buffers = self.record or (None, ())
-        return ServiceAnswer({"key": self.key, "version": self.version, "head": head}, buffers)
+        return ServiceAnswer(
+            {"key": self.key, "version": self.version, "head": head, "removed": self.removed}, buffers
+        )
 
     @classmethod
     def from_wire(cls, do: str, fields: Any, buffers: Sequence[Buffer]) -> VersionedAnswer:
         """Return a peer's answer to this kind of request. Raises ProtocolError."""
         match do, fields:
-            case "read" | "wait", {"key": str(key), "version": str(version), "head": bytes(head)}:
+            case "read" | "wait" | "next", {"key": str(key), "version": str(version), "head": bytes(head)}:
                 return cls(key, version, Encoded(head, tuple(buffers)))
             case "write", {"key": str(key), "version": str(version)}:
                 return cls(key, version)
-            case "wait", {"key": str(key), "version": None}:
+            case "wait" | "next", {"key": str(key), "version": None}:
                 return cls(key)
+            case "next", {"key": str(key), "version": str(version), "removed": bool(removed)}:
+                return cls(key, version, None, removed)
         raise ProtocolError(f"the other side's answer to a {do} of a version is invalid")
 
 
@@ -144,11 +176,13 @@ class VersionedOperation(LongPoll):
         self._reading = reading
         self._pools = list(_chain(pool))
         self._keys = list(dict.fromkeys((request.key, resolve_global_id(request.key))))
+        self._follows = request.do == NEXT and pool._is_log and pool.upstream is None
+        self._after = request.version
         self._deadline = time.monotonic() + request.seconds
         self._lock = new_mutex()
         self._running, self._woken = True, False
         self._cancel_timer: Callable[[], None] = lambda: None
-        if request.do == WAIT:  # before the first read, so that no write falls between the two
+        if request.do in WAITS:  # before the first read, so that no write falls between the two
             for one in self._pools:
                 for key in self._keys:
                     one._subscriptions.add(key, self._wake, one._feed())
@@ -156,7 +190,9 @@ class VersionedOperation(LongPoll):
 
     def start(self, source: str) -> None:
         """Begin, after the earlier calls of this source on the entry."""
-        self._submit([(source, self._pools[0].global_id, key) for key in self._keys])
+        self._submit(
+            [(source, self._pools[0].global_id, key) for key in {*self._keys, *self._request.conditions}]
+        )
 
     def _submit(self, order: Sequence[Hashable] = ()) -> None:
         if self._executor is None:
@@ -182,6 +218,11 @@ class VersionedOperation(LongPoll):
 
     def _read(self) -> VersionedAnswer | None:
         """Return what `remember` would find, unless it has the request's version. Fills no cache."""
+        if self._follows:
+            with self._reading():
+                change = self._pools[0]._next_change(self._keys, self._after)
+            self._after = change.version
+            return VersionedAnswer(*change) if change.record or change.removed else None
         for key in self._keys:
             for pool in self._pools:
                 with self._reading():
@@ -198,7 +239,7 @@ class VersionedOperation(LongPoll):
         found = self._read()
         now = time.monotonic()
         if found is not None or now >= self._deadline:
-            self.end(found or VersionedAnswer(self._request.key))
+            self.end(found or VersionedAnswer(self._request.key, self._after if self._follows else None))
             return
         interval = max(min(pool._recheck_interval for pool in self._pools), _IDLE_FACTOR * (now - started))
         with self._lock:
@@ -229,27 +270,43 @@ def _chain(pool: Pool | None) -> Iterator[Pool]:
 
 
 def _write(pool: Pool, nickname: str, request: VersionedRequest) -> VersionedAnswer:
-    """Store an entry on the request's condition. Only the winner adds its version to a variable's history."""
-    key, record = request.key, request.record
-    assert record is not None
+    """Store entries on the request's conditions."""
     if pool.upstream is not None:
         raise BadValue(
             f"pool {nickname!r} reads through to another pool, and no condition holds for both at once; "
             "make the conditional write in the last pool of the chain"
         )
+    key, conditions, items = request.key, request.conditions, request.items
+    if len(items) == 1 and pool._is_log:
+        version = pool.put_if(key, items[0][1], conditions[key])
+    elif (
+        pool._is_log
+        or len(conditions) > 1
+        or any(split_reference(one)[1].startswith(MEMBERS) for one, _ in items)
+    ):
+        keys, records = zip(*items, strict=True)
+        version = pool._commit_if(conditions, lambda view: manifest_index.store(view, keys, records))
+    else:
+        version = _write_one(pool, key, dict(items)[key], conditions[key])
+    if version is None:
+        subject = f"the entry {key}" if len(conditions) == 1 else f"one of the {len(conditions)} entries"
+        problem = (
+            "was changed or removed after it was read; read it again, or use laila.update"
+            if any(conditions.values())
+            else "exists already; remember it, or leave out if_absent= to replace it"
+        )
+        raise ConditionFailed(f"nothing was stored: {subject} in pool {nickname!r} {problem}")
+    return VersionedAnswer(key, version)
+
+
+def _write_one(pool: Pool, key: str, record: Encoded, required: str | None) -> str | None:
+    """Store an entry without a transaction. Only the winner adds its version to a variable's history."""
     pool._require_atomic_swap()
     selector = split_reference(Entry.from_record(key, record).reference)[1]
     if selector:
         manifest_index.check_storable(pool, key + selector, record)
-    version = _put_if(pool, key, record, request.version)
-    if version is None:
-        problem = (
-            "exists already; remember it, or leave out if_absent= to replace it"
-            if request.version is None
-            else "was changed or removed after it was read; read it again, or use laila.update"
-        )
-        raise ConditionFailed(f"nothing was stored: the entry {key} in pool {nickname!r} {problem}")
-    if selector:
+    version = _put_if(pool, key, record, required)
+    if selector and version is not None:
         try:
             manifest_index.store(pool, [key + selector], [record])
         except LailaError as error:  # as it is, it would invite the caller to try again
@@ -257,7 +314,7 @@ def _write(pool: Pool, nickname: str, request: VersionedRequest) -> VersionedAns
                 f"the entry {key} was stored, but its history may lack this version; do not repeat the write. "
                 f"The cause: {error}"
             ) from error
-    return VersionedAnswer(key, version)
+    return version
 
 
 def _put_if(pool: Pool, key: str, record: Encoded, version: str | None) -> str | None:

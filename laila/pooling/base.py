@@ -24,10 +24,10 @@ import re
 import threading
 import uuid
 from abc import abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar, overload
+from typing import Any, ClassVar, NamedTuple, TypeVar, overload
 
 from laila.codec import Encoded
 from laila.common.buffers import readonly
@@ -40,9 +40,11 @@ from laila.common.system.home import expanded
 from laila.entries import Entry, constant, payload, record_digest
 from laila.errors import BadConfig, BadValue, Corrupt, EntryNotFound, LailaError, LimitExceeded, PoolClosed
 from laila.pooling.expiry import NOTICE_KEY, Expiry
-from laila.pooling.listing import PEEK, EntryListing, Peek, check_prefix, listing
+from laila.pooling.listing import PEEK, EntryListing, EntrySummary, Peek, check_prefix, listing
 from laila.pooling.subscriptions import Feed, Subscriptions
 from laila.pooling.variable_index import VariableIndex
+
+T = TypeVar("T")
 
 MAX_KEY_BYTES = 65_536
 """Longest key, in bytes of UTF-8."""
@@ -80,6 +82,15 @@ class PoolCapabilities:
     durable: bool
     blocking: bool
     shared: bool
+
+
+class KeyChange(NamedTuple):
+    """A write or a removal of a key. With neither, `version` is the point up to which there has been no change."""
+
+    key: str
+    version: str
+    record: Encoded | None = None
+    removed: bool = False
 
 
 def check_key(key: str) -> bytes:
@@ -138,6 +149,8 @@ class Pool(HtmlRepr, Closable):
     _unlisted = "commits_groups leave_to_parent put_group"
     commits_groups = False
     """Whether `put_group` is much faster than the same number of `put` calls in several threads."""
+    _is_log = False
+    """Whether all writes have one order. Such a pool implements `_atomically`, `_commit_if` and `_next_change`."""
     _peeks_cheaply = False
     """Whether `_peek_many` costs no more than `_exists_many`."""
     _not_durable = "no"
@@ -268,6 +281,10 @@ class Pool(HtmlRepr, Closable):
         """Return a value that changes with the key's record and is cheaper to read, or None if there is none."""
         return None
 
+    def _next_change(self, keys: Sequence[str], after: str | None) -> KeyChange:
+        """Return the first change of any of these keys after a version, or with None their current record."""
+        raise NotImplementedError
+
     def _get_unless(self, key: str, version: str | None) -> tuple[Encoded | None, str] | None:
         """Like `get_versioned`, but without the record if it has this version. A large one is then not read again."""
         known = self._fingerprints.get(key)
@@ -300,8 +317,12 @@ class Pool(HtmlRepr, Closable):
     def __delitem__(self, key: str) -> None:
         """Remove the entry here, with its history. Raises EntryNotFound (a KeyError) if it is not here."""
         check_key(key)
-        self.index.remove([key])
-        if not self.delete(key):
+
+        def remove(pool: Pool) -> bool:
+            pool.index.remove([key])
+            return pool.delete(key)
+
+        if not self._atomically(remove, frees_space=True):
             raise EntryNotFound(f"no entry {key!r} in {self!r}", missing=(key,), pool=self.global_id)
 
     def __contains__(self, key: object) -> bool:
@@ -331,12 +352,16 @@ class Pool(HtmlRepr, Closable):
             check_prefix(prefix)
             if include_index:
                 raise BadValue("keys takes either prefix= or include_index=, not both")
-            return listing(self._expiry.live_matching(prefix))
+            return listing(self._matching(prefix))
         keys = list(self._all_keys())
         if include_index:
             return keys
         ids = [key for key in keys if not split_reference(key)[1]]
         return self._expiry.live(ids) if self._expiry.in_use or NOTICE_KEY in keys else ids
+
+    def _matching(self, prefix: str) -> list[tuple[str, EntrySummary]]:
+        """Return the rows of a listing."""
+        return self._expiry.live_matching(prefix)
 
     def remove_expired(self) -> int:
         """Reclaim the space of all expired entries now, and return the number of records removed.
@@ -469,6 +494,17 @@ class Pool(HtmlRepr, Closable):
             if current != version:
                 return None
         return record_digest(record) if self.swap(key, before, record) else None
+
+    def _atomically(self, work: Callable[[Pool], T], *, frees_space: bool = False) -> T:
+        """Run `work` on this pool, as one transaction if the pool has those. It may then run several times."""
+        return work(self)
+
+    def _commit_if(self, versions: Mapping[str, str | None], work: Callable[[Pool], object]) -> str | None:
+        """Like `put_if`, for the versions of several keys and all writes of `work`."""
+        raise BadValue(
+            f"a {self.kind} pool has no transactions, so a condition applies to a single entry that is no manifest; "
+            "use a replicated pool, or memorize the data first, and then its id in one entry on the condition"
+        )
 
     def _require_atomic_swap(self) -> None:
         """Raise BadValue if this kind of pool cannot keep the promise of `swap` against other processes."""

@@ -113,8 +113,12 @@ def matching(pool: ListedStore, prefix: str) -> list[tuple[str, EntrySummary]]:
     """Return the pool's own entries whose names begin with `prefix`, sorted by name, even expired ones."""
     keys = [key for key in pool._all_keys() if not split_reference(key)[1]]
     found = ((key, _summary(pool, key, peek)) for key, peek in _peeks(pool, keys))
-    rows = [(key, summary) for key, summary in found if summary and _name(key, summary).startswith(prefix)]
-    return sorted(rows, key=lambda row: (_name(*row), row[0]))
+    rows = [
+        (key, summary)
+        for key, summary in found
+        if summary and listed_name(key, summary.nickname).startswith(prefix)
+    ]
+    return sorted(rows, key=lambda row: (listed_name(row[0], row[1].nickname), row[0]))
 
 
 def deadlines(pool: ListedStore, keys: Sequence[str]) -> Iterator[tuple[str, float | None]]:
@@ -143,7 +147,7 @@ def _outside_of_answers() -> contextlib.AbstractContextManager[None]:
 def _summary(pool: ListedStore, key: str, peek: Peek) -> EntrySummary | None:
     """Describe a record, even a damaged one or one that is no entry. Return None if it was just removed."""
     with contextlib.suppress(Corrupt):
-        return _parse(*peek)
+        return summary_of(*peek)
     size = None
     try:
         with _outside_of_answers():
@@ -151,12 +155,13 @@ def _summary(pool: ListedStore, key: str, peek: Peek) -> EntrySummary | None:
         if record is None:
             return None
         size = record.nbytes
-        return _parse(record.head, size)
+        return summary_of(record.head, size)
     except Corrupt:
         return EntrySummary(size=size)
 
 
-def _parse(head: bytes, size: int) -> EntrySummary:
+def summary_of(head: bytes, size: int) -> EntrySummary:
+    """Describe a record by the beginning of its head. Raises Corrupt."""
     header = record_header(Encoded(head))
     nickname = header.nickname and header.nickname.encode(errors="replace").decode()
     return EntrySummary(nickname, size, _seconds(header.timestamp), header.retention.expires)
@@ -172,9 +177,9 @@ def _seconds(timestamp: float | str | None) -> float | None:
     return seconds if 0 <= seconds <= MAX_TIME else None
 
 
-def _name(key: str, summary: EntrySummary) -> str:
+def listed_name(key: str, nickname: str | None) -> str:
     """The nickname, or else a key that the user chose. A random id would match a short prefix by chance."""
-    return summary.nickname or ("" if is_random_id(key) else key)
+    return nickname or ("" if is_random_id(key) else key)
 
 
 def _datetime(seconds: float | None) -> datetime | None:

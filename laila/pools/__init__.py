@@ -14,9 +14,9 @@ if TYPE_CHECKING:
     from laila.pools.key_value import KeyValuePool
     from laila.pools.postgres import PostgresPool
     from laila.pools.redis import RedisPool
+    from laila.pools.replicated import ReplicatedPool
     from laila.pools.s3 import S3Pool
     from laila.pools.sqlite import SqlitePool
-    from laila.stores.replicated.pool import ReplicatedPool
 
 __all__ = [
     "DefaultPool",
@@ -32,7 +32,7 @@ __all__ = [
     "S3Pool",
     "SqlitePool",
 ]
-_MODULES = {"KeyValuePool": ".key_value", "ReplicatedPool": "laila.stores.replicated.pool"}
+_MODULES = {"KeyValuePool": ".key_value"}
 
 
 def __getattr__(name: str) -> type[Pool]:

@@ -37,7 +37,9 @@ FIXTURES = tomllib.loads((HERE / "fixtures.toml").read_text(encoding="utf-8"))
 BLOCKS = pages.every_block()
 OPTIONAL = ("torch", "pandas", "polars", "pyarrow", "jax", "xarray", "scipy")
 IN_ORDER = ("run", "background until", "file", "output")
-MADE_BY_THE_READER = re.compile(r"compose/(.*secret\.txt|.*-credential\.txt|server\.txt|old|\.env)|k8s/overlays/mine.*")
+MADE_BY_THE_READER = re.compile(
+    r"compose/(.*secret\.txt|.*-credential\.txt|server\.txt|old|\.env)|k8s/overlays/mine.*"
+)
 
 
 def marked(*marks: str) -> list[Block]:

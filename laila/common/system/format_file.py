@@ -1,8 +1,7 @@
 """The file in which a directory states its format, so that a build refuses data that it would misread.
 
 It has one line, such as `replica 1`. Increment the number with any change that would make earlier builds misread a
-directory, for example because they would overlook a new kind of file. A directory without the file has format 1: it was
-written before the file was introduced.
+directory, for example because they would overlook a new kind of file. A directory without the file is new.
 """
 
 from __future__ import annotations
@@ -19,10 +18,8 @@ from pathlib import Path
 from laila.common.system.durable_files import closing, make_directory, replace_durably, reported
 from laila.errors import StorageError
 
-REPLICA, SHARED, POOL = "replica 1", "shared 1", "pool 1"
+REPLICA, SHARED, POOL = "replica 3", "shared 1", "pool 1"
 """The formats of this build. Shared stores and agents have one, because they may use the same directory."""
-REPLICA_WITH_TABLE = "replica 2"
-"""The format of a replica's directory once it has a name table, whose entries and promises format 1 would overlook."""
 RECHECK = 1.0
 """Seconds after which a running program reads the file again: a newer build may have upgraded the directory."""
 _UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES, errno.EPERM)
@@ -37,8 +34,10 @@ def unknown_format(where: str, stated: bytes, known: str, record: str) -> Storag
         )
         return StorageError(f"{where} has an unknown format: {advice}", reason="EPROTO")
     advice = "upgrade laila to the build that wrote it, or to a newer one"
-    if text in (REPLICA, REPLICA_WITH_TABLE) and known != REPLICA:
-        advice = "open it with ReplicatedStore, which also reads its write-ahead log"
+    if text == REPLICA:
+        advice = "open it with ReplicatedStore, which also reads its log"
+    elif text.startswith("replica ") and known == REPLICA:
+        advice = "back it up with the build that wrote it, and run `laila replicas restore` with this one"
     return StorageError(
         f"{where} has an unknown format: it is {text!r}, and this program needs {known!r}; {advice}",
         reason="EPROTO",
@@ -49,39 +48,26 @@ class FormatFile:
     """The file `path`, which states the format of the directory `root`.
 
     `current` is the format that this build writes. It also accepts those in `adopts`, and replaces them in `write`.
-    `upgraded` is the format of a directory that has begun to use a feature which `current` lacks.
     """
 
-    def __init__(
-        self, root: Path, path: Path, current: str, adopts: tuple[str, ...] = (), upgraded: str | None = None
-    ) -> None:
+    def __init__(self, root: Path, path: Path, current: str, adopts: tuple[str, ...] = ()) -> None:
         self._root, self._path, self._current = root, path, current
-        self._newest = upgraded or current
-        self._accepted = (current, self._newest, *adopts)
+        self._accepted = (current, *adopts)
         self._checked_at = -math.inf
-        self.is_upgraded = False
-        """Whether the file stated the newest format when it was last checked."""
 
     def check(self, *, now: bool = False) -> None:
         """Raise StorageError unless this build knows the format. Reads the file `now`, or once in `RECHECK` seconds."""
         began = time.monotonic()
         if now or began - self._checked_at >= RECHECK:
-            self.is_upgraded = self._stated() == self._newest
+            self._stated()
             self._checked_at = began
-
-    def upgrade(self, directory: Path) -> None:
-        """Like `write`, for the upgraded format. Unlike format 1, it must be written."""
-        if not self.is_upgraded and self._stated() != self._newest:
-            with reported(f"write {self._path}"):
-                replace_durably(self._path, f"{self._newest}\n".encode(), directory=directory)
-        self.is_upgraded = True
 
     def write(self, directory: Path | None = None) -> None:
         """Record the format durably before the first change. The temporary file is created in `directory`.
 
-        On a full or read-only disk the file is not written, which is equivalent for format 1. Raises StorageError.
+        On a full or read-only disk the file is not written. Raises StorageError.
         """
-        if self._stated() in (self._current, self._newest):
+        if self._stated() == self._current:
             return
         if self._path.parent != self._root and self._path.parent.is_symlink():
             return  # nothing is written through a link; the next program that opens the directory refuses it
@@ -120,5 +106,5 @@ class FormatFile:
                 ) from error
         text = stated.decode(errors="replace").strip()
         if text not in self._accepted:
-            raise unknown_format(str(self._root), stated, self._newest, str(self._path))
+            raise unknown_format(str(self._root), stated, self._current, str(self._path))
         return text

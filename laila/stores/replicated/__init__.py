@@ -1,1 +1,1 @@
-"""The replicated store: one linearizable register per name, on directories, peers and pools, without a leader."""
+"""Signed artifacts on replicas, and backups of a replicated store."""

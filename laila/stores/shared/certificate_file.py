@@ -23,7 +23,7 @@ from laila.artifacts.trust import (
 )
 from laila.common.keyring import Keyring
 from laila.common.system.durable_files import make_directory, replace_durably, reported_unless_missing
-from laila.common.system.format_file import REPLICA, REPLICA_WITH_TABLE, SHARED, FormatFile
+from laila.common.system.format_file import REPLICA, SHARED, FormatFile
 from laila.common.system.mounts import Disk
 from laila.common.system.revalidation import revalidate
 from laila.errors import ArtifactError
@@ -87,7 +87,7 @@ def renew(directory: Path, secrets: Sequence[str]) -> Renewed:
 
     Only heads are read. It is safe to repeat this, and to do it while the artifacts are in use. Raises StorageError.
     """
-    FormatFile(directory, directory / FORMAT, SHARED, adopts=(REPLICA, REPLICA_WITH_TABLE)).check()
+    FormatFile(directory, directory / FORMAT, SHARED, adopts=(REPLICA,)).check()
     certificates = CertificateFile(directory)
     trust = TrustSet(secret=Keyring(secrets))
     trust.learn(certificates.read())

@@ -1,12 +1,18 @@
 """The file format of a backup. It is written front to back, so it can go to a pipe.
 
     "laila backup 1\\n"
-    for each name:   size of the name u16, size of the version u64, the digest in its tag 32s, the name, the version
+    for each name:   size of the name u16, size of the version u64, its digest 32s, the name, the version
     at the end:      0 u16, size of the summary u64, 32 zero bytes, the summary, its signature 64s
 
-Numbers are little endian. A version has the same bytes as on the replicas. The summary is JSON with the SHA-256 of
-everything before it, so its one signature covers the entries and the list of names too. The signed message begins with
-the first line, so that nothing else that a trusted key has signed, such as an artifact, can pass for a summary.
+Numbers are little endian. The version of an artifact is its file, and its digest is the one in the footer. An entry is
+named `entry:KEY`, or `entry:#sha256=HASH` if its key is long. Its digest is the SHA-256 of its version, which is:
+
+    "LAILAENT", its revision u64, a time f64, 0 u8, the size of the name u16 and of a field to skip u16, the name, that
+    field, zeros up to a multiple of 64, and the record with its key (pools/record_format.py)
+
+Other names that begin with `entry:#` are skipped. The summary is JSON with the SHA-256 of everything before it, so its
+one signature covers the entries and the list of names too. The signed message begins with the first line, so that
+nothing else that a trusted key has signed, such as an artifact, can pass for a summary.
 """
 
 from __future__ import annotations
@@ -14,19 +20,18 @@ from __future__ import annotations
 import hashlib
 import json
 import struct
-import threading
 import time
-from collections.abc import Callable, Container, Iterator, Sequence
-from dataclasses import asdict, dataclass, field
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict, dataclass, field, fields
 from typing import IO
 
-from laila.artifacts import Signer, TrustSet
+from laila.artifacts import Artifact, Signer, TrustSet
 from laila.artifacts.signing import verify_signature
 from laila.artifacts.trust import raw_key
-from laila.codec import Buffer
+from laila.codec import Buffer, Encoded
 from laila.errors import BadValue, Corrupt, UntrustedSigner
-from laila.stores.replicated.model.version_file import CHUNK, IncomingVersion, VersionFile
-from laila.stores.replicated.model.versions import is_entry
+from laila.pools import record_format
+from laila.stores.replicated import rows
 
 OnProgress = Callable[[int, int | None, int], None]
 """Called with the number of finished names, their total if it is known, and the bytes so far."""
@@ -34,6 +39,11 @@ OnProgress = Callable[[int, int | None, int], None]
 _MAGIC = b"laila backup "
 _FIRST_LINE = _MAGIC + b"1\n"
 _HEADER = struct.Struct("<HQ32s")
+_ENTRY_HEADER = struct.Struct("<8sQd?HH")
+_ENTRY, _RESERVED, _HASHED = "entry:", "entry:#", "entry:#sha256="
+_MAX_PLAIN_KEY = 500
+_ALIGNMENT = 64
+_PIECE = 2 << 20
 _MAX_SUMMARY_SIZE = 64 << 20
 _SIGNATURE_SIZE = 64
 
@@ -49,13 +59,12 @@ class BackupSummary:
     store: str
     signer: str
     """The public key that signed the backup, in hex."""
+    revision: int = 0
     started: float = field(default_factory=time.time)
     artifacts: int = 0
     entries: int = 0
     """The records of the pool, including its indexes."""
     bytes: int = 0
-    incomplete_manifests: list[str] = field(default_factory=list)
-    """The ids of manifests that were replaced faster than they could be read, and may lack entries."""
     writers: list[list[str]] = field(default_factory=list)
     """The key and the certificate, in hex, of everyone who signed an artifact. All were trusted at the time."""
     sha256: str = ""
@@ -64,43 +73,51 @@ class BackupSummary:
 
 
 class BackupWriter:
-    """Writes one backup through `write`. Only `add` is thread-safe."""
+    """Writes one backup through `write`."""
 
-    def __init__(self, write: Callable[[Buffer], object], store: str, signer: Signer) -> None:
+    def __init__(self, write: Callable[[Buffer], object], store: str, revision: int, signer: Signer) -> None:
         self._write, self._signer = write, signer
         self._hash = hashlib.sha256()
-        self._mutex = threading.Lock()
         self._writers = set[tuple[str, str]]()
-        self.names = set[str]()
-        self.summary = BackupSummary(store, signer.public_key.hex())
+        self.summary = BackupSummary(store, signer.public_key.hex(), revision)
         self._append(_FIRST_LINE)
 
-    def add(self, copy: VersionFile) -> None:
-        """Append a verified version of a name that has not been added yet."""
-        name, tag = copy.name.encode(), copy.info.tag
-        with self._mutex:
-            self._append(_HEADER.pack(len(name), copy.size, bytes.fromhex(tag.digest)) + name)
-            for _, piece in copy.chunks():
-                self._append(piece)
-            self.names.add(copy.name)
-            self.summary.bytes += copy.size
-            if is_entry(copy.name):
-                self.summary.entries += 1
-            else:
-                self.summary.artifacts += 1
-                version = copy.artifact().version
-                certificate = None if version is None else version.certificate
-                self._writers.add((tag.writer, (certificate or b"").hex()))
+    def add_artifact(self, name: str, artifact: Artifact, data: Buffer) -> None:
+        """Append a verified artifact, whose file is `data`."""
+        version = rows.VersionSummary.of(artifact)
+        self._add(name.encode(), bytes.fromhex(version.digest), [data])
+        self._writers.add((version.signer, (version.certificate or b"").hex()))
+        self.summary.artifacts += 1
 
-    def finish(self, incomplete_manifests: Sequence[str]) -> BackupSummary:
+    def add_entry(self, key: bytes, record: Encoded, revision: int) -> None:
+        name = _ENTRY.encode() + key
+        if len(key) > _MAX_PLAIN_KEY or name.startswith(_RESERVED.encode()):
+            name = (_HASHED + hashlib.sha256(key).hexdigest()).encode()
+        header = _ENTRY_HEADER.pack(b"LAILAENT", revision, self.summary.started, False, len(name), 0) + name
+        pieces = [header + bytes(-len(header) % _ALIGNMENT), *record_format.pack(key, record)]
+        digest = hashlib.sha256()
+        for piece in pieces:
+            digest.update(piece)
+        self._add(name, digest.digest(), pieces)
+        self.summary.entries += 1
+
+    def finish(self) -> BackupSummary:
         """Append the summary. Without it, every reader refuses the backup."""
-        self.summary.incomplete_manifests = list(incomplete_manifests)
         self.summary.writers = sorted(map(list, self._writers))
         self.summary.sha256 = self._hash.hexdigest()
         self.summary.certificate = (self._signer.certificate or b"").hex()
         data = json.dumps(asdict(self.summary)).encode()
         self._write(_HEADER.pack(0, len(data), b"") + data + self._signer.sign(_FIRST_LINE + data))
         return self.summary
+
+    def _add(self, name: bytes, digest: bytes, pieces: Sequence[Buffer]) -> None:
+        views = [memoryview(piece).cast("B") for piece in pieces]
+        size = sum(map(len, views))
+        self._append(_HEADER.pack(len(name), size, digest) + name)
+        for view in views:
+            for at in range(0, len(view), _PIECE):
+                self._append(view[at : at + _PIECE])
+        self.summary.bytes += size
 
     def _append(self, data: Buffer) -> None:
         self._hash.update(data)
@@ -120,8 +137,9 @@ class VerifiedBackup:
     ) -> None:
         self._file, self._location = file, location
         self._bytes_read = 0
-        self.digests: dict[str, bytes] = {}
-        """The digest of each name's version, in the order of the file."""
+        self._versions: list[tuple[str, int, int, bytes]] = []
+        """The name, offset, size and SHA-256 of each version."""
+        self.artifact_digests: dict[str, bytes] = {}
         self._check_format()
         hash = hashlib.sha256(_FIRST_LINE)
         while True:
@@ -129,32 +147,51 @@ class VerifiedBackup:
             name_size, size, digest = _HEADER.unpack(header)
             if not name_size:
                 break
-            name = self._read(name_size)
-            hash.update(header + name)
+            encoded = self._read(name_size)
+            hash.update(header + encoded)
+            name, offset, own_hash = (
+                encoded.decode(errors="replace"),
+                len(_FIRST_LINE) + self._bytes_read,
+                hashlib.sha256(),
+            )
             for _, piece in self._pieces(size):
                 hash.update(piece)
-            self.digests[name.decode(errors="replace")] = digest
-            progress(len(self.digests), None, self._bytes_read)
+                own_hash.update(piece)
+            self._versions.append((name, offset, size, own_hash.digest()))
+            if not name.startswith(_ENTRY):
+                self.artifact_digests[name] = digest
+            progress(len(self._versions), None, self._bytes_read)
         if any(digest) or size > _MAX_SUMMARY_SIZE:
             raise self._damaged("its summary is missing")
         self.summary = self._read_summary(size, hash.hexdigest(), trust)
 
-    def versions(self, names: Container[str], trust: TrustSet) -> Iterator[VersionFile]:
-        """Read a seekable file again, and yield the versions of these names, verified. Raises Corrupt."""
-        self._file.seek(len(_FIRST_LINE))
-        for name, digest in self.digests.items():
-            name_size, size, _ = _HEADER.unpack(self._read(_HEADER.size))
-            self._read(name_size)
-            if name not in names:
-                self._file.seek(size, 1)
-                continue
-            incoming = IncomingVersion(name, size)
-            for at, piece in self._pieces(size):
-                incoming.write(at, piece)
-            copy = incoming.seal(trust)
-            if copy.info.tag.digest != digest.hex():
-                raise self._damaged(f"{name!r} has changed since the file was verified")
-            yield copy
+    def artifacts(self) -> Iterator[tuple[str, memoryview]]:
+        """Read a seekable file again, and yield the name and the file of each artifact. Raises Corrupt."""
+        for version in self._versions:
+            if version[0] in self.artifact_digests:
+                yield version[0], self._read_again(*version)
+
+    def entries(self, wanted: Callable[[str], bool]) -> Iterator[tuple[str, Encoded]]:
+        """Like `artifacts`, for the key and the record of each entry whose key is wanted."""
+        for version in self._versions:
+            name = version[0]
+            plain = name.startswith(_ENTRY) and not name.startswith(_RESERVED)
+            if name.startswith(_HASHED) or (plain and wanted(name.removeprefix(_ENTRY))):
+                data = self._read_again(*version)
+                size = _ENTRY_HEADER.size + sum(_ENTRY_HEADER.unpack_from(data)[4:])
+                payload = data[size + -size % _ALIGNMENT :]
+                key = name.removeprefix(_ENTRY).encode() if plain else record_format.packed_key(payload, name)
+                if plain or wanted(key.decode()):
+                    yield key.decode(), record_format.unpack(payload, key, name)
+
+    def _read_again(self, name: str, offset: int, size: int, sha256: bytes) -> memoryview:
+        self._file.seek(offset)
+        data = rows.allocate(size)
+        for at, piece in self._pieces(size):
+            data[at : at + len(piece)] = piece
+        if hashlib.sha256(data).digest() != sha256:
+            raise self._damaged(f"{name!r} has changed since the file was verified")
+        return data
 
     def _check_format(self) -> None:
         line = self._file.read(len(_FIRST_LINE))
@@ -170,7 +207,10 @@ class VerifiedBackup:
     def _read_summary(self, size: int, sha256: str, trust: TrustSet) -> BackupSummary:
         data, signature = self._read(size), self._read(_SIGNATURE_SIZE)
         try:
-            summary = BackupSummary(**json.loads(data))
+            stated = json.loads(data)
+            summary = BackupSummary(
+                **{one.name: stated[one.name] for one in fields(BackupSummary) if one.name in stated}
+            )
             key, certificate = raw_key(summary.signer), bytes.fromhex(summary.certificate)
         except (BadValue, ValueError, TypeError, RecursionError) as error:
             raise self._damaged("its summary cannot be read") from error
@@ -192,8 +232,8 @@ class VerifiedBackup:
         return summary
 
     def _pieces(self, size: int) -> Iterator[tuple[int, bytes]]:
-        for at in range(0, size, CHUNK):
-            yield at, self._read(min(CHUNK, size - at))
+        for at in range(0, size, _PIECE):
+            yield at, self._read(min(_PIECE, size - at))
 
     def _read(self, size: int) -> bytes:
         data = self._file.read(size)

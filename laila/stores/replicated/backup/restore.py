@@ -1,211 +1,205 @@
-"""Restoring a backup: one conditional write for each name, so it works for any members, and can be repeated.
+"""Restoring a backup. It writes what the target lacks, so it works for any members, and can be repeated.
 
-A name that the store never had gets the very bytes of the backup, with their version number and signatures. A name that
-it has is never rolled back: to overwrite it, the backup's content becomes its next version.
+An artifact that the store does not have gets the very bytes of the backup, with their version number and signatures.
+One that it has is never rolled back: to overwrite it, the backup's content becomes its next version.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
-from typing import Literal
+from dataclasses import dataclass
+from typing import Literal, TypeVar
 
 from laila.artifacts import TrustSet
-from laila.artifacts.signing import certify
-from laila.common.concurrency import in_parallel
-from laila.common.ids import INDEX, split_reference
-from laila.common.keyring import Keyring, Secret, keyring_of
+from laila.codec import Encoded
+from laila.common.buffers import same
+from laila.common.ids import INDEX, NAMED_ID, NAMED_VERSION, split_reference
+from laila.common.keyring import Keyring
 from laila.errors import ConditionFailed, UntrustedSigner
+from laila.pooling.base import Pool
+from laila.pooling.expiry import NOTICE_KEY
+from laila.pools.replicated import ReplicatedPool
+from laila.replication.admin import revision_floor
+from laila.replication.client import Batch, Client
+from laila.replication.commands import MAX_INLINE_OPERATIONS
+from laila.stores.replicated import rows
 from laila.stores.replicated.backup.archive import OnProgress, VerifiedBackup, no_progress
-from laila.stores.replicated.backup.dump import NOTICE, batches_of
-from laila.stores.replicated.model import entry_format
-from laila.stores.replicated.model.replica import MAX_BATCH
-from laila.stores.replicated.model.version_file import CHUNK, IncomingVersion, VersionFile
-from laila.stores.replicated.model.versions import ENTRY, VersionInfo, is_entry
-from laila.stores.replicated.pool import ReplicatedPool
-from laila.stores.replicated.register.entry_writes import EntryWrite, WriterId
-from laila.stores.replicated.register.proposer import Write
+from laila.stores.replicated.rows import VersionSummary
 from laila.stores.replicated.store import ReplicatedStore
 
+T = TypeVar("T")
 OnConflict = Literal["fail", "keep", "overwrite"]
-
-_BATCH_NAMES = 512
-_BATCH_BYTES = 8 << 20
-_PARALLEL_ARTIFACTS = 8
-"""Each artifact costs a replica a signature check and a file. On busy nodes, more would time out in the queue."""
+_ROW_OVERHEAD = 400
 
 
 @dataclass(slots=True)
 class RestoreReport:
-    """The names of a backup, by what became of them."""
+    """The number of names of a backup, by what became of them.
 
-    restored: list[str] = field(default_factory=list)
-    unchanged: list[str] = field(default_factory=list)
-    """The store already had the backup's version."""
-    kept: list[str] = field(default_factory=list)
-    """The store had another version, or had forgotten the name, and that remains so."""
-    overwritten: list[str] = field(default_factory=list)
-    contested: list[str] = field(default_factory=list)
-    """A program wrote the name during the restore, and either version may have won."""
+    Attributes:
+        unchanged: The target had the backup's version already.
+        kept: It had another version, and still has.
+        skipped: Artifacts, if the target is a pool.
+    """
+
+    restored: int = 0
+    unchanged: int = 0
+    kept: int = 0
+    overwritten: int = 0
+    skipped: int = 0
+
+
+def restore_entries(
+    pool: Pool, backup: VerifiedBackup, on_conflict: OnConflict = "fail", progress: OnProgress = no_progress
+) -> RestoreReport:
+    """Write the entries of a backup into any pool. Raises ConditionFailed like `restore_backup`."""
+    restore = _Restore(backup, on_conflict, progress)
+    restore.compare_entries(pool)
+    restore.require_no_conflict()
+    restore.write_entries(pool)
+    restore.report.skipped = backup.summary.artifacts
+    return restore.report
 
 
 def restore_backup(
-    store: ReplicatedStore,
+    client: Client,
     backup: VerifiedBackup,
-    secret: Secret | None,
+    trust: TrustSet,
+    secret: Keyring | None,
     on_conflict: OnConflict = "fail",
     progress: OnProgress = no_progress,
 ) -> RestoreReport:
-    """Write a backup into a store whose cluster has this `secret`.
+    """Write a backup into a store whose cluster has this `secret`, and whose programs have this `trust`.
 
     Raises:
         ConditionFailed: The store has other versions of some names, and `on_conflict` is "fail". Nothing was written.
-        UntrustedSigner: There is no secret, and the store does not trust the signers of the artifacts.
-        QuorumLost: Too few replicas answered. Repeat the call to continue.
+        UntrustedSigner: There is no secret, and the signers of the artifacts are not trusted.
+        QuorumLost: No majority answered. Repeat the call to continue.
     """
-    report, missing, conflicts = RestoreReport(), set[str](), set[str]()
-    for name, digest in _current_digests(store, list(backup.digests)):
-        if digest is None:
-            missing.add(name)
-        elif digest == backup.digests[name] or name == NOTICE:  # any notice of expiry serves
-            report.unchanged.append(name)
-        else:
-            conflicts.add(name)
-    if conflicts and on_conflict == "fail":
-        raise ConditionFailed(
-            f"nothing was restored: the store has changed or forgotten {len(conflicts):,} of the backup's names, such "
-            f"as {', '.join(sorted(conflicts)[:3])}. Pass --keep-existing to restore only the others, or --overwrite "
-            "to replace these too"
-        )
-    indexes = {name for name in conflicts if is_entry(name) and name.endswith(INDEX)}
-    if on_conflict == "keep":
-        report.kept, conflicts = sorted(conflicts), set()
-    _certify_writers(store, backup.summary.writers, secret)
-    _merge_histories(store, indexes, missing | conflicts)
-
-    def write(copy: VersionFile) -> None:
-        if copy.name in conflicts:
-            if copy.name not in indexes:
-                _overwrite(store, copy)
-            report.overwritten.append(copy.name)
-        elif _create(store, copy) or copy.name == NOTICE:
-            report.restored.append(copy.name)
-        else:
-            report.contested.append(copy.name)
-
-    wanted, done, size = missing | conflicts, 0, 0
-    for batch in _batches(backup.versions(wanted, store._trust)):
-        entries = [copy for copy in batch if is_entry(copy.name)]
-        artifacts = [copy for copy in batch if not is_entry(copy.name)]
-        for copies, threads in (entries, MAX_BATCH), (artifacts, _PARALLEL_ARTIFACTS):
-            in_parallel(write, copies, max_threads=threads, name="laila-restore", fail_fast=True)
-        done, size = done + len(batch), size + sum(copy.size for copy in batch)
-        progress(done, len(wanted), size)
-    return report
+    restore = _Restore(backup, on_conflict, progress)
+    with ReplicatedPool(client) as pool, ReplicatedStore(client, trust=trust, secret=secret) as store:
+        restore.compare_entries(pool)
+        restore.compare_artifacts(client)
+        restore.require_no_conflict()
+        _certify_writers(client, backup.summary.writers, trust, secret)
+        # The backup's store may have issued any number of revisions after it.
+        client.request("skip_to", max(revision_floor(), backup.summary.revision + 1))
+        pool.clock_offset = client.request("status")["time"] - time.time()
+        restore.write_artifacts(client, store)
+        restore.write_entries(pool)
+    return restore.report
 
 
-def _current_digests(store: ReplicatedStore, names: list[str]) -> Iterator[tuple[str, bytes | None]]:
-    """Yield each name with the digest of its version or tombstone, or None if the store never had it."""
-    for batch in batches_of(names):
-        with store._call() as limit:
-            found = store._register.read_batch(batch, limit)
-        infos = {name: None if copy is None else copy.info for name, copy in found.items()}
-        for name in batch:
-            with store._call() as limit:
-                info = infos[name] if name in infos else store._register.agreed(name, limit)
-            yield name, None if info is None else bytes.fromhex(info.tag.digest)
+class _Restore:
+    def __init__(self, backup: VerifiedBackup, on_conflict: OnConflict, progress: OnProgress) -> None:
+        self._backup, self._on_conflict, self._progress = backup, on_conflict, progress
+        self.report = RestoreReport()
+        self._entries: dict[str, bool] = {}
+        self._artifacts: dict[str, bool] = {}
+        """The names that the target has, and whether with the backup's version."""
+        self._done = self._bytes = 0
+
+    def compare_entries(self, pool: Pool) -> None:
+        for batch in self._entry_batches() if pool.count() else ():
+            for (key, record), found in zip(batch, pool._get_many([key for key, _ in batch]), strict=True):
+                if found is not None:
+                    self._entries[key] = same(found, record)
+
+    def compare_artifacts(self, client: Client) -> None:
+        digests = self._backup.artifact_digests
+        for name, row in zip(digests, client.get(list(map(rows.key_of, digests)), values=False), strict=True):
+            if row is not None:
+                self._artifacts[name] = VersionSummary.in_row(row).digest == digests[name].hex()
+
+    def require_no_conflict(self) -> None:
+        conflicts = sorted(name for name, equal in (self._artifacts | self._entries).items() if not equal)
+        if conflicts and self._on_conflict == "fail":
+            raise ConditionFailed(
+                f"nothing was restored: the target has other versions of {len(conflicts):,} of the backup's names, "
+                f"such as {', '.join(conflicts[:3])}. Pass --keep-existing to restore only the others, or --overwrite "
+                "to replace these too"
+            )
+
+    def write_artifacts(self, client: Client, store: ReplicatedStore) -> None:
+        for versions in _batches((item, len(item[1])) for item in self._backup.artifacts()):
+            batch = Batch()
+            for name, data in versions:
+                if self._takes(self._artifacts.get(name), len(data)):
+                    artifact = rows.verified(name, data, None)
+                    if name in self._artifacts:
+                        store.save(name, artifact.copy())
+                    else:
+                        rows.put_artifact(batch, name, artifact, data, replace=False)
+            client.commit(batch)
+
+    def write_entries(self, pool: Pool) -> None:
+        # Pins come first, so that an expired entry which a manifest keeps is not removed on arrival.
+        for pins in (True, False):
+            for batch in self._entry_batches(pins=pins):
+                items = [
+                    (key, record)
+                    for key, record in batch
+                    if self._takes(self._entries.get(key), record.nbytes)
+                ]
+                # Keeping or replacing an index would hide the other side's versions, so both are merged.
+                keys = [
+                    key for key, _ in items if self._entries.get(split_reference(key)[0] + INDEX) is False
+                ]
+                pool.index.include(keys)
+                expiring = pool._expiry.before_write(items)
+                pool._put_many([item for item in items if item[0] not in self._entries], replace=False)
+                pool.put_many(
+                    [item for item in items if item[0] in self._entries and not item[0].endswith(INDEX)]
+                )
+                pool._expiry.after_write(expiring)
+
+    def _entry_batches(self, *, pins: bool | None = None) -> Iterator[list[tuple[str, Encoded]]]:
+        def wanted(key: str) -> bool:
+            return key != NOTICE_KEY and pins in (
+                None,
+                split_reference(key)[1].startswith((NAMED_ID, NAMED_VERSION)),
+            )
+
+        return _batches((item, item[1].nbytes) for item in self._backup.entries(wanted))
+
+    def _takes(self, equal: bool | None, size: int) -> bool:
+        """Count a name, and return whether to write it. `equal` is None if the target does not have it."""
+        outcome = {None: "restored", True: "unchanged", False: "overwritten"}[equal]
+        outcome = "kept" if equal is False and self._on_conflict == "keep" else outcome
+        setattr(self.report, outcome, getattr(self.report, outcome) + 1)
+        self._done, self._bytes = self._done + 1, self._bytes + size
+        self._progress(self._done, self._backup.summary.artifacts + self._backup.summary.entries, self._bytes)
+        return outcome in ("restored", "overwritten")
 
 
-def _certify_writers(store: ReplicatedStore, writers: list[list[str]], secret: Secret | None) -> None:
+def _batches(sized: Iterable[tuple[T, int]]) -> Iterator[list[T]]:
+    """Group items so that each group fits into one entry of the log."""
+    batch, total = list[T](), 0
+    for item, size in sized:
+        if batch and total + size > MAX_INLINE_OPERATIONS:
+            yield batch
+            batch, total = [], 0
+        batch.append(item)
+        total += size + _ROW_OVERHEAD
+    if batch:
+        yield batch
+
+
+def _certify_writers(
+    client: Client, writers: list[list[str]], trust: TrustSet, secret: Keyring | None
+) -> None:
     """Make the artifacts' signers trusted under the current secret, as a rotation does."""
-    secrets = () if secret is None else keyring_of(secret).secrets
-    trust = TrustSet(secret=Keyring(secrets[:1])) if secrets else store._trust
+    current = trust if secret is None else TrustSet(secret=Keyring(secret.secrets[:1]))
     keys = {
         bytes.fromhex(key)
         for key, certificate in writers
-        if trust.trusts(bytes.fromhex(key), bytes.fromhex(certificate) or None) is None
+        if current.trusts(bytes.fromhex(key), bytes.fromhex(certificate) or None) is None
     }
     if secret is not None:
-        store._trust.learn((key, certify(one, key)) for key in keys for one in secrets)
-        store._members.expire_identities()  # each member then gets the certificates before its next request
+        rows.add_certificates(client, keys, secret.secrets)
     elif keys:
         options = " ".join(f"--trust {key.hex()}" for key in sorted(keys))
         raise UntrustedSigner(
             f"nothing was restored: others have signed artifacts in this backup; pass --secret-file, or {options}"
         )
-
-
-def _merge_histories(store: ReplicatedStore, indexes: set[str], names: Iterable[str]) -> None:
-    """Add the versions among `names` to these indexes of variables.
-
-    Keeping or overwriting an index would hide the other side's versions, and `forget` would leave them behind.
-    """
-    keys: dict[str, list[str]] = {}
-    for name in names if indexes else ():
-        if (index := split_reference(name)[0] + INDEX) in indexes:
-            keys.setdefault(index, []).append(name.removeprefix(ENTRY))
-    if keys:
-        with ReplicatedPool(store) as pool:
-            for versions in keys.values():
-                pool.index.include(versions)
-
-
-def _batches(copies: Iterable[VersionFile]) -> Iterator[list[VersionFile]]:
-    batch, size = list[VersionFile](), 0
-    for copy in copies:
-        batch.append(copy)
-        size += copy.size
-        if len(batch) == _BATCH_NAMES or size >= _BATCH_BYTES:
-            yield batch
-            batch, size = [], 0
-    if batch:
-        yield batch
-
-
-def _create(store: ReplicatedStore, copy: VersionFile) -> bool:
-    """Write the first version of a name. Return False if another write came first, or may have been replaced."""
-    write = _FirstVersion(copy)
-    with store._call() as limit:
-        if store._proposer.write(copy.name, write, limit) is None:
-            return False
-    # A competitor may have won one of the numbers that this version skips, and replicas keep the highest number.
-    return not (write.preempted and copy.info.sequence > 1)
-
-
-def _overwrite(store: ReplicatedStore, copy: VersionFile) -> None:
-    if is_entry(copy.name):
-        with store._call() as limit:
-            store._proposer.write(copy.name, _SamePayload(copy), limit)
-    else:
-        store.save(copy.name, copy.artifact().copy())
-
-
-@dataclass(eq=False, repr=False)
-class _FirstVersion(Write):
-    copy: VersionFile
-
-    def applies(self, current: VersionInfo | None) -> bool:
-        return current is None
-
-    def successor(self, current: VersionInfo | None) -> VersionFile:
-        return self.copy
-
-    def took_effect(self, proposal: VersionInfo, later: VersionInfo) -> bool:
-        return False  # the name is contested in either case
-
-
-class _SamePayload(EntryWrite):
-    """Writes an old version's payload again, piece by piece, because it may not fit in memory."""
-
-    def __init__(self, old: VersionFile) -> None:
-        super().__init__(old.name, [], None, WriterId())
-        self._old = old
-
-    def successor(self, current: VersionInfo | None) -> VersionFile:
-        old, header = self._old, super().successor(current)
-        start = len(entry_format.header_of(old.name, old.info))
-        incoming = IncomingVersion(old.name, header.size + old.size - start)
-        incoming.write(0, header.read(0, header.size))
-        for at in range(0, old.size - start, CHUNK):
-            incoming.write(header.size + at, old.read(start + at, CHUNK))
-        return incoming.seal(None)

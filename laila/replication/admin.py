@@ -1,0 +1,507 @@
+"""Operating a store: creating it, changing its members, inspecting and scrubbing them, and recovering it."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from laila.common.concurrency import in_parallel
+from laila.errors import BadConfig, LailaError, MembershipBusy, MixedReplicas, NotFound, NotLeader, QuorumLost
+from laila.replication import timeouts
+from laila.replication.addresses import Location, address_of, addresses_of, is_loopback, is_node
+from laila.replication.client import Batch, Client
+from laila.replication.commands import Row
+from laila.replication.member.leadership import MAX_MEMBERS
+from laila.replication.member.requests import store_id
+from laila.replication.raft.messages import MemberInfo, Membership, membership_from_wire
+from laila.replication.states import BEHIND, BLANK, FOREIGN, MAX_LAG, OK, REBUILDING, UNREACHABLE
+
+Progress = Callable[[str], object]
+Statuses = dict[str, Any]
+"""By address, the status of a member, or the error in its place."""
+
+
+def revision_floor() -> int:
+    """Return a revision above all that any store has issued so far.
+
+    Revisions begin at the Unix time in microseconds, and no store commits an entry per microsecond.
+    """
+    return time.time_ns() // 1000
+
+
+class Admin:
+    """Inspects and changes the members of a store. It is the `admin` of a `ReplicatedStore` or a `ReplicatedPool`.
+
+    `laila replicas` does the same from a shell. Changes need the cluster's secret, not only a credential.
+
+    Example:
+        Replace a directory::
+
+            with ReplicatedStore(["data/a", "data/b", "data/c"]) as store:
+                store.admin.set_members(["data/a", "data/b", "data/d"])
+                assert store.admin.status()["ok"]
+    """
+
+    def __init__(self, client: Client) -> None:
+        self._client, self._transport = client, client.transport
+
+    def members(self) -> Membership:
+        """Return the members, each with its `id`, its `address`, and whether it is a `voter`. Raises QuorumLost."""
+        return membership_from_wire(self._leader_status()["members"])
+
+    def status(self, timeout: float = timeouts.ANSWER) -> dict[str, Any]:
+        """Return the state of the store and of each member. This needs no quorum, and reads no values.
+
+        Args:
+            timeout: The seconds after which a member counts as unreachable.
+
+        Returns:
+            A JSON-serializable dictionary. `quorum` says whether there is a leader, and `ok` whether all members are
+            up to date and reach each other. `replicas` has a row for each member.
+
+        Raises:
+            NotFound: All replicas answer, and none has a store.
+        """
+        statuses = self._survey(timeout)
+        latest = self._latest(statuses)
+        if latest is None and all(isinstance(status, dict) for status in statuses.values()):
+            raise NotFound(f"there is no store on {', '.join(statuses)}")
+        known = latest or {
+            "store": "",
+            "members": [("", address, True) for address in statuses],
+            "revision": None,
+        }
+        by_id = {status["id"]: status for status in statuses.values() if isinstance(status, dict)}
+        rows = [
+            _row(MemberInfo(*one), by_id.get(one[0]) or statuses.get(one[1]), known)
+            for one in known["members"]
+        ]
+        quorum = _has_quorum(statuses)
+        ok = quorum and all(row["state"] == OK and not row["cannot_reach"] for row in rows)
+        return {
+            "store": known["store"],
+            "revision": known["revision"],
+            "quorum": quorum,
+            "ok": ok,
+            "replicas": rows,
+        }
+
+    def set_members(self, locations: Sequence[Location], *, progress: Progress | None = None) -> Membership:
+        """Make exactly these replicas the members, one change at a time, and return the new membership.
+
+        New ones are added first, and count once they have caught up. A member that answers at another address than
+        before is recorded there. If the call is interrupted, the store works, and the call can be repeated.
+
+        Args:
+            locations: The members that stay, and blank replicas or former members.
+            progress: Called with a description of each step.
+
+        Raises:
+            QuorumLost: There is no quorum, or there would be none, or a new replica does not catch up.
+            MixedReplicas: A replica belongs to another store.
+            BadConfig: A location is invalid, or is listed twice.
+        """
+        addresses, report = addresses_of(locations), progress or (lambda step: None)
+        addresses_of([*addresses, *set(self._transport.listed).difference(addresses)])
+        if len(addresses) > MAX_MEMBERS:
+            raise BadConfig(f"a store has at most {MAX_MEMBERS} members")
+        self._transport.prepare(addresses)
+        statuses = self._ask_all(addresses, ("status", ""), timeouts.ANSWER)
+        self._introduce(statuses)
+        wanted = self._wanted(statuses, self.members())
+        before, deadline = None, 0.0
+        while True:
+            leader = self._leader_status()
+            current = membership_from_wire(leader["members"])
+            wanted = {
+                next((one.id for one in current if one.address == to), id)
+                if id not in {one.id for one in current}
+                else id: to
+                for id, to in wanted.items()
+            }
+            if {one.id: one.address for one in current if one.voter} == wanted and len(current) == len(
+                wanted
+            ):
+                return current
+            learners = [one for one in current if not one.voter and one.id in wanted]
+            state = leader["membership_index"], [leader["followers"][one.id]["problem"] for one in learners]
+            if state != before or (learners and not any(state[1])):
+                before, deadline = state, time.monotonic() + self._client.timeout
+            elif time.monotonic() > deadline:
+                raise QuorumLost(
+                    f"the members have not changed for {self._client.timeout:g} s: {'; '.join(state[1])}"
+                )
+            if change := _next_change(current, wanted):
+                with contextlib.suppress(MembershipBusy):
+                    self._client.request("reconfigure", leader["membership_index"], change[1])
+                    report(change[0])
+                    continue
+            time.sleep(timeouts.TICK / 2)
+
+    def add_member(self, location: Location, *, progress: Progress | None = None) -> Membership:
+        """Add one replica. The result and the errors are those of `set_members`."""
+        address = address_of(location)
+        others = [one.address for one in self.members() if one.address != address]
+        return self.set_members([*others, address], progress=progress)
+
+    def remove_member(self, location: Location, *, progress: Progress | None = None) -> Membership:
+        """Remove one replica, given by its location or its id. It need not answer. Otherwise like `set_members`."""
+        members = self.members()
+        others = [
+            one.address for one in members if location != one.id and address_of(location) != one.address
+        ]
+        if len(others) == len(members):
+            raise BadConfig(f"{location} is not a member; the members are {', '.join(others)}")
+        if not others:
+            raise BadConfig("the last member cannot be removed")
+        return self.set_members(others, progress=progress)
+
+    def compare(self) -> dict[str, Any]:
+        """Compare the hashes of all members' tables at one revision. No value is read. Raises QuorumLost.
+
+        Returns:
+            `revision`; `replicas`, which has a `hash` or an `error` for each address; and `ok` if all hashes are equal.
+        """
+        result = self._client.commit(Batch(), frees_space=True)
+        assert result is not None
+        hashes = self._ask_members("hash", result.revision)
+        replicas = {
+            address: {"hash": f"{one % (1 << 64):016x}", "error": ""}
+            if isinstance(one, int)
+            else {"hash": None, "error": str(one or "it was restarted meanwhile")}
+            for address, one in hashes.items()
+        }
+        ok = len({row["hash"] for row in replicas.values()}) == 1 and not any(
+            one["error"] for one in replicas.values()
+        )
+        return {"revision": result.revision, "ok": ok, "replicas": replicas}
+
+    def check(self, key: bytes) -> dict[str, tuple[Row | None, str] | LailaError]:
+        """Have each member verify a key. Return, by address, its row and its damage, or why it does not answer."""
+        try:
+            self._client.get([key], values=False)
+        except QuorumLost:
+            members = [row["address"] for row in self.status()["replicas"]]
+            answers = self._ask_all(members, ("check", self._transport.store, key, 0), self._client.timeout)
+        else:
+            answers = self._ask_members("check", key, self._client.seen)
+        return {
+            address: one if isinstance(one, LailaError) else (one[0] and Row._make(one[0]), one[1])
+            for address, one in answers.items()
+        }
+
+    def scrub(
+        self,
+        addresses: Iterable[str] | None = None,
+        *,
+        rate: float | None = None,
+        progress: Progress | None = None,
+    ) -> dict[str, Any]:
+        """Have members read and verify everything that they store, and replace damaged values from the others.
+
+        Args:
+            addresses: The members to scrub. Defaults to all, one after the other.
+            rate: The most bytes to read per second. Unlimited by default.
+            progress: Called with a description after each few megabytes.
+
+        Returns:
+            `ok` if nothing was wrong; and `replicas`, with `rows`, `bytes`, `error`, and for each address the keys that
+            were `repaired` or are `lost`.
+        """
+        members = addresses or [row["address"] for row in self.status()["replicas"]]
+        replicas = {
+            address: self._scrub(address, rate, progress or (lambda step: None)) for address in members
+        }
+        ok = not any(row["repaired"] or row["lost"] or row["error"] for row in replicas.values())
+        return {"ok": ok, "replicas": replicas}
+
+    def recover(self, *, lost: Sequence[Location] = (), progress: Progress | None = None) -> dict[str, Any]:
+        """Go on from the member with the latest log, after a majority has lost its data. **Writes may be lost.**
+
+        If the store has a quorum, this only raises its revision, so that clients accept disks that were rolled back.
+
+        Args:
+            lost: The members that do not answer and will never return. All others must answer, with or without data.
+            progress: Called with a description of each step.
+
+        Returns:
+            `survivor`, the address whose data the store has now, or None if there was a quorum; the `revision` up to
+            which it had applied its log; and the addresses that were `rebuilt` from it.
+
+        Raises:
+            QuorumLost: A member does not answer, and is not in `lost`. It is safe to repeat the call.
+            NotFound: No replica has any data.
+        """
+        gone, report = set(map(address_of, lost)), progress or (lambda step: None)
+        statuses, deadline = self._survey(timeouts.ANSWER), time.monotonic() + timeouts.ANSWER
+        while _may_elect(statuses) and time.monotonic() < deadline:
+            time.sleep(timeouts.TICK)
+            statuses = self._survey(timeouts.ANSWER)
+        if _has_quorum(statuses):
+            self._client.request("skip_to", revision_floor())
+            return {"survivor": None, "revision": None, "rebuilt": []}
+        answered = {one["id"]: (address, one) for address, one in statuses.items() if isinstance(one, dict)}
+        holders = [pair for pair in answered.values() if pair[1]["last_index"]]
+        if not holders:
+            raise NotFound("no replica that answers has any data; restore a backup into a new store")
+        address, best = max(
+            holders, key=lambda pair: (pair[1]["epoch"], pair[1]["last_term"], pair[1]["last_index"])
+        )
+        if foreign := [
+            one for one, status in answered.values() if status["store"] not in ("", best["store"])
+        ]:
+            raise MixedReplicas(f"{foreign[0]} belongs to another store; give it an empty directory first")
+        silent = {
+            one: str(error)
+            for one, error in statuses.items()
+            if isinstance(error, LailaError) and one not in gone
+        }
+        if silent:
+            raise QuorumLost(
+                f"nothing was changed: {', '.join(silent)} did not answer, and may have later writes. Start them, with "
+                "their disks or empty ones, or else name each with --lost",
+                reasons=silent,
+            )
+        others = [one for one, status in answered.values() if status is not best and one not in gone]
+        epoch = (
+            max(revision_floor(), best["revision"], *(status["epoch"] for _, status in answered.values())) + 1
+        )
+        report(f"continuing from {address}")
+        self._ask_all(others, ("reset", "", epoch), timeouts.ANSWER)
+        fresh = self._all_answers([address, *others])
+        if any(status["last_index"] for one, status in fresh.items() if one != address):
+            raise QuorumLost("a member has kept its old data; run the command again")
+        members = _recorded(fresh, {id: where for id, where, _ in best["members"]})
+        request = "found", best["store"], best["store"], epoch, members, epoch + best["last_index"]
+        self._transport.to_member(address, request, timeouts.ANSWER)
+        self._client.request("totals", allowance=best["bytes"] / 1e6)
+        return {"survivor": address, "revision": best["revision"], "rebuilt": others}
+
+    def create(self, addresses: Sequence[str]) -> bool:
+        """Create a store on these replicas if all of them are blank, and return whether this call did."""
+        statuses = self._all_answers(addresses)
+        store = store_id(status["id"] for status in statuses.values())
+        if any(status["last_index"] or status["store"] not in ("", store) for status in statuses.values()):
+            return False
+        if len({status["id"] for status in statuses.values()}) < len(addresses):
+            raise BadConfig(
+                "two of the listed addresses lead to the same replica; list each node by its own address"
+            )
+        if len(addresses) > MAX_MEMBERS:
+            raise BadConfig(f"a store has at most {MAX_MEMBERS} members")
+        first = min(statuses, key=lambda address: statuses[address]["id"])
+        try:
+            request = "found", "", store, 0, _recorded(statuses, {}), revision_floor()
+            self._transport.to_member(first, request, timeouts.ANSWER)
+        except MixedReplicas:
+            if not self._transport.to_member(first, ("status", ""), timeouts.ANSWER)["store"]:
+                raise
+            return False
+        return True
+
+    def _leader_status(self) -> dict[str, Any]:
+        while True:
+            self._client.request("totals")  # it is answered only by a leader that still has a quorum
+            status: dict[str, Any] = self._client.request("status")
+            if _leads(status):
+                return status
+
+    def _ask_all(self, addresses: Iterable[str], request: tuple[Any, ...], timeout: float) -> Statuses:
+        def ask(address: str) -> Any:
+            try:
+                return self._transport.to_member(address, request, timeout)
+            except LailaError as error:
+                return error
+
+        listed = list(addresses)
+        if all(map(is_node, listed)):
+            answers = in_parallel(ask, listed)
+            return {address: answers[address] for address in listed}
+        return {address: ask(address) for address in listed}
+
+    def _ask_members(self, name: str, *arguments: Any) -> Statuses:
+        addresses = [member.address for member in self.members()]
+        return self._ask_all(addresses, (name, self._transport.store, *arguments), self._client.timeout)
+
+    def _all_answers(self, addresses: Sequence[str]) -> Statuses:
+        statuses = self._ask_all(addresses, ("status", ""), timeouts.ANSWER)
+        if errors := {address: str(one) for address, one in statuses.items() if isinstance(one, LailaError)}:
+            details = "; ".join(f"{address}: {error}" for address, error in errors.items())
+            raise QuorumLost(f"all replicas of a new store must answer ({details})", reasons=errors)
+        return statuses
+
+    def _survey(self, timeout: float) -> Statuses:
+        """Ask the listed replicas, and the members that they name."""
+        statuses = self._ask_all(self._transport.listed, ("status", ""), timeout)
+        while latest := self._latest(statuses):
+            ids = {status["id"] for status in statuses.values() if isinstance(status, dict)}
+            unknown = [
+                address for id, address, _ in latest["members"] if id not in ids and address not in statuses
+            ]
+            if not unknown:
+                break
+            statuses |= self._ask_all(unknown, ("status", ""), timeout)
+        return statuses
+
+    def _latest(self, statuses: Statuses) -> dict[str, Any] | None:
+        """Return the status of the leader, or else that with the latest membership."""
+        known = [one for one in statuses.values() if isinstance(one, dict) and one["store"]]
+        store = self._transport.store or next((status["store"] for status in known), "")
+        ranked = [
+            ((one["epoch"], _leads(one) and one["term"], one["membership_index"]), number, one)
+            for number, one in enumerate(known)
+            if one["store"] == store
+        ]
+        return max(ranked)[2] if ranked else None
+
+    def _introduce(self, statuses: Statuses) -> None:
+        """Tell members where the others are now, since they cannot elect a leader if a majority has moved."""
+        known = {
+            address: one for address, one in statuses.items() if isinstance(one, dict) and one["members"]
+        }
+        if known and not any(map(_leads, known.values())):
+            recorded = {id: address for status in known.values() for id, address, _ in status["members"]}
+            moved = {
+                one.id: one.address
+                for one in _recorded(known, recorded)
+                if recorded.get(one.id) != one.address
+            }
+            if moved:
+                self._ask_all(known, ("introduce", "", moved), timeouts.ANSWER)
+
+    def _wanted(self, statuses: Statuses, members: Membership) -> dict[str, str]:
+        """Return the address of each wanted member, by id."""
+        ids = {member.address: member.id for member in members}
+        answered = {address: one for address, one in statuses.items() if isinstance(one, dict)}
+        for address, status in statuses.items():
+            if address not in answered and address not in ids:
+                raise QuorumLost(f"the new replica {address} does not answer: {status}")
+            if (
+                address in answered
+                and address not in ids
+                and status["store"] not in ("", self._transport.store)
+            ):
+                raise MixedReplicas(f"{address} belongs to another store; give it an empty directory first")
+        wanted = {
+            one.id: one.address for one in _recorded(answered, {id: address for address, id in ids.items()})
+        }
+        wanted |= {ids[address]: address for address in statuses if address not in answered}
+        if len(wanted) < len(statuses):
+            raise BadConfig("two of the listed addresses lead to the same replica; list each one once")
+        return wanted
+
+    def _scrub(self, address: str, rate: float | None, report: Progress) -> dict[str, Any]:
+        found: dict[str, Any] = {"rows": 0, "bytes": 0, "repaired": [], "lost": [], "error": ""}
+
+        def ask(name: str, *arguments: Any) -> Any:
+            return self._transport.to_member(
+                address, (name, self._transport.store, *arguments), timeouts.SCRUB
+            )
+
+        began, after = time.monotonic(), b""
+        try:
+            with self._transport.exclusive():
+                id, *_ = ask("open_snapshot", 0)
+                while after is not None:
+                    after, rows, size, suspect = ask("scrub", id, after)
+                    found["rows"], found["bytes"] = found["rows"] + rows, found["bytes"] + size
+                    for key in suspect:
+                        try:
+                            found["repaired"] += [key[1:].decode()] * bool(ask("repair", key))
+                        except NotFound:
+                            found["lost"].append(key[1:].decode())
+                    report(f"{address}: {found['rows']:,} rows")
+                    while rate and (pause := began + found["bytes"] / rate - time.monotonic()) > 0:
+                        time.sleep(min(pause, timeouts.ANSWER))
+                        ask("snapshot_page", id, b"\xff")  # keeps the snapshot
+                ask("close_snapshot", id)
+        except NotLeader as error:
+            found["error"] = f"it stopped during the scrub, as it does if its table is damaged ({error})"
+        except LailaError as error:
+            found["error"] = str(error)
+        return found
+
+
+def _leads(status: Any) -> bool:
+    return isinstance(status, dict) and status["leader"] == status["id"]
+
+
+def _has_quorum(statuses: Statuses) -> bool:
+    """Whether there is a leader that a majority answers. One that has lost it steps down only after a second."""
+    for status in filter(_leads, statuses.values()):
+        voters = [
+            status["followers"].get(id, {}).get("problem") for id, _, voter in status["members"] if voter
+        ]
+        if 2 * sum(not problem for problem in voters) > len(voters):
+            return True
+    return False
+
+
+def _may_elect(statuses: Statuses) -> bool:
+    """Whether there is no leader, although a majority of some member's voters answers."""
+    known = [status for status in statuses.values() if isinstance(status, dict)]
+    ids = {status["id"] for status in known}
+    voters = [{id for id, _, voter in status["members"] if voter} for status in known]
+    return not _has_quorum(statuses) and any(2 * len(group & ids) > len(group) for group in voters)
+
+
+def _recorded(statuses: Statuses, known: dict[str, str]) -> list[MemberInfo]:
+    """Return the members that answered, with the addresses to record: those that they advertise, if usable."""
+
+    def choose(address: str, status: dict[str, Any]) -> str:
+        advertised: str = status["advertised"]
+        if advertised and (is_loopback(address) or not is_loopback(advertised)):
+            return advertised
+        return known.get(status["id"], address) if is_node(address) and is_loopback(address) else address
+
+    chosen = [choose(address, status) for address, status in statuses.items()]
+    addresses = chosen if len(set(chosen)) == len(chosen) else list(statuses)
+    return [
+        MemberInfo(status["id"], address)
+        for status, address in zip(statuses.values(), addresses, strict=True)
+    ]
+
+
+def _next_change(current: Membership, wanted: dict[str, str]) -> tuple[str, Membership] | None:
+    """Return the description and the result of the next step, or None while a learner is catching up."""
+    for member in current:
+        if member.id not in wanted and (not member.voter or member.address in wanted.values()):
+            return f"removed {member.address}", tuple(one for one in current if one != member)
+    moved = tuple(member._replace(address=wanted.get(member.id, member.address)) for member in current)
+    if moved != current:
+        return "recorded the new addresses", moved
+    new = [
+        MemberInfo(id, address, voter=False)
+        for id, address in wanted.items()
+        if all(id != one.id for one in current)
+    ]
+    if new and len(current) < MAX_MEMBERS:
+        return f"added {new[0].address}, which counts once it has caught up", (*current, new[0])
+    leaving = next((member for member in current if member.id not in wanted), None)
+    if leaving is None or not all(member.voter for member in current):
+        return None
+    return f"removed {leaving.address}", tuple(one for one in current if one != leaving)
+
+
+def _row(member: MemberInfo, status: Any, latest: dict[str, Any]) -> dict[str, Any]:
+    """Describe one member, by its own status and the leader's."""
+    row: dict[str, Any] = {"id": member.id, "address": member.address, "voter": member.voter, "leader": False}
+    row |= dict.fromkeys(("revision", "lag", "rows", "bytes", "room", "quarantined")) | {"cannot_reach": {}}
+    seen_by_leader = latest.get("followers", {}).get(member.id, {})
+    if not isinstance(status, dict):
+        return row | {"state": UNREACHABLE, "error": str(status)}
+    if status["store"] not in ("", latest["store"]):
+        return row | {"state": FOREIGN, "error": "it belongs to another store"}
+    row |= {
+        name: status[name] for name in ("revision", "rows", "bytes", "room", "quarantined", "cannot_reach")
+    }
+    state, error, lag = status["state"], status["reason"], seen_by_leader.get("lag", status["lag"])
+    if status["id"] != member.id:
+        state, error = BLANK if state == BLANK else REBUILDING, "it has lost its data, and waits for a leader"
+    elif not member.voter:
+        state, error = REBUILDING, error or "it is catching up"
+    elif state == OK and (seen_by_leader.get("problem") or lag > MAX_LAG):
+        state, error = BEHIND, f"the leader reports: {seen_by_leader['problem'] or 'it lags'}"
+    return row | {"state": state, "error": error, "lag": lag, "leader": status is latest and _leads(status)}

@@ -1,0 +1,163 @@
+"""Requests to the replicas of other nodes, over the links of a policy."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from laila.common.host_port import format_address, split_address
+from laila.common.keyring import Secret
+from laila.common.mutex import new_mutex
+from laila.common.system.forks import unlocked_in_child
+from laila.errors import BadConfig, LailaError, ProtocolError, Unreachable
+from laila.futures import Future
+from laila.peering.call_future import CallFuture
+from laila.peering.dialer import Dialer
+from laila.peering.peer import Peer, RemoteMemory
+from laila.peering.policy import Policy
+from laila.replication import timeouts
+from laila.replication.addresses import split_node
+from laila.replication.commands import pack, unpack
+from laila.replication.member.host import Reply, Request
+
+SERVICE = "replica/"
+"""With the replica's name, the name of its service."""
+
+_users: WeakKeyDictionary[Dialer, int] = WeakKeyDictionary()
+"""For each dialer that was created here, the number of `Links` that use it."""
+_lock = unlocked_in_child(new_mutex())
+
+
+class StillConnecting(Unreachable):
+    """The first attempt to reach a node has not ended yet."""
+
+
+def submit(node: RemoteMemory, store: str, request: Request) -> CallFuture:
+    """Send a request to the replica named `store`. Raises PeerLost."""
+    return node.invoke(SERVICE + store, {}, [pack(request)])
+
+
+def answer_of(future: Future) -> Any:
+    """Return the answer to a request that has ended, or raise its error."""
+    try:
+        return unpack(future.data.buffers[0])
+    except (IndexError, ValueError, TypeError) as error:
+        if isinstance(error, LailaError):
+            raise
+        raise ProtocolError("the answer of the other side's replica cannot be read") from error
+
+
+def on_outcome(future: Future, done: Reply, read: Callable[[Future], Any] = answer_of) -> None:
+    """Pass the answer or the error of a request to `done`, in the thread that reads it."""
+
+    def ended(_: Future) -> None:
+        try:
+            outcome = read(future)
+        except LailaError as error:
+            outcome = error
+        done(outcome)
+
+    future.add_done_callback(ended)
+    future.detach()
+
+
+class Links:
+    """Keeps a link to each address that is used. It shares the policy's dialers. Thread-safe."""
+
+    def __init__(self, policy: Policy, secret: Secret | None) -> None:
+        self.communication, self._secret = policy.communication, secret
+        self._dialers: dict[str, Dialer] = {}
+        self._dialed_at: dict[str, float] = {}
+
+    def peer(self, address: str) -> Peer:
+        """Return the connected node at an address. Never waits. Raises the reason why there is none."""
+        dialer = self._dialers.get(address)
+        if dialer is None or dialer.closed:
+            node = split_node(address)[0]
+            if ":" not in node:
+                return _connected(self.communication.peers.named(node), None)
+            dialer = self._dialer(address, *split_address(node))
+        peer = self.communication.peers.get(dialer.peer_id)
+        if (peer is None or not peer.connected) and self._is_due(address, timeouts.RETRY):
+            dialer.redial()
+        return _connected(peer, dialer)
+
+    def call(self, address: str, request: Request, timeout: float) -> Any:
+        """Return the answer of the replica at an address. Raises a LailaError."""
+        deadline = time.monotonic() + timeout
+        while True:
+            try:
+                peer = self.peer(address)
+                break
+            except StillConnecting:
+                if time.monotonic() > deadline:
+                    raise
+                time.sleep(timeouts.TICK / 20)
+        future = submit(peer, split_node(address)[1], request)
+        try:
+            future.finish(timeout)
+        finally:
+            future.abandon()
+        return answer_of(future)
+
+    def redial(self, address: str) -> None:
+        """Dial an address anew, but not more often than a node can be expected to move."""
+        if (dialer := self._dialers.get(address)) and self._is_due(address, timeouts.ANSWER):
+            dialer.resolve_again()
+
+    def drop(self, address: str) -> None:
+        """Stop dialing an address, and close its link, unless the policy had it before or others still use it."""
+        with _lock:
+            dialer = self._dialers.pop(address, None)
+            if dialer is None or dialer not in _users:
+                return
+            _users[dialer] -= 1
+            if _users[dialer]:
+                return
+            self.communication.forget_dialer(dialer)
+        others = any(other.peer_id == dialer.peer_id for other in self.communication.dialers)
+        if dialer.link is not None and not others:
+            with contextlib.suppress(LailaError):
+                self.communication.remove_peer(dialer.peer_id)
+
+    def close(self) -> None:
+        for address in list(self._dialers):
+            self.drop(address)
+
+    def _dialer(self, address: str, host: str, port: int) -> Dialer:
+        with _lock:
+            if (dialer := self._dialers.get(address)) is not None and not dialer.closed:
+                return dialer
+            wanted = format_address(host, port)
+            dialer = next((one for one in self.communication.dialers if one.address == wanted), None)
+            if dialer is None:
+                if self._secret is None:
+                    raise BadConfig(
+                        f"{address} needs the cluster's secret; pass secret=, or set LAILA_SECRET_FILE"
+                    )
+                dialer = self.communication.maintain(host, port, self._secret)
+                _users[dialer] = 0
+            if dialer in _users:
+                _users[dialer] += 1
+            self._dialers[address] = dialer
+            return dialer
+
+    def _is_due(self, address: str, interval: float) -> bool:
+        now = time.monotonic()
+        due = now - self._dialed_at.get(address, -interval) >= interval
+        if due:
+            self._dialed_at[address] = now
+        return due
+
+
+def _connected(peer: Peer | None, dialer: Dialer | None) -> Peer:
+    if peer is not None and peer.connected:
+        return peer
+    if dialer is None:
+        raise Unreachable("it is not connected")
+    if (error := dialer.last_error) is not None:
+        raise type(error)(**error.fields())  # a traceback would pile up on the dialer's own
+    raise StillConnecting(f"{dialer.address} does not answer")

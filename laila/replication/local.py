@@ -1,0 +1,462 @@
+"""Reaches a store whose members are directories, by running them in the calling thread.
+
+A process takes a *turn*: it locks the directories, delivers the members' messages until its request is answered, and
+unlocks them. The lock files say who had the last turn. If that was another process, the members are opened again, and
+one is elected at once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import threading
+import time
+import warnings
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from laila.common.system.durable_files import make_directory, reported
+from laila.errors import (
+    BadConfig,
+    Closed,
+    LailaError,
+    MixedReplicas,
+    NotFound,
+    NotLeader,
+    QuorumLost,
+    StorageError,
+)
+from laila.replication import timeouts
+from laila.replication.addresses import is_node
+from laila.replication.member.host import Reply, Request
+from laila.replication.member.member import Member
+from laila.replication.member.replica import Replica
+from laila.replication.raft.leader import ELECTION_TICKS
+from laila.replication.storage.directory import Directory
+
+_TOKEN = 8
+"""A lock file has two tokens of this size: the owner of the last turn, and one that changes with the rows."""
+_random = random.SystemRandom()
+_transports: weakref.WeakSet[LocalTransport] = weakref.WeakSet()
+_forking: list[LocalTransport] = []
+
+
+class _Host:
+    """The `Host` of one directory. Messages and jobs wait in the transport's queue."""
+
+    node = advertised = ""
+
+    def __init__(self, transport: LocalTransport, root: str) -> None:
+        self._transport, self.place = transport, os.path.realpath(root)
+        self.now, self.wall, self.randint = time.monotonic, time.time, _random.randint
+
+    def send(self, address: str, request: Request, done: Reply) -> None:
+        queue = self._transport.queue
+        queue.append(
+            partial(self._transport.deliver, address, request, lambda one: queue.append(partial(done, one)))
+        )
+
+    def call(self, address: str, request: Request) -> Any:
+        return self._transport.to_member(address, request, timeouts.NO_PROGRESS)
+
+    def spawn(self, job: Callable[[], Any], done: Reply) -> None:
+        def run() -> None:
+            try:
+                outcome = job()
+            except Exception as error:  # the member decides what it means
+                outcome = error
+            done(outcome)
+
+        self._transport.queue.append(run)
+
+    def problem(self, address: str) -> str:
+        return self._transport.problems().get(address, "")
+
+    def redial(self, address: str) -> None:
+        """A path needs no resolving."""
+
+
+class LocalTransport:
+    """The `Transport` to directories. With `create`, missing ones are created unless any of them has a store."""
+
+    def __init__(self, listed: list[str], timeout: float, *, create: bool) -> None:
+        self.listed, self.store, self._timeout = listed, "", timeout
+        self.queue: deque[Callable[[], object]] = deque()
+        self._mutex, self._depth = threading.RLock(), 0
+        self._replicas: dict[str, Replica] = {}
+        self._open: set[str] = set()
+        self._owner, self._changes = os.urandom(_TOKEN), b""
+        self._ticked_at, self._last_change, self._closed = 0.0, 0, False
+        self._find_store(create)
+        for address in listed:
+            self._add(address)
+        _transports.add(self)
+
+    def to_leader(self, name: str, arguments: tuple[Any, ...], deadline: float) -> Any:
+        if name == "changes":
+            arguments = self._await_change(*arguments)
+        with self.exclusive():
+            address = self._leader() or self._elect()
+            self.store = self._replicas[address].directory.identity.store
+            return self.to_member(address, (name, self.store, *arguments), self._timeout)
+
+    def to_member(self, address: str, request: Request, timeout: float) -> Any:
+        answers: list[Any] = []
+        with self.exclusive():
+            if address not in self._replicas and self._depth == 1:
+                self._add(address)
+                self._begin_turn()
+            self.deliver(address, request, answers.append)
+            for _ in range(2 * ELECTION_TICKS):
+                self._pump()
+                if answers:
+                    break
+                self._tick()
+        if not answers:
+            raise NotLeader("no majority of the directories can be written", executed="maybe")
+        if isinstance(answers[0], Exception):
+            raise answers[0]
+        return answers[0]
+
+    def listed_as(self, address: str) -> str:
+        return address
+
+    def prepare(self, addresses: Sequence[str]) -> None:
+        with self.exclusive():
+            members = {one.address for _, member in self._members() for one in member.raft.log.membership}
+        for address in set(addresses) - members:
+            with reported(f"use {address} as a replica"):
+                make_directory(Path(address))
+
+    def problems(self) -> dict[str, str]:
+        replicas = dict(self._replicas)
+        found = {
+            address: str(replica.error) for address, replica in replicas.items() if replica.member is None
+        }
+        blank = (
+            one for one, replica in replicas.items() if replica.member and not replica.member.raft.log.last
+        )
+        return found | dict.fromkeys(blank, "it has no data")
+
+    @contextlib.contextmanager
+    def exclusive(self) -> Iterator[None]:
+        with self._mutex:
+            if self._closed:
+                raise Closed("this store was closed; open it again")
+            self._depth += 1
+            try:
+                if self._depth == 1:
+                    self._begin_turn()
+                yield
+            except BaseException as error:
+                if not isinstance(error, Exception):  # after Ctrl-C, messages and callbacks may be lost
+                    self._close_members(clean=False)
+                raise
+            finally:
+                try:
+                    if self._depth == 1:
+                        self._end_turn()
+                finally:
+                    self._depth -= 1
+
+    def close(self) -> None:
+        with self._mutex:
+            if self._closed:
+                return
+            self._closed = True
+            try:
+                clean = bool(self._open) and self._try_lock() and self._is_last_owner()
+                if clean and self._leader():
+                    self._tick()  # the followers learn that they can empty their logs
+                    self._pump()
+                self._close_members(clean=clean)
+            finally:
+                self._unlock()
+
+    def deliver(self, address: str, request: Request, reply: Reply) -> None:
+        """Pass a request to a member. A directory that has moved gets the messages for its id."""
+        replica = self._replicas.get(address)
+        if request[0] == "messages":
+            moved = (
+                one for one in self._replicas.values() if one.member and one.member.raft.id == request[3]
+            )
+            replica = next(moved, replica)
+        if replica is None:
+            reply(StorageError(f"{address} is not open"))
+        else:
+            replica.handle(request, reply)
+
+    # -- turns --
+
+    def _begin_turn(self) -> None:
+        deadline = time.monotonic() + self._timeout
+        while not self._try_lock():
+            self._unlock()
+            if time.monotonic() > deadline:
+                raise QuorumLost(
+                    f"another process has been using the replicas for {self._timeout:g} s; is it paused?"
+                )
+            time.sleep(_random.uniform(0, timeouts.TICK / 25))
+        locked = self._locked()
+        failed = any(replica.member is None and replica.may_retry() for replica in locked.values())
+        if failed or locked.keys() != self._open or not self._is_last_owner():
+            self._reopen(locked)
+            members = [member for _, member in self._members()]
+            known = max(members, key=lambda member: member.raft.log.membership_index, default=None)
+            ids = {member.raft.id for member in members}
+            for id, address, _ in () if known is None else known.raft.log.membership:
+                if id not in ids and address not in self._replicas:
+                    self._add(address)
+                    self._begin_turn()
+        if time.monotonic() - self._ticked_at >= timeouts.TICK:
+            self._tick()
+            self._pump()
+
+    def _end_turn(self) -> None:
+        try:
+            for _ in range(2 * ELECTION_TICKS):
+                if self._is_settled():
+                    break
+                self._tick()
+                self._pump()
+            last_change = max((member.machine.last_change for _, member in self._members()), default=0)
+            for replica in self._locked().values():
+                replica.commit()
+            if last_change > self._last_change:
+                self._last_change, self._changes = last_change, os.urandom(_TOKEN)
+                for replica in self._locked().values():
+                    with contextlib.suppress(OSError):
+                        os.pwrite(replica.directory.lock_file, self._changes, _TOKEN)
+        finally:
+            self._unlock()
+
+    def _try_lock(self) -> bool:
+        """Lock every usable directory. Return False if another process has one."""
+        for address, replica in sorted(self._replicas.items()):
+            try:
+                with reported(f"use {address} as a replica"):
+                    if replica.directory.lock_file < 0 and not replica.directory.lock():
+                        return False
+            except LailaError as error:
+                replica.error = error
+        return True
+
+    def _unlock(self) -> None:
+        for replica in self._replicas.values():
+            replica.directory.unlock()
+
+    def _locked(self) -> dict[str, Replica]:
+        return {
+            address: replica
+            for address, replica in self._replicas.items()
+            if replica.directory.lock_file >= 0
+        }
+
+    def _is_last_owner(self) -> bool:
+        locked = self._locked()
+        return locked.keys() == self._open and all(
+            os.pread(replica.directory.lock_file, _TOKEN, 0) == self._owner for replica in locked.values()
+        )
+
+    def _reopen(self, locked: dict[str, Replica]) -> None:
+        self._close_members(clean=False)
+        self._open = set(locked)
+        for address, replica in locked.items():
+            try:
+                with reported(f"use {address} as a replica"):
+                    self._require_own(replica.directory)
+                    os.pwrite(replica.directory.lock_file, self._owner, 0)
+                    self._changes = os.pread(replica.directory.lock_file, _TOKEN, _TOKEN)
+                replica.open()
+            except LailaError as error:
+                replica.error, replica.failed_at = error, time.monotonic()
+        self._pump()
+        self._last_change = max((member.machine.last_change for _, member in self._members()), default=0)
+        with contextlib.suppress(QuorumLost):
+            self._elect()
+
+    def _close_members(self, *, clean: bool) -> None:
+        for replica in self._replicas.values():
+            with contextlib.suppress(LailaError):  # the log has everything
+                replica.close(clean=clean)
+        self._open = set()
+        self.queue.clear()
+
+    # -- running the members --
+
+    def _pump(self) -> None:
+        while True:
+            while self.queue:
+                self.queue.popleft()()
+            busy = [replica.flush() for replica in list(self._replicas.values())]
+            if not self.queue and not any(busy):
+                return
+
+    def _tick(self) -> None:
+        self._ticked_at = time.monotonic()
+        for replica in self._replicas.values():
+            replica.tick()
+
+    def _members(self) -> list[tuple[str, Member]]:
+        return [(address, replica.member) for address, replica in self._replicas.items() if replica.member]
+
+    def _leader(self) -> str:
+        leaders = [(member.raft.term, address) for address, member in self._members() if member.raft.leader]
+        return max(leaders)[1] if leaders else ""
+
+    def _elect(self) -> str:
+        members = [member for _, member in self._members()]
+        for member in members:
+            member.raft.leader_lost()
+        for member in (
+            sorted(members, key=lambda one: (one.raft.log.last_term, one.raft.log.last), reverse=True) * 2
+        ):
+            if not self._leader():
+                member.raft.campaign()
+                self._pump()
+        if not (address := self._leader()):
+            problems = self.problems()
+            details = "; ".join(f"{where}: {problem}" for where, problem in problems.items())
+            raise QuorumLost(
+                f"no majority of the replicas is usable ({details}); put their disks back, or else run `laila replicas "
+                "recover`",
+                reasons=problems,
+            )
+        leader = self._replicas[address].member
+        assert leader is not None
+        self._record_moves(leader)
+        return address
+
+    def _record_moves(self, leader: Member) -> None:
+        log, places = leader.raft.log, {member.raft.id: address for address, member in self._members()}
+        moved = [
+            one._replace(address=places[one.id])
+            if one.id in places and not Path(one.address).exists()
+            else one
+            for one in log.membership
+        ]
+        if tuple(moved) != log.membership and leader.raft.leader and leader.raft.leader.may_reconfigure:
+            leader.raft.leader.reconfigure(tuple(moved))
+            self._pump()
+
+    def _is_settled(self) -> bool:
+        """Whether every usable directory is a voter that has applied the whole log."""
+        address = self._leader()
+        leader = self._replicas[address].member if address else None
+        if leader is None:
+            return True
+        log, open_members = leader.raft.log, {member.raft.id: member for _, member in self._members()}
+        return not leader.exchange.strangers and all(
+            one.voter and open_members[one.id].machine.table.header.applied.position == log.last
+            for one in log.membership
+            if one.id in open_members
+        )
+
+    def _await_change(self, revision: int, wait: bool) -> tuple[int, bool]:
+        """Wait a little for a change without taking a turn, which would make other processes open everything again."""
+        known, deadline = self._changes, time.monotonic() + timeouts.LONG_POLL
+        while wait and self._last_change <= revision and not self._closed and time.monotonic() < deadline:
+            time.sleep(timeouts.TICK / 2)
+            if any(member.machine.next_due <= time.time() for _, member in self._members()):
+                break
+            with contextlib.suppress(OSError):
+                paths = (Path(address, ".laila", "lock") for address in list(self._open))
+                if any(path.read_bytes()[_TOKEN:] not in (known, b"") for path in paths):
+                    break
+        return revision, False
+
+    # -- which directories --
+
+    def _add(self, address: str) -> None:
+        if is_node(address):
+            raise BadConfig(f"the replicas belong to a store on nodes; list those instead, such as {address}")
+        self._replicas[address] = Replica(Path(address), _Host(self, address))
+
+    def _find_store(self, create: bool) -> None:
+        """Check the listed directories before any of them is changed."""
+        stores = {}
+        for address in self.listed:
+            directory = Directory(Path(address))
+            try:
+                directory.require_format()
+                identity = directory.stored_identity()
+                if identity is not None and identity.store:
+                    self._require_own(directory)
+                    stores[identity.store] = address
+            except OSError as error:
+                if getattr(error, "reason", "") == "EPROTO":
+                    raise
+                stores[""] = address  # it may have a store
+        if len(stores.keys() - {""}) > 1:
+            raise MixedReplicas(
+                f"{' and '.join(stores.values())} belong to different stores; correct the list"
+            )
+        self.store = max(stores, default="")
+        if len({os.path.realpath(address) for address in self.listed}) < len(self.listed):
+            raise BadConfig("two of the listed replicas are the same directory; each needs its own")
+        if not stores and not create:
+            raise NotFound(f"there is no store in {', '.join(self.listed)}")
+        for address in () if stores else self.listed:
+            with reported(f"use {address} as a replica"):
+                make_directory(Path(address))
+
+    def _require_own(self, directory: Directory) -> None:
+        identity = directory.stored_identity()
+        if identity is None or not identity.store:
+            return
+        if self.store not in ("", identity.store):
+            raise MixedReplicas(f"{directory.root} belongs to another store")
+        if not Path(identity.place).is_absolute():
+            raise BadConfig(
+                f"{directory.root} is the replica of a node; list the nodes, as laila://HOST:PORT/STORE"
+            )
+        if directory.is_copy(identity) and identity.place != os.path.realpath(directory.root):
+            with contextlib.suppress(OSError):
+                original = Directory(Path(identity.place)).stored_identity()
+                if original is not None and original.store == identity.store:
+                    raise MixedReplicas(
+                        f"{directory.root} is a copy of the replica {identity.place}, and two members with one id "
+                        "could lose writes; use the original, or move the copy into its place"
+                    )
+
+    def warn_of_outsiders(self) -> None:
+        """Warn if a listed directory is no member, since its user takes it for a replica."""
+        with self.exclusive():
+            members = dict(self._members())
+            ids = {one.id for one in members[self._leader() or self._elect()].raft.log.membership}
+        if outsiders := [one for one in self.listed if one in members and members[one].raft.id not in ids]:
+            warnings.warn(
+                f"{', '.join(outsiders)} is not a member of the store, and gets no data; add it with `laila replicas "
+                "members add`, or remove it from the list",
+                stacklevel=4,
+            )
+
+
+def _before_fork() -> None:
+    """A child must not inherit open SQLite databases, whose locks it would only believe to have."""
+    _forking[:] = list(_transports)
+    for transport in _forking:
+        transport._mutex.acquire()
+        if not transport._depth:
+            transport._close_members(clean=False)
+
+
+def _after_fork(*, child: bool) -> None:
+    for transport in _forking:
+        if child:
+            transport._mutex, transport._owner = threading.RLock(), os.urandom(_TOKEN)
+        else:
+            transport._mutex.release()
+    _forking.clear()
+
+
+os.register_at_fork(
+    before=_before_fork,
+    after_in_parent=partial(_after_fork, child=False),
+    after_in_child=partial(_after_fork, child=True),
+)

@@ -1,0 +1,48 @@
+"""What a member needs from the process that runs it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Protocol
+
+Request = tuple[Any, ...]
+"""The name of an operation, the id of the store or "" for any, and the operation's arguments."""
+Reply = Callable[[Any], object]
+"""Takes an answer, or an exception. It may be called in any thread."""
+
+
+class Host(Protocol):
+    """A member's network, background threads, clocks and chance. Callbacks run in the member's thread.
+
+    Attributes:
+        node: The id of the node, through which clients can relay requests; or "".
+        advertised: The address at which others reach this member, or "" if that is unknown.
+        place: Tells the original of a directory from a copy.
+    """
+
+    node: str
+    advertised: str
+    place: str
+
+    def send(self, address: str, request: Request, done: Reply) -> None:
+        """Send a request to another member. `done` gets its answer or a LailaError, exactly once."""
+
+    def call(self, address: str, request: Request) -> Any:
+        """Wait for another member's answer. Only for jobs. Raises a LailaError."""
+
+    def spawn(self, job: Callable[[], Any], done: Reply) -> None:
+        """Run a job in the background. `done` gets its result or its exception."""
+
+    def problem(self, address: str) -> str:
+        """Return why this address cannot be reached, or ""."""
+
+    def redial(self, address: str) -> None:
+        """Resolve an address again, because another node than expected has answered there."""
+
+    def now(self) -> float:
+        """Return a monotonic time in seconds."""
+
+    def wall(self) -> float:
+        """Return the Unix time."""
+
+    def randint(self, low: int, high: int) -> int: ...

@@ -1,0 +1,116 @@
+"""Opens a client for a list of replicas."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import threading
+import time
+from collections.abc import Sequence
+
+from laila.common.keyring import Secret
+from laila.common.system.forks import unlocked_in_child
+from laila.errors import BadConfig, Closed, MixedReplicas, NotLeader, QuorumLost
+from laila.peering.policy import Policy, local
+from laila.replication import timeouts
+from laila.replication.addresses import Location, addresses_of, is_node
+from laila.replication.admin import Admin
+from laila.replication.client import Client
+from laila.replication.local import LocalTransport
+from laila.replication.remote import RemoteTransport
+
+
+def open_client(
+    replicas: Sequence[Location],
+    *,
+    secret: Secret | None = None,
+    policy: Policy | None = None,
+    timeout: float | None = None,
+    create: bool = False,
+) -> Client:
+    """Return a client without waiting for any member. `create` allows missing directories. Raises BadConfig."""
+    timeout = timeouts.NO_PROGRESS if timeout is None else timeout
+    if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not 0 < timeout < math.inf:
+        raise BadConfig(f"timeout must be a positive number of seconds, not {timeout!r}")
+    addresses = addresses_of(replicas)
+    if is_node(addresses[0]):
+        return Client(RemoteTransport(addresses, policy or local(), secret), timeout)
+    return Client(LocalTransport(addresses, timeout, create=create), timeout)
+
+
+def await_store(client: Client, *, create: bool) -> None:
+    """Wait until the store has a leader. With `create`, blank replicas become a new store. Raises QuorumLost."""
+    transport, deadline = client.transport, time.monotonic() + client.timeout
+    while not transport.store:
+        with contextlib.suppress(NotLeader, QuorumLost):  # it returns early if all replicas are blank
+            transport.to_leader("view", (None,), min(deadline, time.monotonic() + timeouts.RETRY))
+        try:
+            if not transport.store and create:
+                Admin(client).create(transport.listed)
+            elif not transport.store:
+                Admin(client).status()
+            if transport.store or time.monotonic() > deadline:
+                break
+        except (QuorumLost, MixedReplicas):
+            if time.monotonic() > deadline or not is_node(transport.listed[0]):
+                raise
+        time.sleep(timeouts.TICK / 5)
+    client.revision()
+    if foreign := [one for one in transport.listed if "another store" in transport.problems().get(one, "")]:
+        raise MixedReplicas(
+            f"{foreign[0]} belongs to another store than the other replicas; correct the list"
+        )
+    if isinstance(transport, LocalTransport):
+        transport.warn_of_outsiders()
+
+
+class Connection:
+    """A client that is opened at once, and again in a forked child. Raises like `open_client` and `await_store`.
+
+    A client that is passed in place of the replicas is used as it is, and stays its caller's.
+    """
+
+    def __init__(
+        self,
+        replicas: Sequence[Location] | Client,
+        secret: Secret | None,
+        policy: Policy | None,
+        timeout: float | None,
+    ) -> None:
+        self._lock = unlocked_in_child(threading.Lock())
+        self.closed, self._owned = False, not isinstance(replicas, Client)
+        if isinstance(replicas, Client):
+            self._client, self._pid = replicas, os.getpid()
+        else:
+            self._arguments = addresses_of(replicas), secret, timeout
+            self._open(policy, create=True)
+
+    @property
+    def store(self) -> str:
+        return self._client.transport.store
+
+    def __call__(self) -> Client:
+        """Return the client. Raises Closed."""
+        if self.closed:
+            raise Closed("this replicated store was closed; open it again")
+        if self._pid != os.getpid() and self._owned:
+            with self._lock:
+                if self._pid != os.getpid():
+                    self._open(None, create=False)
+        return self._client
+
+    def close(self) -> None:
+        if self._owned and not self.closed and self._pid == os.getpid():
+            self._client.transport.close()
+        self.closed = True
+
+    def _open(self, policy: Policy | None, *, create: bool) -> None:
+        replicas, secret, timeout = self._arguments
+        client = open_client(replicas, secret=secret, policy=policy, timeout=timeout, create=create)
+        try:
+            await_store(client, create=create)
+        except BaseException:
+            client.transport.close()
+            raise
+        self._client, self._pid = client, os.getpid()

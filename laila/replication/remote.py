@@ -1,0 +1,268 @@
+"""Reaches a store whose members are nodes.
+
+Each member holds a long poll for its view, so the client learns of a new leader or membership at once, also while it is
+idle. Requests go straight to the leader. If there is no link to it, as behind a tunnel, another member relays them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+from laila.common.keyring import Secret
+from laila.common.timers import call_later
+from laila.errors import (
+    AccessDenied,
+    AuthenticationFailed,
+    BadConfig,
+    Busy,
+    Closed,
+    DeadlineExceeded,
+    LailaError,
+    LinkError,
+    MixedReplicas,
+    NotLeader,
+    UnknownPeer,
+    UnknownService,
+    VersionMismatch,
+)
+from laila.futures import Future
+from laila.peering.peer import Peer
+from laila.peering.policy import Policy
+from laila.replication import timeouts
+from laila.replication.addresses import split_node
+from laila.replication.links import Links, answer_of, on_outcome, submit
+from laila.replication.member.host import Request
+from laila.replication.service import ReplicaService
+
+OWN = "laila://self/"
+"""The address of a node's own member, which it reaches without a link."""
+_PERMANENT = (AuthenticationFailed, AccessDenied, BadConfig, UnknownService, VersionMismatch)
+_ELSEWHERE = (LinkError, Closed, Busy, DeadlineExceeded, MixedReplicas, UnknownPeer, UnknownService)
+"""The errors after which a request may succeed at another member, or later."""
+_LONG_POLLS = ("view", "changes")
+_own_answer = attrgetter("data")
+
+
+class _View(NamedTuple):
+    fields: dict[str, Any]
+    peer: Peer | None
+
+
+class _Route(NamedTuple):
+    key: tuple[Any, ...]
+    submit: Callable[[Request], Future]
+    read: Callable[[Future], Any]
+
+
+class RemoteTransport:
+    """The `Transport` to nodes. A node passes its `own` member, whose store it then follows."""
+
+    def __init__(
+        self, listed: list[str], policy: Policy, secret: Secret | None, own: ReplicaService | None = None
+    ) -> None:
+        self.listed, self.store = listed, ""
+        self._policy, self._links, self._own = policy, Links(policy, secret), own
+        self._changed = threading.Condition()
+        self._wanted = set(listed)
+        self._views: dict[str, _View] = {}
+        self._errors: dict[str, LailaError] = {}
+        self._polls: dict[str, Future | None] = {}
+        self._route: _Route | None = None
+        self._retry_due = self._closed = False
+        self._poll_all()
+
+    def to_leader(self, name: str, arguments: tuple[Any, ...], deadline: float) -> Any:
+        route = self._route or self._await_route(deadline)
+        future = None
+        try:
+            future = route.submit((name, self.store, *arguments))
+            if name in _LONG_POLLS:
+                future.long_poll = True  # type: ignore[attr-defined]
+            while not future.done:
+                if self._route is not route or time.monotonic() > deadline:
+                    raise NotLeader("the leader has not answered", executed="maybe")
+                future._wait_until(time.monotonic() + timeouts.TICK / 2)
+            return route.read(future)
+        except (NotLeader, *_ELSEWHERE) as error:
+            with self._changed:
+                self._changed.wait_for(lambda: self._route is not route, timeouts.TICK / 2)
+                self._choose_route()
+            raise NotLeader(str(error), executed=getattr(error, "executed", "maybe")) from error
+        finally:
+            if future is not None and not future.done:
+                future.abandon()  # type: ignore[attr-defined]
+
+    def to_member(self, address: str, request: Request, timeout: float) -> Any:
+        if self._own is not None and address in (OWN, self._own.advertised, self._own_address()):
+            return self._own.submit(request).wait(timeout)
+        return self._links.call(self.listed_as(address), request, timeout)
+
+    def listed_as(self, address: str) -> str:
+        with self._changed:
+            ids = {
+                id for view, _ in self._views.values() for id, where, _ in view["members"] if where == address
+            }
+            same = [one for one in self.listed if one in self._views and self._views[one].fields["id"] in ids]
+        return address if address in self.listed or not same else same[0]
+
+    def prepare(self, addresses: Sequence[str]) -> None:
+        """Their nodes have done that."""
+
+    def problems(self) -> dict[str, str]:
+        with self._changed:
+            found = {address: str(error) for address, error in self._errors.items()}
+            for address, (view, _) in self._views.items():
+                if not view["store"]:
+                    found[address] = "it is blank"
+                elif view["store"] != self.store:
+                    found[address] = f"it belongs to another store ({view['store'][:8]})"
+                elif not view["leader"]:
+                    found[address] = "it knows no leader"
+        return {
+            (self._own_address() or "this node") if one == OWN else one: why for one, why in found.items()
+        }
+
+    def exclusive(self) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext()
+
+    def close(self) -> None:
+        with self._changed:
+            self._closed, self._route = True, None
+            polls = list(self._polls.values())
+            self._changed.notify_all()
+        for poll in filter(lambda poll: poll is not None, polls):
+            poll.abandon()  # type: ignore[union-attr]
+        self._links.close()
+
+    def _await_route(self, deadline: float) -> _Route:
+        while True:
+            if self._closed or self._policy._closed:
+                raise Closed(self._policy._closed or "this store was closed; open it again")
+            self._poll_all()
+            with self._changed:
+                if self._route is not None:
+                    return self._route
+                errors = [self._errors.get(address) for address in self._wanted]
+                if all(isinstance(error, _PERMANENT) for error in errors):
+                    raise errors[0]  # type: ignore[misc]
+                blank = all(
+                    one in self._views and not self._views[one].fields["store"] for one in self.listed
+                )
+                if time.monotonic() > deadline or (blank and self._own is None and not self.store):
+                    raise NotLeader("no leader is known")
+                self._changed.wait(timeouts.TICK / 10 if not self.store else timeouts.TICK / 2)
+
+    # -- views --
+
+    def _poll_all(self) -> None:
+        with self._changed:
+            addresses = (
+                [] if self._closed else [address for address in self._wanted if address not in self._polls]
+            )
+            self._polls.update(dict.fromkeys(addresses))
+        for address in addresses:
+            self._poll(address, None)
+
+    def _poll(self, address: str, known: Any) -> None:
+        request, peer = ("view", "", known), None
+        try:
+            if address == OWN and self._own is not None:
+                future = self._own.submit(request)
+            else:
+                peer = self._links.peer(address)
+                future = submit(peer, split_node(address)[1], request)
+                future.long_poll = True
+        except LailaError as error:
+            self._viewed(address, None, error)
+            return
+        self._polls[address] = future
+        on_outcome(future, partial(self._viewed, address, peer), _own_answer if peer is None else answer_of)
+
+    def _viewed(self, address: str, peer: Peer | None, outcome: Any) -> None:
+        failed = isinstance(outcome, Exception)
+        with self._changed:
+            self._errors.pop(address, None)
+            self._views.pop(address, None)
+            if failed:
+                self._errors[address] = outcome
+            else:
+                self._views[address] = _View(outcome, peer)
+            before = self._wanted
+            self._choose_route()
+            again = not failed and not self._closed and address in self._wanted
+            if not again:
+                self._polls.pop(address, None)
+            for unwanted in (before | {address}) - self._wanted:
+                self._errors.pop(unwanted, None)
+                self._views.pop(unwanted, None)
+            dropped, grown = before - self._wanted, self._wanted - before
+            retry = failed and not (self._retry_due or self._closed or self._policy._closed)
+            self._retry_due |= retry
+        for unwanted in dropped:
+            self._links.drop(unwanted)
+        if again:
+            self._poll(address, outcome["version"])
+        if grown:
+            self._poll_all()
+        if retry:
+            call_later(timeouts.RETRY, self._retry)
+
+    def _retry(self) -> None:
+        self._retry_due = False
+        self._poll_all()
+
+    def _choose_route(self) -> None:
+        """Follow the view with the latest term. The caller has the lock."""
+        if self._own is not None:
+            self.store = self._views[OWN].fields["store"] if OWN in self._views else self.store
+        elif not self.store:
+            self.store = next((view["store"] for view, _ in self._views.values() if view["store"]), "")
+        views = {one: view for one, view in self._views.items() if view.fields["store"] == self.store != ""}
+        route = None
+        if views and not self._closed:
+            latest = max(
+                views.values(), key=lambda view: (view.fields["epoch"], view.fields["membership_index"])
+            )
+            listed = {views[address].fields["id"] for address in self.listed if address in views}
+            if members := latest.fields["members"]:
+                self._wanted = {*self.listed, *(address for id, address, _ in members if id not in listed)}
+            route = self._best_route(views)
+        if (route and route.key) != (self._route and self._route.key):
+            self._route = route
+        self._changed.notify_all()
+
+    def _best_route(self, views: dict[str, _View]) -> _Route | None:
+        led = {address: view for address, view in views.items() if view.fields["leader"]}
+        if not led:
+            return None
+        term = max((view.fields["epoch"], view.fields["term"]) for view in led.values())
+        led = {one: view for one, view in led.items() if (view.fields["epoch"], view.fields["term"]) == term}
+        leader = next(iter(led.values())).fields
+        for address, (view, peer) in views.items():
+            if view["id"] == leader["leader"]:
+                if peer is not None:
+                    return _Route((*term, peer), partial(submit, peer, split_node(address)[1]), answer_of)
+                assert self._own is not None
+                return _Route((*term, OWN), self._own.submit, _own_answer)
+        store = next(
+            (split_node(where)[1] for id, where, _ in leader["members"] if id == leader["leader"]), None
+        )
+        for address, (_, peer) in sorted(led.items()):
+            if peer is not None and store is not None:
+                return _Route(
+                    (*term, address, peer, "relay"),
+                    partial(submit, peer.at(leader["leader_node"]), store),
+                    answer_of,
+                )
+        return None
+
+    def _own_address(self) -> str:
+        view = self._views.get(OWN)
+        members = () if view is None else view.fields["members"]
+        return next((address for id, address, _ in members if view and id == view.fields["id"]), "")

@@ -1,0 +1,226 @@
+"""Runs a member in a node: in a thread of its own, with the node's links as its network."""
+
+from __future__ import annotations
+
+import contextlib
+import queue
+import random
+import threading
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from laila.codec import Buffer
+from laila.common.keyring import Secret
+from laila.common.system.durable_files import make_directory, reported
+from laila.errors import BadConfig, BadValue, Busy, LailaError, MixedReplicas, NotLeader, StorageError
+from laila.futures import Future
+from laila.peering.long_poll import MAX_HOLD, LongPoll
+from laila.peering.policy import Policy
+from laila.peering.services import Caller
+from laila.peering.wire.messages import ServiceAnswer
+from laila.replication import timeouts
+from laila.replication.addresses import is_node, split_node
+from laila.replication.commands import pack, unpack
+from laila.replication.links import Links, on_outcome, submit
+from laila.replication.member.host import Reply, Request
+from laila.replication.member.replica import Replica
+from laila.replication.member.requests import ROLES
+
+_BATCH = 256
+"""The most events that are handled before the member writes and answers."""
+
+
+class ReplicaService:
+    """The `Host` of one directory in a node, and the handler of its service. `advertised` is its own address.
+
+    Attributes:
+        creation_refusal: Why no new store may be created here, or "".
+        clients: The ids of the nodes and programs that follow this member's view.
+        reports: Further operations that only nodes may call, by name. Each returns its answer at once.
+    """
+
+    def __init__(self, root: Path, policy: Policy, secret: Secret, advertised: str) -> None:
+        self.node, self.advertised = policy.global_id, advertised
+        self.place = f"{advertised} {self.node}"
+        self.creation_refusal = ""
+        self.clients: set[str] = set()
+        self.reports: dict[str, Callable[..., Any]] = {}
+        self.links = Links(policy, secret)
+        self.now, self.wall, self.randint = time.monotonic, time.time, random.SystemRandom().randint
+        self._replica = Replica(root, self)
+        self._events: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
+        self._stopping = False
+        self._close_error: LailaError | None = None
+        self._thread = threading.Thread(target=self._run, name=f"laila-member-{root.name}", daemon=True)
+        policy.communication.events.subscribe(self._link_event)
+
+    def start(self) -> None:
+        """Open the directory, and start the thread. Raises a LailaError if the directory is unusable."""
+        directory = self._replica.directory
+        with reported(f"use {directory.root} as a replica"):
+            if not directory.root.exists():
+                make_directory(directory.root)
+        try:
+            self._lock()
+            self._replica.open()
+            if self._replica.member is None:
+                raise self._replica.error
+            if not all(is_node(member.address) for member in self._replica.member.raft.log.membership):
+                raise BadConfig(
+                    f"{directory.root} belongs to a store of directories; move that to nodes with `laila replicas "
+                    "backup` and `laila replicas restore`"
+                )
+        except BaseException:
+            self._replica.close(clean=False)
+            directory.unlock()
+            raise
+        self._thread.start()
+
+    def __call__(self, caller: Caller, fields: dict[str, Any], buffers: Sequence[Buffer]) -> LongPoll:
+        """Pass a peer's request to the member. This runs in the I/O thread."""
+        try:
+            request = unpack(buffers[0])
+            name = request[0]
+            caller.require(ROLES.get(name, max(ROLES.values())), f"use the operation {name!r} of a replica")
+        except (LookupError, TypeError, ValueError) as error:
+            raise BadValue(
+                "this is not a request to a replica; see docs/reference/replica-service.md"
+            ) from error
+        if name == "view":
+            self.clients.add(caller.node_id)
+        elif name == "found" and not request[1] and self.creation_refusal:
+            raise MixedReplicas(f"no new store is created here, because {self.creation_refusal}")
+        poll = LongPoll(MAX_HOLD)
+        if name in self.reports:
+            _end(poll, self.reports[name](*request[2:]))
+        else:
+            self.handle(request, partial(_end, poll))
+        return poll
+
+    def handle(self, request: Request, reply: Reply) -> None:
+        """Pass a request of this process to the member."""
+        if self._stopping:
+            reply(NotLeader("this node is stopping"))
+        else:
+            self._events.put(partial(self._replica.handle, request, reply))
+
+    def submit(self, request: Request) -> Future:
+        future = LongPoll(MAX_HOLD)
+        self.handle(request, future.end)
+        return future
+
+    def close(self) -> None:
+        """Stop the member. Raises StorageError if its last checkpoint fails."""
+        self._stopping = True
+        self._events.put(lambda: None)
+        if self._thread.is_alive():
+            self._thread.join(timeouts.NO_PROGRESS)
+        self.links.close()
+        if self._close_error is not None:
+            raise self._close_error
+
+    # -- the member's host --
+
+    def send(self, address: str, request: Request, done: Reply) -> None:
+        try:
+            future = submit(self.links.peer(address), split_node(address)[1], request)
+        except LailaError as error:
+            self._post(done, error)
+        else:
+            on_outcome(future, partial(self._post, done))
+
+    def call(self, address: str, request: Request) -> Any:
+        return self.links.call(address, request, timeouts.NO_PROGRESS)
+
+    def spawn(self, job: Callable[[], Any], done: Reply) -> None:
+        def run() -> None:
+            try:
+                outcome = job()
+            except Exception as error:  # the member decides what it means
+                outcome = error
+            self._post(done, outcome)
+
+        try:
+            threading.Thread(target=run, name="laila-member-job", daemon=True).start()
+        except RuntimeError as error:
+            self._post(done, Busy(f"this node {error}; try again in a moment"))
+
+    def problem(self, address: str) -> str:
+        try:
+            self.links.peer(address)
+        except LailaError as error:
+            return str(error)
+        return ""
+
+    def redial(self, address: str) -> None:
+        self.links.redial(address)
+
+    # -- the thread --
+
+    def _post(self, done: Reply, outcome: Any) -> None:
+        self._events.put(partial(done, outcome))
+
+    def _link_event(self, kind: str, fields: dict[str, Any]) -> None:
+        if kind == "link_lost":
+            self.clients.discard(fields["peer_id"])
+            self._post(self._node_lost, fields["peer_id"])
+
+    def _node_lost(self, node: str) -> None:
+        member = self._replica.member
+        leader = None if member is None else member.exchange.contacts.get(member.raft.leader_id)
+        if member is not None and leader is not None and leader.node == node:
+            member.raft.leader_lost()
+
+    def _lock(self) -> None:
+        directory = self._replica.directory
+        with reported(f"use {directory.root} as a replica"):
+            if not directory.lock():
+                raise StorageError(f"another process is using the replica {directory.root}", reason="EBUSY")
+            identity = directory.stored_identity()
+            if identity and identity.store and identity.place != self.place and directory.is_copy(identity):
+                advertised, _, node = identity.place.partition(" ")
+                if advertised != self.advertised or not advertised:
+                    raise MixedReplicas(
+                        f"{directory.root} is a copy of the replica of {advertised or node}, and two members with one "
+                        "id could lose writes; start this node with an empty directory, or with that address"
+                    )
+
+    def _run(self) -> None:
+        replica, events, busy = self._replica, self._events, True
+        next_tick = time.monotonic() + timeouts.TICK
+        while not self._stopping:
+            with contextlib.suppress(queue.Empty):
+                if not busy:
+                    events.get(timeout=max(0.0, next_tick - time.monotonic()))()
+            for _ in range(min(events.qsize(), _BATCH)):
+                events.get()()
+            if (now := time.monotonic()) >= next_tick:
+                next_tick = now + timeouts.TICK  # ticks that a pause has swallowed must not cause an election
+                self._tick()
+            busy = replica.flush()
+        try:
+            replica.close(clean=True)
+        except LailaError as error:
+            self._close_error = error
+        replica.directory.unlock()
+        while not events.empty():
+            events.get()()
+
+    def _tick(self) -> None:
+        replica = self._replica
+        if replica.member is None and replica.may_retry():
+            replica.directory.unlock()
+            try:
+                self._lock()
+            except LailaError as error:
+                replica.error, replica.failed_at = error, self.now()
+                return
+            replica.open()
+        replica.tick()
+
+
+def _end(poll: LongPoll, answer: Any) -> None:
+    poll.end(answer if isinstance(answer, BaseException) else ServiceAnswer({}, [pack(answer)]))

@@ -1,0 +1,304 @@
+"""The directory of one member.
+
+    NAME.maif               the published values
+    .laila/format           the format of the directory
+    .laila/member.json      the identity
+    .laila/lock             held by the one process that uses the directory
+    .laila/log/             the log
+    .laila/table            the table; SQLite adds table-wal and table-shm
+    .laila/values/          large values, by digest
+    .laila/incoming/        files that are being written or removed
+    .laila/reserve          space that is given up when the disk is full
+    .laila/quarantine/      damaged and superseded data, which is never deleted
+
+A member's id stands for everything that it has promised. So a directory that has lost any of that gets a new id, under
+which it neither votes nor leads until the leader has added it again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import logging
+import os
+import secrets
+import shutil
+import socket
+import sqlite3
+import time
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+from laila.common.system import mounts
+from laila.common.system.durable_files import (
+    make_directory,
+    open_shared,
+    refuse_links,
+    replace_durably,
+    share,
+    sync_directory,
+    try_flock,
+)
+from laila.common.system.format_file import REPLICA, SHARED, FormatFile, unknown_format
+from laila.common.system.revalidation import SMB
+from laila.errors import StorageError, UnsafeVolume
+from laila.replication.raft.core import HardState
+from laila.replication.raft.log import RaftLog
+from laila.replication.storage import table
+from laila.replication.storage.table import Header, Table, TableDamaged
+from laila.replication.storage.values import PublishedFiles, Values
+from laila.replication.storage.wal import StoredLog, WriteAheadLog
+
+log = logging.getLogger("laila.replication")
+
+PUBLISHED = "*.maif"
+_TABLE_FILES = ("table-wal", "table-shm", "table")
+_RESERVE_FILE = 512 << 10
+_MIN_RESERVE, _MAX_RESERVE = 2 << 20, 64 << 20
+_DAMAGE_CODES = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """Who a member is.
+
+    Attributes:
+        store: The id of its store, or "" while it is blank.
+        epoch: Increases when the store is recovered. Members of different epochs exchange no entries.
+        inode: That of `.laila`, which a copy does not share.
+        place: The directory's path, or its node's address and id.
+        initialized: False until the log and the table are those of this id.
+    """
+
+    member: str
+    store: str = ""
+    epoch: int = 0
+    inode: int = 0
+    place: str = ""
+    initialized: bool = False
+
+
+@dataclass(slots=True)
+class Storage:
+    """The open files of a member, and the state that they had."""
+
+    wal: WriteAheadLog
+    table: Table
+    state: HardState
+    log: RaftLog
+
+
+def is_damage(error: BaseException) -> bool:
+    """Whether an error means that the table is damaged, rather than that its disk is unusable for now."""
+    code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+    return isinstance(error, TableDamaged) or code in _DAMAGE_CODES
+
+
+class Directory:
+    """A member's directory. All methods but `lock` and `stored_identity` need the lock. They raise OSError."""
+
+    def __init__(self, root: Path) -> None:
+        self.root, self._metadata = root, root / ".laila"
+        self.quarantine, self._incoming = self._metadata / "quarantine", self._metadata / "incoming"
+        self.values = Values(self._metadata / "values", self._incoming)
+        self.files = PublishedFiles(root, self.values, self.quarantine)
+        self._format = FormatFile(root, self._metadata / "format", REPLICA, adopts=(SHARED,))
+        self.identity = Identity("")
+        self.lock_file = -1
+
+    def lock(self) -> bool:
+        """Take the directory, unless another process has it. A directory of an unknown format is refused untouched."""
+        if not (self._metadata / "member.json").exists():
+            self._prepare()
+        self._format.check()
+        descriptor = open_shared(self._metadata / "lock", os.O_RDWR | os.O_NOFOLLOW)
+        try:
+            if try_flock(descriptor, fcntl.LOCK_EX):
+                self.lock_file, descriptor = descriptor, -1
+        finally:
+            if descriptor >= 0:
+                os.close(descriptor)
+        return self.lock_file >= 0
+
+    def unlock(self) -> None:
+        descriptor, self.lock_file = self.lock_file, -1
+        if descriptor >= 0:
+            with contextlib.suppress(OSError):
+                fcntl.flock(descriptor, fcntl.LOCK_UN)  # a forked child may have the descriptor too
+            with contextlib.suppress(OSError):
+                os.close(descriptor)
+
+    def require_format(self) -> None:
+        """Raise StorageError if the directory has data in a format that this build does not know."""
+        self._format.check(now=True)
+        if (self._metadata / "replica.json").exists():  # it states no format
+            raise unknown_format(str(self.root), b"replica 1", REPLICA, "")
+
+    def stored_identity(self) -> Identity | None:
+        path = self._metadata / "member.json"
+        try:
+            return Identity(**json.loads(path.read_bytes()))
+        except (FileNotFoundError, NotADirectoryError):
+            if not (self._metadata / "table").exists():
+                return None
+        except (ValueError, TypeError):
+            pass
+        raise StorageError(
+            f"{path} is missing or damaged; move {self._metadata} away, and the other members rebuild this one",
+            reason="EBADMSG",
+        )
+
+    def is_copy(self, identity: Identity) -> bool:
+        return identity.inode != self._metadata.stat().st_ino
+
+    def open(self, place: str) -> Storage:
+        """Open the log and the table. Damaged parts are set aside, and the member then gets a new id."""
+        self._format.check(now=True)
+        self._require_own_host()
+        for part in ("log", "values", "incoming", "quarantine"):
+            make_directory(self._metadata / part, below=self.root)
+        refuse_links(self._metadata, *(self._metadata / part for part in ("log", "values", "incoming")))
+        for leftover in self._incoming.iterdir():
+            leftover.unlink()
+        self.identity = self.stored_identity() or Identity(secrets.token_hex(8))
+        self._set_identity(inode=self._metadata.stat().st_ino, place=place)
+        try:
+            return self._load()
+        except (TableDamaged, sqlite3.Error) as error:
+            if not is_damage(error):
+                raise
+            self.renew(f"its table is damaged: {error}", keep_data=False)
+            return self._load()
+
+    def join(self, store: str, epoch: int) -> None:
+        self._set_identity(store=store, epoch=epoch)
+        mounts.remember(self.root)
+
+    def renew(self, reason: str, *, keep_data: bool, epoch: int | None = None) -> None:
+        """Take a new id. Without `keep_data`, the next `open` moves the log and the table to quarantine."""
+        log.warning("a member gets a new id and is rebuilt", extra={"path": str(self.root), "reason": reason})
+        self._set_identity(
+            member=secrets.token_hex(8), initialized=keep_data, epoch=epoch or self.identity.epoch
+        )
+
+    def install(self, new_table: Path) -> None:
+        """Replace the closed table with a snapshot's."""
+        for name in _TABLE_FILES[:-1]:
+            (self._metadata / name).unlink(missing_ok=True)
+        sync_directory(self._metadata)
+        share(new_table, self._metadata)
+        new_table.rename(self._metadata / "table")
+        sync_directory(self._metadata)
+
+    def room(self) -> tuple[int, int]:
+        """Return the free bytes beyond those that are reserved for removals, and the size of the file system.
+
+        Raises StorageError if the directory has been removed or unmounted, since nothing written there would last.
+        """
+        if not os.path.samestat(os.fstat(self.lock_file), (self._metadata / "lock").stat()):
+            raise StorageError(f"{self.root} was replaced while it was in use", reason="ESTALE")
+        usage = os.fstatvfs(self.lock_file)
+        total = usage.f_blocks * usage.f_frsize
+        return usage.f_bavail * usage.f_frsize - max(_MIN_RESERVE, min(total // 16, _MAX_RESERVE)), total
+
+    def keep_reserve(self, wanted: bool) -> None:
+        """Create or remove the file whose space lets a member remove rows after other programs have filled its disk."""
+        path = self._metadata / "reserve"
+        with contextlib.suppress(OSError):
+            if not wanted:
+                path.unlink()
+            elif not path.exists():
+                path.write_bytes(os.urandom(_RESERVE_FILE))
+
+    def _prepare(self) -> None:
+        self.require_format()
+        if not self.root.is_dir():
+            raise StorageError(
+                f"{self.root} is not a directory; mount its volume, or create an empty directory to have this replica "
+                "rebuilt in it",
+                reason="ENOTDIR" if self.root.exists() else "ENOENT",
+            )
+        if not any(self.root.iterdir()):
+            mounts.require_mounted(self.root)
+        if mounts.mount_of(self.root).fstype in SMB:
+            raise UnsafeVolume(f"{self.root} is on SMB, which cannot hold a replica; use a local disk")
+        make_directory(self._metadata, below=self.root)
+        self._format.write()
+
+    def _require_own_host(self) -> None:
+        """A host that has lost its lock on a network volume could still write to the log. So only one ever has it."""
+        if mounts.mount_of(self.root).fstype not in mounts.NETWORK:
+            return
+        path, host = self._metadata / "host", socket.gethostname()
+        with contextlib.suppress(FileExistsError):
+            path.symlink_to(host)
+        if (owner := os.readlink(path)) != host:  # noqa: PTH115  # it is no path
+            raise UnsafeVolume(
+                f"{self.root} is on a network volume, where only one host may use a replica, and that is {owner}. Let "
+                f"a node there serve it; or, if {owner} no longer uses it, remove {path}"
+            )
+
+    def _set_identity(self, **changes: object) -> None:
+        identity = replace(self.identity, **changes)  # type: ignore[arg-type]
+        if identity != self.identity:
+            data = json.dumps(asdict(identity)).encode()
+            replace_durably(self._metadata / "member.json", data, None, directory=self._incoming)
+            self.identity = identity
+
+    def _load(self) -> Storage:
+        if not self.identity.initialized:
+            self._start_empty()
+        with contextlib.ExitStack() as undo:
+            opened = undo.enter_context(contextlib.closing(Table(self._metadata / "table")))
+            wal = undo.enter_context(contextlib.closing(WriteAheadLog(self._metadata / "log")))
+            stored = self._recover_log(wal, opened.header)
+            raft_log = RaftLog(opened.header.applied, stored.base, stored.entries)
+            raft_log.commit = max(raft_log.commit, min(stored.commit, raft_log.last))
+            undo.pop_all()
+        return Storage(wal, opened, stored.state, raft_log)
+
+    def _recover_log(self, wal: WriteAheadLog, header: Header) -> StoredLog:
+        stored, applied = wal.read(), header.applied
+        if stored.base > applied.position:
+            raise TableDamaged("it lacks entries that the log no longer has")
+        if stored.damage:
+            self.renew(f"its log is damaged: {stored.damage}", keep_data=True)
+            with contextlib.suppress(OSError):  # it is only evidence
+                shutil.copytree(self._metadata / "log", self._new_quarantine() / "log")
+        continues = stored.base == applied.position or (
+            stored.last >= applied.position
+            and stored.entries[applied.position - stored.base - 1].term == applied.term
+        )
+        if not continues:  # the table is a snapshot that was just installed, or reaches beyond the damage
+            stored = replace(stored, commit=0, base=applied.position, entries=[])
+        if stored.damage or not continues:
+            wal.restart(stored.state, stored.base + 1, stored.entries)
+        else:
+            wal.resume(stored)
+        return stored
+
+    def _start_empty(self) -> None:
+        if self.identity.store:
+            aside = self._new_quarantine()
+            for path in [
+                *self.root.glob(PUBLISHED),
+                *(self._metadata / n for n in (*_TABLE_FILES, "log", "values")),
+            ]:
+                with contextlib.suppress(FileNotFoundError):
+                    path.rename(aside / path.name)
+            for part in ("log", "values"):
+                make_directory(self._metadata / part, below=self.root)
+            sync_directory(self.root)
+        with contextlib.closing(WriteAheadLog(self._metadata / "log")) as wal:
+            wal.read()
+            wal.restart(HardState(), 1)
+        path = self.values.temporary()
+        table.seal(table.create(path), path, Header())
+        self.install(path)
+        self._set_identity(initialized=True)
+
+    def _new_quarantine(self) -> Path:
+        path = self.quarantine / f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{secrets.token_hex(4)}"
+        make_directory(path, below=self.root)
+        return path

@@ -1,0 +1,128 @@
+"""The versions that were replaced or removed recently, from which a watch gets every change of its key.
+
+The history is not replicated state: each member trims its own, and a snapshot has none.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from laila.errors import HistoryCompacted
+from laila.replication import timeouts
+from laila.replication.commands import Row
+
+MAX_REVISIONS = 100_000
+MAX_BYTES = 64 << 20
+"""Beyond this size, the oldest versions lose their values."""
+_TRIM_ROWS = 20_000
+"""The most rows that one call trims, so that it does not hold up heartbeats."""
+
+# The id of a version is the total size of all versions before it.
+SCHEMA = """
+CREATE TABLE history (
+    id INTEGER PRIMARY KEY, key BLOB, revision INTEGER, ended INTEGER, removed INTEGER, time REAL,
+    size INTEGER, digest BLOB, value BLOB
+);
+CREATE INDEX history_by_key ON history (key, ended);
+CREATE INDEX history_files ON history (digest) WHERE value IS NULL AND digest IS NOT NULL;
+CREATE TABLE history_state (floor INTEGER, emptied INTEGER);
+INSERT INTO history_state VALUES (0, 0);
+"""
+_NEXT = "SELECT revision, ended, removed, size, digest, value FROM history WHERE key = ? AND ended > ? ORDER BY ended"
+
+
+class Change(NamedTuple):
+    """A write of a key at a revision. `row` is None for a removal."""
+
+    key: bytes
+    revision: int
+    row: Row | None
+
+
+class History:
+    """The history in a table's database.
+
+    Attributes:
+        keeps_values: False while the disk is nearly full.
+    """
+
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._execute = database.execute
+        self._floor, self._emptied = self._execute("SELECT floor, emptied FROM history_state").fetchone()
+        newest = self._execute("SELECT id + size FROM history ORDER BY id DESC LIMIT 1").fetchone()
+        self._end = max(newest[0] if newest else 0, self._emptied)
+        self.keeps_values = True
+
+    def add(self, row: Row, ended: int, time: float, *, removed: bool) -> None:
+        id, self._end = self._end + 1, self._end + 1 + row.size
+        digest, value = (row.digest, row.value) if self.keeps_values else (None, None)
+        fields = id, row.key, row.revision, ended, removed, time, row.size, digest, value
+        self._execute("INSERT INTO history VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", fields)
+
+    def next_change(self, rows: Mapping[bytes, Row | None], after: int) -> Change | None:
+        """Return the first change of any of these keys after a revision. Raises HistoryCompacted.
+
+        `rows` has the current row of each key. They are the keys that one name may stand for, so at most one exists.
+        """
+        changes, traced = [], after >= self._floor
+        for key, current in rows.items():
+            versions = self._execute(_NEXT + " LIMIT 2", (key, after)).fetchall()
+            oldest = versions[0][0] if versions else current.revision if current else None
+            if oldest is not None and oldest <= after:  # this is the version that the caller has seen
+                traced = True
+                if not versions:
+                    continue
+                _, ended, removed, *_ = versions.pop(0)
+                if removed:
+                    changes.append(Change(key, ended, None))
+                    continue
+            if versions:
+                revision, _, _, size, digest, value = versions[0]
+                current = Row(key, revision, size, digest, value=value)
+            if current is not None:
+                changes.append(Change(key, current.revision, current))
+        first = min(changes, key=lambda change: change.revision, default=None)
+        if not traced or (first and first.row and not first.row.digest):
+            raise HistoryCompacted(
+                f"the changes after version {after} are no longer kept, so the watch would miss some; watch again "
+                "without after= to continue from the current version"
+            )
+        return first
+
+    def value(self, key: bytes, digest: bytes) -> bytes | None:
+        found = self._execute(
+            "SELECT value FROM history WHERE key = ? AND digest = ?", (key, digest)
+        ).fetchone()
+        return None if found is None else bytes(found[0] or b"")
+
+    def uses(self, digest: bytes) -> bool:
+        query = "SELECT 1 FROM history WHERE digest = ? AND value IS NULL AND digest IS NOT NULL"
+        return self._execute(query, (digest,)).fetchone() is not None
+
+    def is_due(self, now: float) -> bool:
+        """Whether the oldest version should be trimmed."""
+        oldest = self._execute("SELECT time FROM history ORDER BY id LIMIT 1").fetchone()
+        return oldest is not None and oldest[0] < now - timeouts.HISTORY
+
+    def trim(self, revision: int, now: float) -> list[bytes]:
+        """Drop what is beyond the limits, and return the digests of the large values that this released."""
+        last, floor = 0, self._floor
+        for id, ended, time in self._execute(
+            "SELECT id, ended, time FROM history ORDER BY id LIMIT ?", (_TRIM_ROWS,)
+        ):
+            if ended > revision - MAX_REVISIONS and time >= now - timeouts.HISTORY:
+                break
+            last, floor = id, ended
+        emptied = max(self._emptied, last, self._end - MAX_BYTES * self.keeps_values)
+        if (floor, emptied) == (self._floor, self._emptied) and not last:
+            return []
+        span = self._emptied, emptied
+        query = "SELECT digest FROM history WHERE id > ? AND id <= ? AND value IS NULL AND digest IS NOT NULL"
+        released = [digest for (digest,) in self._execute(query, span)]
+        self._execute("DELETE FROM history WHERE id <= ?", (last,))
+        self._execute("UPDATE history SET digest = NULL, value = NULL WHERE id > ? AND id <= ?", span)
+        self._floor, self._emptied = floor, emptied
+        self._execute("UPDATE history_state SET floor = ?, emptied = ?", (floor, emptied))
+        return released

@@ -1,0 +1,198 @@
+"""The log on disk: segments of records, each written with one fsync.
+
+A segment is named `NUMBER-SALT`. A record is the salt 8s, the payload's size u32 and its CRC-32 u32, then the payload:
+the hard state, the commit index, the index of the first entry, the entries, and whether they begin a new log.
+
+A power failure can tear the last record, which was never acknowledged. Any other bad record is damage, and must not be
+mistaken for the end of the log (Alagappan and others, "Protocol-Aware Recovery for Consensus-Based Storage", 2018). Two
+things prove that a record was complete: a later record, and the file `synced`, which has the end of the last fsync.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import struct
+import zlib
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from laila.common.system.durable_files import fdatasync, open_shared, sync_directory
+from laila.replication.commands import pack, unpack
+from laila.replication.raft.core import HardState
+from laila.replication.raft.messages import LogEntry, entry_from_wire
+
+_HEADER = struct.Struct("<8sII")
+_MARK = struct.Struct("<QQ")
+_SEGMENT = re.compile(r"([0-9]{12})-([0-9a-f]{16})")
+_FLAGS = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
+
+
+@dataclass(slots=True)
+class _Segment:
+    number: int
+    salt: bytes
+    size: int = 0
+    """The bytes of its valid records."""
+    highest: int = 0
+    """The highest index that was written to it."""
+
+    @property
+    def name(self) -> str:
+        return f"{self.number:012d}-{self.salt.hex()}"
+
+
+@dataclass(slots=True)
+class StoredLog:
+    """The valid part of a log. `entries` follow the index `base`. `damage` says what is wrong with the rest."""
+
+    state: HardState = field(default_factory=HardState)
+    commit: int = 0
+    base: int = 0
+    entries: list[LogEntry] = field(default_factory=list)
+    damage: str = ""
+
+    @property
+    def last(self) -> int:
+        return self.base + len(self.entries)
+
+
+class WriteAheadLog:
+    """The segments in a directory. Call `read`, and then `resume` or `restart`. All methods raise OSError."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._segments: list[_Segment] = []
+        self._file = -1
+        self._mark = open_shared(directory / "synced", _FLAGS)
+
+    def read(self) -> StoredLog:
+        """Read the log up to its end or its first damage. This changes nothing."""
+        names = filter(None, map(_SEGMENT.fullmatch, sorted(path.name for path in self._directory.iterdir())))
+        self._segments = [_Segment(int(name[1]), bytes.fromhex(name[2])) for name in names]
+        log = StoredLog()
+        for segment in self._segments:
+            data = (self._directory / segment.name).read_bytes()
+            log.damage = _replay(log, segment, data, continues=segment is not self._segments[0])
+            torn = segment is self._segments[-1] and not _has_record_after(data, segment)
+            if not log.damage and segment.size < max(len(data), 1) and not torn:
+                log.damage = f"the record at byte {segment.size} of {segment.name} is damaged"
+            if log.damage:
+                return log
+        end = max(
+            ((segment.number, segment.size) for segment in self._segments if segment.size), default=None
+        )
+        if end is None or end < self._synced():
+            log.damage = "its end is missing"
+        return log
+
+    def resume(self, log: StoredLog) -> None:
+        """Continue a log without damage, after removing a torn record."""
+        segment = self._segments[-1]
+        self._file = os.open(self._directory / segment.name, _FLAGS)
+        os.ftruncate(self._file, segment.size)
+        fdatasync(self._file)  # a killed process may have left its last record in the cache only
+        if not segment.size:
+            self.append(log.state, log.commit, log.last + 1, ())
+            sync_directory(self._directory)
+
+    def restart(self, state: HardState, first: int, entries: Sequence[LogEntry] = ()) -> None:
+        """Replace the whole log with these entries."""
+        self._begin_segment(state, 0, first, entries, new_log=True)
+        while len(self._segments) > 1:
+            self._remove_oldest()
+
+    def append(
+        self, state: HardState, commit: int, first: int, entries: Sequence[LogEntry], *, new_log: bool = False
+    ) -> None:
+        """Durably replace the hard state, and the entries from the index `first` on."""
+        segment, payload = self._segments[-1], pack((state, commit, first, entries, new_log))
+        record = _HEADER.pack(segment.salt, len(payload), zlib.crc32(payload)) + payload
+        try:
+            written = 0
+            while written < len(record):
+                written += os.pwrite(self._file, record[written:], segment.size + written)
+            fdatasync(self._file)
+        except OSError:
+            with contextlib.suppress(
+                OSError
+            ):  # after a failed fsync, the cache has bytes that the disk lacks
+                os.ftruncate(self._file, segment.size)
+            raise
+        segment.size += len(record)
+        segment.highest = max(segment.highest, first + len(entries) - 1 if entries else 0)
+        if segment.size > len(record):  # the name of a new segment is not durable yet
+            mark = _MARK.pack(segment.number, segment.size)
+            os.pwrite(self._mark, mark + zlib.crc32(mark).to_bytes(4), 0)
+
+    def compact(self, index: int, state: HardState, last: int) -> None:
+        """Remove the segments that have no entry after `index`. `last` is the index at which the log ends."""
+        if self._segments[-1].highest:
+            self._begin_segment(state, index, last + 1, (), new_log=False)
+        while len(self._segments) > 1 and self._segments[0].highest <= index:
+            self._remove_oldest()
+
+    def close(self) -> None:
+        for descriptor in (self._file, self._mark):
+            if descriptor >= 0:
+                with contextlib.suppress(OSError):
+                    os.close(descriptor)
+        self._file = self._mark = -1
+
+    def _begin_segment(
+        self, state: HardState, commit: int, first: int, entries: Sequence[LogEntry], *, new_log: bool
+    ) -> None:
+        number = max(self._synced()[0], self._segments[-1].number if self._segments else 0) + 1
+        segment = _Segment(number, os.urandom(8))
+        previous, self._file = self._file, open_shared(self._directory / segment.name, _FLAGS)
+        if previous >= 0:
+            os.close(previous)
+        self._segments.append(segment)
+        self.append(state, commit, first, entries, new_log=new_log)
+        sync_directory(self._directory)
+
+    def _remove_oldest(self) -> None:
+        (self._directory / self._segments.pop(0).name).unlink(missing_ok=True)
+        sync_directory(self._directory)  # a gap would look like damage
+
+    def _synced(self) -> tuple[int, ...]:
+        """Return the segment and the offset up to which the log was complete at some time."""
+        data = os.pread(self._mark, _MARK.size + 4, 0)
+        mark, checksum = data[: _MARK.size], data[_MARK.size :]
+        return _MARK.unpack(mark) if mark and zlib.crc32(mark).to_bytes(4) == checksum else (0, 0)
+
+
+def _replay(log: StoredLog, segment: _Segment, data: bytes, *, continues: bool) -> str:
+    """Add the valid records of a segment to the log. Return what is wrong if they do not fit."""
+    while (payload := _payload_at(data, segment.size, segment.salt)) is not None:
+        state, commit, first, entries, new_log = unpack(payload)
+        opens = not segment.size
+        if new_log or (opens and not continues):
+            log.base, log.entries = first - 1, []
+        elif first > log.last + 1 or (opens and first != log.last + 1):
+            return f"entries before {segment.name} are missing"
+        elif first <= log.base:
+            log.base, log.entries = first - 1, []
+        log.entries[first - log.base - 1 :] = map(entry_from_wire, entries)
+        log.state, log.commit = HardState(*state), commit
+        segment.size += _HEADER.size + len(payload)
+        segment.highest = max(segment.highest, log.last if entries else 0)
+    return ""
+
+
+def _payload_at(data: bytes, offset: int, salt: bytes) -> memoryview | None:
+    if offset + _HEADER.size > len(data):
+        return None
+    found, size, checksum = _HEADER.unpack_from(data, offset)
+    payload = memoryview(data)[offset + _HEADER.size : offset + _HEADER.size + size]
+    return payload if found == salt and 0 < size == len(payload) and zlib.crc32(payload) == checksum else None
+
+
+def _has_record_after(data: bytes, segment: _Segment) -> bool:
+    offset = segment.size
+    while (offset := data.find(segment.salt, offset + 1)) >= 0:
+        if _payload_at(data, offset, segment.salt) is not None:
+            return True
+    return False

@@ -1,0 +1,41 @@
+"""How a client reaches the members of a store: over links (`remote`), or by running them itself (`local`)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from typing import Any, Protocol
+
+from laila.replication.member.host import Request
+
+
+class Transport(Protocol):
+    """The way to one store. Thread-safe.
+
+    Attributes:
+        listed: The addresses that it was opened with.
+        store: The id of the store, or "" until one has been found.
+    """
+
+    listed: list[str]
+    store: str
+
+    def to_leader(self, name: str, arguments: tuple[Any, ...], deadline: float) -> Any:
+        """Make one attempt at a request. Raises NotLeader if another is worthwhile, before the monotonic deadline."""
+
+    def to_member(self, address: str, request: Request, timeout: float) -> Any:
+        """Return the answer of the member at an address. Raises a LailaError."""
+
+    def listed_as(self, address: str) -> str:
+        """Return the listed address that leads to the member with this address, such as a forwarded port."""
+
+    def prepare(self, addresses: Sequence[str]) -> None:
+        """Make these replicas usable as new members."""
+
+    def problems(self) -> dict[str, str]:
+        """Return what is known to be wrong with each address."""
+
+    def exclusive(self) -> AbstractContextManager[None]:
+        """Keep what one request leaves behind, such as an upload, for the next requests in the block."""
+
+    def close(self) -> None: ...

@@ -1,1 +1,0 @@
-"""The members of a store: how they are opened, connected and changed."""

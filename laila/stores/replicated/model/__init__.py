@@ -1,1 +1,0 @@
-"""The types and protocols that all layers of the replicated store share."""

@@ -1,1 +1,0 @@
-"""The quorum register: linearizable reads and writes of one name."""

@@ -1,1 +1,0 @@
-"""Replicas on other nodes: the client, the service and their messages."""

@@ -1,1 +1,0 @@
-"""Background work that brings replicas up to date, and its reports."""

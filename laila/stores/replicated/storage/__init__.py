@@ -1,1 +1,0 @@
-"""Replicas with local storage: directories, pools, the write-ahead log and the indexes."""
