@@ -36,7 +36,6 @@ MODULES = (
     "laila.locks.flock",
     "laila.macros.defaults",
     "laila.node.daemon",
-    "laila.node.served_pool",
     "laila.peering.communication",
     "laila.pools.filesystem",
     "laila.pools.replicated",
