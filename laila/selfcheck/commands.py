@@ -19,8 +19,7 @@ def client_argv(driver: Driver, node: str, kind: str, variant: str = "", timeout
         driver: The driver that runs the node.
         node: The name of the node.
         kind: A key of `laila.selfcheck.clients.KINDS`.
-        variant: For `files`, the volume (empty: the node's state directory). For `replicas`, the number of nodes that
-            must be connected (empty: a majority); such a program belongs to a step, and delivers no hints.
+        variant: For `files`, the volume (empty: the node's state directory).
         timeout: The timeout in seconds of one operation on replicas.
     """
     return command(kind, **_options(driver, node, kind, variant, timeout))
@@ -43,7 +42,7 @@ def _options(driver: Driver, node: str, kind: str, variant: str, timeout: float)
             "directory": driver.files.volume_path(node, variant) if variant else driver.files.state_path(node)
         }
     if kind in ("replicas", "entries"):
-        return _replica_options(driver, node, variant, timeout)
+        return _replica_options(driver, node, timeout)
     shared = topology.common_volume
     if shared is None:
         raise BadConfig(
@@ -57,7 +56,7 @@ def _options(driver: Driver, node: str, kind: str, variant: str, timeout: float)
     return {"directory": f"{directory}/{kind}"}
 
 
-def _replica_options(driver: Driver, node: str, links: str, timeout: float) -> Mapping[str, str]:
+def _replica_options(driver: Driver, node: str, timeout: float) -> Mapping[str, str]:
     topology = driver.topology
     addresses = {
         name: "" if name == node else driver.peer_address(name, seen_from=node) for name in topology.names
@@ -67,9 +66,6 @@ def _replica_options(driver: Driver, node: str, links: str, timeout: float) -> M
         raise BadConfig(f"{node} serves no replica named {STORE!r}")
     return {
         "nodes": ",".join(f"{name}={address}" for name, address in addresses.items()),
-        "replicas": ",".join(f"laila://{name}/{STORE}" for name in topology.names),
-        "own": f"laila://{node}/{STORE}",
         "timeout": f"{timeout:g}",
         "directory": spec.path.format(state=driver.files.state_path(node)),
-        **({"links": links, "background": "no"} if links else {}),
     }

@@ -18,7 +18,24 @@ STATE_DIR = "/var/lib/laila"
 SECRET_FILE = "laila_secret"  # noqa: S105  a file name
 STORE = "store"
 """The replicated store of the topology `replicated`; each node serves one replica of it."""
+ENTRY = "entry:"
+"""Begins the keys that name an entry of the replicated pool, rather than an artifact."""
+LEADS = (
+    *("python3", "-I", "-S", "-c"),  # the lab asks every second, and `laila` takes ten times as long to start
+    "import json, os, socket; "
+    f"port = os.environ.get('LAILA_STATUS', '').rpartition(':')[2] or {PORTS['status']}; "
+    "page = socket.create_connection((b'127.0.0.1', int(port)), 5); "
+    r"page.sendall(b'GET /status.json HTTP/1.0\r\n\r\n'); "
+    r"status = json.loads(page.makefile('rb').read().partition(b'\r\n\r\n')[2]); "
+    f"raise SystemExit(not any(one['leader'] for one in status['replicas'] if one['store'] == {STORE!r}))",
+)
+"""The command of the role `leader`. It exits with 0 on the node whose replica leads the store."""
 _POOL_KINDS = ("memory", "filesystem", "sqlite")
+
+
+def replica_at(node: str) -> str:
+    """Return the location of a node's replica."""
+    return f"laila://{node}/{STORE}"
 
 
 def _fill(owner: str, path: str, directories: Mapping[str, str]) -> str:

@@ -6,7 +6,7 @@ these faults needs a disk or a clock of the lab's own, so plain processes withou
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from laila.errors import BadConfig
@@ -73,6 +73,10 @@ class PromisesSystem(LailaSystem):
                 "topology replicated or shared-volume"
             )
         return topology
+
+    def roles(self, topology: Topology) -> Mapping[str, list[str]]:
+        """None, because a trial starts a program on each node every second to follow a role."""
+        return {}
 
     def for_check(self, topology: Topology) -> Topology:
         return topology

@@ -28,6 +28,8 @@ from laila.selfcheck.thresholds import LailaThresholds
 UNSAFE = "the volume is UNSAFE, and stores refuse to work on it"
 NEED_SAFE_VOLUME = frozenset({"shared", "agents"})
 """The kinds of clients that refuse to work on an UNSAFE volume."""
+PATIENT = "patient"
+"""The variant of a `replicas` program whose operations wait until a step's fault is healed."""
 
 
 class LailaSession(SystemSession):
@@ -82,7 +84,8 @@ class LailaSession(SystemSession):
         return self.programs.for_workload(client_id.node, kind, client_id.number if kind == "locks" else 0)
 
     def open_program(self, key: ProgramKey) -> RemoteClient:
-        argv = client_argv(self.driver, key.node, key.kind, key.variant, self.thresholds.replica_timeout)
+        timeout = self.thresholds.heal_within if key.variant == PATIENT else self.thresholds.replica_timeout
+        argv = client_argv(self.driver, key.node, key.kind, key.variant, timeout)
         return RemoteClient(self.driver.open(key.node, argv), key.node)
 
     def skip_reason(self, kind: str) -> str:

@@ -47,7 +47,7 @@ def _repair_tile(damage: Findings) -> Tile:
         return Tile(f"{damage['served']}", f"of {damage['loads']} loads wrong after damage", True)
     if "seconds" not in damage:
         return Tile(f"{damage['cases']}", "damaged files, not all repaired", True)
-    return Tile(f"{damage['cases']}", f"damaged files, never served, good again in {damage['seconds']:.1f} s")
+    return Tile(f"{damage['cases']}", f"damaged files, never served, repaired in {damage['seconds']:.1f} s")
 
 
 def _refusal_tile(damage: Findings) -> Tile:

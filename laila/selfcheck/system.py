@@ -20,7 +20,7 @@ from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import DEFAULT_FAULTS, Defaults, System
 from laila.lab.topology import MAX_NODES, NodeSpec, PackageSpec, Topology, VolumeSpec
 from laila.selfcheck import SYSTEM_NAME, chart, steps
-from laila.selfcheck.nodes import STORE, LailaNode, as_command, as_service, laila_node
+from laila.selfcheck.nodes import LEADS, STORE, LailaNode, as_command, as_service, laila_node
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.thresholds import NETWORKED, SHARED, LailaThresholds
 from laila.version import VERSION
@@ -39,10 +39,15 @@ DETECTION_MARGIN = 1.0
 MIN_LOCK_WAITS = 10
 """How many times a client must have waited for a lock on a volume before there is a verdict."""
 
-REPLICATED_TRIAL = Defaults(faults=(*DEFAULT_FAULTS, "slow-fsync@most"))
-"""While most disks are slow, a version stays on few replicas for a long time: a client that has read it must not read
-an older one later.
-"""
+LEADER = "leader"
+"""The role of the node whose replica leads the store."""
+LEADER_FAULTS = tuple(
+    f"{kind}@{LEADER}:until=new-{LEADER}:for=1" for kind in ("kill", "pause", "isolate", "power-loss")
+)
+REPLICATED_TRIAL = Defaults(
+    faults=(*LEADER_FAULTS, "kill", "one-way", "latency", "reset", "power-loss", "slow-fsync@most")
+)
+"""Replicas hide a missing fsync unless they all lose power together. Slow disks keep entries uncommitted for long."""
 VOLUME_TRIAL = Defaults(
     faults=(
         "pause",
@@ -119,13 +124,19 @@ class LailaSystem(System):
                 "LAILA_IMAGE": "{image}",
                 **topology.compose_variables,
             },
-            failover=False,  # there is no leader
+            failover=False,  # an election does not wait for `dead_after`
+            roles={**self.roles(topology), **topology.roles},
             data_files=topology.data_files or ("replica/*.maif" if has_replicas else ""),
             excluded_faults={
                 **{kind: why for kind, why in topology.excluded_faults.items() if kind not in no_locks},
                 **({} if topology.volumes else no_locks),
             },
         )
+
+    def roles(self, topology: Topology) -> Mapping[str, list[str]]:
+        """Return the commands of the roles that these nodes can have."""
+        has_leader = LEADER not in topology.all_names and serves_a_store(replace(topology, system=self))
+        return {LEADER: list(LEADS)} if has_leader else {}
 
     def image_recipes(self) -> Sequence[ImageRecipe]:
         return NODE, VOLUMES
@@ -189,7 +200,9 @@ class LailaSystem(System):
             return POD_TRIAL if topology.common_volume is None else POD_VOLUME_TRIAL
         if (shared := topology.common_volume) is not None:
             return NETWORK_VOLUME_TRIAL if shared.networked else VOLUME_TRIAL
-        return REPLICATED_TRIAL if serves_a_store(topology) else None
+        if not serves_a_store(topology):
+            return None
+        return REPLICATED_TRIAL if LEADER in topology.roles else Defaults()
 
     def workloads(self, topology: Topology, requested: Sequence[str]) -> dict[str, str]:
         available = offered_workloads(topology)

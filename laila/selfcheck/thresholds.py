@@ -24,11 +24,9 @@ class LailaThresholds(Thresholds):
     volume_check_duration: float = 4.0
     """The time for all repeated parts of the volume check."""
     replica_timeout: float = 5.0
-    """The timeout of one operation on the replicated store."""
+    """The timeout of one operation of a workload on the replicated store."""
     converge_within: float = 60.0
-    """The time from the end of all work until the replicas are equal, without a manual repair."""
-    repair_within: float = 4.0
-    """The time that damaged replicas get to repair themselves before a scrub is requested."""
+    """The time in which a replica must catch up with the others, or be rebuilt."""
     file_timeout: float = 30.0
 
 

@@ -34,6 +34,15 @@ def own_secret_file() -> str:
     return os.environ.get("LAILA_SECRET_FILE", "/run/secrets/laila_secret")
 
 
+def status_page(path: str, timeout: float, address: str = "") -> bytes:
+    """Return a page of the status port at an address; by default that of the node that this program runs on."""
+    import urllib.request  # imported here: it takes 50 ms, and most programs never need it
+
+    address = address or own_address("LAILA_STATUS", 7480)
+    with urllib.request.urlopen(f"http://{address}{path}", timeout=timeout) as answer:
+        return bytes(answer.read(1 << 20))
+
+
 class NodeClient(ClientBase):
     """A client for the memory of nodes.
 
@@ -52,7 +61,7 @@ class NodeClient(ClientBase):
 
         codec.register(values.Colour)
         codec.register(values.Point)
-        self._status = options.get("status") or own_address("LAILA_STATUS", 7480)
+        self._status = options.get("status", "")
         self.policy = self.resources.enter_context(Policy(name=CLIENT_NAME))
         secret = Path(options.get("secret") or own_secret_file())
         until = time.monotonic() + float(options.get("wait", "0"))
@@ -137,7 +146,7 @@ class NodeClient(ClientBase):
 
     def status(self, request: Request, timeout: float) -> dict[str, Any]:
         """Return the status that the local node reports on its status port."""
-        found = json.loads(self._get("/status.json", timeout))
+        found = json.loads(status_page("/status.json", timeout, self._status))
         found["peers"] = [item for item in found.get("peers", []) if item.get("peer_name") != CLIENT_NAME]
         return {"status": found}
 
@@ -145,17 +154,11 @@ class NodeClient(ClientBase):
         """Return the local node's metrics whose names start with `prefix`, as a mapping of `name{labels}` to value."""
         prefix = str(request.get("prefix", "laila_"))
         samples = {}
-        for line in self._get("/metrics", timeout).decode("utf-8").splitlines():
+        for line in status_page("/metrics", timeout, self._status).decode("utf-8").splitlines():
             name, _, number = line.rpartition(" ")
             if name.startswith(prefix) and not line.startswith("#"):
                 samples[name] = float(number)
         return {"samples": samples}
-
-    def _get(self, path: str, timeout: float) -> bytes:
-        import urllib.request  # imported here: it takes 50 ms, and most programs never need it
-
-        with urllib.request.urlopen(f"http://{self._status}{path}", timeout=timeout) as answer:
-            return bytes(answer.read(1 << 20))
 
 
 class MemoryClient(NodeClient):

@@ -117,16 +117,11 @@ PLAIN_VOLUME_STEPS: tuple[Step, ...] = (
 )
 REPLICA_STEPS: tuple[Step, ...] = (
     _step(
-        "reads",
-        "reads never return an older version",
-        replicas.reads_are_monotonic,
-        "Once a version has been read, no later read may return an older one, even if its writer died halfway.",
-    ),
-    _step(
-        "missed",
-        "missed saves and forgets count",
-        replicas.missed_changes_count,
-        "A replica that was down during a save or a forget must not hide the save, nor bring the name back.",
+        "majority",
+        "a leader alone answers nothing",
+        replicas.leader_needs_a_majority,
+        "Without a majority, another leader may have taken over. So a leader must neither answer a read nor "
+        "acknowledge a write, and a write that its client sends again must take effect once.",
     ),
     _step(
         "hurt",
@@ -140,14 +135,13 @@ MEMBERSHIP_STEPS: tuple[Step, ...] = (
         "members",
         "change the members under load",
         members.change_under_load,
-        "A membership change must bring the new members up to date, and needs quorums of both groups until then. "
-        "Otherwise acknowledged saves are lost.",
+        "The store must keep working while a member leaves and joins again, even if that member is the leader.",
     ),
     _step(
         "disk",
         "replace a disk under load",
         members.replace_disk_under_load,
-        "A replica with an empty disk must not count until it is rebuilt. Otherwise acknowledged saves appear lost.",
+        "A replica with an empty disk must not vote until it is rebuilt. Otherwise acknowledged writes are lost.",
     ),
 )
 NOT_ON_PODS = frozenset({"stranger", "full", "read-only", "alive", "members"})

@@ -1,8 +1,4 @@
-"""Steps on the members of the replicated store: they change, and one loses its disk, while clients work on the store.
-
-The load alone would show little, because nearly every save reaches all replicas. So each step also makes a save that
-one replica misses, and chooses the quorums that could lose it.
-"""
+"""Steps on the members of the replicated store: they change, and one loses its disk, while clients use the store."""
 
 from __future__ import annotations
 
@@ -12,9 +8,9 @@ import operator
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any
 
 from laila.common.concurrency import wait_until
 from laila.errors import LabError
@@ -25,18 +21,14 @@ from laila.lab.run.client import ProgramClient
 from laila.lab.threads import in_threads
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import Invocation
+from laila.selfcheck.nodes import ENTRY
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.steps import replicas
 
 _PAUSE = 0.02
 """Seconds between two operations of a client."""
-_CATCH_UP = "copying every name"
-"""The beginning of the message with which a change announces that it brings the next members up to date."""
-_ATTEMPTS = 20
-"""The maximum number of removals of a member. Nodes repair their replicas every 4 s, and may get there first."""
-
-Steps = list[tuple[str, list[str]]]
-"""The messages of a change's steps, and which of some names the replica had at each."""
+_ELECTION = 3.0
+"""Seconds in which members that are a majority elect a leader."""
 
 
 class _Load:
@@ -44,12 +36,12 @@ class _Load:
 
     def __init__(self, session: LailaSession) -> None:
         self.session, self.key = session, f"{session.context.step}-load-{session.rng.getrandbits(32):08x}"
-        self.entry = replicas.ENTRY + self.key
+        self.entry = ENTRY + self.key
         self.done: list[Op] = []
         self.stop = threading.Event()
 
     def work(self, node: str) -> None:
-        run = partial(self._run, self.session.programs.at(node, "replicas"))
+        run = partial(self._run, replicas.store_at(self.session, node))
         for turn in itertools.count():
             value = f"{node}.{turn}"
             run(Invocation("read", self.key) if turn % 3 else Invocation("write", self.key, value))
@@ -107,7 +99,7 @@ class _Load:
 def _under_load(session: LailaSession) -> Iterator[_Load]:
     """Run the load during the block and a little longer, then judge it."""
     load = _Load(session)
-    session.each(lambda node: (replicas.store_at(session, node), session.programs.at(node, "replicas")))
+    session.each(lambda node: replicas.store_at(session, node))
     with in_threads({f"load {node}": partial(load.work, node) for node in session.names}, load.stop):
         load.wait_served("before the step began")
         yield load
@@ -115,122 +107,66 @@ def _under_load(session: LailaSession) -> Iterator[_Load]:
     load.judge()
 
 
-# -- a membership change
-
-
 def change_under_load(session: LailaSession) -> str:
-    """A member leaves and joins again. No acknowledged save is lost, and the store stays available.
-
-    The change stops halfway, as if its program had died. Then a program with the old membership must be refused by a
-    quorum of the old members alone. Before the change ends, it must copy a save that one of the next members missed.
-    Extra members leave first, because a quorum of four members is always also a quorum of the remaining three.
-    """
-    behind, other, leaving, *further = session.rng.sample(session.names, len(session.names))
-    change, wrong, changes = partial(_change, session, behind), [], 2 * len(further)
+    """The leader leaves the store and joins it again. The store stays available, and the replicas end up equal."""
     with _under_load(session) as load:
-        for node in further:
-            change("remove", node)
-        for attempt in range(_ATTEMPTS):
-            session.set_status(f"{leaving} leaves the store, and joins again")
-            with replicas.reaching(session, leaving, (other, leaving)) as writer:
-                names = [replicas.missed(session, writer, behind, kind) for kind in replicas.KINDS]
-                if not attempt:  # later attempts do not stop, so that nodes have less time to repair
-                    change("remove", leaving, stop=_CATCH_UP)
-                    late = session.op(
-                        writer, "write", key=f"{names[0]}-late", timeout=replicas.op_timeout(session)
-                    )
-                    if late.error != "QuorumLost":
-                        wrong.append(f"halfway, a save without {behind} gave {late} instead of QuorumLost")
-                    load.wait_served("during the change")
-                before, after = _around_catch_up(
-                    change("remove" if attempt else "resume", leaving, keys=names)
-                )
-            wrong += [
-                f"the change continued although only {other} of the two remaining members had {name}"
-                for name in names
-                if name not in after
-            ]
-            load.wait_served(f"without {leaving}")
-            change("add", leaving)
-            changes += 2
-            if not before:
-                break
-        for node in further:
-            change("add", node)
-        session.fail_on(wrong, f"acknowledged saves could be lost while {leaving} left the store")
-    if before:
-        raise LabError(
-            f"in all {_ATTEMPTS} attempts, background repair updated {behind} before the change could; no verdict"
-        )
-    return (
-        f"{changes} changes during {len(load.done)} linearizable operations: the old quorum alone was refused, and "
-        f"{behind} got a missed save before {leaving} left"
-    )
-
-
-def _change(session: LailaSession, host: str, how: str, node: str, **fields: Any) -> Steps:
-    """Change the members through the program on a node, and return the steps of the change."""
-    program, timeout = replicas.store_at(session, host), session.thresholds.converge_within
-    response = session.must(
-        program, "change", how=how, at=replicas.replica_at(node), timeout=timeout, **fields
-    )
-    steps: Steps = response["steps"]
-    session.history.event("note", steps[-1][0], node=node)
-    return steps
-
-
-def _around_catch_up(steps: Steps) -> tuple[list[str], list[str]]:
-    """Return the names that the replica had before the change brought it up to date, and just after."""
-    for (message, before), (_, after) in itertools.pairwise(steps):
-        if message.startswith(_CATCH_UP):
-            return before, after
-    raise LabError(f"the change had no step {_CATCH_UP!r}, so it could not be stopped there")
-
-
-# -- a replaced disk
+        node = replicas.leader(session)
+        for op, count in (("remove_member", len(session.names) - 1), ("add_member", len(session.names))):
+            session.set_status(f"{op} {node}")
+            replicas.must(session, node, op, node=node)
+            _wait_for_voters(session, node, count, f"after {op} of {node}")
+            session.history.event("note", f"the store has {count} members", node=node)
+            load.wait_served(f"after {op} of {node}")
+    replicas.equal_digests(session)
+    return f"{node}, the leader, left and joined again during {len(load.done)} linearizable operations"
 
 
 def replace_disk_under_load(session: LailaSession) -> str:
     """The replica of a running node is replaced by an empty directory. It counts only once it is rebuilt.
 
-    Some saves were acknowledged by a quorum with that replica. A reader asks that replica and the ones that missed the
-    saves: it must find the names, or report that it has no quorum. The replica must have all names when it counts.
+    A bare majority has acknowledged a write. One of its members loses its disk, and the others are paused. The empty
+    member must not help the remaining ones, which missed the write, to elect a leader.
     """
-    nodes = session.rng.sample(session.names, len(session.names))
-    behind, victim = nodes[0], nodes[len(nodes) // 2]
-    program, wrong, asked, stop = replicas.store_at(session, victim), set(), [], threading.Event()
-    on_all_nodes = set.intersection(*map(set, replicas.digests_of_all(session).values()))
-    with _under_load(session) as load, replicas.two_quorums(session, nodes) as (writer, reader):
-        names = {
-            replicas.missed(session, writer, behind, kind): how
-            for how in reversed(replicas.LOOKUPS)
-            for kind in replicas.KINDS
-        }
+    victim, *others = session.rng.sample(session.names, len(session.names))
+    holders, behind = others[: len(session.names) // 2], others[len(session.names) // 2 :]
+    if not replicas.can_pause(session):
+        holders = behind = []
+    reader, key = (behind or others)[0], f"{ENTRY}before-the-disk-{session.rng.getrandbits(32):08x}"
+    with _under_load(session) as load, ThreadPoolExecutor(1) as background:
+        with ExitStack() as until_read:
+            with replicas.paused(session, behind):
+                for value in ("older", "newer"):  # the first write may still reach a paused node
+                    replicas.must(session, victim, "write", key=key, value=value)
+                until_read.enter_context(replicas.paused(session, holders))
+                if not (replaced := replicas.op(session, victim, "replace_disk")).ok:
+                    raise LabError(f"the disk of {victim} cannot be replaced: {replaced}")
+                session.history.event("damage", f"{victim}: its replica is now empty", node=victim)
+            read = background.submit(replicas.must, session, reader, "read", key=key)
+            wait([read], _ELECTION)
+        if (found := read.result()["value"]) != "newer":
+            session.fail(
+                f"the empty disk of {victim} counted before it was rebuilt",
+                [f"{reader} read {found!r} after the write of 'newer' was acknowledged"],
+            )
+        resumed = time.monotonic()
+        _wait_for_voters(session, victim, len(session.names), f"after the disk of {victim} was replaced")
+        seconds = time.monotonic() - resumed
+    replicas.equal_digests(session)
+    return f"{victim} was rebuilt in {seconds:.1f} s, during {len(load.done)} linearizable operations"
 
-        def ask() -> None:
-            for name, how in itertools.cycle(names.items()):
-                response = session.op(reader, "find", how=how, key=name, timeout=replicas.op_timeout(session))
-                asked.append(how)
-                if not response.result.get("found") and response.error != "QuorumLost":
-                    wrong.add(f"{how} did not find {name}{'' if response.ok else f': {response}'}")
-                if len(asked) >= len(names) and stop.wait(_PAUSE):
-                    return
 
-        session.op(reader, "find", how="exists", key=load.key)  # a program trusts an identity for a second
-        if not (exchanged := session.op(program, "exchange")).ok:
-            raise LabError(f"the replica of {victim} cannot be replaced by an empty directory: {exchanged}")
-        session.history.event(
-            "damage", f"{victim}: the replica is replaced by an empty directory", node=victim
-        )
-        with in_threads({"reader": ask}, stop):
-            rebuilt_names = session.must(program, "rebuilt", timeout=session.thresholds.converge_within)[
-                "names"
-            ]
-            seconds = time.monotonic() - exchanged.ended
-        if missing := sorted({*on_all_nodes, *names} - set(rebuilt_names)):
-            wrong.add(f"the replica counted again while it lacked {len(missing)} names, such as {missing[0]}")
-        session.fail_on(sorted(wrong), f"the empty disk of {victim} counted before it was rebuilt")
-    return (
-        f"{victim} was rebuilt with {len(rebuilt_names)} names in {seconds:.1f} s, during {len(load.done)} "
-        f"linearizable operations; {len(asked)} reads through it missed no save"
+def _wait_for_voters(session: LailaSession, node: str, count: int, when: str) -> None:
+    """Wait until the store has this many members, all up to date; the step fails if it does not."""
+
+    def problems() -> list[str]:
+        rows = replicas.must(session, node, "members")["replicas"]
+        found = [
+            f"{row['address']} is {row['state']}: {row['error']}" for row in rows if row["state"] != "ok"
+        ]
+        return found if len(rows) == count else [f"it has {len(rows)} members", *found]
+
+    within = session.thresholds.converge_within
+    session.fail_on(
+        wait_until(problems, within, interval=0.1, done=operator.not_),
+        f"the store did not have {count} working members within {within:g} s {when}",
     )
