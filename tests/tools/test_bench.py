@@ -36,7 +36,6 @@ from tools.lib.benchmarks.lock_contender import Place
 from tools.lib.benchmarks.lock_driver import alone, contend, shared_counter
 from tools.lib.benchmarks.processes import ChildFailed
 from tools.lib.benchmarks.replica_contender import Sizes
-from tools.lib.benchmarks.replica_works import FEWEST, in_turns
 from tools.lib.benchmarks.results import Results
 from tools.lib.benchmarks.run import run
 from tools.lib.benchmarks.table import report
@@ -131,39 +130,25 @@ def test_a_lock_is_cycled_alone_and_in_turns_and_the_counter_counts(tmp_path: Pa
 
 
 def test_servers_that_are_not_there_are_left_out_with_a_remark(tmp_path: Path) -> None:
-    results = Results(("durable", "concurrent", "verify"), ("laila", "etcd", "redis"))
+    results = Results(("newkeys", "concurrent", "listing"), ("laila", "etcd", "etcd-system"))
     steps = list(replica_group.steps(plan(tmp_path), results))
-    shared = [(("durable", "concurrent"), "laila")]
-    once = [(0, ("verify",), "laila")]
-    assert steps == [(0, *each) for each in shared] + once + [(1, *each) for each in shared]
+    rates = ("newkeys", "concurrent")
+    assert steps == [(0, rates, "laila"), (0, ("listing",), "laila"), (1, rates, "laila")]
     assert len(results.remarks) == 2
 
 
 @pytest.mark.real
 @pytest.mark.parametrize("works", replica_group.BATCHES, ids=",".join)
-@pytest.mark.thorough(but=["verify"])
+@pytest.mark.thorough(but=["newkeys"])
 def test_a_store_on_three_nodes_is_measured_whole(
     works: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replica_group.environments, "python", lambda environment: sys.executable)
+    monkeypatch.setattr(environments, "python", lambda environment: sys.executable)
     monkeypatch.delenv("XDG_STATE_HOME", raising=False)
-    monkeypatch.setattr(replica_group, "SIZES", Sizes(footprint=20, idle=20, versions=20, pause=0.2))
-    tiny = replace(plan(tmp_path), seconds=0.01, names=20)
-    numbers = replica_group.do(tiny, works, "laila")
+    monkeypatch.setattr(replica_group, "SIZES", Sizes(processes=2, large=1 << 20, capacity=200, settle=0))
+    numbers = replica_group.do(replace(plan(tmp_path), concurrent_seconds=0.01, names=20), works, "laila")
     tables = [table for work in works for table in replica_group.TABLES[work]]
     assert sorted(numbers) == sorted(metric for table in tables for metric, _, _ in table.columns), numbers
-    if "verify" in works:
-        assert (numbers["verify.names"], numbers["verify.exchanges"]) == (20, 1)
-        assert numbers["repair.transfers"] >= 3
-    assert list(tmp_path.glob("replicas-*")) == []
-
-
-def test_operations_take_turns_in_every_order_and_the_first_turn_is_not_counted() -> None:
-    calls: list[str] = []
-    operations = {"a": lambda turn: calls.append(f"a{turn}"), "b": lambda turn: calls.append(f"b{turn}")}
-    times = in_turns(operations, 0.0, lambda turn: calls.append(f"before {turn}"))
-    assert calls[:6] == ["before 0", "a0", "b0", "before 1", "b1", "a1"]
-    assert {name: len(each) for name, each in times.items()} == {"a": FEWEST, "b": FEWEST}
 
 
 @pytest.mark.real
@@ -317,7 +302,7 @@ def test_a_damaged_cache_keeps_its_size_and_times(tmp_path: Path) -> None:
         (["locks", "--only", "grpc"], "no contender in --only"),
         (["artifacts", "--maif", "/nowhere"], "not a checkout of the public MAIF"),
         (["locks", "--against", "HEAD", "--only", "bare"], "add laila to --only"),
-        (["replicas", "--names", "2"], "--names must be at least 3"),
+        (["replicas", "--names", "2"], "--names must be at least 11"),
     ],
 )
 def test_what_cannot_be_measured_is_refused_in_words(

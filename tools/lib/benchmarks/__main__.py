@@ -32,7 +32,7 @@ from . import (
 )
 from .bars import Verdict, judge
 from .group import Group, Plan
-from .replica_contender import DIFFERING
+from .replica_contender import LISTED
 from .results import Results
 from .run import run
 from .table import describe, report
@@ -91,7 +91,8 @@ def main() -> int:
         redis=redis,
         maif=options.maif,
         pin=options.pin,
-        etcd=shutil.which("etcd"),
+        etcd=options.etcd,
+        system_etcd=shutil.which("etcd"),
         names=options.names,
     )
     try:
@@ -140,6 +141,12 @@ def parse() -> argparse.Namespace:
         help="a checkout of the public MAIF (github.com/vineethsai/maif), to include in the `artifacts` group",
     )
     parser.add_argument(
+        "--etcd",
+        type=_program,
+        metavar="PROGRAM",
+        help="the etcd for `replicas`, whose bars were set against 3.5.30 (default: the one on PATH)",
+    )
+    parser.add_argument(
         "--against", metavar="COMMIT", help="also measure laila at this commit, and compare with it"
     )
     parser.add_argument(
@@ -155,7 +162,7 @@ def parse() -> argparse.Namespace:
         type=int,
         default=10_000,
         metavar="N",
-        help="number of names for capacity, verify, repair and catchup (default: 10000)",
+        help="number of entries for listing, rebuild and restore (default: 10000)",
     )
     parser.add_argument(
         "--pin",
@@ -182,8 +189,8 @@ def parse() -> argparse.Namespace:
     options.reps = options.reps if options.reps is not None else 2 if options.quick else 5
     if options.reps < 1:
         parser.error("--reps must be at least 1")
-    if options.names < DIFFERING:
-        parser.error(f"--names must be at least {DIFFERING}, the number of names that are made to differ")
+    if options.names < LISTED:
+        parser.error(f"--names must be at least {LISTED}, the number of entries that are listed")
     if options.pin != "free" and options.groups != ["peers"]:
         parser.error("--pin applies to the two ends of a link; select only the group `peers`")
     if options.against and "laila" not in options.only:
@@ -205,6 +212,12 @@ def _names(known: Iterable[str]) -> Callable[[str], tuple[str, ...]]:
         return tuple(name for name in allowed if name in asked)
 
     return names
+
+
+def _program(text: str) -> str:
+    if (found := shutil.which(text)) is None:
+        raise argparse.ArgumentTypeError(f"{text} is not a program")
+    return str(Path(found).absolute())
 
 
 def _checkout(text: str) -> Path:

@@ -2,27 +2,33 @@
 
 The few messages are encoded by hand, which is less work than a client library does. The gateway that laila.locks uses
 speaks JSON and base64, and takes about twice as long. A put is on the disks of a majority. A get is linearizable, which
-is etcd's default: the leader confirms its leadership with a majority. A conditional put is one transaction that
-compares the key's revision, and its response has the next one. Unlike laila's links, etcd's are not encrypted here.
+is etcd's default: the leader confirms its leadership with a majority. An update is a get, and a transaction that
+compares the key's revision; it is measured with and without a pause after a conflict. After the leader's death, a put
+is repeated at a follower every 50 ms, so that no client's timeout adds to the election. All settings are etcd's
+defaults. Unlike laila's links, etcd's are not encrypted here.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import random
 import time
 import urllib.request
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
-from .replica_contender import SERVERS, Conditional, Place, ReplicaContender
+from .replica_contender import SERVERS, Place, ReplicaContender, Update
 
 CALL_TIMEOUT = 60.0
+RETRY = 0.05
+MAX_PAUSE = 0.5
 # https://protobuf.dev/programming-guides/encoding: a field starts with its number and wire type, then a length
 FIRST, SECOND = b"\x0a", b"\x12"  # the tags of length-delimited fields 1 and 2
 KVS, VALUE = 2, 5  # RangeResponse.kvs and mvccpb.KeyValue.value, of etcd's api/etcdserverpb/rpc.proto
-HEADER, SUCCEEDED = 1, 2  # of TxnResponse
-REVISION = 3  # ResponseHeader.revision, and also KeyValue.mod_revision
+SUCCEEDED = 2  # of TxnResponse
+REVISION = 3  # KeyValue.mod_revision
 TARGET_MOD, KEY, MOD_REVISION = (
     b"\x10\x02",
     b"\x1a",
@@ -52,10 +58,7 @@ class Etcd(ReplicaContender):
         ]  # fmt: skip
 
     def connect(self) -> None:
-        import grpc
-
-        channel = grpc.insecure_channel(f"127.0.0.1:{self._leader()}")
-        grpc.channel_ready_future(channel).result(timeout=CALL_TIMEOUT)
+        channel = self._channel(self.leader())
         self.call_put = channel.unary_unary("/etcdserverpb.KV/Put")
         self.call_range = channel.unary_unary("/etcdserverpb.KV/Range")
         self.call_txn = channel.unary_unary("/etcdserverpb.KV/Txn")
@@ -67,23 +70,48 @@ class Etcd(ReplicaContender):
         value: bytes = self._read(name)[VALUE]
         return value
 
-    def conditional(self) -> Conditional:
-        return self
+    def updates(self) -> Sequence[Update]:
+        return [partial(self._update, max_pause=pause) for pause in (0.0, MAX_PAUSE)]
 
-    def version(self, name: str) -> Any:
-        return self._read(name)[REVISION]
+    def put_without(self, lost: int) -> Callable[[str, bytes], None]:
+        import grpc
 
-    def put_if(self, name: str, value: bytes, version: Any) -> Any:
-        compare = TARGET_MOD + field(KEY, name.encode()) + MOD_REVISION + number(version or 0)
-        put = field(SECOND, field(FIRST, name.encode()) + field(SECOND, value))
-        response = fields(self.call_txn(field(FIRST, compare) + field(SECOND, put)))
-        return fields(response[HEADER])[REVISION] if response.get(SUCCEEDED) else None
+        call = self._channel((lost + 1) % SERVERS).unary_unary("/etcdserverpb.KV/Put")
+
+        def put(name: str, value: bytes) -> None:
+            deadline = time.monotonic() + CALL_TIMEOUT
+            while True:
+                try:
+                    call(field(FIRST, name.encode()) + field(SECOND, value), timeout=RETRY)
+                    return
+                except grpc.RpcError:
+                    if time.monotonic() > deadline:
+                        raise
+
+        return put
+
+    def _update(self, name: str, function: Callable[[bytes], bytes], max_pause: float) -> None:
+        pause = 0.0
+        while True:
+            began, row = time.monotonic(), self._read(name)
+            compare = TARGET_MOD + field(KEY, name.encode()) + MOD_REVISION + number(row[REVISION])
+            put = field(SECOND, field(FIRST, name.encode()) + field(SECOND, function(row[VALUE])))
+            if fields(self.call_txn(field(FIRST, compare) + field(SECOND, put))).get(SUCCEEDED):
+                return
+            if pause := min(2 * (pause or time.monotonic() - began), max_pause):
+                time.sleep(random.SystemRandom().uniform(0, pause))
 
     def _read(self, name: str) -> dict[int, Any]:
         return fields(fields(self.call_range(field(FIRST, name.encode())))[KVS])
 
-    def _leader(self) -> int:
-        """Return the leader's client port."""
+    def _channel(self, number: int) -> Any:
+        import grpc
+
+        channel = grpc.insecure_channel(f"127.0.0.1:{self.place.port(number)}")
+        grpc.channel_ready_future(channel).result(timeout=CALL_TIMEOUT)
+        return channel
+
+    def leader(self) -> int:
         deadline = time.monotonic() + CALL_TIMEOUT
         while True:
             for number in range(SERVERS):
@@ -95,7 +123,7 @@ class Etcd(ReplicaContender):
                 except OSError:
                     continue
                 if status.get("leader") == status["header"]["member_id"]:
-                    return port
+                    return number
             if time.monotonic() > deadline:
                 raise TimeoutError(f"etcd did not elect a leader within {CALL_TIMEOUT:.0f} s")
             time.sleep(0.1)

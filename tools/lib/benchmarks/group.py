@@ -46,9 +46,8 @@ class Plan:
     maif: Path | None
     pin: str
     etcd: str | None = None
-    names: int = (
-        10_000  # the number of names in the replicated store for capacity, verify, repair and catchup
-    )
+    system_etcd: str | None = None
+    names: int = 10_000  # the number of entries in the replicated store for listing, rebuild and restore
     build: Path | None = None  # a directory whose `laila` package is measured instead of this checkout's
 
     def settings(self) -> dict[str, str]:

@@ -1,7 +1,7 @@
 """The interface for replica contenders: a put that is durable on a majority of three servers, and a get that sees it.
 
 Each contender is tuned as its documentation recommends; its module's docstring lists the choices. `serve` runs in each
-server process, which then executes the command that it returns. Everything else runs in the single client process.
+server process, which then executes the command that it returns. Everything else runs in the client processes.
 """
 
 from __future__ import annotations
@@ -9,33 +9,27 @@ from __future__ import annotations
 import json
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
 
 from .facts import Facts
 
 SERVERS = 3
-DIFFERING = 3  # names that are repaired
-SHARED_WORKS = ("durable", "concurrent", "conditional")
-ON_REQUEST = ("capacity", "verbs", "stream", "verify", "repair", "catchup")
-OWN_WORKS = ("signed", "history", "footprint", "idle", *ON_REQUEST)  # only laila has these
+SIZE = 1024  # bytes per value
+LISTED = 11  # names that a listing finds
+RATES = ("newkeys", "onekey", "counter", "reads", "sequential", "concurrent")
+SHARED_WORKS = (*RATES, "failover")
+ON_REQUEST = ("capacity", "verbs", "signed")
+OWN_WORKS = ("listing", "rebuild", "restore", "large", *ON_REQUEST)  # only laila has these
 
 # Keyed by the name on the command line, in table order.
 CONTENDERS: dict[str, Facts] = {
-    "laila": Facts(
-        "laila_replicas",
-        "Laila",
-        "laila",
-        encrypted=True,
-        environment="replicas",
-        works=(*SHARED_WORKS, *OWN_WORKS),
-        checkout=True,
-    ),
-    "etcd": Facts("etcd_replicas", "Etcd", "etcd, grpcio", environment="replicas", works=SHARED_WORKS),
-    "redis": Facts(
-        "redis_replicas", "Redis", "redis-py, WAIT 1", environment="replicas", works=("durable", "concurrent")
+    "laila": Facts("laila_replicas", "Laila", "laila", encrypted=True, environment="replicas", checkout=True),
+    "etcd": Facts("etcd_replicas", "Etcd", "etcd", environment="replicas", works=SHARED_WORKS),
+    # The bar of `concurrent` was set against Debian's etcd 3.4.
+    "etcd-system": Facts(
+        "etcd_replicas", "Etcd", "etcd on PATH", environment="replicas", works=("concurrent",)
     ),
 }
 
@@ -44,10 +38,10 @@ CONTENDERS: dict[str, Facts] = {
 class Sizes:
     """The sizes for which the bars were set. Tests use smaller ones."""
 
-    footprint: int = 100_000  # names
-    idle: int = 15_000  # names
-    versions: int = 2000
-    pause: float = 4.0  # seconds between a node's comparisons of the replicas
+    processes: int = 8
+    large: int = 1 << 30  # bytes
+    capacity: int = 1_000_000  # entries
+    settle: float = 4.0  # seconds for a node's checkpoint, before its memory and disk are measured
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,14 +76,8 @@ class Place:
         return folder
 
 
-class Conditional(Protocol):
-    """Compare-and-set on a name's version. None is the version of a name that does not exist."""
-
-    def version(self, name: str) -> Any:
-        """Read a name's value and version, and return the version."""
-
-    def put_if(self, name: str, value: bytes, version: Any) -> Any:
-        """Store a value if the name still has this version. Return the new version, or None if it has not."""
+Update = Callable[[str, Callable[[bytes], bytes]], None]
+"""Replaces the value of a name with a function of it, without losing the write of another client."""
 
 
 class ReplicaContender(ABC):
@@ -114,9 +102,17 @@ class ReplicaContender(ABC):
     def get(self, name: str) -> bytes:
         """Return the latest value of a name."""
 
-    def conditional(self) -> Conditional | None:
-        """Return the contender's conditional writes, if it has them."""
-        return None
+    @abstractmethod
+    def updates(self) -> Sequence[Update]:
+        """Return the reasonable ways to update a value. The fastest one counts."""
+
+    @abstractmethod
+    def leader(self) -> int | None:
+        """Return the number of the server that leads, or None if the design has no leader."""
+
+    def put_without(self, lost: int) -> Callable[[str, bytes], None]:
+        """Return a `put` that succeeds as soon as possible after this server is killed."""
+        return self.put
 
 
 def load(name: str) -> type[ReplicaContender]:

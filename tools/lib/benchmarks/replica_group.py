@@ -1,19 +1,15 @@
-"""Replicas: laila on three nodes, compared with three etcd members and with redis plus two replicas.
+"""Replicas: laila on three nodes, through its public verbs, compared with three etcd members.
 
-All servers are real processes on loopback, with their files on the local disk.
+All servers are real processes on loopback, with their files on the local disk. Values have 1 KB.
 
-- `durable`, `concurrent` and `conditional`: the speed of 1 KB entries (replica_works.py).
-- `signed` and `history`: small artifacts, and one with a long history (replica_transfers.py, replica_history.py).
-- `footprint` and `idle`: what many names cost a node (replica_scale.py).
+- `newkeys`, `onekey`, `counter` and `reads`: eight processes. `sequential` and `concurrent`: one and 16 threads.
+- `failover`: the pause after the leader is killed (all of these: replica_works.py).
+- `listing`, `rebuild` and `restore`, with `--names` entries; `large`: a value of 1 GiB (replica_scale.py).
 
-These run only when `--works` names them:
+These run only when `--works` names them: `capacity`, a million entries; `verbs`, values of several sizes; and
+`signed`, artifacts.
 
-- `capacity` and `verbs`: listing and rebuilding `--names` entries, and values of several sizes (replica_scale.py).
-- `stream`: the time and memory for an artifact of 64 MiB.
-- `verify` and `repair`: many artifacts that agree, and then three that do not. The nodes count the transfers.
-- `catchup`: see replica_catch_up.py.
-
-The bars that compare with `--against` are meant for commit afa807f5, the last one without replicated entries.
+The bars that compare with `--against` are meant for commit 4f6066c3, the last one with a Paxos for each key.
 """
 
 from __future__ import annotations
@@ -21,241 +17,160 @@ from __future__ import annotations
 import contextlib
 import json
 import secrets
-import shutil
 import socket
-import tempfile
+import subprocess
 from collections.abc import Iterator
 from dataclasses import astuple
-from pathlib import Path
 from typing import Any
 
-from . import environments, older_build
+from . import older_build
 from .bars import Bar
-from .group import Group, Plan, Step, Table
-from .processes import Child
-from .replica_contender import CONTENDERS, ON_REQUEST, OWN_WORKS, SERVERS, SHARED_WORKS, Place, Sizes
+from .group import Column, Group, Plan, Step, Table
+from .replica_contender import (
+    CONTENDERS,
+    LISTED,
+    ON_REQUEST,
+    OWN_WORKS,
+    RATES,
+    SERVERS,
+    SHARED_WORKS,
+    Place,
+    Sizes,
+)
 from .results import Results
 
-WORK_TIMEOUT = 1800.0  # seconds per batch of workloads; creating 100,000 names takes a while
+WORK_TIMEOUT = 3600.0  # seconds per batch of workloads; writing a million entries takes a while
 SIZES = Sizes()
-# Each batch shares its processes. Those that run once take long to fill, or count the same in every repetition.
-ONCE = (("footprint",), ("idle",), ("capacity",), ("verify", "repair"))
-BATCHES = (SHARED_WORKS, ("signed", "history"), ("verbs",), ("stream",), ("catchup",), *ONCE)
-PROGRAMS = {"etcd": "BENCH_ETCD", "redis": "BENCH_REDIS_SERVER"}
+# Each batch shares its processes. Those that run once take long to fill.
+ONCE = (("listing", "rebuild", "restore"), ("large",), ("capacity",))
+BATCHES = (RATES, ("failover",), ("verbs", "signed"), *ONCE)
+
+
+def _rate(heading: str, metric: str) -> tuple[Table, ...]:
+    return (Table(heading, ((metric, "per second", ",.0f"),)),)
+
+
+def _own(heading: str, *columns: Column) -> Table:
+    return Table(heading, columns, ratios=False)
+
 
 TABLES: dict[str, tuple[Table, ...]] = {
-    "durable": (
-        Table(
-            "1 KB, sequential writes, ms",
-            (("durable.put", "overwrite", ",.2f"), ("durable.new", "new key", ",.2f")),
-        ),
-        Table(
-            "1 KB, sequential reads by another client, ms",
-            (("durable.first", "first", ",.2f"), ("durable.get", "repeated", ",.2f")),
+    "newkeys": _rate("8 processes, new keys", "newkeys.rate"),
+    "onekey": _rate("8 processes, one key", "onekey.rate"),
+    "counter": _rate("8 processes, updates of one counter", "counter.rate"),
+    "reads": _rate("8 processes, reads of one key", "reads.rate"),
+    "sequential": _rate("one process, new keys one after the other", "sequential.new"),
+    "concurrent": _rate("16 threads, new keys", "concurrent.new"),
+    "failover": (
+        Table("the pause of writes after kill -9 of the leader", (("failover.pause", "ms", ",.0f"),)),
+    ),
+    "listing": (
+        _own(
+            f"listing {LISTED} entries by prefix",
+            ("listing.names", "among", ",.0f"),
+            ("listing.rate", "per second", ",.2f"),
         ),
     ),
-    "concurrent": (
-        Table(
-            "1 KB, 16 threads, writes per second",
-            (("concurrent.put", "overwrite", ",.0f"), ("concurrent.new", "new key", ",.0f")),
-        ),
-        Table("1 KB, 16 threads, reads per second", (("concurrent.get", "repeated", ",.0f"),)),
+    "rebuild": (
+        _own("rebuilding a node that lost its disk, with its start", ("rebuild.rate", "entries/s", ",.0f")),
     ),
-    "conditional": (
-        Table(
-            "1 KB, 16 threads on their own keys, conditional writes per second",
-            (("conditional.put", "write", ",.0f"), ("conditional.update", "read, write", ",.0f")),
+    "restore": (
+        _own(
+            "`laila replicas backup`, and `restore` into new nodes: entries per second",
+            ("restore.backup", "backup", ",.0f"),
+            ("restore.rate", "restore", ",.0f"),
         ),
     ),
-    "signed": (
-        Table(
-            "1 KB artifacts, sequential calls, ms",
-            (
-                ("signed.durable.put", "overwrite", ",.2f"),
-                ("signed.durable.new", "new name", ",.2f"),
-                ("signed.durable.first", "first load", ",.2f"),
-                ("signed.durable.get", "repeated", ",.2f"),
-            ),
-            ratios=False,
-        ),
-        Table(
-            "1 KB artifacts, 16 threads, calls per second",
-            (
-                ("signed.concurrent.put", "overwrite", ",.0f"),
-                ("signed.concurrent.new", "new name", ",.0f"),
-                ("signed.concurrent.get", "load", ",.0f"),
-            ),
-            ratios=False,
-        ),
-    ),
-    "history": (
-        Table(
-            f"load, add 1 KB and save, with {SIZES.versions:,} earlier versions",
-            (
-                ("history.cycle", "ms", ",.0f"),
-                ("history.first", "1st load ms", ",.0f"),
-                ("history.size", "file MB", ",.1f"),
-            ),
-            ratios=False,
-        ),
-    ),
-    "footprint": (
-        Table(
-            f"a node with {SIZES.footprint:,} names of 1 KB: resident MB, and bytes per name",
-            (
-                ("footprint.memory", "MB", ",.0f"),
-                ("footprint.empty", "empty MB", ",.0f"),
-                ("footprint.each", "memory", ",.0f"),
-                ("footprint.disk", "disk", ",.0f"),
-            ),
-            ratios=False,
-        ),
-    ),
-    "idle": (
-        Table(
-            f"an idle node with {SIZES.idle:,} names, and with three times as many",
-            (
-                ("idle.cpu", "% of a core", ".2f"),
-                ("idle.more", "with more", ".2f"),
-                ("idle.growth", "growth", ".2f"),
-            ),
-            ratios=False,
+    "large": (
+        _own(
+            "writing 1 GiB beside small writes",
+            ("large.seconds", "seconds", ",.1f"),
+            ("large.elections", "elections", ",.0f"),
+            ("large.slowest", "slowest, ms", ",.0f"),
         ),
     ),
     "capacity": (
-        Table(
-            "entries of 1 KB: writing in batches, listing, rebuilding a node, and listing after all were forgotten",
-            (
-                ("capacity.names", "names", ",.0f"),
-                ("capacity.fill", "written/s", ",.0f"),
-                ("capacity.list", "list, s", ",.2f"),
-                ("capacity.rebuild", "rebuilt/s", ",.0f"),
-                ("capacity.forgotten", "list, s", ",.2f"),
-            ),
-            ratios=False,
+        _own(
+            "the largest node's resident MB when empty, with 100,000 entries and with a million; its disk per entry",
+            ("capacity.empty", "empty", ",.0f"),
+            ("capacity.tenth", "100,000", ",.0f"),
+            ("capacity.memory", "million", ",.0f"),
+            ("capacity.growth", "growth", ".2f"),
+            ("capacity.disk", "disk bytes", ",.0f"),
+        ),
+        _own(
+            f"a million entries: writing in lists, listing {LISTED}, starting a killed node, and rebuilding one",
+            ("capacity.fill", "written/s", ",.0f"),
+            ("capacity.list", "list, ms", ",.1f"),
+            ("capacity.start", "start, s", ",.1f"),
+            ("capacity.rebuild", "rebuilt/s", ",.0f"),
         ),
     ),
     "verbs": tuple(
-        Table(
+        _own(
             f"{verb} of a new entry, ms",
-            tuple((f"verbs.{call}.{size}", size, ",.1f") for size in ("1kb", "1mib", "64mib")),
-            ratios=False,
+            *((f"verbs.{call}.{size}", size, ",.1f") for size in ("1kb", "1mib", "64mib")),
         )
         for verb, call in (("memorize", "put"), ("remember", "get"))
     ),
-    "stream": (
-        Table(
-            "saving an artifact of 64 MiB, and peak memory above idle (the caller's own artifact is 64)",
-            (
-                ("stream.save", "ms", ",.0f"),
-                ("stream.client", "client MiB", ",.0f"),
-                ("stream.node", "node MiB", ",.0f"),
-            ),
-            ratios=False,
-        ),
-    ),
-    "verify": (
-        Table(
-            "many names that agree: digest exchanges and total requests per replica",
-            (
-                ("verify.names", "names", ",.0f"),
-                ("verify.exchanges", "exchanges", ",.0f"),
-                ("verify.questions", "requests", ",.0f"),
-                ("verify.wire", "wire KB", ",.1f"),
-                ("verify.ms", "ms", ",.1f"),
-                ("verify.first", "scan, s", ",.1f"),
-            ),
-            ratios=False,
-        ),
-    ),
-    "repair": (
-        Table(
-            "repairing three names that differ",
-            (
-                ("repair.transfers", "transfers", ",.0f"),
-                ("repair.reported", "reported", ",.0f"),
-                ("repair.wire", "wire KB", ",.1f"),
-                ("repair.ms", "ms", ",.1f"),
-            ),
-            ratios=False,
-        ),
-    ),
-    "catchup": (
-        Table(
-            "restarting a node that was killed and missed 200 saves",
-            (
-                ("catchup.names", "names", ",.0f"),
-                ("catchup.files", "has them, s", ",.1f"),
-                ("catchup.seconds", "agrees, s", ",.1f"),
-            ),
-            ratios=False,
+    "signed": (
+        _own(
+            "artifacts of 1 KB under new names, ms",
+            ("signed.save", "save", ",.1f"),
+            ("signed.load", "load", ",.1f"),
         ),
     ),
 }
 
 BARS: tuple[Bar, ...] = (
-    Bar("concurrent.put", 1.5, "etcd"),
-    Bar("concurrent.new", 1.5, "etcd"),
-    Bar("concurrent.put", 2.5, "etcd", aim=True),
-    Bar("concurrent.new", 2.5, "etcd", aim=True),
-    Bar("durable.put", 1.25, "etcd", at_most=True),
-    Bar("durable.new", 1.25, "etcd", at_most=True),
-    Bar("durable.first", 1, "etcd", at_most=True),
-    Bar("conditional.put", 0.8, "etcd"),
-    Bar("footprint.memory", 0.333, older_build.NAME, at_most=True),
-    Bar("idle.cpu", 0.1, older_build.NAME, at_most=True),
-    Bar("idle.growth", 1.25, at_most=True),  # no growth, within the noise
-    Bar("history.cycle", 0.2, older_build.NAME, at_most=True),
-    Bar("catchup.seconds", 5, at_most=True),
-    Bar("stream.client", 96, at_most=True),
-    Bar("stream.node", 80, at_most=True),
-    Bar("verify.exchanges", 1, at_most=True),
-    Bar("verify.wire", 1000, at_most=True),
-    Bar("repair.transfers", 3, at_most=True),
+    Bar("newkeys.rate", 1.0, "etcd"),
+    Bar("onekey.rate", 1.0, "etcd"),
+    Bar("counter.rate", 0.9, "etcd"),
+    Bar("reads.rate", 1.0, "etcd"),
+    Bar("sequential.new", 0.8, "etcd"),
+    Bar("concurrent.new", 1.5, "etcd-system"),
+    Bar("listing.rate", 100, older_build.NAME),
+    Bar("rebuild.rate", 10, older_build.NAME),
+    Bar("restore.rate", 10, older_build.NAME),
+    Bar("failover.pause", 1.0, "etcd", at_most=True),
+    Bar("large.elections", 0, at_most=True),
+    Bar("capacity.growth", 2, at_most=True),
 )
 
 
 def steps(plan: Plan, results: Results) -> Iterator[Step]:
     """Yield the steps, interleaved: all contenders run a batch before the next one starts."""
-    missing = {name for name in PROGRAMS if name in results.contenders and not program(plan, name)}
-    for name in sorted(missing):
-        results.remarks.append(
-            f"{CONTENDERS[name].title} was skipped: no server found; run tools/lib/debian-packages install"
-        )
+    programs = {name: path for name, path in _programs(plan).items() if name in results.contenders}
+    for name, path in programs.items():
+        found = _version(path) if path else "skipped: no server found; run tools/lib/debian-packages install"
+        results.remarks.append(f"{CONTENDERS[name].title}: {found}")
     for repetition in range(plan.repetitions):
         for batch in BATCHES:
             for name in results.contenders:
                 works = tuple(work for work in batch if work in results.works and CONTENDERS[name].does(work))
-                if works and name not in missing and not (repetition and batch in ONCE):
+                if works and programs.get(name, True) and not (repetition and batch in ONCE):
                     yield repetition, works, name
 
 
-def program(plan: Plan, name: str) -> str | None:
-    """Return the path of a contender's server program, or None if it is not installed."""
-    return {"etcd": plan.etcd, "redis": plan.redis}[name]
+def _programs(plan: Plan) -> dict[str, str | None]:
+    """Return the path of each contender's server program, or None if it is not installed."""
+    return {"etcd": plan.etcd or plan.system_etcd, "etcd-system": plan.system_etcd}
+
+
+def _version(program: str) -> str:
+    return subprocess.run([program, "--version"], capture_output=True, text=True).stdout.partition("\n")[0]
 
 
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     """Run one batch of workloads once for one contender, with fresh servers."""
-    folder = Path(tempfile.mkdtemp(prefix="replicas-", dir=plan.home))
-    place = Place(folder, free_ports(2 * SERVERS), secrets.token_hex(32))
-    python = environments.python(CONTENDERS[name].environment)
-    settings = plan.settings()
-    settings |= {variable: program(plan, each) or "" for each, variable in PROGRAMS.items()}
-    try:
-        with contextlib.ExitStack() as stack:
-            servers = []
-            for number in range(SERVERS):
-                command = [python, "-m", "benchmarks.replica_server", name, str(number), place.to_json()]
-                servers.append(stack.enter_context(Child(command, settings, plan.home)))
-            pids = ",".join(str(server.read(60)["pid"]) for server in servers)
-            command = [
-                python, "-m", "benchmarks.replica_driver", name, ",".join(works), str(plan.seconds),
-                str(plan.names), place.to_json(), pids, json.dumps(astuple(SIZES)),
-            ]  # fmt: skip
-            return stack.enter_context(Child(command, settings, plan.home)).read(WORK_TIMEOUT)
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
+    with plan.folder() as folder:
+        place = Place(folder, free_ports(2 * SERVERS), secrets.token_hex(32))
+        arguments = ",".join(works), plan.concurrent_seconds, plan.names, place.to_json()
+        program, sizes = _programs(plan).get(name) or "", json.dumps(astuple(SIZES))
+        with plan.start(
+            CONTENDERS[name], "replica_driver", name, *arguments, sizes, BENCH_ETCD=program
+        ) as one:
+            return one.read(WORK_TIMEOUT)
 
 
 def free_ports(count: int) -> tuple[int, ...]:
@@ -271,9 +186,7 @@ GROUP = Group(
     works=(*SHARED_WORKS, *OWN_WORKS),
     tables=TABLES,
     references=(("etcd", "of etcd"),),
-    note="* encrypted links. Each ratio is the median of the per-repetition ratios. For times, lower is better. "
-    "redis gives weaker guarantees than the others; see redis_replicas.py. "
-    "A build without replicated entries stores artifacts instead.",
+    note="* encrypted links. Each ratio is the median of the per-repetition ratios. For times, lower is better.",
     bars=BARS,
     steps=steps,
     do=do,

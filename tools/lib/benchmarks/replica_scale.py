@@ -1,98 +1,35 @@
-"""What many names cost a node: memory, idle CPU time, disk, listing and rebuilding.
-
-Entries are written through the pool. For a build without entries, artifacts are put into the directories as files and
-the nodes scan them, because 100,000 saves would take five minutes.
-"""
+"""The workloads that only laila runs: many entries, large values, and artifacts."""
 
 from __future__ import annotations
 
+import itertools
 import os
-import shutil
-import signal
+import statistics
+import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import laila
-from laila import codec
+from laila.maif import create_maif
 
 from . import memory
 from .laila_replicas import Laila
-from .processes import Child
-from .replica_catch_up import VICTIM, agrees, seconds_until
-from .replica_transfers import Alone, fill, name_of
-from .replica_works import SIZE, Settings, in_turns, middle
+from .replica_cluster import Cluster
+from .replica_contender import LISTED, SERVERS, SIZE
 from .works import MIB, Numbers, check
 
 BATCH = 1000
-GROWTH = 3  # the idle cost is measured again with this many times the names
+CATCH_UP_TIMEOUT = 1800.0
 VALUE_SIZES = {"1kb": SIZE, "1mib": MIB, "64mib": 64 * MIB}
 
 
-def batches(begin: int, end: int) -> Iterator[list[str]]:
-    for first in range(begin, end, BATCH):
-        yield [name_of(number) for number in range(first, min(first + BATCH, end))]
-
-
-def grow(contender: Laila, begin: int, end: int) -> None:
-    """Add the names from `begin` to `end`, and wait until all replicas have them."""
-    alone = Alone(contender)
-    if contender.pool is None:
-        fill(contender, alone, end)
-        return
-    for names in batches(begin, end):
-        contender.pool.put_many([(name, codec.encode(os.urandom(SIZE))) for name in names])
-    seconds_until(
-        lambda: all(replica.branches([""])[0].count >= end for replica in alone.replicas), time.perf_counter()
-    )
-
-
-def footprint(contender: Laila, settings: Settings) -> Numbers:
-    """Measure a node's resident memory after it has received many names. It is the store's only member."""
-    contender.wheres = contender.wheres[:1]
-    names, pid = settings.sizes.footprint, settings.pids[0]
-    contender.store.exists(name_of(0))
-    time.sleep(settings.sizes.pause)
-    empty = memory.resident(pid)
-    grow(contender, 0, names)
-    time.sleep(settings.sizes.pause)
-    full = memory.resident(pid)
-    return {
-        "footprint.memory": full / 1e6,
-        "footprint.empty": empty / 1e6,
-        "footprint.each": (full - empty) / names,
-        "footprint.disk": disk_usage(contender.place.own(0)) / names,
-    }
-
-
-def disk_usage(directory: Path) -> int:
-    return sum(path.lstat().st_blocks * 512 for path in directory.rglob("*"))
-
-
-def idle(contender: Laila, settings: Settings) -> Numbers:
-    """Measure the CPU time of nodes that only compare their replicas, and how it grows with the entries."""
-    names = settings.sizes.idle
-    grow(contender, 0, names)
-    cost = idle_percent(settings)
-    if contender.pool is None:
-        return {"idle.cpu": cost}
-    grow(contender, names, GROWTH * names)
-    more = idle_percent(settings)
-    return {"idle.cpu": cost, "idle.more": more, "idle.growth": more / cost}
-
-
-def idle_percent(settings: Settings) -> float:
-    """Return a node's share of one core over five periods. It is a mean, since a median would hide rare bursts."""
-    time.sleep(settings.sizes.pause)
-    before = sum(map(processor_time, settings.pids))
-    seconds = timed(lambda: time.sleep(5 * settings.sizes.pause))
-    return 100 * (sum(map(processor_time, settings.pids)) - before) / seconds / len(settings.pids)
-
-
-def processor_time(pid: int) -> float:
-    """Return a process's CPU time in seconds, using the clock id that clock_getcpuclockid(3) computes on Linux."""
-    return time.clock_gettime(~pid << 3 | 2)
+def client_of(cluster: Cluster) -> Laila:
+    assert isinstance(cluster.client, Laila)
+    return cluster.client
 
 
 def timed(operation: Callable[[], object]) -> float:
@@ -101,65 +38,164 @@ def timed(operation: Callable[[], object]) -> float:
     return time.perf_counter() - begin
 
 
-def capacity(contender: Laila, settings: Settings) -> Numbers:
-    """Measure filling and listing a pool, rebuilding a node that lost its replica, and listing only tombstones."""
-    pool, names, place = contender.pool, settings.names, contender.place
-    if pool is None:
+def median_time(operation: Callable[[int], object], seconds: float) -> float:
+    """Call `operation` with 0, 1, 2, … for `seconds` and at least once, and return the median duration."""
+    times: list[float] = []
+    while not times or sum(times) < seconds:
+        times.append(timed(partial(operation, len(times))))
+    return statistics.median(times)
+
+
+def fill(cluster: Cluster, count: int) -> None:
+    """Write entries until there are `count`. The nicknames of the first `LISTED` begin with `few-`."""
+    for first in range(cluster.filled, count, BATCH):
+        numbers = range(first, min(first + BATCH, count))
+        names = [f"{'few' if number < LISTED else 'many'}-{number}" for number in numbers]
+        entries = [laila.constant(os.urandom(SIZE), nickname=name) for name in names]
+        laila.memorize(entries, pool=client_of(cluster).pool).wait()
+    cluster.filled = max(cluster.filled, count)
+
+
+def listing_time(cluster: Cluster) -> float:
+    def list_few(turn: int) -> None:
+        check(len(laila.keys(client_of(cluster).pool, prefix="few-").data) == LISTED, "the listing")
+
+    return median_time(list_few, cluster.seconds)
+
+
+def restart_time(cluster: Cluster, *, wipe: bool) -> float:
+    """Kill a follower, and return the seconds from its start until it counts again."""
+    client = client_of(cluster)
+    victim, deadline = ((client.leader() or 0) + 1) % SERVERS, time.monotonic() + CATCH_UP_TIMEOUT
+    cluster.kill(victim, wipe=wipe)
+    begin = time.perf_counter()
+    cluster.start(victim)
+    while client.replica(victim).get("state") != "ok":
+        check(time.monotonic() < deadline, "the node did not catch up in time")
+        time.sleep(0.05)
+    return time.perf_counter() - begin
+
+
+def listing(cluster: Cluster) -> Numbers:
+    fill(cluster, cluster.names)
+    return {"listing.names": cluster.names, "listing.rate": 1 / listing_time(cluster)}
+
+
+def rebuild(cluster: Cluster) -> Numbers:
+    fill(cluster, cluster.names)
+    time.sleep(cluster.sizes.settle)
+    return {"rebuild.rate": cluster.names / restart_time(cluster, wipe=True)}
+
+
+def restore(cluster: Cluster) -> Numbers:
+    """Time both commands, including their start. The restore goes into three blank nodes."""
+    client, place = client_of(cluster), cluster.place
+
+    def run(action: str) -> float:
+        command = [sys.executable, "-m", "laila.cli.main", "replicas", action, str(place.folder / "backup")]
+        command += ["--replica", ",".join(client.addresses), "--secret-file", str(place.own(0) / "secret")]
+        begin = time.perf_counter()
+        done = subprocess.run(command, capture_output=True, text=True)
+        check(done.returncode == 0, f"{action}: {done.stderr}")
+        return time.perf_counter() - begin
+
+    fill(cluster, cluster.names)
+    backing_up, last = run("backup"), client.get(f"few-{LISTED - 1}")
+    client.pool.close()
+    for number in range(SERVERS):
+        cluster.kill(number, wipe=True)
+    cluster.start()
+    client.await_nodes()
+    restoring = run("restore")
+    client.connect()
+    check(client.get(f"few-{LISTED - 1}") == last, "the restored entry")
+    return {"restore.backup": cluster.names / backing_up, "restore.rate": cluster.names / restoring}
+
+
+def large(cluster: Cluster) -> Numbers:
+    """Write one large value, and ten small ones a second meanwhile. Count the terms that begin."""
+    client, small, times = client_of(cluster), os.urandom(SIZE), []
+    if client.leader() is None:
         return {}
-    filling = timed(lambda: grow(contender, 0, names))
-    listing = timed(lambda: check(len(pool.keys()) == names, "keys are missing"))
-    alone = Alone(contender)
-    digest = alone.replicas[0].branches([""])[0].digest
 
-    def rebuilt() -> bool:
-        return agrees(contender, alone, digest) and not alone.replicas[VICTIM].identity().rebuilding
+    def term() -> int:
+        return max(int(client.replica(number)["term"]) for number in range(SERVERS))
 
-    os.kill(settings.pids[VICTIM], signal.SIGKILL)
-    time.sleep(settings.sizes.pause)
-    shutil.rmtree(contender.directory(VICTIM))
-    contender.directory(VICTIM).mkdir()
-    command = [sys.executable, "-m", "benchmarks.replica_server", "laila", str(VICTIM), place.to_json()]
-    with Child(command, {}, str(place.folder)):
-        rebuilding = seconds_until(rebuilt, time.perf_counter())
-        for batch in batches(0, names):
-            pool.delete_many(batch)
-        forgotten = timed(lambda: check(not pool.keys(), "keys were not forgotten"))
+    value, before = os.urandom(MIB) * (cluster.sizes.large // MIB), term()
+    with ThreadPoolExecutor(1) as thread:
+        writing = thread.submit(timed, partial(client.put, "large", value))
+        while not (times and writing.done()):
+            times.append(timed(partial(client.put, "small", small)))
+            time.sleep(0.1)
+    time.sleep(cluster.sizes.settle)  # the third member may still be fetching it
     return {
-        "capacity.names": names,
-        "capacity.fill": names / filling,
-        "capacity.list": listing,
-        "capacity.rebuild": names / rebuilding,
-        "capacity.forgotten": forgotten,
+        "large.seconds": writing.result(),
+        "large.elections": term() - before,
+        "large.slowest": 1000 * max(times),
     }
 
 
-def verbs(contender: Laila, settings: Settings) -> Numbers:
-    """Measure the milliseconds of `memorize` and `remember` for new entries of several sizes."""
-    if contender.pool is None:
-        return {}
-    contender.policy.memory.extend(contender.pool, pool_nickname="replicated")
-    numbers: Numbers = {}
-    with laila.using(contender.policy):
-        for label, size in VALUE_SIZES.items():
-            numbers[f"verbs.put.{label}"], numbers[f"verbs.get.{label}"] = round_trip(size, settings.seconds)
+def capacity(cluster: Cluster) -> Numbers:
+    def resident() -> float:
+        time.sleep(cluster.sizes.settle)
+        return max(map(memory.resident, cluster.pids.values())) / 1e6
+
+    count, empty = cluster.sizes.capacity, resident()
+    filling, tenth = timed(partial(fill, cluster, count // 10)), resident()
+    filling, full = filling + timed(partial(fill, cluster, count)), resident()
+    return {
+        "capacity.empty": empty,
+        "capacity.tenth": tenth,
+        "capacity.memory": full,
+        "capacity.growth": full / tenth,
+        "capacity.disk": max(disk_usage(cluster.place.own(number)) for number in range(SERVERS)) / count,
+        "capacity.fill": count / filling,
+        "capacity.list": 1000 * listing_time(cluster),
+        "capacity.start": restart_time(cluster, wipe=False),
+        "capacity.rebuild": count / restart_time(cluster, wipe=True),
+    }
+
+
+def disk_usage(directory: Path) -> int:
+    return sum(path.lstat().st_blocks * 512 for path in directory.rglob("*"))
+
+
+def round_trips(put: Callable[[str], object], get: Callable[[str], object], seconds: float) -> list[float]:
+    """Return the median milliseconds of writing a new name and of reading it. The first turn is a warm-up."""
+    times, end = [], time.monotonic() + seconds
+    for turn in itertools.count():
+        name = os.urandom(8).hex()
+        times.append((timed(partial(put, name)), timed(partial(get, name))))
+        if turn >= 3 and time.monotonic() > end:
+            break
+    return [1000 * statistics.median(column) for column in zip(*times[1:], strict=True)]
+
+
+def verbs(cluster: Cluster) -> Numbers:
+    client, numbers = cluster.client, {}
+    for label, size in VALUE_SIZES.items():
+        rest = os.urandom(size - 16)
+
+        def put(name: str, rest: bytes = rest) -> None:
+            client.put(name, name.encode() + rest)  # equal large values would be stored once
+
+        times = round_trips(put, client.get, cluster.seconds / 2)
+        numbers[f"verbs.put.{label}"], numbers[f"verbs.get.{label}"] = times
     return numbers
 
 
-def round_trip(size: int, seconds: float) -> tuple[float, float]:
-    value, ids, puts = os.urandom(size), [], []
+def signed(cluster: Cluster) -> Numbers:
+    with laila.ReplicatedStore(client_of(cluster).addresses, secret=cluster.place.secret) as store:
 
-    def put(turn: int) -> None:
-        entry = laila.constant(value)
-        ids.append(entry.global_id)
-        puts.append(timed(lambda: laila.memorize(entry, pool_nickname="replicated").wait()))
+        def save(name: str) -> None:
+            artifact = create_maif("bench")
+            artifact.add_binary(os.urandom(SIZE))
+            store.save(name, artifact)
 
-    def get(turn: int) -> None:
-        check(
-            len(laila.remember(ids[turn], pool_nickname="replicated").data) == size, "remember after memorize"
-        )
-
-    gets = in_turns({"get": get}, 2 * seconds, put, fewest=3)["get"]
-    return middle(puts[1:]) * 1000, middle(gets) * 1000
+        saving, loading = round_trips(save, store.load, cluster.seconds / 2)
+    return {"signed.save": saving, "signed.load": loading}
 
 
-WORKS = {"footprint": footprint, "idle": idle, "capacity": capacity, "verbs": verbs}
+WORKS: dict[str, Callable[[Cluster], Numbers]] = {
+    work.__name__: work for work in (listing, rebuild, restore, large, capacity, verbs, signed)
+}

@@ -1,147 +1,103 @@
-"""Workloads for every replica contender: durable 1 KB puts and gets, sequentially and from many threads."""
+"""Workloads for every replica contender, with values of 1 KB: rates of calls, and the pause after a leader's death."""
 
 from __future__ import annotations
 
 import itertools
 import os
-import statistics
 import threading
 import time
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable
 
-from .replica_contender import ReplicaContender, Sizes
+from .replica_cluster import TIMEOUT, Cluster
+from .replica_contender import SIZE
+from .replica_worker import count_of
 from .works import Numbers, check
 
-SIZE = 1024
-NAMES = 16  # the number of names that are overwritten repeatedly
 THREADS = 16
-FEWEST = 5
-START_TIMEOUT = 60.0
+WARM_UP = 0.25  # the share of the measured time for which an operation runs first
 
-Operation = Callable[[int], object]  # takes the number of the turn
-
-
-@dataclass(frozen=True, slots=True)
-class Settings:
-    """The seconds to measure each rate for, the servers' pids, and the number of names in the store."""
-
-    seconds: float
-    pids: tuple[int, ...]
-    names: int
-    sizes: Sizes
+Operation = Callable[[int], object]
 
 
-def in_turns(
-    operations: Mapping[str, Operation],
-    seconds: float,
-    prepare: Operation = lambda turn: None,
-    fewest: int = FEWEST,
-) -> dict[str, list[float]]:
-    """Run the operations in turns for `seconds`, cycling through every order, and return the duration of each call.
-
-    This way, background load and the effects of the previous call affect all operations equally. `prepare` runs before
-    each turn and is not timed. The first turn is a warm-up and is not counted.
-    """
-    times: dict[str, list[float]] = {name: [] for name in operations}
-    end = 0.0
-    for number, order in enumerate(itertools.cycle(itertools.permutations(operations))):
-        prepare(number)
-        for name in order:
-            begin = time.perf_counter()
-            operations[name](number)
-            times[name].append(time.perf_counter() - begin)
-        end = end or time.perf_counter() + seconds
-        if number >= fewest and time.perf_counter() > end:
-            return {name: each[1:] for name, each in times.items()}
-    raise AssertionError("there was nothing to do")
+def in_processes(cluster: Cluster, operation: str) -> tuple[float, int]:
+    """Return the total calls per second of all workers, and the number of their calls including the warm-up."""
+    workers, total = cluster.workers(), 0
+    for seconds in (WARM_UP * cluster.seconds, cluster.seconds):
+        for worker in workers:
+            worker.write(f"{operation} {seconds}")
+        reports = [worker.read(seconds + TIMEOUT) for worker in workers]
+        calls = sum(report["calls"] for report in reports)
+        total += calls
+    return calls / (max(one["ended"] for one in reports) - min(one["began"] for one in reports)), total
 
 
-def durable(contender: ReplicaContender, settings: Settings) -> Numbers:
-    """Measure milliseconds per sequential put and get.
-
-    `put` overwrites a name that this client wrote last, and `new` writes a fresh one. `first` is the first get after a
-    put, by a second client, which cannot have the value yet.
-    """
-    reader = type(contender)(contender.place)
-    reader.connect()
-    names = [f"durable-{number}" for number in range(NAMES)]
-    values = [os.urandom(SIZE) for _ in names]
-    for name, value in zip(names, values, strict=True):
-        contender.put(name, value)
-        check(reader.get(name) == value, "get after put")
-
-    def put(turn: int) -> None:
-        contender.put(names[turn % NAMES], values[turn % NAMES])
-
-    def new(turn: int) -> None:
-        contender.put(f"fresh-{turn}", values[turn % NAMES])
-
-    def get(turn: int) -> object:
-        return reader.get(names[turn % NAMES])
-
-    # Not counted: in their first second, new nodes dial each other and compare their replicas.
-    in_turns({"put": put}, 2 * settings.seconds)
-    puts = in_turns({"put": put}, settings.seconds) | in_turns({"new": new}, settings.seconds)
-    gets = in_turns({"get": get}, settings.seconds / 2) | in_turns({"first": get}, settings.seconds, put)
-    return {f"durable.{name}": middle(times) * 1000 for name, times in (puts | gets).items()}
+def newkeys(cluster: Cluster) -> Numbers:
+    return {"newkeys.rate": in_processes(cluster, "newkeys")[0]}
 
 
-def run_concurrently(contender: ReplicaContender, settings: Settings) -> Numbers:
-    """Measure puts and gets per second from THREADS threads, each with its own name. `new` puts to fresh names."""
+def onekey(cluster: Cluster) -> Numbers:
+    return {"onekey.rate": in_processes(cluster, "onekey")[0]}
+
+
+def counter(cluster: Cluster) -> Numbers:
+    client = cluster.client
+    client.put("counter", bytes(8) + os.urandom(SIZE - 8))
+    runs = [in_processes(cluster, f"counter{way}") for way in range(len(client.updates()))]
+    check(count_of(client.get("counter")) == sum(calls for _, calls in runs), "the counter has another sum")
+    return {"counter.rate": max(rate for rate, _ in runs)}
+
+
+def reads(cluster: Cluster) -> Numbers:
+    cluster.client.put("name", value := os.urandom(SIZE))
+    check(cluster.client.get("name") == value, "get after put")
+    return {"reads.rate": in_processes(cluster, "reads")[0]}
+
+
+def sequential(cluster: Cluster) -> Numbers:
+    return {"sequential.new": new_in_threads(cluster.client.put, 1, cluster.seconds)}
+
+
+def concurrent(cluster: Cluster) -> Numbers:
+    return {"concurrent.new": new_in_threads(cluster.client.put, THREADS, cluster.seconds)}
+
+
+def failover(cluster: Cluster) -> Numbers:
+    """Measure the milliseconds from SIGKILL of the leader to the acknowledgement of the next write."""
+    value, leader = os.urandom(SIZE), cluster.client.leader()
+    if leader is None:
+        return {}
+    put = cluster.client.put_without(leader)
+    new_in_threads(put, 1, cluster.seconds / 2)
+    check(cluster.client.leader() == leader, "the leader changed before it was killed")
+    began = time.perf_counter()
+    cluster.kill(leader)
+    put("after", value)
+    return {"failover.pause": 1000 * (time.perf_counter() - began)}
+
+
+def new_in_threads(put: Callable[[str, bytes], None], threads: int, seconds: float) -> float:
+    """Return the total puts of new names per second."""
     value, turns = os.urandom(SIZE), itertools.count()
 
-    def put(number: int) -> object:
-        return contender.put(f"concurrent-{number}", value)
+    def new(number: int) -> None:
+        put(f"threads-{threads}-{next(turns)}", value)
 
-    def get(number: int) -> object:
-        return contender.get(f"concurrent-{number}")
-
-    return {
-        "concurrent.put": at_once(put, settings.seconds),
-        "concurrent.get": at_once(get, settings.seconds / 2),
-        "concurrent.new": at_once(
-            lambda number: contender.put(f"new-{next(turns)}", value), settings.seconds
-        ),
-    }
+    at_once(new, threads, WARM_UP * seconds)
+    return at_once(new, threads, seconds)
 
 
-def conditional(contender: ReplicaContender, settings: Settings) -> Numbers:
-    """Measure conditional puts per second from THREADS threads, each with its own name.
-
-    `put` uses the version that the thread's last put returned, and `update` reads it first.
-    """
-    if (client := contender.conditional()) is None:
-        return {}
-    value, names = os.urandom(SIZE), [f"conditional-{number}" for number in range(THREADS)]
-    versions = [client.put_if(name, value, None) for name in names]
-    stale = versions[0]
-
-    def put(number: int) -> None:
-        versions[number] = client.put_if(names[number], value, versions[number])
-        check(versions[number] is not None, "a put from the current version was refused")
-
-    def update(number: int) -> None:
-        versions[number] = client.version(names[number])
-        put(number)
-
-    puts, updates = at_once(put, settings.seconds), at_once(update, settings.seconds)
-    check(client.put_if(names[0], value, stale) is None, "a put from an old version was accepted")
-    return {"conditional.put": puts, "conditional.update": updates}
-
-
-def at_once(operation: Operation, seconds: float) -> float:
-    """Return the total calls per second of THREADS threads. Each passes its own number to `operation`."""
-    go = threading.Barrier(THREADS + 1)
-    calls, errors = [0] * THREADS, []
-    ends = [0.0] * THREADS
+def at_once(operation: Operation, count: int, seconds: float) -> float:
+    """Return the total calls per second of `count` threads. Each passes its own number to `operation`."""
+    go = threading.Barrier(count + 1)
+    calls, errors = [0] * count, []
+    ends = [0.0] * count
 
     def work(number: int) -> None:
         try:
             operation(number)
-            go.wait(START_TIMEOUT)
+            go.wait(TIMEOUT)
             end = time.perf_counter() + seconds
-            while (now := time.perf_counter()) < end:
+            while (now := time.perf_counter()) < end or not calls[number]:
                 operation(number)
                 calls[number] += 1
             ends[number] = now
@@ -149,28 +105,21 @@ def at_once(operation: Operation, seconds: float) -> float:
             errors.append(error)
             go.abort()
 
-    threads = [threading.Thread(target=work, args=(number,), daemon=True) for number in range(THREADS)]
+    threads = [threading.Thread(target=work, args=(number,), daemon=True) for number in range(count)]
     for thread in threads:
         thread.start()
     try:
-        go.wait(START_TIMEOUT)
+        go.wait(TIMEOUT)
     except threading.BrokenBarrierError:
         raise errors[0] if errors else TimeoutError("the first calls took too long") from None
     begin = time.perf_counter()
     for thread in threads:
-        thread.join(seconds + START_TIMEOUT)
+        thread.join(seconds + TIMEOUT)
     if errors or 0.0 in ends:
         raise errors[0] if errors else TimeoutError("a call hung")
     return sum(calls) / (max(ends) - begin)
 
 
-def middle(times: list[float]) -> float:
-    """Return the median."""
-    return statistics.median(times)
-
-
-WORKS: dict[str, Callable[[ReplicaContender, Settings], Numbers]] = {
-    "durable": durable,
-    "concurrent": run_concurrently,
-    "conditional": conditional,
+WORKS: dict[str, Callable[[Cluster], Numbers]] = {
+    work.__name__: work for work in (newkeys, onekey, counter, reads, sequential, concurrent, failover)
 }

@@ -1,0 +1,71 @@
+"""The processes of one run of replica workloads: three servers, and further clients."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import sys
+from functools import cached_property
+
+from .processes import Child
+from .replica_contender import SERVERS, Place, ReplicaContender, Sizes, load
+
+TIMEOUT = 120.0
+
+
+class Cluster:
+    """A contender's servers, with a client in this process.
+
+    Attributes:
+        seconds: For how long each rate is measured.
+        names: The number of entries for `listing`, `rebuild` and `restore`.
+        filled: The number of entries that have been written for them.
+    """
+
+    def __init__(self, name: str, place: Place, seconds: float, names: int, sizes: Sizes) -> None:
+        self.name, self.place, self.seconds, self.names, self.sizes = name, place, seconds, names, sizes
+        self.filled = 0
+        self.pids: dict[int, int] = {}
+        self._servers: dict[int, Child] = {}
+        self._workers: list[Child] = []
+
+    @cached_property
+    def client(self) -> ReplicaContender:
+        client = load(self.name)(self.place)
+        client.connect()
+        return client
+
+    def start(self, *numbers: int) -> None:
+        """Start these servers, or all. They do not answer yet when this returns."""
+        numbers = numbers or tuple(range(SERVERS))
+        for number in numbers:
+            self._servers[number] = self._child("replica_server", str(number))
+        for number in numbers:
+            self.pids[number] = self._servers[number].read(TIMEOUT)["pid"]
+
+    def kill(self, number: int, *, wipe: bool = False) -> None:
+        """Kill a server with SIGKILL. With `wipe`, it also loses its disk."""
+        os.kill(self.pids.pop(number), signal.SIGKILL)
+        self._servers.pop(number).close()
+        if wipe:
+            shutil.rmtree(self.place.own(number) / "data")
+            (self.place.own(number) / "data").mkdir()
+
+    def workers(self) -> list[Child]:
+        """Return the connected client processes (replica_worker.py), which are started on first use."""
+        if not self._workers:
+            self._workers += (self._child("replica_worker", str(one)) for one in range(self.sizes.processes))
+            for worker in self._workers:
+                worker.read(TIMEOUT)
+        return self._workers
+
+    def close(self) -> None:
+        for worker in self._workers:
+            worker.close()
+        for number in list(self.pids):
+            self.kill(number)
+
+    def _child(self, module: str, number: str) -> Child:
+        command = [sys.executable, "-m", f"benchmarks.{module}", self.name, number, self.place.to_json()]
+        return Child(command, {}, str(self.place.folder))
