@@ -61,6 +61,7 @@ def check(member: Member, host: Host, reply: Reply, key: bytes) -> None:
 def repair(member: Member, host: Host, reply: Reply, key: bytes) -> None:
     """Repair a key if it is damaged here. The answer is what was wrong, or ""; NotFound if no copy is intact."""
     directory, table, sources = member.directory, member.machine.table, member.sources()
+    table.database.execute("PRAGMA shrink_memory")  # a cached page would hide the damage on the disk
     row = table.get(key)
     if row is None:
         reply("")
