@@ -77,6 +77,11 @@ def split_node(address: str) -> tuple[str, str]:
     return node, store or DEFAULT_STORE
 
 
+def is_usable(advertised: str, address: str) -> bool:
+    """Whether a member that was reached at `address` is recorded at the address that it advertises."""
+    return bool(advertised) and (is_loopback(address) or not is_loopback(advertised))
+
+
 def is_loopback(address: str) -> bool:
     node = split_node(address)[0]
     host = split_address(node)[0] if ":" in node else ""

@@ -10,7 +10,7 @@ from typing import Any
 from laila.common.concurrency import in_parallel
 from laila.errors import BadConfig, LailaError, MembershipBusy, MixedReplicas, NotFound, NotLeader, QuorumLost
 from laila.replication import timeouts
-from laila.replication.addresses import Location, address_of, addresses_of, is_loopback, is_node
+from laila.replication.addresses import Location, address_of, addresses_of, is_loopback, is_node, is_usable
 from laila.replication.client import Batch, Client
 from laila.replication.commands import Row
 from laila.replication.member.leadership import MAX_MEMBERS
@@ -452,7 +452,7 @@ def _recorded(statuses: Statuses, known: dict[str, str]) -> list[MemberInfo]:
 
     def choose(address: str, status: dict[str, Any]) -> str:
         advertised: str = status["advertised"]
-        if advertised and (is_loopback(address) or not is_loopback(advertised)):
+        if is_usable(advertised, address):
             return advertised
         return known.get(status["id"], address) if is_node(address) and is_loopback(address) else address
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+from laila.replication.addresses import is_usable
 from laila.replication.member.host import Host, Reply
 from laila.replication.raft.core import Raft
 from laila.replication.raft.messages import (
@@ -178,7 +179,7 @@ class Exchange:
             self.excluded = "its store was recovered without it"
             return "it has been recovered"
         listed = any(sender.id == other.id for other in self._raft.log.membership)
-        if listed or sender.advertised not in ("", member.address):
+        if listed or (sender.advertised != member.address and is_usable(sender.advertised, member.address)):
             self._host.redial(member.address)
             return f"another node answers there, which advertises {sender.advertised or 'no address'}"
         self.strangers[member.id] = sender
