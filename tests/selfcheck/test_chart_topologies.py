@@ -44,7 +44,7 @@ def test_no_disk_is_replaced_in_an_attached_namespace() -> None:
         for n in range(3)
     )
     keys = step_keys(topologies.from_toml(f'system = "laila"\nkubernetes.attach = "staging"\n{nodes}'))
-    assert "reads" in keys
+    assert "majority" in keys
     assert "disk" not in keys
 
 

@@ -48,7 +48,7 @@ def test_every_operation_of_the_workloads_for_laila_has_a_subject() -> None:
 
 
 def test_an_unknown_subject_is_answered_with_those_that_exist() -> None:
-    with pytest.raises(BadConfig, match="choose from node, memory, replicas, shared, locks, agents"):
+    with pytest.raises(BadConfig, match="choose from node, cluster, memory, replicas"):
         clients.kind("nothing")
 
 
@@ -118,32 +118,9 @@ def _of_a_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("_of_a_node")
-def test_a_replicated_store_gets_a_damaged_file_back(tmp_path: Path) -> None:
-    """Here on directories: the same operations as on what nodes serve."""
-    places = [str(tmp_path / name) for name in "abc"]
-    options = {"nodes": "", "links": "0", "replicas": ",".join(places), "directory": places[0]}
-    store, files = made("replicas", options), made("files", {"directory": str(tmp_path)})
-    assert ask(store, "read", key="x")["result"] == {"value": None}
-    for value in ("old", "new"):
-        assert ask(store, "write", key="x", value=value)["ok"]
-        assert ask(store, "read", key="x")["result"] == {"value": value}
-    assert ask(store, "repair")["ok"]  # a save returns when a majority has it
-    good = ask(store, "digest")["result"]["digests"]["x"]
-    assert ask(files, "flip", path="a/x.maif", at=-200)["ok"]
-    assert ask(store, "digest")["result"]["digests"]["x"] != good
-    assert ask(store, "read", key="x")["result"] == {"value": "new"}
-    assert ask(store, "repair")["ok"]
-    assert ask(store, "digest")["result"]["digests"] == {"x": good}
-    (kept,) = ask(files, "names", path="a/.laila/quarantine")["result"]["names"]
-    assert kept.startswith("x.")
-    store.close()
-    files.close()
-
-
-@pytest.mark.usefixtures("_of_a_node")
 def test_a_node_that_is_not_there_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("laila.selfcheck.clients.replicas.JOIN_TIMEOUT", 0.5)
-    options = {"nodes": "node9=127.0.0.1:1", "replicas": "laila://node9/store", "directory": "."}
+    options = {"nodes": "node9=127.0.0.1:1", "directory": "."}
     with pytest.raises(DeadlineExceeded, match="no link to node9"):
         made("replicas", options)
 

@@ -48,9 +48,8 @@ def test_correct_nodes_pass_every_drill_and_leave_only_the_report(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The load has no time of its own here: as on a slow machine, it must go on until it has done enough."""
-    monkeypatch.setattr("laila.selfcheck.steps.replicas._TURNS", 1)
-    monkeypatch.setattr("laila.selfcheck.steps.replicas._ROUNDS", 1)
-    at_once = replace(QUICK, workers=1, load_duration=0.0, volume_check_duration=1.0, repair_within=0.1)
+    monkeypatch.setattr("laila.selfcheck.steps.members._ELECTION", 0.0)  # only a mutant needs that time
+    at_once = replace(QUICK, workers=1, load_duration=0.0, volume_check_duration=1.0)
     topology = replace(replicated(), volumes=shared_volume().volumes, clocks=True).completed()
     topology = with_pools(topology, DEFAULT_POOLS[1:2])  # the main job works on the other pools too
     steps = (*LailaSystem().steps(topology), *LailaSystem().final_steps(topology))
@@ -74,12 +73,12 @@ def test_correct_nodes_pass_every_drill_and_leave_only_the_report(
     assert {len(case["said"]) for case in result.summary.details["damage"]["cases"]} == {3}
     assert result.summary.details["replica_damage"]["served"] == 0
     assert "their replicas answer as one store" in result.sentence
-    assert "damaged files, never served, good again in" in (folder / "report.html").read_text()
+    assert "damaged files, never served, repaired in" in (folder / "report.html").read_text()
 
 
 def test_a_running_project_keeps_its_members_and_its_disks() -> None:
     keys = {step.key for step in check_steps(replace(replicated(), attach="mine"))}
-    assert keys & {"reads", "members", "disk"} == {"reads"}
+    assert keys & {"majority", "members", "disk"} == {"majority"}
 
 
 def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
@@ -89,7 +88,7 @@ def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
     }
     volume = [step.key for step in VOLUME_STEPS]
     peering = ["memory", "stranger", "crash", "durable"]
-    replicas = ["reads", "missed", "hurt", "members", "disk"]
+    replicas = ["majority", "hurt", "members", "disk"]
     tried = [f"judge-{name}" for name in ("peering", "sessions", "register", "cas", "set", "convergence")]
     on_a_volume = [
         f"judge-{name}" for name in ("peering", "sessions", "register", "cas", "lock", "registrations")

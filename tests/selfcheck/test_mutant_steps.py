@@ -24,17 +24,10 @@ pytestmark = pytest.mark.real
 FINDINGS = {
     "never_sent": ("crash", "and not answered ended with executed='no'"),
     "always_sent": ("crash", "was seen ended with executed='maybe'"),
-    # If a reader's own quorum changes first, the store notices before the step does.
-    "selfish": ("reads", "load found the new version|RolledBack: a quorum of replicas has"),
-    "exists_unsettled": ("reads", "exists found the new version"),
-    "exists_anywhere": ("missed", "exists found forgotten-"),
-    "names_in_common": ("missed", "names did not find saved-"),
-    "unrepaired_forget": ("missed", r"has forgotten-\S+ after a repair"),
-    "no_catch_up": ("members", "of the two remaining members had saved-"),
-    "old_quorum": ("members", "gave ok instead of QuorumLost"),
-    "old_membership": ("members", "gave ok instead of QuorumLost"),
-    "blank_counts": ("disk", "counted again while it lacked"),
-    "empty_rebuild": ("disk", "counted again while it lacked"),
+    "no_read_barrier": ("majority", "answered a read without a majority"),
+    "lone_commit": ("majority", "answered a create without a majority"),
+    "no_sessions": ("majority", "so it ran twice"),
+    "same_id": ("disk", "counted before it was rebuilt"),
     "cached_names": ("removed", r"names by \S+ found it after"),
     "wall_clock": ("alive", r"old reader on \S+ does not list before-"),
     "file_times": ("alive", r"new reader on \S+ does not list before-"),
@@ -42,7 +35,7 @@ FINDINGS = {
 }
 """The step that must fail with each mutant, and what it must say."""
 TOGETHER = (
-    "selfish+exists_anywhere+unrepaired_forget+no_catch_up+old_quorum+blank_counts",
+    "no_read_barrier+no_sessions+same_id",
     "cached_names+wall_clock+never_sent",
 )
 """The usual suite starts nodes twice, for mutants that do not hide each other."""
@@ -90,5 +83,5 @@ def test_without_clocks_that_can_be_shifted_the_step_is_skipped() -> None:
 @pytest.mark.parametrize("nodes", [4, 5])
 def test_correct_stores_with_more_members_pass(tmp_path: Path, nodes: int) -> None:
     """test_lab_check.py has three."""
-    result = run_steps(replicated(nodes), {"missed", "members", "disk"}, tmp_path)
+    result = run_steps(replicated(nodes), {"majority", "members", "disk"}, tmp_path)
     assert result.verdict is RunVerdict.OK, result

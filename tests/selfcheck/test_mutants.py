@@ -54,12 +54,9 @@ def test_oneeyed_nodes_are_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert "node2 does not see node1" in evidence(result, "links")
 
 
-@pytest.mark.parametrize("mutant", ["promise_breaker", "check_then_write", "preempted_is_lost"])
-def test_a_broken_conditional_write_is_caught(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mutant: str
-) -> None:
+def test_a_broken_conditional_write_is_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One key makes up for the short trial. Whether writes collide is still chance, so there are several attempts."""
-    break_nodes(monkeypatch, mutant)
+    break_nodes(monkeypatch, "check_then_write")
     plan = Plan(("cas:keys=1",), "none")
     results = (checked(*plan_check(replicated(), plan), tmp_path) for _ in range(5))
     assert any(states(result)["judge-cas"] == "failed" for result in results)

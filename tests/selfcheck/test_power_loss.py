@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
-from pathlib import Path
 
 import pytest
 
@@ -64,8 +63,9 @@ def three_nodes(shape: Topology | None = None) -> Iterator[FaultContext]:
         assert driver.remove() == []
 
 
-def healthy(driver: Driver, node: str, path: str = "/readyz") -> None:
-    wait_until(lambda: is_ready(driver, node, path), f"{node} to be healthy", 90)
+def healthy(driver: Driver, node: str) -> None:
+    """A node is not ready until a majority runs, so this waits only until it is alive."""
+    wait_until(lambda: is_ready(driver, node, "/healthz"), f"{node} to be healthy", 90)
 
 
 @dataclass
@@ -116,9 +116,7 @@ def at(name: str) -> dict[str, str]:
 
 def opened(driver: Driver) -> RemoteClient:
     """A program beside node1 with the replicated store open."""
-    return open_client(
-        driver, "node1", argv=client_argv(driver, "node1", "replicas", variant="3", timeout=10)
-    )
+    return open_client(driver, "node1", argv=client_argv(driver, "node1", "replicas", timeout=30))
 
 
 def lost(driver: Driver, acknowledged: Acknowledged) -> list[str]:
@@ -148,17 +146,6 @@ def lose_power(context: FaultContext) -> str:
     return proof
 
 
-@pytest.fixture
-def early_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Replicas write half of the artifacts to their files, and the other half only to the log."""
-    settings = (
-        f"from laila.stores.replicated.storage import replica_log; replica_log.BUSY_THRESHOLD = {EACH // 2}; "
-        "from laila.stores.replicated.model import timeouts; vars(timeouts.DEFAULT_TIMEOUTS).update(log_idle=3600)"
-    )
-    (tmp_path / "sitecustomize.py").write_text(f"import sys\nif 'node' in sys.orig_argv:\n    {settings}\n")
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-
-
 def test_nodes_that_acknowledge_before_they_fsync_lose_what_they_acknowledged(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -168,8 +155,7 @@ def test_nodes_that_acknowledge_before_they_fsync_lose_what_they_acknowledged(
     for _ in range(3):
         with three_nodes() as context:
             acknowledged = write(context.driver)
-            # Replicas that all find their unsynced log destroyed wait for an operator, and are not ready.
-            lose_power(replace(context, wait_ready=partial(healthy, context.driver, path="/healthz")))
+            lose_power(context)
             missing += lost(context.driver, acknowledged)
         intact = [place for place in (*POOLS, "replicas") if not any(place in one for one in missing)]
         if not intact:
@@ -177,7 +163,6 @@ def test_nodes_that_acknowledge_before_they_fsync_lose_what_they_acknowledged(
     assert intact == [], f"they lost nothing: {missing}"
 
 
-@pytest.mark.usefixtures("early_log")
 def test_what_was_acknowledged_survives_a_power_failure_of_all() -> None:
     """In pools, in replicas, and on a shared volume, where no node may see a version rolled back."""
     with three_nodes(replace(replicated(), volumes=shared_volume().volumes).completed()) as context:
@@ -195,8 +180,6 @@ def test_what_was_acknowledged_survives_a_power_failure_of_all() -> None:
         alone = [one.why for one in driver.require(Disks).storage(["node1"])]
         assert alone == ["", "is also mounted by node2, node3, whose power stays on"]
         acknowledged = write(driver)
-        states = [Path(driver.files.state_path(name)) for name in driver.topology.names]
-        assert sum(any(state.glob("replica/.laila/log/*")) for state in states) >= 2
         assert "on 4 disks (node1, node2, node3, volume.shared)" in lose_power(context)
         assert lost(driver, acknowledged) == []
         with closing(locks()) as client:

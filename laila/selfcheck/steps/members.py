@@ -122,12 +122,13 @@ def change_under_load(session: LailaSession) -> str:
 
 
 def replace_disk_under_load(session: LailaSession) -> str:
-    """The replica of a running node is replaced by an empty directory. It counts only once it is rebuilt.
+    """The leader's replica is replaced by an empty directory. It counts only once it is rebuilt.
 
-    A bare majority has acknowledged a write. One of its members loses its disk, and the others are paused. The empty
-    member must not help the remaining ones, which missed the write, to elect a leader.
+    A bare majority has acknowledged a write. Then the leader loses its disk, and the rest of that majority is paused.
+    The empty member must not help those that missed the write to elect a leader.
     """
-    victim, *others = session.rng.sample(session.names, len(session.names))
+    victim = replicas.leader(session)
+    others = session.rng.sample([node for node in session.names if node != victim], len(session.names) - 1)
     holders, behind = others[: len(session.names) // 2], others[len(session.names) // 2 :]
     if not replicas.can_pause(session):
         holders = behind = []

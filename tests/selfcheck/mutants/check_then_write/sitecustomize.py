@@ -3,13 +3,12 @@
 import broken
 
 
-@broken.when_imported("laila.stores.replicated.register.entries")
+@broken.when_imported("laila.pools.replicated")
 def is_not_atomic(module):
-    honest = module.Entries.write
-
-    def write(self, name, payload, condition=None):
-        if condition is not None and not condition(self.stat(name)):
+    def put_if(self, key, record, version):
+        if (self.get_versioned(key) or (None, None))[1] != version:
             return None
-        return honest(self, name, payload)
+        self.put(key, record)
+        return "1"
 
-    module.Entries.write = write
+    module.ReplicatedPool.put_if = put_if

@@ -34,33 +34,19 @@ def leaves_files_in_memory(module):
     module.os = types.SimpleNamespace(**{**vars(os), "fsync": nothing})
 
 
-@broken.when_imported("laila.stores.replicated.storage.write_ahead_log")
-@broken.when_imported("laila.stores.replicated.storage.directory_storage")
-def puts_into_memory(module):
-    class Hasty(module.AtomicWrite):
-        sync = sync_data = nothing
+@broken.when_imported("laila.replication.storage.wal")
+def logs_to_memory(module):
+    honest = module.WriteAheadLog.append
 
-        def publish(self, target, durably=True, rename=None):
-            self.path.rename(target)
-            self._published = True
-            return os.fstat(self._descriptor)
+    def append(self, state, commit, first, entries, **options):
+        module.fdatasync = (
+            nothing if any(entry.membership is None and entry.data for entry in entries) else sync
+        )
+        honest(self, state, commit, first, entries, **options)
 
-    module.AtomicWrite = Hasty
-    module.sync_directory = nothing
+    sync, module.WriteAheadLog.append = module.fdatasync, append
 
 
-@broken.when_imported("laila.stores.replicated.storage.index")
-def trusts_what_was_put(module):
-    module.sync_file = nothing
-
-
-@broken.when_imported("laila.stores.replicated.storage.table_file")
-def commits_entries_to_memory(module):
-    honest = module.TableFile._connected
-
-    def _connected(self):
-        connection = honest(self)
-        connection.execute("PRAGMA synchronous = OFF")
-        return connection
-
-    module.TableFile._connected = _connected
+@broken.when_imported("laila.replication.timeouts")
+def never_checkpoints(module):
+    module.CHECKPOINT = 3600.0
