@@ -2,57 +2,58 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from pool_conformance import PoolConformance
 
-import laila
-from laila.errors import Busy
+from laila.entries import constant
 from laila.pools import Pool, ReplicatedPool
+from tests.stores.replicated.support import Cluster
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
 
 
-class TestReplicatedPool(PoolConformance):
+class ReplicatedConformance(PoolConformance):
     each_counts = amount(3, 5)
     many = 70
 
+    # These move the client's clock, which has no say here. tests/stores/replicated tests expiry by the members.
+    test_reclaiming_spares_a_write_that_overtakes_it = None
+    test_neither_expiry_nor_the_bound_removes_what_a_manifest_names = None
+
+    def test_an_expired_entry_is_absent_before_it_is_reclaimed(self, pool: Pool) -> None:
+        old, new = constant("old", ttl=1e-6).record, constant("new").record
+        version = pool.put_if("k", old, None)
+        wait_until(lambda: "k" not in pool)
+        assert (pool.get("k"), pool.keys(), pool.keys(prefix="")) == (None, [], [])
+        assert not pool.put_if("k", new, version)
+        assert pool.put_if("k", new, None)
+
     @pytest.fixture(autouse=True)
-    def _replicas(self, request: pytest.FixtureRequest) -> None:
-        """The pool makes the same calls with any number of replicas. That number matters where writers compete."""
-        self.replicas = "abc" if "threads" in request.node.name else amount("a", "abc")
+    def _indexes_expire_with_their_versions(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr("laila.replication.timeouts.HISTORY", 0.05)
+
+
+class TestOnDirectories(ReplicatedConformance):
+    def make(self, directory: Path) -> Pool:
+        return ReplicatedPool([directory / name for name in "abc"])
+
+
+@pytest.mark.real
+class TestOnNodes(ReplicatedConformance):
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+        with Cluster(tmp_path_factory.mktemp("nodes")) as cluster:
+            yield cluster.start()
+
+    @pytest.fixture(autouse=True)
+    def _nodes(self, cluster: Cluster) -> None:
+        self.urls, self.secret = cluster.urls, cluster.secret
 
     def make(self, directory: Path) -> Pool:
-        return ReplicatedPool([directory / name for name in self.replicas], state=directory / "state")
-
-    def test_a_listing_fetches_a_large_entry_only_if_its_preview_is_stale(
-        self, pool: ReplicatedPool, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        def interrupted(name: str) -> str:
-            raise Busy("the writer got no further")
-
-        pool["k"] = first = laila.constant(bytes(1 << 20), nickname="first")
-        with monkeypatch.context() as patch:
-            patch.setattr(pool._entries, "beginning", None)
-            patch.setattr(pool, "_read", None)
-            assert [(key.nickname, key.size) for key in pool.keys(prefix="")] == [
-                ("first", first.record.nbytes)
-            ]
-            patch.setattr("laila.stores.replicated.pool._preview_of", interrupted)
-            pool["k"] = laila.constant(bytes(1 << 20), nickname="second")
-        assert [key.nickname for key in pool.keys(prefix="")] == ["second"]
-        del pool["k"]
-        assert pool._entries.names() == []
-
-    def test_an_expired_entry_leaves_the_disks(self, pool: Pool, tmp_path: Path) -> None:
-        def is_large(path: Path) -> bool:
-            try:
-                return path.stat().st_size >= 5 << 20
-            except FileNotFoundError:
-                return False
-
-        pool["k"] = laila.constant(bytes(5 << 20), ttl=3600)
-        assert any(map(is_large, tmp_path.rglob("*")))
-        pool["k"] = laila.constant(bytes(5 << 20), ttl=0.05)
-        wait_until(lambda: not any(map(is_large, tmp_path.rglob("*"))))
+        pool = ReplicatedPool(self.urls, secret=self.secret)
+        pool.empty()
+        return pool
