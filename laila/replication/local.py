@@ -91,6 +91,8 @@ class LocalTransport:
         self._replicas: dict[str, Replica] = {}
         self._open: set[str] = set()
         self._owner, self._changes = os.urandom(_TOKEN), b""
+        self._left: dict[str, object] | None = None
+        """The `_stamps` at the end of this process's last turn."""
         self._ticked_at, self._last_change, self._closed = 0.0, 0, False
         self._find_store(create)
         for address in listed:
@@ -131,6 +133,7 @@ class LocalTransport:
             members = {one.address for _, member in self._members() for one in member.raft.log.membership}
         for address in set(addresses) - members:
             with reported(f"use {address} as a replica"):
+                self._require_own(Directory(Path(address)))
                 make_directory(Path(address))
 
     def problems(self) -> dict[str, str]:
@@ -204,7 +207,7 @@ class LocalTransport:
             time.sleep(_random.uniform(0, timeouts.TICK / 25))
         locked = self._locked()
         failed = any(replica.member is None and replica.may_retry() for replica in locked.values())
-        if failed or locked.keys() != self._open or not self._is_last_owner():
+        if failed or not self._is_last_owner():
             self._reopen(locked)
             members = [member for _, member in self._members()]
             known = max(members, key=lambda member: member.raft.log.membership_index, default=None)
@@ -219,6 +222,8 @@ class LocalTransport:
 
     def _end_turn(self) -> None:
         try:
+            if self._locked().keys() != self._open:  # the turn has not begun, or was interrupted
+                return
             for _ in range(2 * ELECTION_TICKS):
                 if self._is_settled():
                     break
@@ -232,6 +237,7 @@ class LocalTransport:
                 for replica in self._locked().values():
                     with contextlib.suppress(OSError):
                         os.pwrite(replica.directory.lock_file, self._changes, _TOKEN)
+            self._left = self._stamps()
         finally:
             self._unlock()
 
@@ -258,10 +264,16 @@ class LocalTransport:
         }
 
     def _is_last_owner(self) -> bool:
-        locked = self._locked()
-        return locked.keys() == self._open and all(
-            os.pread(replica.directory.lock_file, _TOKEN, 0) == self._owner for replica in locked.values()
-        )
+        return self._locked().keys() == self._open and self._stamps() == self._left
+
+    def _stamps(self) -> dict[str, object]:
+        """Return what changes when another process has a turn, or a copy takes the place of a directory."""
+        stamps: dict[str, object] = {}
+        for address, replica in self._locked().items():
+            with contextlib.suppress(OSError):
+                stamps[address] = os.pread(replica.directory.lock_file, 2 * _TOKEN, 0)
+                stamps[address] = stamps[address], Path(address, ".laila", "table").stat().st_ino
+        return stamps
 
     def _reopen(self, locked: dict[str, Replica]) -> None:
         self._close_members(clean=False)
