@@ -18,7 +18,7 @@ import pytest
 import laila
 from laila import errors
 from laila.common.concurrency import wait_until
-from laila.peering import request_handler, versioned_calls, versioned_operations
+from laila.peering import versioned_calls, versioned_operations
 from laila.peering.memory_api import MemoryApi
 from laila.pools import KeyValuePool, MemoryPool, Pool, SqlitePool
 from tests.peering.support import FAST, SECRET, node
@@ -154,8 +154,10 @@ def test_what_cannot_be_atomic_is_refused(at: Setup) -> None:
     cache.upstream = at.pool
     api, entry = at.api, named(1)
     for text, call in {
-        "single entry": lambda: api.memorize([entry], if_absent=True),
-        "a manifest": lambda: api.memorize(laila.manifest({"a": entry}), if_absent=True),
+        "replicated pool": lambda: api.memorize([entry, laila.constant(2)], if_absent=True).wait(),
+        "a manifest": lambda: api.memorize(laila.manifest({"a": entry}), if_absent=True).wait(),
+        "distinct entries": lambda: api.memorize([entry, entry], if_absent=True),
+        "one version or None for each": lambda: api.memorize([entry], if_version=["1", "2"]),
         "not a version": lambda: api.memorize(entry, if_version=None),
         "not both": lambda: api.memorize(entry, if_absent=True, if_version="1"),
         "src_pool": lambda: api.memorize(entry, if_absent=True, src_pool="store"),
@@ -174,14 +176,6 @@ def test_what_cannot_be_atomic_is_refused(at: Setup) -> None:
 
 
 @linked
-def test_a_node_without_the_service_refuses(at: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(request_handler, "SERVICE", "another")
-    with pytest.raises(errors.VersionMismatch, match="Upgrade"):
-        at.api.memorize(named(1), if_absent=True).wait()
-    assert at.api.exists("k").data is False
-
-
-@linked
 def test_the_access_rules_of_the_pool_apply(at: Setup) -> None:
     access = at.server.communication.access
     access.add("deny client *", "allow * read alpha", "allow * write store")
@@ -197,12 +191,25 @@ def test_the_access_rules_of_the_pool_apply(at: Setup) -> None:
 
 @only("peer memory")
 def test_invalid_requests_are_refused(at: Setup) -> None:
-    valid = {"do": "wait", "pool": None, "key": "k", "version": None, "seconds": 0.0, "head": None}
+    valid = {"do": "wait", "pool": None, "key": "k", "version": None, "seconds": 0.0}
     wrong = [{"seconds": float("nan")}, {"do": "write"}, {"key": "k" * 70_000}, {"version": "v" * 2000}]
     for change in (*wrong, *({field: [1]} for field in valid)):
         with pytest.raises(errors.BadValue):
             at.api.ask(versioned_operations.SERVICE, valid | change)
-    assert at.api.ask(versioned_operations.SERVICE, valid)["version"] is None
+    for do in ("wait", "next"):
+        assert at.api.ask(versioned_operations.SERVICE, valid | {"do": do})["version"] is None
+    write = {
+        "do": "write",
+        "pool": None,
+        "conditions": {"k": None},
+        "items": [["k"], [named(1).record.head], [0]],
+    }
+    conditions = [{}, {"other": None}, {"k": 1}, {"k": ""}, ["k"]]
+    for change in (*({"conditions": one} for one in conditions), {"items": None}, {"items": [["k"], [], []]}):
+        with pytest.raises(errors.BadValue):
+            at.api.ask(versioned_operations.SERVICE, write | change)
+    assert at.pool.count() == 0
+    assert at.api.ask(versioned_operations.SERVICE, write)["key"] == "k"
 
 
 # ---- update ----

@@ -83,24 +83,17 @@ def test_an_open_object_in_a_task_is_refused_with_advice(peer: Peer, tmp_path: P
                 pickle.dumps(thing)
 
 
-def test_a_replicated_store_of_the_parent_fails_at_once_and_a_new_one_works(tmp_path: Path) -> None:
-    places = [tmp_path / name for name in "abc"]
-    artifact = create_maif("writer")
-    artifact.add_text("text")
-
+def test_a_child_uses_the_replicated_store_of_its_parent(tmp_path: Path) -> None:
     def check() -> None:
-        for call in (lambda: store.load("name"), store.status, store.repair, lambda: store.anti_entropy):
-            with pytest.raises(Closed, match=FORKED):
-                call()
+        with store.edit("name") as artifact:
+            artifact.add_text("child")
         store.close()
-        with laila.ReplicatedStore(places) as own:
-            assert own.load("name").root == artifact.root
 
-    with laila.ReplicatedStore(places) as store:
-        store.save("name", artifact)
-        with held_by_another_thread(store._lock):
+    with laila.ReplicatedStore([tmp_path / name for name in "abc"]) as store:
+        store.save("name", create_maif("writer"))
+        with held_by_another_thread(store._client._lock):
             in_child(check)
-        assert store.load("name").root == artifact.root
+        assert store.load("name").texts == ["child"]
 
 
 def test_a_child_whose_active_policy_was_a_peer_does_not_memorize_into_its_own_memory(peer: Peer) -> None:

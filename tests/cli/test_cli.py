@@ -256,8 +256,7 @@ UNNEEDED = {
     "ls": "laila.artifacts laila.stores laila.lab",
     "artifact verify none": "ssl laila.stores.replicated laila.lab",
     "agents --store none": "ssl laila.stores.replicated laila.lab",
-    "replicas status": "laila.stores.agents laila.stores.shared.store laila.lab "
-    "laila.stores.replicated.storage.directory_replica laila.stores.replicated.storage.pool_layout",
+    "replicas status": "laila.stores.agents laila.stores.shared.store laila.lab",
     "lab status": "cryptography msgpack laila.lab.checkers laila.lab.drivers.docker.driver",
     "lab judge none --as cas": "ssl cryptography laila.lab.faults",
 }
@@ -276,7 +275,8 @@ def test_short_commands_import_nothing_heavy(command: str, tmp_path: Path) -> No
     )
     loaded = done.stderr.decode().splitlines()[-1].split()
     assert "argparse" in loaded
-    assert [name for name in f"{NEVER} {UNNEEDED[command]}".split() if name in loaded] == []
+    needed = ["sqlite3"] if command == "replicas status" else []  # it runs the members of directories itself
+    assert [name for name in f"{NEVER} {UNNEEDED[command]}".split() if name in loaded] == needed
 
 
 def test_lab_without_its_extra_names_the_extra() -> None:

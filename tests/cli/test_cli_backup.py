@@ -12,13 +12,15 @@ from typing import Any
 
 import pytest
 
+import laila
 from laila.common.secret import new_secret
 from laila.errors import Corrupt, QuorumLost
 from laila.maif import create_maif
 from laila.peering.transport.identity import Identity
+from laila.pools import FilesystemPool, PostgresPool, ReplicatedPool, SqlitePool
 from laila.stores.replicated.backup.locations import open_folder
 from laila.stores.replicated.store import ReplicatedStore
-from tests.locks.servers import PASSWORD
+from tests.locks.servers import PASSWORD, DurablePostgresServer, started
 from tests.pools.s3_server import shared_server
 from tests.support import forked
 from tests.support.running_nodes import LAILA, Nodes, environment, laila_with
@@ -48,9 +50,11 @@ def folder(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 def open_store(nodes: Nodes, replicas: str) -> ReplicatedStore:
     secret = nodes.secret_file.read_text()
-    return ReplicatedStore(
-        replicas.split(","), identity=Identity.ephemeral(), secret=secret, background=False
-    )
+    return ReplicatedStore(replicas.split(","), identity=Identity.ephemeral(), secret=secret)
+
+
+def open_pool(nodes: Nodes, replicas: str) -> ReplicatedPool:
+    return ReplicatedPool(replicas.split(","), secret=nodes.secret_file.read_text())
 
 
 def run(nodes: Nodes, replicas: str, *words: str, code: int = 0, stdin: bytes = b"") -> Any:
@@ -70,9 +74,9 @@ def run(nodes: Nodes, replicas: str, *words: str, code: int = 0, stdin: bytes = 
 
 
 def test_timestamped_backups_are_pruned_listed_and_restored(nodes: Nodes, folder: str) -> None:
-    with open_store(nodes, str(nodes.folder / "old")) as store:
-        store.entries.write("entry:two parts", [os.urandom(PART)])
-        older = [f"laila-2020010{day}T000000Z-{store.view.store[:8]}.backup" for day in (1, 2)]
+    with open_pool(nodes, str(nodes.folder / "old")) as pool:
+        pool["two parts"] = os.urandom(PART)
+        older = [f"laila-2020010{day}T000000Z-{pool.admin.status()['store'][:8]}.backup" for day in (1, 2)]
     unrelated = ["laila-20190101T000000Z-00000000.backup", "notes.txt"]
     with open_folder(folder.format("")) as (files, _):
         for name in older + unrelated:
@@ -125,13 +129,39 @@ def test_usage_errors(nodes: Nodes, words: str, message: str) -> None:
     assert message in run(nodes, "old", *words.split(), code=2).stderr.decode()
 
 
+@pytest.mark.parametrize(
+    "kind", ["sqlite", "filesystem", pytest.param("postgres", marks=pytest.mark.thorough)]
+)
+def test_the_entries_are_restored_into_another_pool(nodes: Nodes, kind: str) -> None:
+    counter = laila.variable(0, nickname="counter")
+    manifest = laila.Manifest({"step": counter, "own": laila.constant("own", ttl=3600)})
+    with open_pool(nodes, str(nodes.folder / "old")) as pool:
+        for entry in (manifest, counter.evolve(1)):
+            laila.memorize(entry, pool=pool).wait()
+    data = run(nodes, "old", "backup", "-").stdout
+    with contextlib.ExitStack() as stack:
+        address = place = nodes.folder / kind
+        if kind == "postgres":
+            address = stack.enter_context(contextlib.closing(started(DurablePostgresServer))).url
+            nodes.file(kind, address)
+        words = "restore", "-", "--into", f"{kind}:{place}"
+        assert b"1 artifacts were skipped" in run(nodes, "new", *words, stdin=data).stdout
+        assert b" 0 restored" in run(nodes, "new", *words, stdin=data).stdout
+        with {"sqlite": SqlitePool, "filesystem": FilesystemPool, "postgres": PostgresPool}[kind](
+            address
+        ) as pool:
+            assert laila.remember(manifest, pool=pool).data == [0, "own"]
+            assert laila.remember(["counter", "counter@evolution=0"], pool=pool).data == [1, 0]
+    assert not (nodes.folder / "new").exists()
+
+
 def test_a_lost_cluster_is_restored_under_a_new_secret(nodes: Nodes, tmp_path: Path) -> None:
     cluster = [nodes.node(name, "--replicas", f"store={tmp_path / name}").start() for name in "abc"]
     replicas = [f"laila://{node.ready().address}/store" for node in cluster]
     plan = create_maif("planner")
-    with open_store(nodes, ",".join(replicas)) as store:
+    with open_store(nodes, ",".join(replicas)) as store, open_pool(nodes, ",".join(replicas)) as pool:
         store.save("plan", plan)
-        store.entries.write("entry:key", [b"value"])
+        pool["key"] = "value"
     cluster[0].kill()
     backup = run(nodes, ",".join(replicas), "backup", "-", "--json")
     nodes.close()
@@ -141,5 +171,5 @@ def test_a_lost_cluster_is_restored_under_a_new_secret(nodes: Nodes, tmp_path: P
         node.start()
     two = ",".join(replicas[:2])
     run(nodes, two, "restore", "-", "--trust", json.loads(backup.stderr)["signer"], stdin=backup.stdout)
-    with open_store(nodes, two) as store:
-        assert (store.load("plan").digest, store.entries.names()) == (plan.digest, ["entry:key"])
+    with open_store(nodes, two) as store, open_pool(nodes, two) as pool:
+        assert (store.load("plan").digest, pool["key"]) == (plan.digest, "value")

@@ -20,9 +20,8 @@ from laila.common.secret import new_secret
 from laila.common.system import format_file
 from laila.errors import LailaError, StorageError
 from laila.maif import create_maif
-from laila.pools import FilesystemPool, MemoryPool
+from laila.pools import FilesystemPool
 from laila.stores.shared import certificate_file
-from tests.stores.replicated.timing import override_timeouts
 
 
 @dataclass(frozen=True)
@@ -37,8 +36,8 @@ class Kind:
 KINDS = {
     "replica": Kind(
         ".laila/format",
-        "replica 2",
-        lambda path: ReplicatedStore([path], background=False, timeout=5),
+        "replica 3",
+        lambda path: ReplicatedStore([path], timeout=5),
         lambda store: store.save("a", create_maif("writer")),
         lambda store: store.load("a"),
     ),
@@ -89,9 +88,7 @@ def unchanged(path: Path) -> Iterator[None]:
     assert contents() == before
 
 
-def test_a_directory_of_an_earlier_build_is_read_and_gets_its_format_at_a_write(
-    kind: Kind, path: Path
-) -> None:
+def test_a_directory_that_states_no_format_is_read_and_gets_one_at_a_write(kind: Kind, path: Path) -> None:
     assert (path / kind.file).read_text() == f"{kind.format}\n"
     (path / kind.file).unlink()
     with kind.open(path) as opened:
@@ -129,12 +126,7 @@ def test_a_full_disk_is_used_without_the_file(
     (path / kind.file).unlink()
     monkeypatch.setattr(format_file, "replace_durably", full)
     with kind.open(path) as opened:
-        if kind.format.endswith(" 1"):
-            kind.write(opened)
-        else:  # a missing file means format 1, so a later one must be written
-            assert kind.read(opened) is not None
-            with pytest.raises(LailaError, match="ENOSPC"):
-                kind.write(opened)
+        kind.write(opened)
 
 
 def test_a_replica_adopts_a_shared_store_but_a_shared_store_would_overlook_the_log(tmp_path: Path) -> None:
@@ -163,26 +155,12 @@ def test_a_reader_writes_no_format_and_can_read_that_of_a_writer_with_a_strict_u
 
 def test_commands_refuse_an_unknown_format(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     KINDS["replica"].open(path := tmp_path / "data").close()
-    (path / ".laila/format").write_text("replica 3")
+    (path / ".laila/format").write_text("replica 4")
     with unchanged(path):
-        assert main(["replicas", "detach", "--copy", str(path)]) == 2
+        assert main(["replicas", "status", "--replica", str(path)]) == 2
         assert "has an unknown format" in capsys.readouterr().err
         with pytest.raises(StorageError, match="has an unknown format"):
             certificate_file.renew(path, [new_secret(), new_secret()])
-
-
-def test_a_replica_in_a_pool_states_its_format(monkeypatch: pytest.MonkeyPatch) -> None:
-    override_timeouts(monkeypatch, identity_cache=0.0)
-    pool, key = MemoryPool(), "replica/store/format"
-    with ReplicatedStore([pool], background=False, timeout=5) as store:
-        store.save("a", create_maif("writer"))
-        assert pool.get(key) == Encoded(b"replica 1")
-        pool.delete(key)
-        assert store.load("a").sequence == 1
-        pool.put(key, Encoded(b"replica 2"))
-        for call in (lambda: store.load("a"), lambda: ReplicatedStore([pool], timeout=5)):
-            with pytest.raises(LailaError, match="has an unknown format"):
-                call()
 
 
 def test_a_format_file_with_an_unreadable_block_names_the_way_out(

@@ -22,7 +22,6 @@ from laila.locks.kubernetes_gateway import KubernetesAddress
 from laila.node import settings
 from laila.peering.transport.identity import Identity
 from laila.pools import FilesystemPool, SqlitePool
-from laila.stores.replicated.storage import clones
 from tests.support.homeless import lose_home
 
 HOST = SimpleNamespace(known_hosts="", key="~/key")
@@ -30,7 +29,6 @@ REFUSED: dict[str, tuple[Callable[[], object], str]] = {
     "identity": (default_identity, "set LAILA_STATE_DIR"),
     "cache": (lambda: SharedArtifactStore("shared"), "XDG_CACHE_HOME"),
     "replica": (lambda: ReplicatedStore(["~/replica"]), "without ~"),
-    "clone": (lambda: clones.detach("~no-such-user/copy"), "without ~"),
     "setting": (lambda: settings.path("~/state", Path()), "without ~"),
     "lab": (run_registry.home, "set LAILA_LAB_HOME"),
     "known-hosts": (lambda: connection.known_hosts(HOST), "known_hosts without ~"),

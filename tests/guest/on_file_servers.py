@@ -22,19 +22,18 @@ from typing import Any
 
 import pytest
 
+from laila import ReplicatedStore
 from laila.codec import decode, encode
 from laila.common.concurrency import wait_until
 from laila.common.system.mounts import mount_of
 from laila.common.system.revalidation import list_current, read_current, revalidate
-from laila.errors import LockTimeout, UnsafeVolume
+from laila.errors import LailaError, LockTimeout, UnsafeVolume
 from laila.locks import connect
 from laila.pools import FilesystemPool, SqlitePool
 from laila.selfcheck.file_server.session import SERVER_KINDS
 from laila.stores.agents import DistributedAgent
-from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from laila.stores.shared import SharedArtifactStore
 from tests.guest.machines import TIMEOUT, Client, Machines
-from tests.stores.replicated.versions import IDENTITY, ME, Author, put, trust_of
 
 SECRET = "0123456789abcdef" * 4
 ADDED = [f"added{number}" for number in range(8)]
@@ -369,38 +368,27 @@ def test_agents_see_what_they_have_looked_for(clients: tuple[Client, Client], pl
     assert len(first(agent, place, "a", "get_active_agents")) == 1
 
 
-def replica(place: Path) -> DirectoryReplica:
-    if "replica" not in KEPT:
-        KEPT["replica"] = DirectoryReplica(place, trust_of(ME))
-    return KEPT["replica"]
+def add_to_replica(place: Path, text: str) -> list[str]:
+    with ReplicatedStore([place], secret=SECRET) as store:
+        with store.edit("doc", create=True) as artifact:
+            artifact.add_text(text)
+        return store.load("doc").texts
 
 
-def begin_replica(place: Path) -> None:
-    replica(place).set_identity(IDENTITY)
-
-
-def vote(place: Path, sequence: int, gone: bool) -> None:
-    replica(place).adopt_promises({"doc": sequence})
-    put(replica(place), Author(ME, trust_of(ME)).version("doc", sequence, gone=gone))
-
-
-def state(place: Path) -> tuple[Any, Any]:
-    (found,) = replica(place).stat(["doc"], 0)
-    return found and found.tag.sequence, replica(place).promises("", 10)
-
-
-def test_two_machines_serve_one_replica(
+def test_a_replica_belongs_to_one_machine(
     machines: Machines, clients: tuple[Client, Client], place: Path
 ) -> None:
+    first, second = clients
     if machines.kind == "smb":
-        with pytest.raises(UnsafeVolume, match="SMB"):
-            clients[0](begin_replica, place)
+        with pytest.raises(LailaError, match="SMB"):
+            first(add_to_replica, place, "never")
         return
-    clients[0](begin_replica, place)
-    assert clients[1](state, place) == (None, [])
-    for sequence in range(1, 7):
-        clients[sequence % 2 - 1](vote, place, sequence, sequence == 3)
-        assert [client(state, place) for client in clients] == [(sequence, [("doc", sequence)])] * 2
+    first(add_to_replica, place, "one")
+    with pytest.raises(LailaError, match="only one host may use a replica"):
+        second(add_to_replica, place, "never")
+    first(add_to_replica, place, "two")
+    second(os.unlink, place / ".laila/host")
+    assert second(add_to_replica, place, "three") == ["one", "two", "three"]
 
 
 # -- nodes

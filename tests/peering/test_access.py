@@ -7,8 +7,6 @@ import pytest
 from laila import Policy
 from laila.errors import AccessDenied, BadConfig, UnknownPeer
 from laila.peering.peer import Peer
-from laila.stores.replicated.members.replica_addresses import _node_named
-from laila.stores.replicated.model.timeouts import DEFAULT_TIMEOUTS
 from tests.support.waiting import wait_until
 
 
@@ -41,12 +39,6 @@ def test_calls_to_a_name_go_only_to_allowed_ids() -> None:
             server.communication.peers.named("store")
         connect(owner, server)
         assert server.communication.peers.named("store").global_id == owner.global_id
-
-
-def test_a_namesake_does_not_replace_the_nodes_own_replica() -> None:
-    with Policy(name="n1") as server, Policy(name="n1") as other:
-        connect(other, server)
-        assert not isinstance(_node_named(server, "n1", DEFAULT_TIMEOUTS), Peer)
 
 
 def test_the_allowed_nodes_of_a_listener_apply_to_relayed_calls() -> None:

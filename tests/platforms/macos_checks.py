@@ -12,8 +12,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,12 +19,12 @@ import numpy as np
 import pytest
 
 import laila
-from laila.artifacts import Artifact, TrustSet, input_buffer
+from laila.artifacts import Artifact, input_buffer
 from laila.artifacts.file_writer import FileOutput
 from laila.common import buffers
 from laila.common.system import durable_files
 from laila.common.system.mounts import mount_of
-from laila.errors import BadName, Denied, LabError, LailaError, StorageError
+from laila.errors import BadName, Denied, LabError, StorageError
 from laila.lab import drivers
 from laila.lab.process_id import ProcessId
 from laila.locks import leases
@@ -34,8 +32,6 @@ from laila.macros.defaults import DefaultPolicy
 from laila.maif import create_maif
 from laila.pools import FilesystemPool, SqlitePool
 from laila.selfcheck.topologies import replicated
-from laila.stores.replicated.storage.directory_layout import DirectoryLayout, Stripes
-from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from laila.stores.shared.rollback_guard import HighWaterMark, RollbackGuard
 from laila.volumecheck.probe_directory import open_volume
 from tests.peering.support import SECRET, node
@@ -217,8 +213,9 @@ def test_a_volume_is_checked_with_a_node(daemon: Running) -> None:
         open_volume(str(volume / "link"), [volume])
 
 
-def test_a_replicated_store_has_directories_and_a_node(daemon: Running, tmp_path: Path) -> None:
-    replicas = [tmp_path / "one", tmp_path / "two", f"laila://{daemon.address}/store"]
+@pytest.mark.parametrize("kind", ["directories", "node"])
+def test_a_replicated_store_works(daemon: Running, tmp_path: Path, kind: str) -> None:
+    replicas = [f"laila://{daemon.address}/store"] if kind == "node" else [tmp_path / name for name in "abc"]
     with laila.ReplicatedStore(replicas, secret=SECRET) as store:
         for name, size in (("Small", 0), ("large", LARGE)):
             store.save(name, artifact(name, name, size))
@@ -227,25 +224,15 @@ def test_a_replicated_store_has_directories_and_a_node(daemon: Running, tmp_path
 
 
 def test_replicas_keep_a_name_from_one_that_differs_only_in_case(tmp_path: Path) -> None:
+    """Only one of them can be published as a file, but the table has both."""
     with laila.ReplicatedStore([tmp_path / name for name in "abc"], secret=SECRET) as store:
-        store.save("model", artifact("a", "first"))
-        with pytest.raises(LailaError, match="ignores case"):
-            store.save("Model", artifact("a", "second"))
-        with pytest.raises(LailaError, match="ignores case"):
-            store.load("Model")
-        store.repair()
-        assert (store.names(), text_of(store.load("model"))) == (["model"], "first")
-    assert list(tmp_path.glob("*/.laila/quarantine/*")) == []
-
-
-def test_a_replica_never_takes_two_such_names_at_once(tmp_path: Path) -> None:
-    layout = DirectoryLayout(tmp_path)
-    layout.make_metadata_dirs()
-    with closing(Stripes(layout)) as stripes, stripes.name("Model"), ThreadPoolExecutor(1) as other:
-        error = other.submit(lambda: stripes.name("MODEL", 0).__enter__()).exception()
-    assert isinstance(error, StorageError)
-    with closing(DirectoryReplica(tmp_path, TrustSet(secret=SECRET), logs=True)) as replica:
-        assert not replica._log.appends
+        for size in (0, LARGE):
+            for name in ("model", "Model"):
+                store.save(name, artifact("a", name, size))
+            store.admin.scrub()
+            assert [text_of(store.load(name)) for name in store.names()] == ["Model", "model"]
+        store.forget("Model")
+        assert (store.names(), text_of(store.load("model"))) == (["model"], "model")
 
 
 def test_a_shared_store_keeps_a_name_from_one_that_differs_only_in_case(tmp_path: Path) -> None:

@@ -23,9 +23,7 @@ from laila.locks.flock import FlockHold
 from laila.maif import load_maif
 from laila.pools import FilesystemPool
 from laila.stores.agents import DistributedAgent
-from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from laila.stores.shared import SharedArtifactStore
-from tests.stores.replicated.versions import IDENTITY, ME, Author, put, trust_of
 from tests.support.effort import THOROUGH
 from tests.support.system_calls import Stopped
 
@@ -182,40 +180,6 @@ def conditional_removal(root: Path, opened: Open) -> Race:
     )
 
 
-def _replicas(root: Path, opened: Open) -> list[DirectoryReplica]:
-    replicas = [opened(contextlib.closing(DirectoryReplica(root / "shared", trust_of(ME)))) for _ in range(3)]
-    replicas[0].set_identity(IDENTITY)
-    return replicas
-
-
-def replica_put(root: Path, opened: Open) -> Race:
-    (late, successor, reader), author = _replicas(root, opened), Author(ME, trust_of(ME))
-    put(late, author.version("doc", 1))
-    tombstone, newest = author.version("doc", 2, gone=True), author.version("doc", 3)
-    return Race(
-        lambda: put(late, tombstone),
-        lambda: put(successor, newest),
-        lambda: reader.stat(["doc"], 0),
-        *_only(newest),
-    )
-
-
-def _only(newest: Any) -> tuple[list[Any], Any]:
-    return [[newest.info]], [newest.info]
-
-
-def replica_promise(root: Path, opened: Open) -> Race:
-    late, successor, reader = _replicas(root, opened)
-    late.promise({"doc": 1}, 0)
-    return Race(
-        lambda: late.promise({"doc": 2}, 0),
-        lambda: successor.promise({"doc": 3}, 0),
-        lambda: reader.promises("", 10),
-        [[("doc", 3)]],
-        [("doc", 3)],
-    )
-
-
 @pytest.fixture(autouse=True)
 def network_volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Every directory looks like a network volume, and no holder notices that it has lost its lock."""
@@ -229,10 +193,7 @@ def network_volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[
     volume_verdict._warned.discard(mount.identity)
 
 
-RACES = (
-    addition, creation, removal, locked_block, registration, swap, swap_and_put, conditional_removal, replica_put,
-    replica_promise,
-)  # fmt: skip
+RACES = addition, creation, removal, locked_block, registration, swap, swap_and_put, conditional_removal
 
 
 @pytest.mark.parametrize("prepare", RACES)

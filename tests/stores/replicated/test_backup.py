@@ -42,7 +42,9 @@ class Program:
 
     def restore(self, backup: bytes | VerifiedBackup, *options: Any) -> RestoreReport:
         backup = verified(backup) if isinstance(backup, bytes) else backup
-        return restore_backup(self.store._client(), backup, TrustSet(secret=self.secret), self.secret, *options)
+        return restore_backup(
+            self.store._client(), backup, TrustSet(secret=self.secret), self.secret, *options
+        )
 
 
 Open = Callable[..., Program]
@@ -131,13 +133,19 @@ def assert_paxos_entries(pool: Pool) -> None:
 def test_a_backup_is_one_revision_although_the_store_changes(tmp_path: Path, opened: Open) -> None:
     def advance(*_: object) -> None:
         step = next(steps)
-        leaves = {"named": laila.constant(step, nickname="step"), "large": laila.constant([step, bytes(100_000)])}
+        leaves = {
+            "named": laila.constant(step, nickname="step"),
+            "large": laila.constant([step, bytes(100_000)]),
+        }
         laila.Manifest(leaves, nickname="checkpoint").memorize(pool=writer.pool).wait()
         writer.store.save("plan", artifact(str(step)))
         writer.pool.delete(f"filler{step}")
 
     with Cluster(tmp_path) as cluster:
-        writer, reader = (Program(cluster.start().store(), cluster.secret), Program(cluster.store(), cluster.secret))
+        writer, reader = (
+            Program(cluster.start().store(), cluster.secret),
+            Program(cluster.store(), cluster.secret),
+        )
         steps = iter(range(1000))
         writer.pool.put_many([(f"filler{n}", laila.constant(bytes(60_000)).record) for n in range(80)])
         advance()
@@ -161,7 +169,11 @@ def test_every_truncation_and_every_changed_byte_is_refused(old: Program) -> Non
 
 def test_text_that_a_trusted_program_has_saved_is_no_summary(old: Program, tmp_path: Path) -> None:
     start = b"laila backup 1\n"
-    summary = {"store": "any", "signer": old.store.load("plan").signer, "sha256": hashlib.sha256(start).hexdigest()}
+    summary = {
+        "store": "any",
+        "signer": old.store.load("plan").signer,
+        "sha256": hashlib.sha256(start).hexdigest(),
+    }
     old.store.save("backup", artifact(json.dumps(summary)))
     file = (tmp_path / "old0/backup.maif").read_bytes()
     with pytest.raises(Corrupt):
@@ -221,7 +233,9 @@ def test_the_histories_of_a_variable_are_merged(opened: Open, on_conflict: Any, 
     assert new.pool.count() == 0
 
 
-def test_a_write_during_the_restore_stays(old: Program, opened: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_write_during_the_restore_stays(
+    old: Program, opened: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def write(*_: object) -> None:
         new.pool["key"] = "newer"
         new.store.save("plan", artifact("newer"))
@@ -232,7 +246,9 @@ def test_a_write_during_the_restore_stays(old: Program, opened: Open, monkeypatc
     assert (new.store.load("plan").texts, new.pool["key"]) == (["newer"], "newer")
 
 
-def test_a_program_of_the_lost_store_stays_out_of_the_new_one(old: Program, opened: Open, tmp_path: Path) -> None:
+def test_a_program_of_the_lost_store_stays_out_of_the_new_one(
+    old: Program, opened: Open, tmp_path: Path
+) -> None:
     data = old.dump()
     shutil.rmtree(tmp_path / "old0")
     opened("old").restore(data)

@@ -77,7 +77,11 @@ def test_a_directory_that_was_away_catches_up(store: ReplicatedStore, places: li
 
 def test_a_minority_neither_reads_nor_writes(store: ReplicatedStore, places: list[Path]) -> None:
     with away(*places[1:]):
-        for call in (store.names, lambda: store.save("plan", artifact("two")), lambda: ReplicatedStore(places)):
+        for call in (
+            store.names,
+            lambda: store.save("plan", artifact("two")),
+            lambda: ReplicatedStore(places),
+        ):
             with pytest.raises(QuorumLost) as lost:
                 call()
             assert (set(lost.value.reasons), lost.value.executed) == (set(map(str, places[1:])), "no")
@@ -101,7 +105,9 @@ def cut_table(place: Path) -> None:
     [wipe, cut_table, lambda place: shutil.rmtree(place / ".laila/log")],
     ids=["blank", "table", "log"],
 )
-def test_members_that_lose_their_data_in_turn_are_rebuilt(places: list[Path], fault: Callable[[Path], None]) -> None:
+def test_members_that_lose_their_data_in_turn_are_rebuilt(
+    places: list[Path], fault: Callable[[Path], None]
+) -> None:
     with ReplicatedStore(places) as store:
         store.save("plan", artifact("one", LARGE))
         ids = {member.id for member in store.admin.members()}
@@ -122,7 +128,9 @@ def test_a_disk_that_is_exchanged_while_a_program_runs_is_rebuilt(
         assert_whole(store, places, place.name)
 
 
-def test_a_blank_disk_does_not_make_a_stale_one_a_majority(store: ReplicatedStore, places: list[Path]) -> None:
+def test_a_blank_disk_does_not_make_a_stale_one_a_majority(
+    store: ReplicatedStore, places: list[Path]
+) -> None:
     with away(places[0]):
         store.save("plan", artifact("two"))
     store.close()
@@ -137,7 +145,9 @@ def test_damaged_values_are_repaired_by_reads_and_scrubs(store: ReplicatedStore,
     store.save("large", artifact("large", LARGE))
     damage(places[0] / "plan.maif")
     (places[1] / "plan.maif").unlink()
-    found = [(row["exists"], row["valid"]) for row in map(store.verify_replicas("plan").get, map(str, places))]
+    found = [
+        (row["exists"], row["valid"]) for row in map(store.verify_replicas("plan").get, map(str, places))
+    ]
     assert found == [(True, False), (False, False), (True, True)]
     for place in places:
         damage(place / "large.maif")
@@ -174,7 +184,9 @@ def test_one_rolled_back_directory_loses_nothing(store: ReplicatedStore, places:
         assert_whole(store, places, place.name)
 
 
-def test_a_rollback_of_all_is_refused_until_it_is_accepted(store: ReplicatedStore, places: list[Path]) -> None:
+def test_a_rollback_of_all_is_refused_until_it_is_accepted(
+    store: ReplicatedStore, places: list[Path]
+) -> None:
     for place in places:
         shutil.copytree(place, f"{place}-snapshot")
     for number in range(10):
@@ -244,7 +256,9 @@ def test_directories_may_move(store: ReplicatedStore, places: list[Path], across
         assert_whole(store, moved, "two")
 
 
-def test_the_membership_counts_and_not_the_list(store: ReplicatedStore, places: list[Path], tmp_path: Path) -> None:
+def test_the_membership_counts_and_not_the_list(
+    store: ReplicatedStore, places: list[Path], tmp_path: Path
+) -> None:
     with ReplicatedStore(places[:1]) as one:
         one.save("plan", artifact("two"))
     (tmp_path / "d").mkdir()
@@ -253,7 +267,9 @@ def test_the_membership_counts_and_not_the_list(store: ReplicatedStore, places: 
     assert_whole(store, places, "two")
 
 
-def test_members_change_under_a_running_program(store: ReplicatedStore, places: list[Path], tmp_path: Path) -> None:
+def test_members_change_under_a_running_program(
+    store: ReplicatedStore, places: list[Path], tmp_path: Path
+) -> None:
     new = [tmp_path / name for name in "def"]
     with ReplicatedStore(places) as operator:
         for wanted in ([*places, new[0]], new[:1], [places[0], *new], new):  # a former member returns
@@ -348,6 +364,8 @@ print(at)
 
 
 @pytest.mark.real
-@pytest.mark.parametrize(("task", "step"), [("create", 17), ("save", 3), ("members", 7)])
-def test_a_program_that_dies_at_any_write_leaves_a_store_that_works(tmp_path: Path, task: str, step: int) -> None:
+@pytest.mark.parametrize(("task", "step"), [("create", 31), ("save", 5), ("members", 23)])
+def test_a_program_that_dies_at_any_write_leaves_a_store_that_works(
+    tmp_path: Path, task: str, step: int
+) -> None:
     assert int(run(KILLED, tmp_path, task, amount(step, 1))) > 2 * step

@@ -36,7 +36,9 @@ def test_one_claim_wins_across_the_rebuild_of_the_leader(cluster: Cluster) -> No
 
     def claim(pool: ReplicatedPool, key: str, who: str) -> bool:
         with contextlib.suppress(ConditionFailed):
-            return bool(laila.memorize(constant((who, bytes(10_000)), nickname=key), pool=pool, if_absent=True).data)
+            return bool(
+                laila.memorize(constant((who, bytes(10_000)), nickname=key), pool=pool, if_absent=True).data
+            )
         return False
 
     second, keys = cluster.start().pool(), [f"job{number}" for number in range(8)]
@@ -139,11 +141,15 @@ def disk_use(directory: Path) -> int:
     return total
 
 
-@pytest.mark.parametrize("keys", [2000, pytest.param(200_000, marks=[pytest.mark.thorough, pytest.mark.long])])
+@pytest.mark.parametrize(
+    "keys", [2000, pytest.param(200_000, marks=[pytest.mark.thorough, pytest.mark.long])]
+)
 def test_the_disks_follow_the_live_data(cluster: Cluster, keys: int) -> None:
     nodes = list(map(cluster.node, "abc"))
     for node in nodes:
-        node.program = laila_with({f"laila.replication.timeouts.{name}": 0.1 for name in ("HISTORY", "CHECKPOINT")})
+        node.program = laila_with(
+            {f"laila.replication.timeouts.{name}": 0.1 for name in ("HISTORY", "CHECKPOINT")}
+        )
     pool = cluster.start(nodes).pool()
     pool["live"] = "kept"
     for start in range(0, keys, 250):

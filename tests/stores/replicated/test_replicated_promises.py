@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 import pytest
@@ -16,7 +17,7 @@ import pytest
 import laila
 from laila import Manifest, constant, variable
 from laila.common.keyring import Role
-from laila.errors import AccessDenied, BadValue, ConditionFailed, LailaError, Unreachable
+from laila.errors import AccessDenied, BadValue, ConditionFailed, HistoryCompacted, LailaError, Unreachable
 from laila.peering.memory_api import MemoryApi
 from laila.peering.transport.authorities import credential
 from laila.pools import ReplicatedPool
@@ -27,6 +28,7 @@ from laila.replication.member.requests import ROLES
 from tests.stores.replicated.support import Cluster, artifact, url
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
+from tests.test_other_processes import in_child
 
 pytestmark = pytest.mark.real
 
@@ -85,7 +87,7 @@ def repeating(work: Callable[[int], object]) -> Iterator[list[int]]:
 
 
 def checkpoint(value: object) -> Manifest:
-    leaves = {"named": constant(value, nickname="weights"), "unnamed": constant(value)}
+    leaves = {name: constant(value, nickname=name) for name in ("weights", "step")}
     return Manifest(leaves, nickname="checkpoint")
 
 
@@ -102,7 +104,7 @@ def test_racing_writers_neither_break_a_manifest_nor_leak(cluster: Cluster, pool
     stored = Manifest(laila.remember("checkpoint", pool=pool).data)
     assert len(set(stored.remember(pool=pool).data)) == 1
     assert pool.count() == rows
-    laila.forget(checkpoint(0), pool=pool, missing_ok=True).wait()
+    laila.forget(laila.remember("checkpoint", pool=pool).result, pool=pool).wait()
     assert pool.keys(include_index=True) == []
 
 
@@ -144,7 +146,9 @@ def test_a_watch_gets_every_change_in_order(api: MemoryApi, pool: ReplicatedPool
             (laila.forget if value is None else laila.memorize)(entry, pool=pool).wait()
         laila.memorize(constant("expires", nickname="k", ttl=0.05), pool=pool).wait()
     changes = seen.result()
-    assert [(one.data, one.removed) for one in changes] == [(one, one is None) for one in (*values, "expires", None)]
+    assert [(one.data, one.removed) for one in changes] == [
+        (one, one is None) for one in (*values, "expires", None)
+    ]
     versions = [int(one.version) for one in changes]
     assert versions == sorted(set(versions))
     assert [one.version for one in api.watch("k", after=changes[-3].version, timeout=0)] == [
@@ -152,10 +156,20 @@ def test_a_watch_gets_every_change_in_order(api: MemoryApi, pool: ReplicatedPool
     ]
 
 
-def test_a_watch_whose_history_is_gone_says_so(api: MemoryApi) -> None:
-    api.memorize(constant(1, nickname="k")).wait()
-    with pytest.raises(laila.errors.HistoryCompacted):
-        next(api.watch("k", after="1", timeout=0))
+def test_a_watch_whose_history_is_gone_says_so(cluster: Cluster, pool: ReplicatedPool) -> None:
+    def is_compacted(api: MemoryApi) -> bool:
+        try:
+            assert next(api.watch("k", after=first, timeout=0)).data == "second"
+        except HistoryCompacted:
+            return True
+        return False
+
+    pool["k"] = "first"
+    first = pool.get_versioned("k")[1]
+    pool["k"], pool["k"] = "second", "third"
+    pool.admin.recover()  # it skips more revisions than the history has
+    for way in ("direct", "node"):
+        wait_until(partial(is_compacted, through(cluster, way)))
 
 
 def test_idle_waits_send_no_requests(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -197,12 +211,18 @@ def test_a_clients_clock_deletes_nothing(
     assert through(cluster, "node").remember(["before", "during"]).data == [1, 2]
 
 
-def test_expiry_leaves_no_rows(cluster: Cluster, pool: ReplicatedPool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("laila.replication.timeouts.HISTORY", 0.05)  # for which an index outlasts its versions
+def test_expiry_leaves_no_rows(
+    cluster: Cluster, pool: ReplicatedPool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        "laila.replication.timeouts.HISTORY", 0.05
+    )  # for which an index outlasts its versions
     first = variable(0, nickname="v", ttl=0.05)
     by_id = constant("by id", ttl=0.05)
     manifest = Manifest({"leaves": [first.reference, by_id.global_id, constant("own", ttl=0.05)]})
-    laila.memorize([first, by_id, manifest, first.evolve(1), constant("marker", nickname="marker", ttl=0.1)], pool=pool).wait()
+    laila.memorize(
+        [first, by_id, manifest, first.evolve(1), constant("marker", nickname="marker", ttl=0.1)], pool=pool
+    ).wait()
     wait_until(lambda: not laila.exists("marker", pool=pool).data)
     assert laila.exists(["v", "v@evolution=1"], pool=pool).data == [False, False]
     assert laila.remember(manifest, pool=pool).data == [0, "by id", "own"]
@@ -236,7 +256,9 @@ def test_a_large_write_and_small_ones_of_the_same_name_do_not_starve(cluster: Cl
         wait_until(lambda: len(done) > count)
 
 
-def test_a_client_that_reaches_only_a_follower_is_relayed(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_that_reaches_only_a_follower_is_relayed(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def peer(links: Links, address: str) -> Any:
         if address != url(follower):
             raise Unreachable("there is no route")
@@ -254,13 +276,20 @@ def test_a_client_that_reaches_only_a_follower_is_relayed(cluster: Cluster, monk
 
 
 def test_a_pool_uses_the_active_policy(cluster: Cluster) -> None:
-    before, oldest, active = laila.get_active_policy(), cluster.policy(), cluster.policy()
+    before, oldest, active = laila.active_policy, cluster.policy(), cluster.policy()
     laila.activate_policy(active)
     try:
         cluster.pool(policy=None)["k"] = 1
     finally:
         laila.activate_policy(before)
     assert (len(before.peers), len(oldest.peers), len(active.peers) > 0) == (0, 0, True)
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_a_forked_child_opens_its_own_links(pool: ReplicatedPool) -> None:
+    pool["k"] = "parent"
+    in_child(lambda: pool.put("k", constant([pool["k"], "child"]).record))
+    assert pool["k"] == ["parent", "child"]
 
 
 def test_credentials_limit_what_a_program_may_do(cluster: Cluster) -> None:
@@ -300,23 +329,34 @@ def test_malformed_requests_harm_nobody(cluster: Cluster, pool: ReplicatedPool) 
     junk = [None, -1, 1 << 63, float("nan"), "x", b"", b"x" * 32, (b"ek",), ((),), {1: 2}]
     requests: list[Any] = [None, 1, (), ("get",), ((),), ("unknown", ""), ("get", 1)]
     for name in (name for name, role in ROLES.items() if role < Role.NODE and name != "changes"):
-        requests += [(name, "", *[value] * count) for value in junk for count in (1, 2, 3, 6)]
-    requests += [("upload", "", b"id", b"x" * 32, one, 0, two, True) for one in junk for two in junk]
+        requests += [
+            (name, "", *[value] * count) for value, count in zip(junk * 2, itertools.cycle((1, 2, 3)))
+        ]
+    requests += [
+        ("upload", "", b"id", b"x" * 32, one, 0, two, True)
+        for one, two in zip(junk * 2, [*junk, *[b"x"] * len(junk)], strict=True)
+    ]
     requests += [("download", "", b"x" * 32, one, one) for one in junk]
-    requests += [("next_change", "", (b"ek",), one) for one in junk] + [("changes", "", one, False) for one in junk]
+    requests += [("next_change", "", (b"ek",), one) for one in junk] + [
+        ("changes", "", one, False) for one in junk
+    ]
     requests += [("check", "", b"ek", one) for one in junk] + [("spread", "", b"x" * 32, one) for one in junk]
     operations = [*junk, *([(code, one, one)] for code in Operation for one in junk)]
-    operations += [[(Operation.IF_REVISION, b"ek", (1 << 64) - 1)], [(Operation.PUT, b"/../x.maif", *[None] * 8)]]
+    operations += [
+        [(Operation.IF_REVISION, b"ek", (1 << 64) - 1)],
+        [(Operation.PUT, b"/../x.maif", *[None] * 8)],
+    ]
     seen = pool._client.seen
     requests += [("write", "", (os.urandom(16), 1, 1, seen, pack(one), ()), (), True) for one in operations]
     requests += [("write", "", (b"s", one, one, one, pack([]), ()), (), True) for one in junk]
-    for request in requests:
+
+    def send(address: str, request: Any) -> None:
+        with contextlib.suppress(LailaError):
+            links.call(address, request, 60)
+
+    with ThreadPoolExecutor(16) as threads:  # some wait for a revision that never comes
         for node in (leader, follower):
-            with contextlib.suppress(LailaError):
-                if request and request != 1 and request[0] == "open_snapshot":
-                    links.call(url(node), ("close_snapshot", "", links.call(url(node), request, 60)[0]), 60)
-                else:
-                    links.call(url(node), request, 60)
+            list(threads.map(send, itertools.repeat(url(node)), requests))
     with pytest.raises(BadValue):
         links.peer(url(leader)).invoke("replica/store", {}, [b"\xc1"]).wait()
     assert (pool["k"], pool.admin.compare()["ok"], terms()) == ("kept", True, before)

@@ -55,7 +55,9 @@ def test_everything_about_one_name(store: ReplicatedStore, places: list[Path]) -
         store.save("plan", plan)
 
 
-def test_a_large_version_passes_through_a_file(store: ReplicatedStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_version_passes_through_a_file(
+    store: ReplicatedStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(rows, "IN_MEMORY", 100_000)
     large = artifact("large", os.urandom(350_000))
     store.save("large", large)
@@ -73,7 +75,11 @@ def test_invalid_arguments_create_nothing(tmp_path: Path, places: list[Path]) ->
         ([3], {}, "not the location of a replica"),
         (["node1:7400"], {}, "looks like a node's address"),
         ([node], {}, "needs the cluster's secret"),
-        ([node, "laila://127.0.0.1:2/store", places[0]], {"secret": OLD_SECRET}, "all nodes or all directories"),
+        (
+            [node, "laila://127.0.0.1:2/store", places[0]],
+            {"secret": OLD_SECRET},
+            "all nodes or all directories",
+        ),
         (["laila:///store"], {"secret": OLD_SECRET}, "not a replica's address"),
         (places, {"timeout": 0}, "timeout"),
         (places, {"timeout": "soon"}, "timeout"),
@@ -102,7 +108,12 @@ def test_a_closed_store_says_so(store: ReplicatedStore) -> None:
     loaded = store.load("plan")
     store.close()
     assert loaded.texts == ["one"]
-    for call in (lambda: store.load("plan"), store.names, lambda: store.admin, lambda: store.save("plan", loaded)):
+    for call in (
+        lambda: store.load("plan"),
+        store.names,
+        lambda: store.admin,
+        lambda: store.save("plan", loaded),
+    ):
         with pytest.raises(Closed):
             call()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -11,12 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from laila import ReplicatedStore
-from laila.artifacts import Artifact
 from laila.cli.main import main
-from laila.errors import MixedReplicas
-from laila.maif import create_maif
-from laila.pools import SqlitePool
 from laila.stores.shared import SharedArtifactStore
 from tests.stores.shared.child import run
 from tests.stores.shared.mounts import mounted
@@ -27,31 +21,6 @@ pytestmark = pytest.mark.real
 @pytest.fixture(autouse=True)
 def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LAILA_STATE_DIR", str(tmp_path / "state"))
-
-
-def artifact(text: str) -> Artifact:
-    made = create_maif("doc")
-    made.add_text(text)
-    return made
-
-
-def text(loaded: Artifact) -> str:
-    return str(loaded.get_content_list()[0]["text"])
-
-
-def test_one_command_makes_a_restored_backup_current_for_running_programs(tmp_path: Path) -> None:
-    places = [str(tmp_path / name) for name in "abc"]
-    with ReplicatedStore(places) as writer, ReplicatedStore(places) as reader:
-        writer.save("doc", artifact("one"))
-        assert writer.repair().ok
-        backups = [shutil.copytree(place, f"{place}-backup") for place in places]
-        writer.save("doc", artifact("two"))
-        assert writer.repair().ok
-        assert text(reader.load("doc")) == "two"
-        for place, backup in zip(places, backups, strict=True):
-            shutil.copy(f"{backup}/doc.maif", place)
-        assert main(["replicas", "restored", "--replica", ",".join(places)]) == 0
-        assert text(reader.load("doc")) == text(writer.load("doc")) == "one"
 
 
 BACKUP = """
@@ -66,7 +35,6 @@ subprocess.run(["mount", "--bind", f"{disk}-real", disk], check=True)
 places = [f"{disk}/a", f"{base}/b", f"{base}/c"]
 with ReplicatedStore(places) as store:
     store.save("doc", create_maif("doc"))
-    assert store.repair().ok
     shutil.copytree(places[0], backup)
 subprocess.run(["umount", disk], check=True)
 for listed in ([backup], [backup, *places[1:]]):
@@ -81,20 +49,6 @@ def test_a_copy_is_refused_while_the_disk_of_the_original_is_not_mounted(tmp_pat
     said = run(BACKUP, tmp_path / "ours", before=mounted(tmp_path / "ours")).splitlines()
     assert len(said) == 2
     assert all("backup is a copy of" in line and "is not mounted" in line for line in said), said
-
-
-def test_a_copied_pool_is_no_replica(tmp_path: Path) -> None:
-    paths = [tmp_path / f"{number}.db" for number in range(3)]
-    pools = [SqlitePool(path) for path in paths]
-    with ReplicatedStore(pools, background=False) as store:
-        store.save("doc", artifact("one"))
-        assert store.repair().ok
-    pools[0].close()
-    shutil.copy(paths[0], tmp_path / "copy.db")
-    with SqlitePool(tmp_path / "copy.db") as copy, pytest.raises(MixedReplicas, match="is a copy of"):
-        ReplicatedStore([copy, *pools[1:]], background=False)
-    for pool in pools[1:]:
-        pool.close()
 
 
 POOLS = """
@@ -152,29 +106,25 @@ EXCHANGED = """
 import os, subprocess, sys, time
 from laila import ReplicatedStore
 from laila.maif import create_maif
-from laila.pools import FilesystemPool, SqlitePool
 base = sys.argv[1]
 disks = [f"{base}/disk{number}" for number in range(3)]
 for disk in disks:
     os.mkdir(disk)
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "none", disk], check=True)
-kinds = {"directory": lambda d: f"{d}/store", "files": lambda d: FilesystemPool(f"{d}/pool"),
-         "sqlite": lambda d: SqlitePool(f"{d}/pool.db")}
-with ReplicatedStore([kinds[sys.argv[2]](disk) for disk in disks]) as store:
+with ReplicatedStore([f"{disk}/store" for disk in disks]) as store:
     store.save("doc", create_maif("doc"))
-    assert store.repair().ok
     subprocess.run(["umount", "-l", disks[0]], check=True)
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=5m", "none", disks[0]], check=True)
+    os.mkdir(f"{disks[0]}/store")
     end = time.monotonic() + 40
-    while [row["state"] for row in store.status()["replicas"]] != ["ok"] * 3:
-        assert time.monotonic() < end, store.status()
+    while [row["state"] for row in store.admin.status()["replicas"]] != ["ok"] * 3:
+        assert time.monotonic() < end, store.admin.status()
         time.sleep(0.1)
 """
 
 
-@pytest.mark.parametrize("kind", ["directory", "files", "sqlite"])
-def test_a_disk_that_is_exchanged_below_a_replica_is_rebuilt(tmp_path: Path, kind: str) -> None:
-    run(EXCHANGED, tmp_path / "ours", kind, before=mounted(tmp_path / "ours"))
+def test_a_disk_that_is_exchanged_below_a_replica_is_rebuilt(tmp_path: Path) -> None:
+    run(EXCHANGED, tmp_path / "ours", before=mounted(tmp_path / "ours"))
 
 
 LOGGED = """
@@ -222,7 +172,6 @@ from laila.maif import create_maif
 places = [f"{sys.argv[1]}/{name}" for name in "abc"]
 with ReplicatedStore(places) as store:
     store.save("doc", create_maif("doc"))
-    assert store.repair().ok
     store.load("doc")
 me = default_identity()
 del os.environ["LAILA_STATE_DIR"]

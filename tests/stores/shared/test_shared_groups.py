@@ -44,7 +44,7 @@ def work(uid):
     for pool in (FilesystemPool(f"{base}/pool"), SqlitePool(f"{base}/database/kept.sqlite")):
         with pool:
             pool["k"] = uid
-    with ReplicatedStore(places, identity=people[uid], trust=trust, state=f"{base}/cache-{uid}") as store:
+    with ReplicatedStore(places, identity=people[uid], trust=trust) as store:
         store.save("doc", artifact.copy())
 
 os.umask(int(sys.argv[2], 8))

@@ -238,7 +238,7 @@ assert os.listdir(disks[3]) == [], "something was written where the disk is to b
 mount(disks[3])
 with ReplicatedStore(places) as store, SharedArtifactStore(shared) as other:
     assert store.load("doc").sequence == 2
-    assert store.repair().ok
+    assert store.admin.compare()["ok"]
     assert other.load("doc").sequence == 1
 """
 
