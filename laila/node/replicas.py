@@ -102,9 +102,8 @@ class ServedReplica:
         policy.services.offer(SERVICE + self.name, self.service, role=Role.READ, inline=True)
         self._own = OWN
         # A peer should get QuorumLost rather than a timeout, even if its call first had to wait for a worker.
-        self.client = Client(
-            RemoteTransport([OWN], policy, secret, self.service), policy.limits.request_timeout / 6
-        )
+        self._transport = RemoteTransport([OWN], policy, secret, self.service)
+        self.client = Client(self._transport, policy.limits.request_timeout / 6)
         self.admin = Admin(self.client)
         self.initial_members: Callable[[], Sequence[ListenAddress]] | None = None
         self._blank_reason = ""
@@ -135,6 +134,11 @@ class ServedReplica:
         if status["state"] == BLANK:
             reason = self._blank_reason or ("its store is being created" if self.initial_members else "")
             return f"replica {self.name} is blank, and {reason}" if reason else None
+        if newer := self._transport.newer_store():  # with a quorum each, both would serve one address
+            return (
+                f"replica {self.name} belongs to an earlier store than {newer}; delete the volumes of the store "
+                "that you do not want"
+            )
         return f"replica {self.name}: {status['reason']}" if status["reason"] else None
 
     def unavailable_reason(self) -> str | None:

@@ -128,6 +128,14 @@ class RemoteTransport:
             (self._own_address() or "this node") if one == OWN else one: why for one, why in found.items()
         }
 
+    def newer_store(self) -> str | None:
+        """Return the address of a member at which a newer store works. Revisions begin at the time of creation."""
+        with self._changed:
+            views = {address: view.fields for address, view in self._views.items()}
+        own = max((view["revision"] for view in views.values() if view["store"] == self.store), default=0)
+        others = {one: view for one, view in views.items() if view["store"] != self.store and view["leader"]}
+        return next((address for address, view in others.items() if view["revision"] > own > 0), None)
+
     def exclusive(self) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext()
 

@@ -277,12 +277,12 @@ def test_an_upgrade_from_the_previous_image_and_back(drill_table: list[Row]) -> 
 def test_a_lost_majority_waits_for_the_command(new_release: Release) -> None:
     release = new_release
     release.lab.run(release.writers, clients=2, during=lambda: release.wait_for_writes(50)).check()
-    release.laila("replicas", "repair")
+    release.laila("replicas", "verify")
     release.kubectl("delete", "pvc", "state-laila-1", "state-laila-2", "--wait=false")
     release.kubectl("delete", "pod", "laila-1", "laila-2", "--now")
     nodes = [release.lab.nodes[pod] for pod in THREE[1:]]
     release.until(lambda: all("laila replicas recover" in node.logs() for node in nodes), "the advice")
-    assert [name for name, pod in release.pods().items() if is_ready(pod)] == ["laila-0"]
+    release.until(lambda: not any(map(is_ready, release.pods().values())), "the survivor not to be ready")
     assert release.kubectl("get", "pdb", "laila", "--output=jsonpath={.status.disruptionsAllowed}") == "0"
     release.laila("replicas", "recover")
     release.wait_for_pods(THREE)
@@ -290,14 +290,12 @@ def test_a_lost_majority_waits_for_the_command(new_release: Release) -> None:
 
 
 @pytest.mark.thorough
-def test_a_first_save_through_port_forwards_leaves_a_store_that_the_nodes_repair(
-    new_release: Release,
-) -> None:
+def test_a_save_through_port_forwards(new_release: Release) -> None:
     release = new_release
     forwarded = [f"laila://{node.address(7400)}/store" for node in release.lab.nodes.values()]
-    with ReplicatedStore(forwarded, secret=secret_of(release), background=False) as store:
+    with ReplicatedStore(forwarded, secret=secret_of(release)) as store:
         store.save("first", create_maif("first"))
     assert release.members() == THREE
     replace_volumes(release, "laila-2")
     release.wait_for_pods(THREE)
-    assert artifacts_of(release, "laila-2") == {"first"}
+    release.until(lambda: artifacts_of(release, "laila-2") == {"first"}, "the artifact's file")

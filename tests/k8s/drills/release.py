@@ -153,7 +153,7 @@ class Release:
     def members(self) -> list[str]:
         """The pods that are members of the store."""
         members = json.loads(self.laila("replicas", "members", "--json").stdout)["members"]
-        return sorted(member["where"].removeprefix("laila://").partition(".")[0] for member in members)
+        return sorted(member["address"].removeprefix("laila://").partition(".")[0] for member in members)
 
     def pods(self) -> dict[str, dict[str, Any]]:
         listing = self.kubectl("get", "pods", "--selector=app.kubernetes.io/component=node", "--output=json")
