@@ -44,8 +44,8 @@ def _snapshot(arguments: argparse.Namespace) -> dict[str, Any]:
 
 
 @command(
-    "Health check: exit with 0 if the node is listening, its pools are usable and its replicas count\n"
-    "towards a quorum, and with 1 otherwise." + ADDRESS_HELP,
+    "Health check: exit with 0 if the node is listening, its pools are usable and its replicas are voters\n"
+    "that know a leader, and with 1 otherwise." + ADDRESS_HELP,
     "examples:\n  laila health\n  laila health --live    check only that the process responds\n"
     '  HEALTHCHECK CMD ["laila", "health"]    in a Dockerfile',
     STATUS_OPTION,
@@ -70,7 +70,7 @@ def health(arguments: argparse.Namespace) -> int:
 
 
 @command(
-    "Show the state of a node: readiness, pools, links.\n" + ADDRESS_HELP,
+    "Show the state of a node: readiness, pools, replicas, links.\n" + ADDRESS_HELP,
     "examples:\n  laila status\n  laila status --status node2:7480 --json",
     STATUS_OPTION,
     timeout_option(5.0),
@@ -108,7 +108,22 @@ def _status_lines(node: dict[str, Any]) -> Iterator[str]:
         for p in node["pools"]
     ]
     yield "\n" + table(["POOL", "KIND", "ENTRIES", "SIZE", "STATE"], rows) + "\n"
+    if members := [
+        _member_row(one["store"], member) for one in node["replicas"] for member in one["members"]
+    ]:
+        yield table(["REPLICA", "MEMBER", "ROLE", "STATE", "LAG"], members) + "\n"
     yield from _link_lines(node)
+
+
+def _member_row(store: str, member: dict[str, Any]) -> list[str]:
+    role = "leader" if member["leader"] else "follower" if member["voter"] else "learner"
+    return [
+        store,
+        member["where"],
+        role,
+        member["state"],
+        "-" if member["lag"] is None else str(member["lag"]),
+    ]
 
 
 def _link_lines(node: dict[str, Any]) -> Iterator[str]:

@@ -330,6 +330,8 @@ def _requests(stats: Stats) -> Iterator[Metric]:
 def _replicas(views: list[dict[str, Any]]) -> Iterator[Metric]:
     for name, (key, text) in _REPLICA.items():
         yield _metric(f"replica_{name}", text, ("store",), {(view["store"],): view[key] for view in views})
+    ids = {(view["store"], view["id"]): 1 for view in views if view["id"]}
+    yield _metric("replica_info", "The id of the store that the replica belongs to.", ("store", "id"), ids)
     members = {
         (view["store"], state): sum(member["state"] == state for member in view["members"])
         for view in views

@@ -12,7 +12,8 @@ import pytest
 from laila import ReplicatedStore
 from laila.common.secret import new_secret, read_secrets
 from laila.peering.transport.identity import Identity
-from tests.node.test_node_rotation import content, text, writing
+from tests.node.replicated_nodes import content, text
+from tests.node.test_node_rotation import writing
 from tests.support import pages
 from tests.support.ssh_machines import Machine, machines
 from tests.support.waiting import wait_until

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.running_nodes import Nodes
+from tests.node.replicated_nodes import configure, start
+from tests.support.running_nodes import Nodes, Running
 
 
 @pytest.fixture
@@ -16,3 +17,9 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
     found = Nodes(tmp_path)
     yield found
     found.close()
+
+
+@pytest.fixture
+def cluster(nodes: Nodes) -> list[Running]:
+    """Three ready nodes with a replicated pool."""
+    return start(configure(nodes))

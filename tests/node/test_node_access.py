@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.node.test_node_replicated_pool import configure, run
+from tests.node.replicated_nodes import configure, run
 from tests.support.running_nodes import Nodes, laila
 from tests.support.waiting import wait_until
 

@@ -6,11 +6,12 @@ import json
 from pathlib import Path
 
 import pytest
-from test_node_rotation import content, rotate, text, writing
+from test_node_rotation import rotate, writing
 
 from laila import Policy, SharedArtifactStore, constant
 from laila.errors import AccessDenied, AuthenticationFailed
 from laila.peering.transport.identity import Identity
+from tests.node.replicated_nodes import content, text
 from tests.support.running_nodes import Nodes, laila
 
 pytestmark = pytest.mark.real

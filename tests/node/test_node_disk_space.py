@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from laila import ReplicatedStore
-from laila.maif import create_maif, load_maif
+from laila.maif import load_maif
 from laila.node.status import disk_problems
-from tests.support import running_nodes as running
+from tests.node.replicated_nodes import content, open_store, text
 from tests.support.running_nodes import Nodes
 from tests.support.waiting import wait_until
 
@@ -71,23 +69,14 @@ def test_a_node_without_room_is_not_ready_and_says_so_once(nodes: Nodes, small: 
     assert said[0]["reasons"] == [reason]
 
 
-def test_a_node_that_stops_with_versions_only_in_its_log_says_so_and_fails(
-    nodes: Nodes, small: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    always_busy = (
-        "from laila.stores.replicated.storage import replica_log\n"
-        "from laila.stores.replicated.model import timeouts\n"
-        "replica_log.BUSY_THRESHOLD = 0\n"
-        "vars(timeouts.DEFAULT_TIMEOUTS).update(log_idle=600, checkpoint_interval=600)\n"
-        "from laila.cli.main import program; program()"
-    )
-    monkeypatch.setattr(running, "LAILA", (sys.executable, "-c", always_busy))
+def test_a_node_that_stops_on_a_full_disk_loses_nothing(nodes: Nodes, small: Path) -> None:
     node = nodes.node("n1", "--replicas", f"store={small}/replica").start().ready()
-    with ReplicatedStore([f"laila://{node.address}/store"], secret=nodes.secret, background=False) as store:
-        store.save("doc", create_maif("writer"))
-    file = fill(small)
-    assert node.stop() == 1
-    assert f"only in its write-ahead log (1 in {small}/replica, such as 'doc')" in node.log_text()
-    file.unlink()
-    assert node.start().ready().stop() == 0
+    with open_store([node]) as store:
+        store.save("doc", text("kept"))
+        file = fill(small)
+        node.stop()
+        file.unlink()
+        node.start().ready()
+        assert content(store.load("doc")) == "kept"
+    assert node.stop() == 0
     assert load_maif(small / "replica" / "doc.maif").sequence == 1

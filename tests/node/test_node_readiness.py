@@ -1,173 +1,155 @@
-"""A node is ready only when its replica counts, so that another node may be stopped."""
+"""A node is ready only as a voter that knows a leader, so that it can serve clients and another node may be stopped."""
 
 from __future__ import annotations
 
 import shutil
-from pathlib import Path
+from collections.abc import Sequence
+from contextlib import closing
 
 import pytest
 
+from laila import Policy, constant
 from laila.errors import LailaError, QuorumLost
-from laila.maif import create_maif
-from laila.peering.transport.identity import Identity
-from laila.stores.replicated.store import ReplicatedStore
-from tests.support.effort import amount
-from tests.support.running_nodes import Nodes, Running, laila
+from tests.node.replicated_nodes import (
+    IMPATIENT,
+    Balancer,
+    configure,
+    content,
+    lose_disk,
+    open_store,
+    places,
+    replica_of,
+    run,
+    start,
+    text,
+    wait_for_reason,
+)
+from tests.support.running_nodes import Nodes, Running
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
-NAMES = [f"name-{number}" for number in range(amount(3, 10))]
+
+def save(cluster: Sequence[Running]) -> None:
+    with open_store(cluster) as store:
+        store.save("plan", text("kept"))
+    wait_until(lambda: all(map(has_artifact, cluster)), "every replica to have the artifact")
 
 
-class Cluster:
-    """Three nodes that have each other as peers, each with a replica. None is started yet."""
-
-    def __init__(self, nodes: Nodes) -> None:
-        self._nodes = nodes
-        self.nodes = [self.node(name) for name in ("n1", "n2", "n3")]
-        self.places = [place(node) for node in self.nodes]
-
-    def node(self, name: str) -> Running:
-        return self._nodes.node(name, "--replicas", f"store={self._nodes.folder / name}-state/replica")
-
-    def start(self, *nodes: Running) -> None:
-        for node in nodes:
-            node.start("--peers", ",".join(peer.address for peer in self.nodes))
-
-    def open(self, *only: Running, timeout: float = 60) -> ReplicatedStore:
-        return ReplicatedStore(
-            [place(node) for node in only] or self.places,
-            identity=Identity.ephemeral(),
-            secret=self._nodes.secret,
-            timeout=timeout,
-            background=False,
-        )
-
-    def run(self, *arguments: str) -> tuple[int, str]:
-        """Run `laila replicas …`; return its exit code and output."""
-        settings = {
-            "LAILA_REPLICATED": ",".join(self.places),
-            "LAILA_SECRET_FILE": str(self._nodes.secret_file),
-            "LAILA_STATE_DIR": str(self._nodes.folder / "operator"),
-        }
-        done = laila("replicas", *arguments, env=settings)
-        return done.returncode, (done.stdout + done.stderr).decode()
+def has_artifact(node: Running) -> bool:
+    return (node.state / "replica/plan.maif").exists()
 
 
-@pytest.fixture
-def cluster(nodes: Nodes) -> Cluster:
-    """A running cluster whose replicas all have `NAMES`."""
-    cluster = Cluster(nodes)
-    cluster.start(*cluster.nodes)
-    for node in cluster.nodes:
-        node.ready()
-    with cluster.open() as store:
-        for name in NAMES:
-            store.save(name, create_maif(name))
-        assert store.repair().ok
-    return cluster
+def test_no_store_is_created_while_a_silent_peer_may_have_one(nodes: Nodes) -> None:
+    """As when a cluster has grown, and its initial members have lost their disks."""
+    *initial, silent = configure(nodes, initial=2)
+    for node in initial:
+        node.start(*IMPATIENT)
+    for node in initial:
+        wait_for_reason(node, f"{silent.address} does not answer")
+    with pytest.raises(LailaError, match="a peer may have the store"):
+        open_store(initial, timeout=1)
+    assert [replica_of(node)["state"] for node in initial] == ["blank", "blank"]
+
+    silent.flags = ()  # a peer without a replica cannot have the store
+    silent.start()
+    assert len({replica_of(node.ready())["id"] for node in initial} - {None}) == 1
 
 
-def place(node: Running) -> str:
-    return f"laila://{node.address}/store"
-
-
-def stored_names(node: Running) -> list[str]:
-    return sorted(path.stem for path in (node.state / "replica").glob("*.maif"))
-
-
-def lose_disk(node: Running) -> None:
-    node.kill()
-    shutil.rmtree(node.state)
-
-
-def wait_for_reason(node: Running, text: str) -> None:
-    """Wait until the node gives this reason. Fails if it is ready in the meantime."""
-
-    def found() -> bool:
-        try:
-            answer = node.get("/readyz")
-        except LailaError:  # it does not listen yet
-            return False
-        assert answer.status == 503, f"{node.name} is ready"
-        return any(text in reason for reason in answer.json()["reasons"])
-
-    wait_until(found, f"the reason {text!r} at {node.name}")
-
-
-def test_a_new_cluster_is_ready_when_all_peers_answer_that_they_are_blank(nodes: Nodes) -> None:
-    cluster = Cluster(nodes)
-    first, second, third = cluster.nodes
-    cluster.start(first, second)
-    wait_for_reason(first, f"{third.address} does not answer")
-    third.flags = ()  # a peer without a replica cannot have the store
-    cluster.start(third)
-    first.ready()
-    second.ready()
-
-
-def test_a_node_that_lost_its_disk_is_not_ready_until_it_is_rebuilt(cluster: Cluster) -> None:
-    first, second, third = cluster.nodes
+def test_a_node_that_lost_its_disk_is_not_ready_until_it_is_rebuilt(cluster: list[Running]) -> None:
+    _, second, third = cluster
+    save(cluster)
     second.kill()  # so that the rebuild cannot begin
     lose_disk(third)
-    cluster.start(third)
-    wait_for_reason(third, "is rebuilt while a majority counts")
-    assert first.is_ready(), "a member that counts does not depend on its peers"
-    cluster.start(second)
-    third.ready()
-    assert stored_names(third) == NAMES
+    wait_for_reason(third.start(), "a member is rebuilt while a majority works")
+    second.start()
+    assert replica_of(third.ready())["rows"] == replica_of(second.ready())["rows"] > 0
+    assert [member["voter"] for member in replica_of(third)["members"]] == [True] * 3
+
+    (third.state / "replica").rename(third.state / "unmounted")
+    wait_for_reason(third, f"{third.state}/replica", never_ready=False)
 
 
-def test_a_replica_that_is_being_rebuilt_or_is_out_of_reach_is_not_ready(
-    nodes: Nodes, tmp_path: Path
-) -> None:
-    directory = tmp_path / "replica"
-    (directory / ".laila").mkdir(parents=True)
-    identity_file = directory / ".laila" / "replica.json"
-    identity_file.write_text('{"store": "one", "replica": "first", "rebuilding": true}')
-    node = nodes.node("n1", "--replicas", f"store={directory}").start()
-    wait_for_reason(node, "replica store is being rebuilt")
-    directory.rename(tmp_path / "unmounted")
-    wait_for_reason(node, "is unavailable")
+def test_a_new_node_is_not_ready_until_it_is_added_nor_after_it_is_removed(nodes: Nodes) -> None:
+    *members, new = configure(nodes, 4)
+    new.flags, flags = (), new.flags
+    start([new, *members])
+    save(members)
+    new.kill()
+    wait_for_reason(new.start(*flags), "laila replicas members add")
+    with pytest.raises(LailaError, match="no new store is created"):
+        open_store([new], timeout=1)  # as the member of a store of its own, it would be ready
+    replica = "--replica", places(members)[0]
+    run(nodes, "replicas", "members", "add", *places([new]), *replica)
+    wait_until(lambda: new.is_ready() and has_artifact(new), "the new member")
+    run(nodes, "replicas", "members", "remove", *places([new]), *replica)
+    wait_for_reason(new, "it was removed from its store", never_ready=False)
 
 
-def test_a_node_joins_while_it_is_not_ready(cluster: Cluster) -> None:
-    new = cluster.node("n4")
-    cluster.start(new)
-    wait_for_reason(new, "laila replicas members add")
-    with pytest.raises(QuorumLost, match="no second store is created"):
-        cluster.open(new)  # as a member of a store of its own it would be ready
-    code, output = cluster.run("members", "add", place(new))
-    assert code == 0, output
-    new.ready()
-    assert stored_names(new) == NAMES
-
-
-def test_a_lost_majority_takes_an_explicit_command(cluster: Cluster) -> None:
-    survivor, *lost = cluster.nodes
-    for node in cluster.nodes:
+def test_a_lost_majority_takes_an_explicit_command(nodes: Nodes, cluster: list[Running]) -> None:
+    survivor, *lost = cluster
+    save(cluster)
+    for node in cluster:
         node.kill()
     for node in lost:
         lose_disk(node)
-    cluster.start(*lost)
+        node.start()
     for node in lost:
         wait_for_reason(node, f"{survivor.address} does not answer")
-    with pytest.raises(QuorumLost, match="every listed node must answer"):
-        cluster.open(timeout=1)  # an empty store must not take the place of the lost one
+    with pytest.raises(QuorumLost, match="all replicas of a new store must answer"):
+        open_store(cluster, timeout=1)  # an empty store must not take the place of the lost one
 
-    cluster.start(survivor)
+    wait_for_reason(survivor.start(), "it has lost its data")
     for node in lost:
         wait_for_reason(node, "laila replicas recover")
-    code, output = cluster.run("status")
-    assert code == 2
-    assert "laila replicas recover" in output
-
-    code, output = cluster.run("recover")
-    assert code == 0, output
-    for node in lost:
+    replica = "--replica", ",".join(places(cluster))
+    assert "laila replicas recover" in run(nodes, "replicas", "status", *replica, code=2)
+    run(nodes, "replicas", "recover", *replica)
+    for node in cluster:
         node.ready()
-        assert stored_names(node) == NAMES
     survivor.kill()
-    with cluster.open() as store:
-        assert store.names() == NAMES
+    with open_store(cluster) as store:
+        assert content(store.load("plan")) == "kept"
+
+
+def test_a_node_that_is_cut_off_is_not_ready_and_its_client_moves_on(
+    nodes: Nodes, cluster: list[Running]
+) -> None:
+    alone = cluster[0]
+    with closing(Balancer(cluster)) as balancer, Policy() as client:
+        alone.kill()
+        alone.start(*IMPATIENT, "--allow-nodes", client.global_id)
+        wait_for_reason(alone, "it reaches no majority of the 3 members")
+        peer = client.peers[client.add_peer(balancer.address, nodes.secret, failover=True)]
+        assert peer.name == alone.name
+        assert peer.remember(peer.memorize(constant(1)).wait()).data == 1
+
+
+def test_a_node_with_the_directory_of_another_store_is_not_ready(
+    nodes: Nodes, cluster: list[Running]
+) -> None:
+    first, _, third = cluster
+    for node in cluster:
+        node.kill()
+    earlier = shutil.move(third.state, nodes.folder / "earlier")
+    for node in cluster[:2]:
+        lose_disk(node)
+    start(cluster)
+    lose_disk(third)
+    shutil.move(earlier, third.state)
+    wait_for_reason(third.start(), "it belongs to another store")
+    first.ready()
+    assert "another store" in run(nodes, "replicas", "status", "--replica", places(cluster)[0], code=1)
+
+
+def test_the_majority_of_an_earlier_store_is_not_ready_beside_a_new_one(cluster: list[Running]) -> None:
+    """As when one pod starts anew, and the StatefulSet then grows over the claims that were kept."""
+    first, *others = cluster
+    for node in cluster:
+        node.kill()
+    lose_disk(first)
+    first.flags = ("--replicas", f"store={first.state}/replica")
+    open_store(start([first])).close()
+    for node in [node.start() for node in others]:
+        wait_for_reason(node, f"belongs to an earlier store than {places(cluster)[0]}", never_ready=False)
+    assert first.is_ready()

@@ -1,18 +1,18 @@
-"""A program that uses a replicated store while its nodes restart."""
+"""Programs that use a replicated store and pool while their nodes restart."""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 
-from laila.artifacts import Artifact, create_maif
-from laila.common.limits import Limits
-from laila.macros.defaults import DefaultPolicy
-from laila.stores.replicated.model.version_file import CHUNK
-from laila.stores.replicated.store import ReplicatedStore
+from laila import Limits, Policy, constant
+from laila.replication.commands import MAX_INLINE_VALUE
+from tests.node.replicated_nodes import Balancer, content, leader_first, open_store, text
 from tests.support.effort import amount
 from tests.support.running_nodes import Nodes, Running
 from tests.support.waiting import wait_until
@@ -20,93 +20,81 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.real
 
 
-def three(nodes: Nodes) -> list[Running]:
-    return [nodes.node(name, "--replicas", f"store={nodes.folder / name}") for name in ("n1", "n2", "n3")]
-
-
-def places(cluster: list[Running]) -> list[str]:
-    return [f"laila://{node.address}/store" for node in cluster]
-
-
-def artifact(text: str, size: int = 0) -> Artifact:
-    made = create_maif("writer")
-    made.add_text(text)
-    made.add_binary(bytes(size))
-    return made
-
-
-def text(store: ReplicatedStore, name: str) -> str:
-    return str(store.load(name).get_content_list()[0]["text"])
-
-
 @pytest.fixture
-def program() -> Iterator[DefaultPolicy]:
+def program() -> Iterator[Policy]:
     """A program whose dialers, left alone, would not dial a second time during a test."""
-    with DefaultPolicy(name="program", limits=Limits(reconnect_min=3600, reconnect_max=3600)) as policy:
+    with Policy(name="program", limits=Limits(reconnect_min=3600, reconnect_max=3600)) as policy:
         yield policy
 
 
-def test_a_rolling_restart_fails_no_call(nodes: Nodes, program: DefaultPolicy) -> None:
-    cluster = [node.start() for node in three(nodes)]
-    for node in cluster:
-        node.ready()
-    done, over = {"small": 0, "large": 0}, threading.Event()
+def test_a_rolling_restart_fails_no_call(nodes: Nodes, cluster: list[Running], program: Policy) -> None:
+    done, over = Counter[object](), threading.Event()
 
-    def write(name: str, size: int) -> None:
-        while not over.wait(amount(0.5, 0.1) if size else amount(0.1, 0.02)):
-            store.save(name, artifact(str(done[name]), size))
-            assert text(store, name) == str(done[name])
-            done[name] += 1
+    def save(count: int) -> None:
+        store.save("plan", text(str(count), size=count % 2 * (MAX_INLINE_VALUE + 1)))
+        loaded = store.load("plan")
+        assert (content(loaded), loaded.sequence) == (str(count), count + 1)
 
-    def served() -> None:
-        before = dict(done)
-        wait_until(
-            lambda: any(one.done() for one in writers) or all(done[name] > before[name] + 1 for name in done),
-            "more saves",
-        )
+    def memorize(count: int) -> None:
+        writes = [peer.memorize(constant([count, step], nickname="last")) for step in range(5)]
+        assert peer.remember(nickname="last").data == [count, 4]
+        assert [write.exception for write in writes] == [None] * 5
+        assert peer.update("count", lambda old: old + 1, default=0).data == count + 1
+
+    def repeat(call: Callable[[int], None]) -> None:
+        while not over.wait(amount(0.05, 0.01)):
+            call(done[call])
+            done[call] += 1
+
+    def await_calls() -> None:
+        before = done.copy()
+        wait_until(lambda: any(one.done() for one in writers) or len(done - before) == 2, "more calls")
 
     with (
-        ReplicatedStore(places(cluster), secret=nodes.secret, policy=program) as store,
         ThreadPoolExecutor() as threads,
+        open_store(cluster, policy=program) as store,
+        closing(Balancer(cluster)) as balancer,
+        Policy() as client,
     ):
-        writers = [threads.submit(write, "small", 0), threads.submit(write, "large", CHUNK + 1)]
+        peer = client.peers[client.add_peer(balancer.address, nodes.secret, failover=True)]
+        waiting = threads.submit(peer.wait_for, "end", timeout=300)
+        writers = [threads.submit(repeat, call) for call in (save, memorize)]
         try:
-            for node in cluster * amount(1, 4):
-                served()
+            for node in leader_first(cluster) * amount(1, 4):
+                await_calls()
                 assert node.stop() == 0
-                served()
+                await_calls()
                 node.start().ready()
         finally:
             over.set()
         for writer in writers:
             writer.result()
+        peer.memorize(constant(True, nickname="end")).wait()
+        assert waiting.result().data
 
 
-def test_opening_and_saving_wait_for_a_majority_that_is_starting(
-    nodes: Nodes, program: DefaultPolicy
-) -> None:
-    first, second, third = cluster = three(nodes)
+def test_opening_and_saving_wait_for_a_majority_that_is_starting(nodes: Nodes, program: Policy) -> None:
+    cluster = [nodes.node(name, "--replicas", f"store={nodes.folder / name}") for name in ("n1", "n2", "n3")]
+    first, second, third = cluster
     first.start().ready()
 
-    def dialed_again_and_again() -> None:
+    def await_redial() -> None:
         def attempts() -> int:
             return sum(one.attempts for one in program.communication.dialers if one.address == second.address)
 
         before = attempts()
-        wait_until(lambda: call.done() or attempts() > before + 5, "attempts to dial")
+        wait_until(lambda: call.done() or attempts() > before + 1, "attempts to dial")
 
     with ThreadPoolExecutor() as threads:
-        call = threads.submit(
-            ReplicatedStore, places(cluster), secret=nodes.secret, policy=program, timeout=60
-        )
-        dialed_again_and_again()
+        call = threads.submit(open_store, cluster, policy=program, timeout=60)
+        await_redial()
         second.start()
         third.start()  # a new store needs all listed nodes
         with call.result() as store:
-            second.kill()
+            second.ready().kill()
             third.kill()
-            call = threads.submit(store.save, "plan", artifact("one"))
-            dialed_again_and_again()
+            call = threads.submit(store.save, "plan", text("one"))
+            await_redial()
             second.start()
             call.result()
-            assert text(store, "plan") == "one"
+            assert content(store.load("plan")) == "one"

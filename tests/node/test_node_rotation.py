@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from laila import DistributedAgent, Policy, ReplicatedStore, SharedArtifactStore, constant
-from laila.artifacts import Artifact, create_maif
+from laila import DistributedAgent, Policy, SharedArtifactStore, constant
 from laila.cli.secret.report import fingerprints
 from laila.common.keyring import Keyring, Secret
 from laila.common.secret import new_secret, read_secret, read_secrets
 from laila.errors import AuthenticationFailed, UntrustedSigner
 from laila.peering.transport.identity import Identity
 from laila.pools import ReplicatedPool
+from tests.node.replicated_nodes import content, open_store, places, text
 from tests.support.effort import amount
 from tests.support.running_nodes import Nodes, Running, laila
 from tests.support.waiting import wait_until
@@ -35,25 +35,6 @@ def start(nodes: Nodes, count: int, *flags: str) -> list[Running]:
         node.flags = ("--peers", peers, "--replicas", replica, "--pools", "cluster=replicated:store", *flags)
         node.start()
     return [node.ready() for node in cluster]
-
-
-def places(cluster: Sequence[Running]) -> list[str]:
-    return [f"laila://{node.address}/store" for node in cluster]
-
-
-def store(cluster: Sequence[Running], secret: Secret | None = None) -> ReplicatedStore:
-    """Open the store with a key that no node has seen."""
-    return ReplicatedStore(places(cluster), secret=secret, identity=Identity.ephemeral(), background=False)
-
-
-def text(content: str) -> Artifact:
-    artifact = create_maif("writer")
-    artifact.add_text(content)
-    return artifact
-
-
-def content(artifact: Artifact) -> str:
-    return str(artifact.get_content_list()[0]["text"])
 
 
 def rotate(cluster: Sequence[Running], *flags: str, code: int = 0) -> str:
@@ -91,11 +72,11 @@ def test_no_call_fails_and_everything_stays_readable(
 ) -> None:
     monkeypatch.setenv("LAILA_SECRET_FILE", str(nodes.secret_file))
     cluster = start(nodes, 3)
-    with store(cluster) as gone:
+    with open_store(cluster) as gone:
         gone.save("before", text("before"))
     with (
-        store(cluster) as idle,
-        store(cluster) as busy,
+        open_store(cluster) as idle,
+        open_store(cluster) as busy,
         ReplicatedPool(places(cluster)) as pool,
         Policy() as app,
     ):
@@ -110,7 +91,7 @@ def test_no_call_fails_and_everything_stays_readable(
         with writing(write) as names:
             printed = [rotate(cluster, "--json") for _ in range(rotations)]
         assert app.communication.stats.links_lost == 0
-        assert idle.renew_members().number
+        assert idle.admin.members()
         assert content(idle.load("before")) == "before"
         with Policy() as thief, pytest.raises(AuthenticationFailed):
             thief.add_peer(cluster[0].address, nodes.secret)
@@ -124,7 +105,7 @@ def test_no_call_fails_and_everything_stays_readable(
             assert peer.remember(nickname=f"peer-{name}", pool_nickname="cluster").data == name
 
     (new,) = read_secrets(nodes.secret_file)
-    with store(cluster, Keyring([new])) as after, ReplicatedPool(after) as pool:
+    with open_store(cluster, Keyring([new])) as after, ReplicatedPool(places(cluster), secret=new) as pool:
         assert [content(after.load(name)) for name in names] == [pool[name] for name in names] == names
         assert [row["valid"] for row in after.verify_replicas("before").values()] == [True] * 3
     assert read_secret(Path(json.loads(printed[0])["old_secret_file"])) == nodes.secret
@@ -158,7 +139,7 @@ def test_it_waits_for_a_program_and_force_disconnects_it(nodes: Nodes) -> None:
 @pytest.mark.thorough
 def test_it_refuses_without_every_member(nodes: Nodes) -> None:
     cluster = start(nodes, 2)
-    store(cluster, nodes.secret).close()
+    open_store(cluster, nodes.secret).close()
     assert f"the member {places(cluster)[1]} is not among these nodes" in rotate(cluster[:1], code=1)
     cluster[1].kill()
     assert f"every node must take part: 127.0.0.1:{cluster[1].status_port}" in rotate(cluster, code=1)
@@ -178,7 +159,7 @@ def test_replicas_and_volumes_survive_a_secret_that_is_simply_overwritten(
     def agent(name: str) -> DistributedAgent:
         return DistributedAgent(name, agents, secret=nodes.secret_file, identity=Identity.ephemeral())
 
-    with store(cluster, nodes.secret) as replicated, shared_store(nodes.secret) as writer:
+    with open_store(cluster, nodes.secret) as replicated, shared_store(nodes.secret) as writer:
         replicated.save("kept", text("kept"))
         writer.put("kept", text("kept"))
     with shared_store(nodes.secret_file) as reader, agent("early") as early:
@@ -188,7 +169,7 @@ def test_replicas_and_volumes_survive_a_secret_that_is_simply_overwritten(
         wait_until(lambda: "secrets reloaded" in node.log_text(), "the node reloads")
         wait_until(lambda: node.get("/secret.json").json()["certified"], "it certifies")
 
-        with store(cluster, new) as replicated, agent("late") as late:
+        with open_store(cluster, new) as replicated, agent("late") as late:
             assert content(replicated.load("kept")) == content(reader.load("kept")) == "kept"
             assert [one["agent_id"] for one in late.agents()] == ["early"]
         with shared_store(nodes.secret) as thief:

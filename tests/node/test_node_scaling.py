@@ -6,22 +6,21 @@ import os
 import re
 import socket
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import pytest
 
-from laila import Policy, constant, new_secret
-from laila.errors import BadConfig, QuorumLost, Unreachable
-from laila.maif import create_maif
-from laila.node import daemon, scaling, served_pool, stopping
+from laila import Policy, ReplicatedStore, constant, new_secret
+from laila.errors import BadConfig, Unreachable
+from laila.node import daemon, scaling, stopping
 from laila.node.config import load
+from laila.node.replicas import ServedReplica
 from laila.node.settings import ListenAddress
 from laila.peering.transport.identity import Identity
-from laila.stores.replicated.store import ReplicatedStore
+from laila.replication.links import submit
+from tests.node.replicated_nodes import content, text
 from tests.support.ports import free_port
 from tests.support.running_nodes import Nodes
 from tests.support.waiting import wait_until
@@ -67,11 +66,18 @@ class Pods:
     def policy(self, ordinal: int) -> Any:
         return self.running[ordinal].state.policy
 
-    def store(self, ordinal: int) -> ReplicatedStore:
-        return self.running[ordinal].state.replicas[0].store(60)
+    def replica(self, ordinal: int) -> ServedReplica:
+        return self.running[ordinal].state.replicas[0]
+
+    def store(self) -> ReplicatedStore:
+        addresses = [member.address for member in self.replica(min(self.running)).admin.members()]
+        return ReplicatedStore(addresses, secret=self._nodes.secret_file, identity=Identity.ephemeral())
 
     def reasons(self, ordinal: int) -> str:
         return "; ".join(self.running[ordinal].state.reasons())
+
+    def problem(self, ordinal: int) -> str:
+        return self.running[ordinal].state.scaler.problem
 
     def verdict(self, ordinal: int) -> str:
         return self.running[ordinal]._stop_guard.check().code
@@ -81,11 +87,9 @@ class Pods:
 
     def wait_for_members(self, count: int) -> None:
         def settled() -> bool:
-            view = self.store(min(self.running)).view
+            voters = [voter for _, _, voter in self.replica(min(self.running)).status()["members"]]
             ready = {ordinal for ordinal in self.running if not self.reasons(ordinal)}
-            return (
-                len(view.members) == count and not view.next and ready == self.running.keys() & range(count)
-            )
+            return voters == [True] * count and ready == self.running.keys() & range(count)
 
         wait_until(settled, f"{count} members")
 
@@ -115,9 +119,8 @@ def pods(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pods]:
 def test_members_join_leave_and_join_again_with_their_old_volumes(pods: Pods) -> None:
     pods.scale = 5
     pods.start(3)
-    wait_until(
-        lambda: pods.running[3].state.replicas[0].is_member() is False and pods.reasons(3), "an unready pod"
-    )
+    wait_until(lambda: "pod-4" in "".join(map(pods.problem, range(3))), "the leader to wait for both pods")
+    assert pods.reasons(3)
     pods.start(4)
     pods.wait_for_members(5)
 
@@ -135,38 +138,14 @@ def test_members_join_leave_and_join_again_with_their_old_volumes(pods: Pods) ->
 
 
 @pytest.mark.real
-def test_a_call_waits_longer_for_its_pod_to_join_than_for_a_quorum(
-    pods: Pods, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(served_pool, "_TIMEOUT_SHARE", 0.0)
-    pods.start(3)
-    served, pool = pods.running[3].state.replicas[0], pods.policy(3).memory.alpha_pool
-    with pytest.raises(QuorumLost, match="is blank"):
-        pool.store.status()
-
-    for ordinal in range(3):
-        pods.running[ordinal].state.scaler.close()
-        pods.running[ordinal].state.scaler._thread.join()
-    pods.scale = 4
-    wait_until(lambda: served.will_join, "the new scale")
-    with ThreadPoolExecutor() as executor:
-        opened = executor.submit(lambda: pool.store)
-        wait_until(lambda: served._waiting or opened.done(), "the call")
-        pods.running[0].state.scaler.reconcile()
-        assert opened.result().view.store == pods.store(0).view.store
-
-
-@pytest.mark.real
-@pytest.mark.thorough
 def test_a_pod_stays_until_the_remaining_members_have_a_quorum(pods: Pods) -> None:
     pods.stop(1)
     pods.scale = 2
-    with pytest.raises(QuorumLost, match="they would have no quorum"):
-        pods.store(0).set_replicas([member.where for member in pods.store(0).members[:2]])
-    wait_until(lambda: pods.verdict(2) == "leaving", "the refusal")
+    wait_until(lambda: "would remain have no quorum" in pods.problem(0) + pods.problem(2), "the refusal")
     wait_until(lambda: len(pods.running[2].state.scaler.initial_members()) == 2, "the new scale")
+    assert pods.verdict(2) == "leaving"
     pods.scale = None
-    wait_until(lambda: "API server" in pods.running[2].state.scaler._problem, "the outage")
+    wait_until(lambda: "API server" in pods.problem(2), "the outage")
     assert pods.verdict(2) == "leaving"
     pods.scale = 2
     assert pods.policy(2).remember(nickname="kept").data == "first"
@@ -176,73 +155,29 @@ def test_a_pod_stays_until_the_remaining_members_have_a_quorum(pods: Pods) -> No
 
 
 @pytest.mark.real
-@pytest.mark.thorough
-@pytest.mark.parametrize(("scale", "members"), [(4, 4), (3, 3)])
-def test_another_node_finishes_or_undoes_an_interrupted_change(
-    pods: Pods, monkeypatch: pytest.MonkeyPatch, scale: int, members: int
+def test_a_learner_is_not_ready_and_is_removed_if_the_scale_goes_back(
+    pods: Pods, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def interrupt(view: object) -> None:
-        raise QuorumLost("interrupted")
-
-    monkeypatch.setattr(pods.store(0), "_catch_up", interrupt)
+    monkeypatch.setattr("laila.replication.member.leadership.Leadership._repaired_membership", lambda _: None)
     pods.start(3)
     pods.scale = 4
-    wait_until(lambda: pods.store(1).view.next, "the joint membership")
-    pods.stop(0)
-    pods.scale = scale
-    pods.wait_for_members(members)
-
-
-@pytest.mark.real
-def test_an_interrupted_change_is_cancelled_if_the_scale_has_gone_back(pods: Pods) -> None:
-    """Finishing it first would end with the same members, but only while the unwanted pod still runs."""
-    for node in pods.running.values():
-        node.state.scaler.close()
-        node.state.scaler._thread.join()
-    store, scaler = pods.store(0), pods.running[0].state.scaler
-    before = store.view.members
-    pods.start(3)
-    pods.running[3].state.scaler.close()
-    pods.scale = 4
-    with (
-        mock.patch.object(store, "_catch_up", side_effect=QuorumLost("interrupted")),
-        pytest.raises(QuorumLost, match="interrupted"),
-    ):
-        scaler.reconcile()
-    assert len(store.view.next) == 4
-
+    wait_until(lambda: "it is being rebuilt" in pods.reasons(3), "the learner")
+    pods.stop(3)
     pods.scale = 3
-    scaler.reconcile()
-    assert store.view.members == before
-    assert not store.view.next
+    pods.wait_for_members(3)
 
 
 @pytest.mark.real
-@pytest.mark.thorough
-@pytest.mark.parametrize("informed", [True, False])
-def test_a_former_member_with_a_volume_from_before_a_rotation(
-    pods: Pods, nodes: Nodes, informed: bool
-) -> None:
-    def save(text: str) -> None:
-        places = [member.where for member in pods.store(0).members]
-        with ReplicatedStore(
-            places, secret=nodes.secret, identity=Identity.ephemeral(), background=False
-        ) as store:
-            artifact = create_maif("writer")
-            artifact.add_text(text)
-            store.save("plan", artifact)
-
+def test_a_former_member_rejoins_with_a_volume_from_before_a_rotation(pods: Pods, nodes: Nodes) -> None:
     pods.scale = 4
     pods.start(3)
     pods.wait_for_members(4)
-    save("first")
-    if not informed:
+    with pods.store() as store:
+        store.save("plan", text("first"))
         pods.stop(3)
-    pods.scale = 3
-    pods.wait_for_members(3)
-    if informed:
-        pods.stop(3)
-    save("second")
+        pods.scale = 3
+        pods.wait_for_members(3)
+        store.save("plan", text("second"))
 
     old, new = nodes.secret, new_secret()
     for secrets in ((old, new), (new, old), (new,)):
@@ -251,14 +186,19 @@ def test_a_former_member_with_a_volume_from_before_a_rotation(
 
     pods.scale = 4
     pods.start(3)
-    if not informed:  # it cannot tell this from a wrong secret, so it leaves its files alone
-        wait_until(lambda: "empty it" in pods.running[0].state.scaler._problem, "the refusal")
-        assert "does not trust" in pods.reasons(3)
-        assert (nodes.folder / "state-3/replica/plan.maif").exists()
-        return
     pods.wait_for_members(4)
     pods.stop(0)
-    assert pods.store(3).load("plan").get_content_list()[0]["text"] == "second"
+    with pods.store() as store:
+        assert content(store.load("plan")) == "second"
+
+
+@pytest.mark.real
+def test_a_leader_hands_over_before_it_closes_anything(pods: Pods) -> None:
+    (leader,) = wait_until(lambda: [one for one in pods.running if pods.replica(one).view()["leader"]])
+    replica, views = pods.replica(leader), []
+    pods.running[leader]._undo.callback(lambda: views.append(replica.view()))
+    pods.stop(leader)
+    assert not views[0]["leader"]
 
 
 @pytest.mark.real
@@ -270,7 +210,7 @@ def test_a_pod_stays_until_its_clients_have_found_the_others(
     wait_until(lambda: pods.verdict(0) == "ok", "a settled cluster")
     with Policy() as client:
         for address in addresses[:2]:
-            client.peers[client.add_peer(address, nodes.secret)].ask("replica/store", {"do": "identity"})
+            submit(client.peers[client.add_peer(address, nodes.secret)], "store", ("view", "", None)).wait()
         assert pods.verdict(0) != "ok"
         client.add_peer(addresses[2], nodes.secret)
         wait_until(lambda: pods.verdict(0) == "ok", "the client's link")
@@ -278,14 +218,14 @@ def test_a_pod_stays_until_its_clients_have_found_the_others(
 
 @pytest.mark.real
 def test_the_members_stay_while_the_scale_is_zero_or_unknown(pods: Pods) -> None:
-    scaler, before = pods.running[0].state.scaler, pods.store(0).view.members
+    scaler, before = pods.running[0].state.scaler, pods.replica(0).admin.members()
     assert scaler is not None
     pods.scale = 0
     scaler.reconcile()
     pods.scale = None
     with pytest.raises(Unreachable):
         scaler.reconcile()
-    assert (pods.store(0).view.members, pods.reasons(0)) == (before, "")
+    assert (pods.replica(0).admin.members(), pods.reasons(0)) == (before, "")
 
 
 def test_the_setting_is_refused_outside_a_pod(tmp_path: Path) -> None:

@@ -14,32 +14,29 @@ from laila.cli.status import get
 from laila.common.secret import new_secret
 from laila.node.settings import ListenAddress
 from laila.node.status import NodeStatus
-from laila.node.stopping import StopGuard, StopVerdict, judge
-from laila.stores.replicated.members.reachability import MemberSurvey
-from laila.stores.replicated.model.configuration import Configuration, Member
-from laila.stores.replicated.model.replica import NodeReport
-from tests.node.test_node_replicated_pool import configure, run
+from laila.node.stopping import MemberReport, StopGuard, StopVerdict, judge
+from laila.replication.raft.messages import MemberInfo
+from tests.node.replicated_nodes import configure, leader_first, replica_of, start
 from tests.support.effort import amount
 from tests.support.running_nodes import Nodes, Running, laila, laila_with
 from tests.support.waiting import wait_until
 
 REPORTS = {
-    "up": NodeReport(),
-    "waiting": NodeReport("waiting"),
-    "stopping": NodeReport("stopping"),
-    "full": NodeReport(problem="No space left"),
+    "up": MemberReport(),
+    "down": MemberReport(absent="it does not answer"),
+    "waiting": MemberReport(intent="waiting"),
+    "stopping": MemberReport(intent="stopping"),
+    "full": MemberReport(problem="No space left"),
+    "split": MemberReport(cannot_reach=("node1", "node2")),
 }
 
 
-def survey(others: str, unreachable: dict[str, str] | None = None) -> MemberSurvey:
-    """Return a survey in which member "0" is up, and "1", "2", … are in these states."""
+def decide(others: str, leaving: str = "") -> StopVerdict:
+    """Decide for the member "0", while "1", "2", … are in these states."""
     states = {str(id): state for id, state in enumerate(["up", *others.split()])}
-    return MemberSurvey(
-        Configuration("store", 1, tuple(Member(id, f"node{id}") for id in states)),
-        {id: REPORTS[state] for id, state in states.items() if state != "down"},
-        {id: "it does not answer" for id, state in states.items() if state == "down"},
-        unreachable or {},
-    )
+    members = tuple(MemberInfo(id, f"node{id}", state != "learner") for id, state in states.items())
+    reports = {id: REPORTS[state] for id, state in states.items() if id != "0" and state != "learner"}
+    return judge(members, "0", reports, frozenset(leaving))
 
 
 @pytest.mark.parametrize(
@@ -50,6 +47,7 @@ def survey(others: str, unreachable: dict[str, str] | None = None) -> MemberSurv
         ("up down", "", "needed"),
         ("up stopping", "", "needed"),
         ("up full", "", "needed"),
+        ("up learner", "", "needed"),
         ("up up up down", "", "ok"),
         ("up up down stopping", "", "needed"),
         ("waiting stopping", "", "shutdown"),
@@ -64,13 +62,13 @@ def survey(others: str, unreachable: dict[str, str] | None = None) -> MemberSurv
     ],
 )
 def test_the_decision(others: str, leaving: str, code: str) -> None:
-    assert judge(survey(others), "0", frozenset(leaving)).code == code
+    assert decide(others, leaving).code == code
 
 
 def test_the_bridge_between_two_members_may_not_stop() -> None:
-    verdict = judge(survey("up up", {"1": "2", "2": "1"}), "0")
+    verdict = decide("split split")
     assert verdict.code == "needed"
-    assert "cannot reach node2" in verdict.reason
+    assert "cannot reach node" in verdict.reason
 
 
 def test_a_refusal_does_not_withdraw_an_earlier_reservation(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -102,18 +100,16 @@ def cluster(nodes: Nodes) -> list[Running]:
     started = configure(nodes)
     for node in started:
         node.program = laila_with({"laila.node.stopping.MIN_UPTIME": amount(0.0, 3.0)})
-        node.start()
-    for node in started:
-        node.ready()
-    run(nodes, "memorize", "1", "--node", started[0].address)
+    start(started)
     wait_until(lambda: all(node.get("/may-stop").status == 200 for node in started), "a settled cluster")
     return started
 
 
 @pytest.mark.real
 def test_one_node_of_three_may_stop_unless_all_are_stopping(cluster: list[Running]) -> None:
-    first, second, third = cluster
+    first, second, third = leader_first(cluster)
     assert may_stop(first, "--wait")["code"] == "ok"
+    wait_until(lambda: not replica_of(first)["leader"], "the leader to hand over")
     assert not may_stop(second, "--wait", "--timeout", "1")["may_stop"]
     wait_until(lambda: "it is stopping" in may_stop(second)["reason"], "the reason")
     first.stop()
