@@ -219,14 +219,17 @@ class Requests:
 
     def _hand_over(self, reply: Reply) -> None:
         others = {member.id for member in self._raft.log.membership}
-        if self._raft.leader is None or not self._member.lead().hand_over(others):
+
+        def attempt() -> bool:
+            """Return whether there is nothing to wait for. A successor may turn out to have stopped."""
+            if self._raft.leader is None:
+                return bool(self._raft.leader_id)
+            return not self._member.lead().hand_over(others)
+
+        if self._raft.leader is None or attempt():
             reply(None)
         else:
-            self._when(
-                lambda: self._raft.leader_id not in ("", self._raft.id),
-                timeouts.ANSWER / 2,
-                lambda: reply(None),
-            )
+            self._when(attempt, timeouts.ANSWER / 2, lambda: reply(None))
 
     # -- creating and recovering a store --
 
