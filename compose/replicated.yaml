@@ -30,7 +30,7 @@ x-node: &node
   tmpfs: ["/tmp:size=64m,mode=1777"]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  healthcheck: # a node with an empty volume is healthy once it is rebuilt, or if all peers are empty too
+  healthcheck: # a node is healthy as a member that knows a leader; one with an empty volume, once it is rebuilt
     test: ["CMD", "laila", "health"]
     interval: 10s
     timeout: 10s # a slow node on a busy machine is not unhealthy

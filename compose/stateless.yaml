@@ -5,6 +5,8 @@
 #   docker compose -f compose/stateless.yaml up --wait
 #   docker compose -f compose/stateless.yaml exec node1 laila memorize 42 --nickname answer --pool cluster
 #
+# Applications get a credential instead of the secret, as the service `app` does (docs/operate/compose.md, Connect).
+#
 # For S3, write s3://KEY:SECRET@BUCKET?endpoint=https://HOST into that file, and set LAILA_SERVER_KIND=s3.
 # Set LAILA_SERVER_FILE to use another file. The comment at the top of replicated.yaml describes the files' modes, the
 # secret and the image. No port is published on the host, but the nodes can open connections to reach the server.
@@ -66,6 +68,14 @@ services:
       LAILA_NAME: node3
       LAILA_ADVERTISE: node3:7400
       LAILA_PEERS: node1:7400,node2:7400
+  app: # a pattern for your own services; `docker compose run app ARGUMENTS` runs `laila ARGUMENTS` in it
+    <<: *node
+    profiles: [app]
+    restart: "no"
+    healthcheck: {disable: true}
+    secrets: [{source: laila_write_credential, target: laila_secret}] # or laila_read_credential
+    environment:
+      LAILA_STATE_DIR: /tmp/state
 
 networks:
   peers:
@@ -75,3 +85,8 @@ secrets:
     file: ${LAILA_SECRET_FILE:-./secret.txt}
   laila_server:
     file: ${LAILA_SERVER_FILE:-./server.txt}
+  # `laila secret rotate --compose` finds these two by their names.
+  laila_write_credential:
+    file: ./write-credential.txt
+  laila_read_credential:
+    file: ./read-credential.txt

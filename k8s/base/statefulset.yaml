@@ -114,8 +114,8 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6 # a node on a busy machine is slow, not dead
             terminationGracePeriodSeconds: 60 # a hung node is not held like a healthy one
-          # /readyz checks the pools, and reports a hung disk after 5 seconds. A node whose replica is
-          # empty or being rebuilt is not ready, so that the PodDisruptionBudget keeps the other nodes running.
+          # /readyz checks the pools, and reports a hung disk after 5 seconds. A node is ready only as a voter
+          # that knows a leader, so that the PodDisruptionBudget keeps the other nodes running during a rebuild.
           readinessProbe:
             httpGet:
               path: /readyz

@@ -149,6 +149,12 @@ def test_stateless_nodes_get_their_server_from_a_secret(
         assert service["environment"]["LAILA_RESTORE_INTO"] == place
 
 
+@pytest.mark.parametrize("name", ["replicated", "stateless"])
+def test_an_application_gets_only_a_credential(name: str, secret: Path) -> None:
+    config = json.loads(Project(name, secret).run("--profile", "app", "config", "--format", "json").stdout)
+    assert [one["source"] for one in config["services"]["app"]["secrets"]] == ["laila_write_credential"]
+
+
 def test_the_shared_volume_can_be_an_nfs_export(secret: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     project, words = Project("shared-volume", secret), ("-f", str(ROOT / "compose/nfs-volume.yaml"), "config")
     assert "set it to" in project.run(*words, check=False).stderr

@@ -34,7 +34,7 @@ SAVE = """
 from laila import ReplicatedStore
 from laila.maif import create_maif
 import os
-with ReplicatedStore(os.environ["LAILA_REPLICATED"].split(","), background=False) as store:
+with ReplicatedStore(os.environ["LAILA_REPLICATED"].split(",")) as store:
     artifact = create_maif("walk")
     artifact.add_text("kept")
     store.save("kept", artifact)
@@ -42,7 +42,7 @@ with ReplicatedStore(os.environ["LAILA_REPLICATED"].split(","), background=False
 LOAD = """
 from laila import ReplicatedStore
 import os
-with ReplicatedStore(os.environ["LAILA_REPLICATED"].split(","), background=False) as store:
+with ReplicatedStore(os.environ["LAILA_REPLICATED"].split(",")) as store:
     print("content:", store.load("kept").get_content_list()[0]["text"])
 """
 

@@ -20,14 +20,16 @@ GONE = "1x10 stale"
 HEALTHY = {
     "up": ALWAYS,
     "laila_ready": ALWAYS,
-    "laila_replica_names": ALWAYS,
-    "laila_replica_membership": ALWAYS,
+    "laila_replica_rows": ALWAYS,
+    "laila_replica_quorum": ALWAYS,
+    "laila_replica_info first": ALWAYS,
 }
 REMOVED = dict.fromkeys(HEALTHY, GONE)
 DOWN = REMOVED | {"up": TO_ZERO}
-ERASED = HEALTHY | {"laila_replica_names": TO_ZERO, "laila_replica_membership": GONE}
-WAITING = ERASED | {"laila_ready": TO_ZERO}
-UNUSED = {"up": ALWAYS, "laila_ready": ALWAYS, "laila_replica_names": "0x40"}
+ERASED = HEALTHY | {"laila_replica_info first": GONE, "laila_replica_info second": "_x11 1x30"}
+WAITING = HEALTHY | {"laila_ready": TO_ZERO, "laila_replica_quorum": GONE, "laila_replica_info first": GONE}
+WAS_FOREIGN = ERASED | {"laila_replica_quorum": "0x10 1x30"}
+SECOND = ERASED | {"laila_replica_info first": "_x40", "laila_replica_info second": ALWAYS}
 SEES_A_REBUILD = HEALTHY | {"laila_replica_members": "0x10 1x30"}
 HELD = HEALTHY | {"kube_pod_deletion_timestamp": ALWAYS}
 REPLACED = HEALTHY | {"kube_pod_deletion_timestamp": "_x14 1x5"}
@@ -36,7 +38,7 @@ Pod = dict[str, str]
 OUTAGES: dict[str, tuple[list[Pod], list[Pod], set[str]]] = {
     # the pods of one namespace, those of another one, and the critical alerts
     "all is well": ([HEALTHY] * 3, [], set()),
-    "a new cluster": ([UNUSED] * 3, [], set()),
+    "the claim of another store was deleted": ([SECOND, SECOND, WAS_FOREIGN], [], set()),
     "one pod is down": ([DOWN, HEALTHY, HEALTHY], [], set()),
     "a pod is being replaced": ([REPLACED, HEALTHY, HEALTHY], [], set()),
     "a pod is held": ([DOWN, HEALTHY, HELD], [], {"LailaPodHeld"}),
@@ -58,10 +60,12 @@ def assert_firing(
     series = []
     for namespace, pods in enumerate(namespaces):
         for number, pod in enumerate(pods):
-            for metric, values in pod.items():
+            for name, values in pod.items():
+                metric, _, store_id = name.partition(" ")
                 labels = f'job="laila", namespace="n{namespace}", pod="laila-{number}"'
                 labels += ', store="store"' if metric.startswith("laila_replica") else ""
                 labels += ', state="rebuilding"' if metric == "laila_replica_members" else ""
+                labels += f', id="{store_id}"' if store_id else ""
                 series.append({"series": f"{metric}{{{labels}}}", "values": values})
     query = {
         "expr": f'group by (alertname) (ALERTS{{alertstate="firing", {selector}}})',

@@ -39,10 +39,11 @@ def rendered(server: ApiServer, major: int, values: Thing) -> dict[str, dict[str
 def test_an_install_derives_the_credentials_and_an_upgrade_changes_nothing(
     api_server: ApiServer, major: int
 ) -> None:
-    api_server.secrets = rendered(api_server, major, {})
+    values = {"topology": "postgres" if major == 3 else "replicated"}
+    api_server.secrets = rendered(api_server, major, values)
     secret = base64.b64decode(api_server.secrets["laila-secret"]["secret"]).decode()
     assert api_server.secrets == {"laila-secret": data(secret), **credentials(secret)}
-    assert rendered(api_server, major, {}) == {}
+    assert rendered(api_server, major, values) == {}
 
 
 def test_the_credentials_follow_an_existing_secret(api_server: ApiServer, major: int) -> None:

@@ -18,7 +18,6 @@ from laila.node import daemon, scaling, stopping
 from laila.node.config import load
 from laila.node.replicas import ServedReplica
 from laila.node.settings import ListenAddress
-from laila.peering.transport.identity import Identity
 from laila.replication.links import submit
 from tests.node.replicated_nodes import content, text
 from tests.support.ports import free_port
@@ -69,9 +68,9 @@ class Pods:
     def replica(self, ordinal: int) -> ServedReplica:
         return self.running[ordinal].state.replicas[0]
 
-    def store(self) -> ReplicatedStore:
+    def store(self, client: Policy) -> ReplicatedStore:
         addresses = [member.address for member in self.replica(min(self.running)).admin.members()]
-        return ReplicatedStore(addresses, secret=self._nodes.secret_file, identity=Identity.ephemeral())
+        return ReplicatedStore(addresses, secret=self._nodes.secret_file, policy=client)
 
     def reasons(self, ordinal: int) -> str:
         return "; ".join(self.running[ordinal].state.reasons())
@@ -172,7 +171,7 @@ def test_a_former_member_rejoins_with_a_volume_from_before_a_rotation(pods: Pods
     pods.scale = 4
     pods.start(3)
     pods.wait_for_members(4)
-    with pods.store() as store:
+    with Policy() as client, pods.store(client) as store:
         store.save("plan", text("first"))
         pods.stop(3)
         pods.scale = 3
@@ -188,7 +187,7 @@ def test_a_former_member_rejoins_with_a_volume_from_before_a_rotation(pods: Pods
     pods.start(3)
     pods.wait_for_members(4)
     pods.stop(0)
-    with pods.store() as store:
+    with Policy() as client, pods.store(client) as store:
         assert content(store.load("plan")) == "second"
 
 

@@ -100,14 +100,15 @@ spec:
           for: 1m
           labels: {severity: critical}
           annotations:
-            summary: "{{ $labels.pod }} cannot reach a quorum of the replicas of {{ $labels.store }}"
+            summary: "{{ $labels.pod }} knows no leader of {{ $labels.store }}"
             action: "bring nodes back; if a majority has lost its volumes permanently, run laila replicas recover"
         - alert: LailaStoreErased
-          # If all nodes are blank, they are ready, as in a new cluster. Only past metrics show the difference.
+          # Nodes that are all blank create a new store, as in a new cluster. Only past metrics show the difference.
           expr: |
-            (count by (namespace, job, store) (max_over_time(laila_replica_membership{job="laila"}[1d]))
-              unless count by (namespace, job, store) (laila_replica_membership{job="laila"}))
-              and count by (namespace, job, store) (laila_replica_names{job="laila"})
+            (count by (namespace, job, store, id) (max_over_time((laila_replica_info{job="laila"}
+                and on (namespace, job, pod, store) laila_replica_quorum{job="laila"} == 1)[1d:1m]))
+              unless count by (namespace, job, store, id) (laila_replica_info{job="laila"}))
+              and on (namespace, job, store) laila_replica_rows{job="laila"}
           for: 1m
           labels: {severity: critical}
           annotations:
@@ -120,13 +121,14 @@ spec:
           annotations:
             summary: "a replica of {{ $labels.store }} lost its data and is not yet part of the quorum"
             action: "do not stop another node until it is ready; laila replicas status shows the progress"
-        - alert: LailaQuorumFailures
-          expr: sum by (namespace, job, store) (increase(laila_replica_quorum_failures_total{job="laila"}[10m])) > 0
+        - alert: LailaFrequentElections
+          # A rollout causes at most one handover for each pod.
+          expr: max by (namespace, job, store) (changes(laila_replica_term{job="laila"}[15m])) > 10
           for: 5m
           labels: {severity: warning}
           annotations:
-            summary: "operations on {{ $labels.store }} sometimes fail to reach a quorum"
-            action: "run laila replicas status"
+            summary: "the leader of {{ $labels.store }} keeps changing, and writes pause each time"
+            action: "look for slow disks, throttled CPUs and packet loss between the nodes"
         - alert: LailaReplicaUnreachable
           expr: max by (namespace, job, store) (laila_replica_members{job="laila", state="unreachable"}) > 0
           for: 10m
@@ -135,23 +137,16 @@ spec:
             summary: "a replica of {{ $labels.store }} has not responded for ten minutes"
             action: "run laila replicas status; if its volume is gone for good, delete its claim and its pod"
         - alert: LailaReplicaBehind
-          expr: laila_replica_lag{job="laila"} > 0
+          expr: max by (namespace, job, store) (laila_replica_members{job="laila", state="behind"}) > 0
           for: 15m
           labels: {severity: warning}
           annotations:
-            summary: "{{ $labels.pod }} is missing the latest version of {{ $value }} names in {{ $labels.store }}"
-            action: "run laila replicas repair"
-        - alert: LailaReplicaNotCompared
-          expr: time() - laila_replica_compared_timestamp_seconds{job="laila"} > 900
-          for: 5m
-          labels: {severity: warning}
-          annotations:
-            summary: "{{ $labels.pod }} has not compared the replicas of {{ $labels.store }} for over 15 minutes"
-            action: "check the node's log for the cause"
+            summary: "a replica of {{ $labels.store }} does not keep up with the leader"
+            action: "run laila replicas status, and check that node's disk and network"
         - alert: LailaReplicaDamaged
-          expr: laila_replica_suspect{job="laila"} > 0 or laila_replica_quarantined{job="laila"} > 0
+          expr: laila_replica_quarantined{job="laila"} > 0
           for: 5m
           labels: {severity: warning}
           annotations:
-            summary: "{{ $labels.pod }} has damaged copies in {{ $labels.store }}"
+            summary: "{{ $labels.pod }} has quarantined data of {{ $labels.store }}"
             action: "a disk may be failing; inspect the files in .laila/quarantine, then remove them"
