@@ -19,6 +19,7 @@ from laila.replication.raft.messages import MemberInfo, Membership, membership_f
 from laila.replication.states import BEHIND, BLANK, FOREIGN, MAX_LAG, OK, REBUILDING, UNREACHABLE
 
 Progress = Callable[[str], object]
+_LOST = "it has lost its data; a leader rebuilds it, or else `laila replicas recover` does"
 Statuses = dict[str, Any]
 """By address, the status of a member, or the error in its place."""
 
@@ -499,7 +500,7 @@ def _row(member: MemberInfo, status: Any, latest: dict[str, Any]) -> dict[str, A
     }
     state, error, lag = status["state"], status["reason"], seen_by_leader.get("lag", status["lag"])
     if status["id"] != member.id:
-        state, error = BLANK if state == BLANK else REBUILDING, "it has lost its data, and waits for a leader"
+        state, error = BLANK if state == BLANK else REBUILDING, _LOST
     elif not member.voter:
         state, error = REBUILDING, error or "it is catching up"
     elif state == OK and (seen_by_leader.get("problem") or lag > MAX_LAG):

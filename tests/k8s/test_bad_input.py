@@ -43,3 +43,18 @@ def test_nodes_that_may_not_read_their_scale(shell: UserShell) -> None:
     shell.run(f"{INSTALL} --set rbac.create=false --wait; helm test laila; {UPGRADE} --set replicaCount=4")
     shell.wait_for("statefulsets/scale", "kubectl exec laila-3 -- laila health")
     shell.run(f"{UPGRADE} --set rbac.create=true; {ROLLOUT}")
+
+
+def test_claims_that_were_kept_from_another_installation(shell: UserShell) -> None:
+    uninstall = (
+        "helm uninstall laila --cascade foreground --wait; kubectl wait --for=delete pod --all --timeout=240s"
+    )
+    shell.run(f"{INSTALL} --wait; {uninstall}; {INSTALL} --set replicaCount=1")
+    shell.wait_for("it reaches no majority of the 3 members", "kubectl exec laila-0 -- laila health")
+
+    shell.run(f"{uninstall}; kubectl delete pvc state-laila-0; {INSTALL} --set replicaCount=1 --wait")
+    shell.run(f"{UPGRADE} --set replicaCount=3")
+    for pod in ("laila-1", "laila-2"):
+        shell.wait_for("belongs to an earlier store", f"kubectl exec {pod} -- laila health")
+    shell.run("kubectl delete pvc state-laila-{1,2} --wait=false; kubectl delete pod laila-{1,2}")
+    shell.wait_for("3 of 3", "kubectl exec laila-0 -- laila replicas status")

@@ -104,3 +104,18 @@ def test_kustomize(tmp_path: Path) -> None:
             kubectl apply -k k8s/overlays/mine
             kubectl rollout status statefulset laila""")
         assert "laila://laila-3." in shell.run(MEMBERS)
+
+
+@pytest.mark.thorough
+def test_helm_template_can_be_applied_twice(tmp_path: Path) -> None:
+    template = INSTALL.replace("helm install", "helm template")
+    with user_shell(tmp_path) as shell:
+        shell.run(f"""
+            laila secret new |
+              kubectl create secret generic laila-secret --from-file=secret=/dev/stdin --from-literal=also-accept=
+            {template} | kubectl apply -f -
+            kubectl rollout status statefulset laila
+            {WRITE}
+            {template} --set image.pullPolicy=Never | kubectl apply -f -
+            kubectl rollout status statefulset laila""")
+        assert "hello" in shell.run(READ)

@@ -18,11 +18,11 @@ from tests.node.replicated_nodes import (
     run,
     start,
     text,
-    wait_for_reason,
 )
 from tests.peering.slow_line import slow_line
 from tests.support.ports import free_port
 from tests.support.running_nodes import Nodes, Running
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -80,8 +80,8 @@ def test_members_that_have_moved_keep_their_data(nodes: Nodes, blank: list[Runni
     else:
         first.port, second.port = second.port, first.port
     for node in [node.start() for node in blank]:
-        if move.startswith("all"):
-            wait_for_reason(node, "it reaches no majority")
+        wait_until(lambda node=node: node.log_text().count('"listen"') == 2, f"{node.name} to listen")
+        assert move.startswith("two") or not node.is_ready()
     set_members(nodes, blank)
     with open_store(blank) as store:
         assert content(store.load("plan")) == "kept"

@@ -138,7 +138,12 @@ def test_members_join_leave_and_join_again_with_their_old_volumes(pods: Pods) ->
 
 @pytest.mark.real
 def test_a_pod_stays_until_the_remaining_members_have_a_quorum(pods: Pods) -> None:
+    def leader_misses_a_member() -> bool:
+        statuses = (pods.replica(ordinal).status() for ordinal in pods.running)
+        return any(one["problem"] for status in statuses for one in status["followers"].values())
+
     pods.stop(1)
+    wait_until(leader_misses_a_member)
     pods.scale = 2
     wait_until(lambda: "would remain have no quorum" in pods.problem(0) + pods.problem(2), "the refusal")
     wait_until(lambda: len(pods.running[2].state.scaler.initial_members()) == 2, "the new scale")
@@ -158,6 +163,8 @@ def test_a_learner_is_not_ready_and_is_removed_if_the_scale_goes_back(
     pods: Pods, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("laila.replication.member.leadership.Leadership._repaired_membership", lambda _: None)
+    for ordinal in pods.running:
+        pods.replica(ordinal).client.timeout = 1.0  # after which the leader gives up on the larger scale
     pods.start(3)
     pods.scale = 4
     wait_until(lambda: "it is being rebuilt" in pods.reasons(3), "the learner")

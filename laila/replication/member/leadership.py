@@ -215,8 +215,8 @@ class Leadership:
             self._expiry_index = self.leader.append(pack((now, 0, None)))
 
     def _has_quorum(self, voters: set[str]) -> bool:
-        followers = self.leader.followers
-        return 2 * sum(id == self._raft.id or followers[id].active for id in voters) > len(voters)
+        active = {id for id, progress in self.leader.followers.items() if progress.active}
+        return 2 * len(voters & {self._raft.id, *(active - self._exchange.problems.keys())}) > len(voters)
 
     def _repaired_membership(self) -> Membership | None:
         """Return the next membership, if a member has lost its data or a learner has caught up."""
