@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 import yaml
 from api_server import ApiServer
-from laila.replication.member.leadership import MAX_MEMBERS
 from policies import HERE, PEERS, config_of
 from policy_network import admits
 from rendering import CHART, NAMESPACE, ROOT, Manifests, Thing, helm, matches, render, template
 
+from laila.replication.member.leadership import MAX_MEMBERS
 from tests.support.pages import blocks
 
 pytestmark = pytest.mark.real
