@@ -8,6 +8,7 @@ one is elected at once.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import random
 import threading
@@ -20,7 +21,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from laila.common.system.durable_files import make_directory, reported
+from laila.common.system import mounts
+from laila.common.system.durable_files import reported
 from laila.errors import (
     BadConfig,
     Closed,
@@ -94,6 +96,7 @@ class LocalTransport:
         self._left: dict[str, object] | None = None
         """The `_stamps` at the end of this process's last turn."""
         self._ticked_at, self._last_change, self._closed = 0.0, 0, False
+        self._checkpoint_due = math.inf
         self._find_store(create)
         for address in listed:
             self._add(address)
@@ -133,8 +136,8 @@ class LocalTransport:
             members = {one.address for _, member in self._members() for one in member.raft.log.membership}
         for address in set(addresses) - members:
             with reported(f"use {address} as a replica"):
-                self._require_own(Directory(Path(address)))
-                make_directory(Path(address))
+                self._require_own(directory := Directory(Path(address)))
+                directory.create()
 
     def problems(self) -> dict[str, str]:
         replicas = dict(self._replicas)
@@ -175,8 +178,7 @@ class LocalTransport:
             try:
                 clean = bool(self._open) and self._try_lock() and self._is_last_owner()
                 if clean and self._leader():
-                    self._tick()  # the followers learn that they can empty their logs
-                    self._pump()
+                    self._checkpoint()
                 self._close_members(clean=clean)
             finally:
                 self._unlock()
@@ -229,6 +231,8 @@ class LocalTransport:
                     break
                 self._tick()
                 self._pump()
+            if time.monotonic() > self._checkpoint_due:
+                self._checkpoint()
             last_change = max((member.machine.last_change for _, member in self._members()), default=0)
             for replica in self._locked().values():
                 replica.commit()
@@ -278,6 +282,8 @@ class LocalTransport:
     def _reopen(self, locked: dict[str, Replica]) -> None:
         self._close_members(clean=False)
         self._open = set(locked)
+        # While processes take turns, no member stays open until its own checkpoint is due.
+        self._checkpoint_due = min(self._checkpoint_due, time.monotonic() + timeouts.CHECKPOINT)
         for address, replica in locked.items():
             try:
                 with reported(f"use {address} as a replica"):
@@ -313,6 +319,15 @@ class LocalTransport:
         self._ticked_at = time.monotonic()
         for replica in self._replicas.values():
             replica.tick()
+
+    def _checkpoint(self) -> None:
+        """Empty the logs, and run the jobs that make the published files durable and remove unused values."""
+        self._checkpoint_due = math.inf
+        self._tick()  # the followers learn how far they can empty their logs
+        self._pump()
+        for replica in self._replicas.values():
+            replica.checkpoint()
+        self._pump()
 
     def _members(self) -> list[tuple[str, Member]]:
         return [(address, replica.member) for address, replica in self._replicas.items() if replica.member]
@@ -415,7 +430,7 @@ class LocalTransport:
             raise NotFound(f"there is no store in {', '.join(self.listed)}")
         for address in () if stores else self.listed:
             with reported(f"use {address} as a replica"):
-                make_directory(Path(address))
+                Directory(Path(address)).create()
 
     def _require_own(self, directory: Directory) -> None:
         identity = directory.stored_identity()
@@ -428,13 +443,21 @@ class LocalTransport:
                 f"{directory.root} is the replica of a node; list the nodes, as laila://HOST:PORT/STORE"
             )
         if directory.is_copy(identity) and identity.place != os.path.realpath(directory.root):
-            with contextlib.suppress(OSError):
+            try:
                 original = Directory(Path(identity.place)).stored_identity()
-                if original is not None and original.store == identity.store:
-                    raise MixedReplicas(
-                        f"{directory.root} is a copy of the replica {identity.place}, and two members with one id "
-                        "could lose writes; use the original, or move the copy into its place"
-                    )
+                if original is None:
+                    mounts.require_mounted(Path(identity.place))
+            except OSError as error:
+                if getattr(error, "reason", "") != "ENODEV":
+                    return
+                raise MixedReplicas(
+                    f"{directory.root} is a copy of the replica {identity.place}, whose disk is not mounted: {error}"
+                ) from error
+            if original is not None and original.store == identity.store:
+                raise MixedReplicas(
+                    f"{directory.root} is a copy of the replica {identity.place}, and two members with one id "
+                    "could lose writes; use the original, or move the copy into its place"
+                )
 
     def warn_of_outsiders(self) -> None:
         """Warn if a listed directory is no member, since its user takes it for a replica."""

@@ -14,7 +14,7 @@ from typing import Any
 
 from laila.codec import Buffer
 from laila.common.keyring import Secret
-from laila.common.system.durable_files import make_directory, reported
+from laila.common.system.durable_files import reported
 from laila.errors import BadConfig, BadValue, Busy, LailaError, MixedReplicas, NotLeader, StorageError
 from laila.futures import Future
 from laila.peering.long_poll import MAX_HOLD, LongPoll
@@ -61,8 +61,7 @@ class ReplicaService:
         """Open the directory, and start the thread. Raises a LailaError if the directory is unusable."""
         directory = self._replica.directory
         with reported(f"use {directory.root} as a replica"):
-            if not directory.root.exists():
-                make_directory(directory.root)
+            directory.create()
         try:
             self._lock()
             self._replica.open()

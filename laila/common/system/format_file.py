@@ -36,7 +36,7 @@ def unknown_format(where: str, stated: bytes, known: str, record: str) -> Storag
     advice = "upgrade laila to the build that wrote it, or to a newer one"
     if text == REPLICA:
         advice = "open it with ReplicatedStore, which also reads its log"
-    elif text.startswith("replica ") and known == REPLICA:
+    elif text in ("replica 1", "replica 2") and known == REPLICA:
         advice = "back it up with the build that wrote it, and run `laila replicas restore` with this one"
     return StorageError(
         f"{where} has an unknown format: it is {text!r}, and this program needs {known!r}; {advice}",

@@ -106,14 +106,19 @@ class Member:
         self._request_snapshot()
         return more
 
+    def checkpoint(self) -> None:
+        """Make a checkpoint now, unless a transaction is half applied."""
+        if self._applying is None:
+            self.housekeeping.checkpoint(self._state)
+
     def close(self, *, clean: bool) -> None:
         """Close the files. A `clean` close leaves a table that has every applied entry."""
         try:
             if self.leadership is not None:
                 self.leadership.end()
             self.snapshots.expire(math.inf)
-            if clean and self._applying is None:
-                self.housekeeping.checkpoint(self._state)
+            if clean:
+                self.checkpoint()
         finally:
             self._wal.close()
             self.machine.table.close()

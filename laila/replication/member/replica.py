@@ -92,6 +92,10 @@ class Replica:
         if self.member is not None:
             self._guard(self.member.housekeeping.commit)
 
+    def checkpoint(self) -> None:
+        if self.member is not None:
+            self._guard(self.member.checkpoint)
+
     def close(self, *, clean: bool) -> None:
         """Close the member. Raises StorageError if a `clean` close fails; the log has everything then."""
         member, self.member, self._requests = self.member, None, None

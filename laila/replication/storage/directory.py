@@ -96,7 +96,7 @@ def is_damage(error: BaseException) -> bool:
 
 
 class Directory:
-    """A member's directory. All methods but `lock` and `stored_identity` need the lock. They raise OSError."""
+    """A member's directory. Methods that change its content need the lock. All raise OSError."""
 
     def __init__(self, root: Path) -> None:
         self.root, self._metadata = root, root / ".laila"
@@ -106,6 +106,12 @@ class Directory:
         self._format = FormatFile(root, self._metadata / "format", REPLICA, adopts=(SHARED,))
         self.identity = Identity("")
         self.lock_file = -1
+
+    def create(self) -> None:
+        """Create the root if it is missing, unless that is because its disk is not mounted."""
+        if not self.root.is_dir():
+            mounts.require_mounted(self.root)
+            make_directory(self.root)
 
     def lock(self) -> bool:
         """Take the directory, unless another process has it. A directory of an unknown format is refused untouched."""
@@ -154,7 +160,7 @@ class Directory:
 
     def open(self, place: str) -> Storage:
         """Open the log and the table. Damaged parts are set aside, and the member then gets a new id."""
-        self._format.check(now=True)
+        self._format.write()
         self._require_own_host()
         for part in ("log", "values", "incoming", "quarantine"):
             make_directory(self._metadata / part, below=self.root)
@@ -162,6 +168,8 @@ class Directory:
         for leftover in self._incoming.iterdir():
             leftover.unlink()
         self.identity = self.stored_identity() or Identity(secrets.token_hex(8))
+        if self.identity.store and self.identity.place != place:
+            mounts.remember(self.root)
         self._set_identity(inode=self._metadata.stat().st_ino, place=place)
         try:
             return self._load()
