@@ -28,7 +28,7 @@ HOST = SimpleNamespace(known_hosts="", key="~/key")
 REFUSED: dict[str, tuple[Callable[[], object], str]] = {
     "identity": (default_identity, "set LAILA_STATE_DIR"),
     "cache": (lambda: SharedArtifactStore("shared"), "XDG_CACHE_HOME"),
-    "replica": (lambda: ReplicatedStore(["~/replica"]), "without ~"),
+    "replica": (lambda: ReplicatedStore(["~/replica"], identity=Identity.ephemeral()), "without ~"),
     "setting": (lambda: settings.path("~/state", Path()), "without ~"),
     "lab": (run_registry.home, "set LAILA_LAB_HOME"),
     "known-hosts": (lambda: connection.known_hosts(HOST), "known_hosts without ~"),

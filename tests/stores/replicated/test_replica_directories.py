@@ -29,6 +29,7 @@ from laila.replication import timeouts
 from tests.stores.replicated.support import artifact, damage, unchanged
 from tests.stores.shared.child import run
 from tests.support.effort import amount
+from tests.support.waiting import wait_until
 
 LARGE = os.urandom(100_000)
 
@@ -73,6 +74,20 @@ def test_a_directory_that_was_away_catches_up(store: ReplicatedStore, places: li
                 assert other.load("plan").texts == [str(number)]
         assert_whole(store, places, str(number))
     assert not (places[0] / "forgotten.maif").exists()
+
+
+def test_programs_that_take_turns_keep_the_logs_short(
+    places: list[Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(timeouts, "CHECKPOINT", 0.2)
+    with ReplicatedPool(places) as one, ReplicatedPool(places) as other:
+
+        def is_compacted() -> bool:
+            one["k"] = other["k"] = 1
+            return all(marker not in log.read_bytes() for log in places[0].glob(".laila/log/*"))
+
+        one["first"] = marker = os.urandom(100)
+        wait_until(is_compacted, timeout=20)
 
 
 def test_a_minority_neither_reads_nor_writes(store: ReplicatedStore, places: list[Path]) -> None:

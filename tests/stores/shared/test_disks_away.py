@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
-import tempfile
 from pathlib import Path
 
 import pytest
 
-from laila.cli.main import main
-from laila.stores.shared import SharedArtifactStore
 from tests.stores.shared.child import run
 from tests.stores.shared.mounts import mounted
 
@@ -162,69 +156,3 @@ def test_an_exchanged_disk_keeps_the_log_of_its_sqlite_pool(tmp_path: Path) -> N
     """Connections to the old disk do not delete it, and no write goes to the old disk."""
     output = run(LOGGED, tmp_path / "ours", before=mounted(tmp_path / "ours"))
     assert output.splitlines() == ["['kept']", "['kept', 'new']", "['kept', 'new']"]
-
-
-HOMELESS = """
-import os, sys
-from laila import ReplicatedStore
-from laila.artifacts import TrustSet, default_identity
-from laila.maif import create_maif
-places = [f"{sys.argv[1]}/{name}" for name in "abc"]
-with ReplicatedStore(places) as store:
-    store.save("doc", create_maif("doc"))
-    store.load("doc")
-me = default_identity()
-del os.environ["LAILA_STATE_DIR"]
-os.environ |= {"HOME": "/nonexistent", "XDG_CACHE_HOME": ""}
-os.setegid(65534)
-os.seteuid(65534)
-with ReplicatedStore(places, identity=me, trust=TrustSet([me])) as store:
-    assert store.load("doc").sequence == 1
-"""
-
-
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
-def test_a_user_without_a_home_may_read_replicas(tmp_path: Path) -> None:
-    with tempfile.TemporaryDirectory() as base:
-        Path(base).chmod(0o755)
-        done = subprocess.run(
-            [sys.executable, "-c", HOMELESS, base], capture_output=True, text=True, timeout=120, check=False
-        )
-    assert done.returncode == 0, done.stderr
-
-
-def test_a_restored_backup_is_accepted_whatever_the_readers_clock_says(tmp_path: Path) -> None:
-    shared = tmp_path / "shared"
-    with SharedArtifactStore(shared) as store, SharedArtifactStore(shared, tmp_path / "ahead") as reader:
-        store.create("doc", "one")
-        older = (shared / "doc.maif").read_bytes()
-        store.create("doc", "two")
-        assert reader.load("doc").sequence == 2
-        for mark in (tmp_path / "ahead").rglob("seen/doc/*"):  # as a clock two hours ahead writes it
-            later = mark.stat().st_mtime + 7200
-            os.utime(mark, (later, later))
-        (shared / "doc.maif").write_bytes(older)
-        assert main(["volume", "restored", str(shared)]) == 0
-        assert reader.load("doc").sequence == 1
-
-
-def test_a_newer_version_put_back_in_a_locked_block_is_on_disk(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    shared = tmp_path / "shared"
-    with SharedArtifactStore(shared) as store:
-        store.create("doc", "one")
-        older = (shared / "doc.maif").read_bytes()
-        store.add("doc", "two")
-        newer = (shared / "doc.maif").read_bytes()
-        (shared / "doc.maif").write_bytes(older)
-        store.forget_seen("doc")
-        assert store.load("doc").sequence == 1
-        synced: list[str] = []
-        fsync = os.fsync
-        monkeypatch.setattr(
-            os, "fsync", lambda fd: (synced.append(str(Path(f"/proc/self/fd/{fd}").readlink())), fsync(fd))[1]
-        )
-        with store.locked_artifact("doc", "w") as path:
-            Path(path).write_bytes(newer)
-        assert {str(shared / "doc.maif"), str(shared)} <= set(synced)

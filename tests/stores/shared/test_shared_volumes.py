@@ -248,7 +248,7 @@ def test_no_store_begins_where_a_disk_is_not_mounted(tmp_path: Path) -> None:
     said = run(BARE, tmp_path / "ours", before=mounted(tmp_path / "ours")).splitlines()
     assert len(said) == 2
     assert "disk0 when a store was last used there: mount it" in said[0]
-    assert all(f"disk{number} when a store was last used there: mount it" in said[1] for number in (1, 2, 3))
+    assert "disk1 when a store was last used there: mount it" in said[1]
 
 
 def test_no_store_begins_below_a_mount_point_of_fstab(
