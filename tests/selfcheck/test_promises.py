@@ -25,7 +25,7 @@ def test_the_main_job_catches_a_mutant_of_each_promise(
     trial = replace(TRIAL, workloads=workloads, faults=TRIAL.faults[:1])
     monkeypatch.setattr("laila.selfcheck.promises.TRIAL", trial)
     monkeypatch.setattr("laila.selfcheck.promises.PromisesSystem.steps", lambda system, topology: ())
-    break_nodes(monkeypatch, "unaware+clinging+halved")
+    break_nodes(monkeypatch, "unaware+clinging+autonomous")
     done = lab("check", "--driver", "process", "--out", str(tmp_path))
     assert done.returncode == 1, done.stdout
     (report,) = tmp_path.glob("*/report.html")

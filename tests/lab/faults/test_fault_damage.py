@@ -308,8 +308,7 @@ class TestDamageToContainers(DamageFaults):
 @pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["flip", "truncate"])
 def test_laila_loses_nothing_when_it_starts_on_a_damaged_log(tmp_path: Path, kind: str) -> None:
-    """A segment exists for half a second, so the node must be killed at the right moment."""
     with Lab.start("replicated", driver="process", out=tmp_path) as lab:
-        faults = f"kill@node1+{kind}:files=replica/.laila/log/*@node1"
+        faults = f"kill@node1+{kind}:files=replica/.laila/log/0*@node1"
         ran = lab.run("register", "set", faults=faults, clients=2).check()
     assert ran.faults[1]["proof_of_healing"].endswith("of node1 was removed by the system")
