@@ -193,5 +193,5 @@ def test_every_quoted_message_is_in_the_code(code: str) -> None:
 
 def test_every_error_class_has_an_entry() -> None:
     entries = re.findall(r"^### (\w+)\n\n[^#]", pages.read("docs/reference/troubleshooting.md"), re.MULTILINE)
-    warnings = ["MembershipDiffers", "UnprobedVolume", "UnsignedWarning"]
+    warnings = ["UnprobedVolume", "UnsignedWarning"]
     assert sorted(entries) == sorted(error_classes() + warnings)
