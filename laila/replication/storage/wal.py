@@ -96,7 +96,8 @@ class WriteAheadLog:
         fdatasync(self._file)  # a killed process may have left its last record in the cache only
         if not segment.size:
             self.append(log.state, log.commit, log.last + 1, ())
-            sync_directory(self._directory)
+        sync_directory(self._directory)
+        self._mark_synced()
 
     def restart(self, state: HardState, first: int, entries: Sequence[LogEntry] = ()) -> None:
         """Replace the whole log with these entries."""
@@ -124,8 +125,7 @@ class WriteAheadLog:
         segment.size += len(record)
         segment.highest = max(segment.highest, first + len(entries) - 1 if entries else 0)
         if segment.size > len(record):  # the name of a new segment is not durable yet
-            mark = _MARK.pack(segment.number, segment.size)
-            os.pwrite(self._mark, mark + zlib.crc32(mark).to_bytes(4), 0)
+            self._mark_synced()
 
     def compact(self, index: int, state: HardState, last: int) -> None:
         """Remove the segments that have no entry after `index`. `last` is the index at which the log ends."""
@@ -152,10 +152,16 @@ class WriteAheadLog:
         self._segments.append(segment)
         self.append(state, commit, first, entries, new_log=new_log)
         sync_directory(self._directory)
+        self._mark_synced()
 
     def _remove_oldest(self) -> None:
         (self._directory / self._segments.pop(0).name).unlink(missing_ok=True)
         sync_directory(self._directory)  # a gap would look like damage
+
+    def _mark_synced(self) -> None:
+        """This needs no fsync of its own: an older mark, or a torn one, only proves less."""
+        mark = _MARK.pack(self._segments[-1].number, self._segments[-1].size)
+        os.pwrite(self._mark, mark + zlib.crc32(mark).to_bytes(4), 0)
 
     def _synced(self) -> tuple[int, ...]:
         """Return the segment and the offset up to which the log was complete at some time."""

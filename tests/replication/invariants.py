@@ -1,0 +1,105 @@
+"""Raft's safety properties (figure 3.2 of the dissertation), checked after every step of every member."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from laila.replication.member.member import Member
+from laila.replication.raft.messages import AppendResponse, LogEntry, VoteResponse, from_wire
+
+
+class Violation(BaseException):
+    """A property does not hold. No handler of the engine may swallow that."""
+
+
+def require(holds: object, message: str) -> None:
+    if not holds:
+        raise Violation(message)
+
+
+class _Log(NamedTuple):
+    end: tuple[int, int]
+    terms: dict[int, int]
+    base: int
+    voters: frozenset[str]
+
+
+class Invariants:
+    def __init__(self) -> None:
+        self.leaders: dict[int, str] = {}
+        self.committed: dict[int, tuple[LogEntry, int]] = {}
+        """Each entry, and the term in which it was first known to be committed."""
+        self._votes: dict[tuple[str, int], str] = {}
+        self.revision = 0
+        """The highest revision that any member has applied."""
+        self._acknowledged: dict[tuple[str, int], int] = {}
+        self._hashes: dict[int, tuple[int, int]] = {}
+        self._checked: dict[Member, int] = {}
+        self._logs: dict[str, _Log] = {}
+
+    def answered(self, request: Any, answer: Any) -> None:
+        """Note what a member has promised in its answer to another one's messages."""
+        asker, (sender, messages, _) = request[2][2], answer
+        for message in (from_wire(*fields) for fields in messages):
+            promise = sender[2], message.term
+            if isinstance(message, VoteResponse) and message.granted and not message.pre_vote:
+                require(self._votes.setdefault(promise, asker) == asker, f"two votes in term {message.term}")
+            elif isinstance(message, AppendResponse) and message.accepted:
+                require(self.leaders.get(message.term) == asker, "entries were taken from a former leader")
+                self._acknowledged[promise] = max(self._acknowledged.get(promise, 0), message.position)
+
+    def check(self, member: Member) -> None:
+        raft, log = member.raft, member.raft.log
+        self._note_log(member)
+        require(self._acknowledged.get((raft.id, raft.term), 0) <= log.last, "acknowledged entries are gone")
+        require(self._votes.get((raft.id, raft.term), raft._vote) == raft._vote, "a vote is forgotten")
+        if raft.leader is not None and raft.term not in self.leaders:
+            self.leaders[raft.term] = raft.id
+            voters = [one.id for one in log.membership if one.voter]
+            votes = sum(id == raft.id or self._votes.get((id, raft.term)) == raft.id for id in voters)
+            require(2 * votes > len(voters), f"the leader of term {raft.term} has no majority")
+            for index, (entry, term) in self.committed.items():
+                present = index <= log.base or log.term(index) == entry.term
+                require(
+                    present or term > raft.term,
+                    f"the leader of term {raft.term} lacks the committed entry {index}",
+                )
+        require(raft.leader is None or self.leaders[raft.term] == raft.id, f"two leaders in term {raft.term}")
+        for index in range(max(self._checked.get(member, 0), log.base) + 1, log.commit + 1):
+            entry = log.entry(index)
+            require(
+                index in self.committed or raft.leader, f"a follower has committed the entry {index} first"
+            )
+            require(
+                self.committed.setdefault(index, (entry, raft.term))[0] == entry, f"two entries at {index}"
+            )
+            for digest, _ in entry.values:
+                require(member.directory.values.has(digest), f"the entry {index} is stored without its value")
+        if raft.leader is not None and log.commit > self._checked.get(member, 0):
+            self._require_irrevocable(log.commit, log.term(log.commit))
+        self._checked[member] = log.commit
+        header = member.machine.table.header
+        if member.between_transactions:
+            state, self.revision = (header.hash, header.revision), max(self.revision, header.revision)
+            require(
+                self._hashes.setdefault(header.applied.position, state) == state,
+                "two tables at one index differ",
+            )
+
+    def _note_log(self, member: Member) -> None:
+        log, known = member.raft.log, self._logs.get(member.raft.id)
+        end = log.term(log.stable) or 0, log.stable
+        if known is None or known.end != end:
+            terms = {index: log.entry(index).term for index in range(log.base + 1, log.stable + 1)}
+            voters = frozenset(one.id for one in log.membership if one.voter)
+            self._logs[member.raft.id] = _Log(end, terms, log.base, voters)
+
+    def _require_irrevocable(self, index: int, term: int | None) -> None:
+        """No member that lacks a committed entry could win an election, with the logs as they are on disk."""
+        for id, log in self._logs.items():
+            if id in log.voters and index > log.base and log.terms.get(index) != term:
+                ends = [self._logs[voter].end if voter in self._logs else (0, 0) for voter in log.voters]
+                votes = sum(end <= log.end for end in ends)
+                require(
+                    2 * votes <= len(ends), f"a member without the committed entry {index} could be elected"
+                )

@@ -1,0 +1,130 @@
+"""Interleavings from the dissertation that chance reaches too rarely, and the rules that keep a leader in place."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from laila.replication.raft import leader
+from laila.replication.raft.core import HardState, Raft
+from laila.replication.raft.leader import ELECTION_TICKS
+from laila.replication.raft.log import Applied, RaftLog
+from laila.replication.raft.messages import AppendRequest, LogEntry, MemberInfo, Message
+
+
+class Group:
+    """Raft cores whose messages are delivered at once, but only among the members that a step names."""
+
+    def __init__(self, terms: dict[str, list[int]], commit: int = 0) -> None:
+        membership = tuple(MemberInfo(id, id) for id in terms)
+        self.raft = {}
+        for id, log_terms in terms.items():
+            log = RaftLog(Applied(membership=membership), 0, [LogEntry(term) for term in log_terms])
+            log.commit = commit
+            latest = max(term for one in terms.values() for term in (0, *one))
+            self.raft[id] = Raft(id, HardState(latest), log, lambda low, high: high)
+
+    def deliver(self, among: str, passes: Callable[[Message], bool] = lambda message: True) -> None:
+        moved = True
+        while moved:
+            moved = False
+            for sender in among:
+                ready = self.raft[sender].ready()
+                self.raft[sender].persisted(ready)
+                for to, message in ready.early + ready.messages:
+                    if to in among and passes(message):
+                        self.raft[to].step(sender, message)
+                        moved = True
+
+    def tick(self, among: str, count: int) -> None:
+        for _ in range(count):
+            for id in among:
+                self.raft[id].tick()
+            self.deliver(among)
+
+    def elect(self, among: str, passes: Callable[[Message], bool] = lambda message: True) -> Raft:
+        self.raft[among[0]].campaign()
+        self.deliver(among, passes)
+        assert self.raft[among[0]].leader is not None
+        return self.raft[among[0]]
+
+
+def test_an_entry_of_an_earlier_term_is_not_committed_by_counting(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Figure 3.7: a majority has the entry of term 2, but c, with its entry of term 3, could still be elected."""
+    monkeypatch.setattr(leader, "MAX_APPEND_BYTES", 1)
+    group = Group({"a": [1], "b": [1], "c": [1, 3]}, commit=1)
+    group.raft["a"].log.append(2, [LogEntry(2, b"contested")])
+    first = group.elect(
+        "ab",
+        lambda one: (
+            not (isinstance(one, AppendRequest) and one.previous_index == 2 == group.raft["b"].log.last)
+        ),
+    )
+    assert group.raft["b"].log.term(2) == 2
+    assert first.log.commit == 1
+    group.raft["b"].leader_lost()
+    group.raft["c"].term = first.term
+    group.elect("cb")
+    assert group.raft["b"].log.term(2) == 3
+
+
+def test_an_append_commits_only_what_it_has_matched() -> None:
+    follower = Group({"a": [1, 1, 3], "b": [1, 1, 2]}).raft["b"]
+    follower.step("a", AppendRequest(3, 1, 1, [LogEntry(1)], 3, False))
+    assert follower.log.commit == 2
+
+
+def test_a_new_leader_changes_no_members_before_its_first_entry_is_committed() -> None:
+    """A change of its predecessor may be on a minority, and their majorities need not overlap with a second one's."""
+    group = Group({id: [1] for id in "abcd"}, commit=1)
+    new = group.elect("abc", lambda message: not isinstance(message, AppendRequest)).leader
+    assert new is not None
+    assert not new.may_reconfigure
+    group.tick("abc", 2)
+    assert new.may_reconfigure
+
+
+def test_a_snapshot_does_not_replace_a_log_that_has_its_last_entry() -> None:
+    follower = Group({"a": [1, 1, 2]}).raft["a"]
+    assert not follower.lacks(Applied(2, 1))
+    assert follower.lacks(Applied(3, 3))
+    assert follower.lacks(Applied(4, 2))
+
+
+def test_a_member_that_returns_from_isolation_does_not_depose_the_leader() -> None:
+    group = Group({id: [] for id in "abc"})
+    first = group.elect("abc")
+    term = first.term
+    group.tick("c", 10 * ELECTION_TICKS)
+    group.tick("abc", 3 * ELECTION_TICKS)
+    assert (first.leader_id, first.term, group.raft["c"].leader_id) == ("a", term, "a")
+
+
+def test_a_leader_without_a_quorum_steps_down() -> None:
+    group = Group({id: [] for id in "abc"})
+    first = group.elect("abc")
+    group.tick("a", ELECTION_TICKS + 1)
+    assert first.leader is None
+
+
+def test_leadership_is_handed_over_without_a_tick() -> None:
+    group = Group({id: [] for id in "abc"})
+    first = group.elect("abc").leader
+    assert first is not None
+    first.append(b"not yet sent")
+    first.transfer("b")
+    group.deliver("abc")
+    assert [raft.leader_id for raft in group.raft.values()] == ["b"] * 3
+    assert group.raft["b"].log.entry(2).data == b"not yet sent"
+
+
+def test_a_lost_link_shortens_the_election_only_if_a_majority_has_lost_it() -> None:
+    group = Group({id: [] for id in "abc"})
+    group.elect("abc")
+    group.raft["b"].leader_lost()
+    group.tick("bc", 4)
+    assert group.raft["b"].leader is None
+    group.raft["c"].leader_lost()
+    group.tick("bc", 1)
+    assert group.raft["b"].leader is not None

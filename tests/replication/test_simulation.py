@@ -1,0 +1,37 @@
+"""The simulator's seeds. `LAILA_TEST_SEEDS` sets their number."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from tests.replication.invariants import Violation
+from tests.replication.simulator import simulate
+from tests.support.effort import amount
+
+pytestmark = pytest.mark.linux
+
+SEEDS = int(os.environ.get("LAILA_TEST_SEEDS") or amount(200, 5000))
+PARTS = 4
+
+
+@pytest.mark.parametrize("part", range(PARTS))
+def test_the_store_stays_safe_and_recovers(part: int, tmp_path: Path) -> None:
+    totals = Counter[str]()
+    for seed in range(part, SEEDS, PARTS):
+        try:
+            totals += simulate(seed, tmp_path).counts
+        except Violation as violation:
+            raise AssertionError(f"seed {seed}: {violation}") from violation
+    if SEEDS >= 200:
+        reached = "snapshots", "memberships", "power lost during an fsync", "lost disk", "flipped bit"
+        assert all(totals[name] for name in reached), totals
+
+
+def test_a_seed_repeats_its_run(tmp_path: Path) -> None:
+    first, second = (simulate(7, tmp_path) for _ in range(2))
+    assert first.history == second.history
+    assert first.invariants.committed == second.invariants.committed
