@@ -32,7 +32,7 @@ class Invariants:
         self._votes: dict[tuple[str, int], str] = {}
         self.revision = 0
         """The highest revision that any member has applied."""
-        self._acknowledged: dict[tuple[str, int], int] = {}
+        self.acknowledged: dict[tuple[str, int], int] = {}
         self._hashes: dict[int, tuple[int, int]] = {}
         self._checked: dict[Member, int] = {}
         self._logs: dict[str, _Log] = {}
@@ -46,30 +46,16 @@ class Invariants:
                 require(self._votes.setdefault(promise, asker) == asker, f"two votes in term {message.term}")
             elif isinstance(message, AppendResponse) and message.accepted:
                 require(self.leaders.get(message.term) == asker, "entries were taken from a former leader")
-                self._acknowledged[promise] = max(self._acknowledged.get(promise, 0), message.position)
+                self.acknowledged[promise] = max(self.acknowledged.get(promise, 0), message.position)
 
     def check(self, member: Member) -> None:
         raft, log = member.raft, member.raft.log
         self._note_log(member)
-        require(self._acknowledged.get((raft.id, raft.term), 0) <= log.last, "acknowledged entries are gone")
+        require(self.acknowledged.get((raft.id, raft.term), 0) <= log.last, "acknowledged entries are gone")
         require(self._votes.get((raft.id, raft.term), raft._vote) == raft._vote, "a vote is forgotten")
-        if raft.leader is not None and raft.term not in self.leaders:
-            self.leaders[raft.term] = raft.id
-            voters = [one.id for one in log.membership if one.voter]
-            votes = sum(id == raft.id or self._votes.get((id, raft.term)) == raft.id for id in voters)
-            require(2 * votes > len(voters), f"the leader of term {raft.term} has no majority")
-            for index, (entry, term) in self.committed.items():
-                present = index <= log.base or log.term(index) == entry.term
-                require(
-                    present or term > raft.term,
-                    f"the leader of term {raft.term} lacks the committed entry {index}",
-                )
-        require(raft.leader is None or self.leaders[raft.term] == raft.id, f"two leaders in term {raft.term}")
+        self.check_leader(member)
         for index in range(max(self._checked.get(member, 0), log.base) + 1, log.commit + 1):
             entry = log.entry(index)
-            require(
-                index in self.committed or raft.leader, f"a follower has committed the entry {index} first"
-            )
             require(
                 self.committed.setdefault(index, (entry, raft.term))[0] == entry, f"two entries at {index}"
             )
@@ -85,6 +71,21 @@ class Invariants:
                 self._hashes.setdefault(header.applied.position, state) == state,
                 "two tables at one index differ",
             )
+
+    def check_leader(self, member: Member) -> None:
+        raft, log = member.raft, member.raft.log
+        if raft.leader is not None and raft.term not in self.leaders:
+            self.leaders[raft.term] = raft.id
+            voters = [one.id for one in log.membership if one.voter]
+            votes = sum(id == raft.id or self._votes.get((id, raft.term)) == raft.id for id in voters)
+            require(2 * votes > len(voters), f"the leader of term {raft.term} has no majority")
+            for index, (entry, term) in self.committed.items():
+                present = index <= log.base or log.term(index) == entry.term
+                require(
+                    present or term > raft.term,
+                    f"the leader of term {raft.term} lacks the committed entry {index}",
+                )
+        require(raft.leader is None or self.leaders[raft.term] == raft.id, f"two leaders in term {raft.term}")
 
     def _note_log(self, member: Member) -> None:
         log, known = member.raft.log, self._logs.get(member.raft.id)

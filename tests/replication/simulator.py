@@ -143,6 +143,8 @@ class Machine:
 
     def send(self, address: str, request: Request, done: Reply) -> None:
         replica = self.replica
+        if self.member is not None:
+            self._simulation.invariants.check_leader(self.member)
 
         def answered(answer: Any) -> None:
             if self.replica is replica:

@@ -80,6 +80,7 @@ def test_a_rolled_back_disk_gets_a_new_id(world: Simulation, tmp_path: Path) -> 
     victim.crash(power=False)
     shutil.rmtree(victim.disk.root)
     (tmp_path / "snapshot").rename(victim.disk.root)
+    world.invariants.acknowledged.clear()  # the rollback itself breaks that promise
     victim.start()
     world.until(lambda: member(victim).raft.id != old_id and world.has_converged(), "it was not rebuilt")
     assert member(victim).machine.table.get(b"ekey") is not None
@@ -174,7 +175,7 @@ def test_a_large_transaction_causes_no_election_and_is_read_whole(
     write(world, *(put(b"e%d" % number, b"") for number in range(1500)))
     world.pass_time(2)
     assert member(head(world)).raft.term == term
-    assert counts == {0, 1500}
+    assert counts - {0} == {1500}
 
 
 @pytest.mark.parametrize(

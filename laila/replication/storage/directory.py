@@ -167,6 +167,8 @@ class Directory:
         refuse_links(self._metadata, *(self._metadata / part for part in ("log", "values", "incoming")))
         for leftover in self._incoming.iterdir():
             leftover.unlink()
+        if any(self.values.directory.iterdir()):  # a killed process may have added one that is not durable
+            sync_directory(self.values.directory)
         self.identity = self.stored_identity() or Identity(secrets.token_hex(8))
         if self.identity.store and self.identity.place != place:
             mounts.remember(self.root)

@@ -52,8 +52,7 @@ class Upload:
             return False
         if self._hash.digest() != self._digest:
             raise Corrupt(f"the bytes of the value {self._digest.hex()[:16]} do not match its digest")
-        self._path.rename(self._values.path(self._digest))
-        sync_directory(self._values.directory)
+        self._values.add(self._path, self._digest)
         return True
 
     def discard(self) -> None:
@@ -66,12 +65,21 @@ class Values:
 
     def __init__(self, directory: Path, incoming: Path) -> None:
         self.directory, self._incoming = directory, incoming
+        self._unsynced: set[bytes] = set()
 
     def path(self, digest: bytes) -> Path:
         return self.directory / digest.hex()
 
     def has(self, digest: bytes) -> bool:
-        return self.path(digest).exists()
+        """Whether a value is here, durably."""
+        return self.path(digest).exists() and digest not in self._unsynced
+
+    def add(self, path: Path, digest: bytes) -> None:
+        """Make a durable file the value with this digest."""
+        self._unsynced.add(digest)
+        path.rename(self.path(digest))
+        sync_directory(self.directory)
+        self._unsynced.discard(digest)
 
     def digests(self) -> list[bytes]:
         return [bytes.fromhex(path.name) for path in self.directory.glob("[0-9a-f]" * 64)]
