@@ -16,7 +16,7 @@ from laila.replication.member.host import Host, Reply
 from laila.replication.member.housekeeping import footprint
 from laila.replication.member.state_machine import StateMachine
 from laila.replication.raft.core import Raft
-from laila.replication.raft.leader import Leader
+from laila.replication.raft.leader import ELECTION_TICKS, Leader
 from laila.replication.raft.messages import MemberInfo, Membership, membership_from_wire
 from laila.replication.storage.values import Values
 
@@ -138,6 +138,8 @@ class Leadership:
                 f"a store needs 1 to {MAX_MEMBERS} members, each with its own directory and address"
             )
         if not self._has_quorum(after):
+            if any(not one.heard and one.silent < ELECTION_TICKS for one in self.leader.followers.values()):
+                raise MembershipBusy("a new leader has not heard from all members yet; try again")
             raise QuorumLost("the members that would remain have no quorum; start those that are down first")
         if self._raft.id not in after:
             self.hand_over(after)
