@@ -4,8 +4,8 @@
 # An installed release cannot change its topology.
 topology: replicated
 
-# The number of nodes. Three tolerate one failure, five tolerate two. Members join and leave by themselves, and each
-# change must keep a majority of the old members.
+# The number of nodes. Three tolerate one failure, five tolerate two, and nine are the most. Members join and
+# leave by themselves, and each change must keep a majority of the old members.
 replicaCount: 3
 
 image:

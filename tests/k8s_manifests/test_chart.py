@@ -104,8 +104,8 @@ def test_an_nfs_export_becomes_a_volume_that_only_the_claim_can_take() -> None:
 
 
 @pytest.mark.parametrize(("kind", "port"), [("postgres", 5432), ("s3", 443)])
-def test_one_value_makes_the_nodes_stateless(kind: str, port: int) -> None:
-    m = template({"topology": kind})
+def test_one_value_makes_the_nodes_stateless(kind: str, port: int, api_server: ApiServer) -> None:
+    m = template({"topology": kind}, kubeconfig=api_server.kubeconfig)
     config = config_of(m)
     place = f"{kind}:/run/secrets/server/url"
     assert list(map(str, config.pools)) == ["scratch=memory", f"cluster={place}"]
