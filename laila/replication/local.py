@@ -38,6 +38,7 @@ from laila.replication.addresses import is_node
 from laila.replication.member.host import Reply, Request
 from laila.replication.member.member import Member
 from laila.replication.member.replica import Replica
+from laila.replication.member.requests import store_id
 from laila.replication.raft.leader import ELECTION_TICKS
 from laila.replication.storage.directory import Directory
 
@@ -295,6 +296,9 @@ class LocalTransport:
                 replica.error, replica.failed_at = error, time.monotonic()
         self._pump()
         self._last_change = max((member.machine.last_change for _, member in self._members()), default=0)
+        logs = {member.raft.id: member.raft.log.last for _, member in self._members()}
+        if self.store == store_id(logs) and not any(logs.values()):  # its creation was interrupted
+            self.store = ""
         with contextlib.suppress(QuorumLost):
             self._elect()
 

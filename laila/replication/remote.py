@@ -160,7 +160,7 @@ class RemoteTransport:
                 if all(isinstance(error, _PERMANENT) for error in errors):
                     raise errors[0]  # type: ignore[misc]
                 blank = all(
-                    one in self._views and not self._views[one].fields["store"] for one in self.listed
+                    one in self._views and not self._views[one].fields["members"] for one in self.listed
                 )
                 if time.monotonic() > deadline or (blank and self._own is None and not self.store):
                     raise NotLeader("no leader is known")
@@ -230,7 +230,7 @@ class RemoteTransport:
         if self._own is not None:
             self.store = self._views[OWN].fields["store"] if OWN in self._views else self.store
         elif not self.store:
-            self.store = next((view["store"] for view, _ in self._views.values() if view["store"]), "")
+            self.store = next((view["store"] for view, _ in self._views.values() if view["members"]), "")
         views = {one: view for one, view in self._views.items() if view.fields["store"] == self.store != ""}
         route = None
         if views and not self._closed:

@@ -114,8 +114,9 @@ def test_verify_finds_damage_and_scrub_repairs_it(trio: Trio) -> None:
     assert [(found[where]["exists"], found[where]["valid"]) for where in trio.where] == [
         (True, True), (True, False), (False, False),
     ]  # fmt: skip
-    text = trio.run("scrub", "--rate", "50MB/s", code=1)
-    assert all(f"{where}: repaired plan.maif" in text for where in trio.where[1:])
+    done = trio.done("scrub", "--rate", "50MB/s")
+    assert done.returncode == 1
+    assert all(f"{where}: repaired plan.maif" in done.stdout.decode() for where in trio.where[1:])
     assert "nothing is damaged" in trio.run("scrub")
     assert "1 of 2 names agree" in trio.run("verify", "plan", "absent", code=1)
     assert "\nall replicas agree at revision" in trio.run("verify")

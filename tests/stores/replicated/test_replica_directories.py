@@ -111,6 +111,19 @@ def test_a_new_store_needs_all_of_its_directories(tmp_path: Path, places: list[P
         assert len(store.admin.members()) == 3
 
 
+def test_a_creation_that_was_interrupted_before_the_first_entry_is_repeated(
+    places: list[Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(*arguments: object) -> None:
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr("laila.replication.raft.core.Raft.found", interrupt)
+        ReplicatedStore(places)
+    with ReplicatedStore(places) as store:
+        assert store.admin.status()["ok"]
+
+
 def cut_table(place: Path) -> None:
     (place / ".laila/table").write_bytes(b"damaged" * 1000)
 
