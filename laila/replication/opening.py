@@ -42,6 +42,8 @@ def open_client(
 def await_store(client: Client, *, create: bool) -> None:
     """Wait until the store has a leader. With `create`, blank replicas become a new store. Raises QuorumLost."""
     transport, deadline = client.transport, time.monotonic() + client.timeout
+    with transport.exclusive():
+        pass  # this opens directories, and finds out whether the creation of their store was interrupted
     while not transport.store:
         with contextlib.suppress(NotLeader, QuorumLost):  # it returns early if all replicas are blank
             transport.to_leader("view", (None,), min(deadline, time.monotonic() + timeouts.RETRY))

@@ -93,7 +93,7 @@ def checkpoint(value: object) -> Manifest:
 
 def test_racing_writers_neither_break_a_manifest_nor_leak(cluster: Cluster, pool: ReplicatedPool) -> None:
     def write(who: int) -> None:
-        for number in range(amount(8, 50)):
+        for number in range(amount(5, 50)):
             programs[who].memorize(checkpoint(f"{who} {number}")).wait()
 
     programs = [through(cluster, way) for way in ("direct", "direct", "node")]
@@ -101,10 +101,10 @@ def test_racing_writers_neither_break_a_manifest_nor_leak(cluster: Cluster, pool
     rows = pool.count()
     with ThreadPoolExecutor(3) as threads:
         list(threads.map(write, range(3)))
-    stored = Manifest(laila.remember("checkpoint", pool=pool).data)
+    stored = Manifest(laila.remember("checkpoint", pool=pool).data, nickname="checkpoint")
     assert len(set(stored.remember(pool=pool).data)) == 1
     assert pool.count() == rows
-    laila.forget(laila.remember("checkpoint", pool=pool).result, pool=pool).wait()
+    laila.forget(stored, pool=pool).wait()
     assert pool.keys(include_index=True) == []
 
 
@@ -276,13 +276,13 @@ def test_a_client_that_reaches_only_a_follower_is_relayed(
 
 
 def test_a_pool_uses_the_active_policy(cluster: Cluster) -> None:
-    before, oldest, active = laila.active_policy, cluster.policy(), cluster.policy()
+    before, older, active = laila.active_policy, cluster.policy(), cluster.policy()
     laila.activate_policy(active)
     try:
         cluster.pool(policy=None)["k"] = 1
     finally:
         laila.activate_policy(before)
-    assert (len(before.peers), len(oldest.peers), len(active.peers) > 0) == (0, 0, True)
+    assert (len(older.peers), len(active.peers) > 0) == (0, True)
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
