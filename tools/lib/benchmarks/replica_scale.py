@@ -114,7 +114,7 @@ def restore(cluster: Cluster) -> Numbers:
 
 def large(cluster: Cluster) -> Numbers:
     """Write one large value, and ten small ones a second meanwhile. Count the terms that begin."""
-    client, small, times = client_of(cluster), os.urandom(SIZE), []
+    client, small, times = client_of(cluster), os.urandom(SIZE), list[float]()
     if client.leader() is None:
         return {}
 
