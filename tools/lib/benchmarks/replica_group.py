@@ -141,6 +141,7 @@ BARS: tuple[Bar, ...] = (
 def steps(plan: Plan, results: Results) -> Iterator[Step]:
     """Yield the steps, interleaved: all contenders run a batch before the next one starts."""
     programs = {name: path for name, path in _programs(plan).items() if name in results.contenders}
+    missing = {name for name, path in programs.items() if path is None}
     for name, path in programs.items():
         found = _version(path) if path else "skipped: no server found; run tools/lib/debian-packages install"
         results.remarks.append(f"{CONTENDERS[name].title}: {found}")
@@ -148,7 +149,7 @@ def steps(plan: Plan, results: Results) -> Iterator[Step]:
         for batch in BATCHES:
             for name in results.contenders:
                 works = tuple(work for work in batch if work in results.works and CONTENDERS[name].does(work))
-                if works and programs.get(name, True) and not (repetition and batch in ONCE):
+                if works and name not in missing and not (repetition and batch in ONCE):
                     yield repetition, works, name
 
 
