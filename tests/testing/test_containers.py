@@ -91,7 +91,7 @@ def test_the_store_needs_a_majority_and_survives_restarts(cluster: LailaCluster,
     with Lab.adopt(cluster.nodes, out=tmp_path) as lab:
         with cluster.get_store(timeout=10) as store:
             save(store, "kept")
-            with lab.fault("partition@test/node1.node2"), pytest.raises(QuorumLost):
+            with lab.fault("pause@node1.node2"), pytest.raises(QuorumLost):
                 store.load("kept")
         with lab.fault("kill@node1.node2"), pytest.raises(LabError, match="its container is exited"):
             cluster.get_store()
