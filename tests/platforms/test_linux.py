@@ -19,11 +19,10 @@ def test_a_link_to_the_file_of_another_spelling_is_damage_and_is_repaired(tmp_pa
     with laila.ReplicatedStore([tmp_path / name for name in "abc"], secret=SECRET) as store:
         for name in ("model", "Model"):
             store.save(name, create_maif(name))
-        store.repair()  # a save returns when two replicas have it
     (tmp_path / "a/Model.maif").unlink()
     (tmp_path / "a/Model.maif").hardlink_to(tmp_path / "a/model.maif")
     with laila.ReplicatedStore([tmp_path / name for name in "abc"], secret=SECRET) as store:
-        store.repair()
+        store.admin.scrub()
     assert (tmp_path / "a/Model.maif").read_bytes() == (tmp_path / "b/Model.maif").read_bytes()
 
 
