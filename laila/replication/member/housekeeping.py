@@ -161,8 +161,9 @@ class Housekeeping:
 
     def _collect_values(self) -> None:
         now, in_use, candidates = self._host.now(), self._transfers.in_use, self._machine.released
-        if self._is_tight:  # a value that was just written or read must not keep its space for long
-            now += timeouts.NO_PROGRESS - timeouts.CHECKPOINT
+        if self._is_tight:  # a forgotten value must not keep its space because it was just written or read
+            for digest in candidates:
+                in_use.pop(digest, None)
         for digest in [digest for digest, deadline in in_use.items() if deadline < now or self.room < 0]:
             del in_use[digest]
             candidates.add(digest)
