@@ -9,6 +9,7 @@ import socket
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -25,11 +26,10 @@ from laila.errors import (
 )
 from laila.maif import load_maif
 from laila.pools import ReplicatedPool
-from laila.replication import timeouts
+from laila.replication import local, timeouts
 from tests.stores.replicated.support import artifact, damage, unchanged
 from tests.stores.shared.child import run
 from tests.support.effort import amount
-from tests.support.waiting import wait_until
 
 LARGE = os.urandom(100_000)
 
@@ -79,15 +79,14 @@ def test_a_directory_that_was_away_catches_up(store: ReplicatedStore, places: li
 def test_programs_that_take_turns_keep_the_logs_short(
     places: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(timeouts, "CHECKPOINT", 0.2)
+    monkeypatch.setattr(timeouts, "CHECKPOINT", 3600.0)  # no member stays open for so long
+    monkeypatch.setattr(local, "timeouts", SimpleNamespace(**vars(timeouts) | {"CHECKPOINT": 0.0}))
     with ReplicatedPool(places) as one, ReplicatedPool(places) as other:
-
-        def is_compacted() -> bool:
-            one["k"] = other["k"] = 1
-            return all(marker not in log.read_bytes() for log in places[0].glob(".laila/log/*"))
-
         one["first"] = marker = os.urandom(100)
-        wait_until(is_compacted, timeout=20)
+        other["k"] = one["k"] = 1
+        logs = [log.read_bytes() for log in places[0].parent.glob("?/.laila/log/*")]
+        assert logs
+        assert not any(marker in log for log in logs)
 
 
 def test_a_minority_neither_reads_nor_writes(store: ReplicatedStore, places: list[Path]) -> None:
