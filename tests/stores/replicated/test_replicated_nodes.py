@@ -155,7 +155,8 @@ def test_the_disks_follow_the_live_data(cluster: Cluster, keys: int) -> None:
     for start in range(0, keys, 250):
         names = [f"k{number}" for number in range(start, start + 250)]
         ttl = 0.05 if start % 500 else None
-        pool.put_many([(name, constant(os.urandom(1000), ttl=ttl).record) for name in names])
+        record = constant(os.urandom(1000), ttl=ttl).record
+        pool.put_many([(name, record) for name in names])
         if ttl is None:
             pool.delete_many(names)
     for node in nodes:
