@@ -10,6 +10,7 @@ import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -116,6 +117,19 @@ def test_a_member_that_is_needed_for_the_quorum_gets_a_snapshot(
     assert write(world, put(b"ekey", b"value")).status == Status.COMMITTED
     assert world.counts["snapshots"]
     assert (behind.disk.root / "large.maif").read_bytes() == b"large"
+
+
+def test_members_that_were_given_up_form_no_store_of_their_own(world: Simulation) -> None:
+    survivor, lost = head(world), followers(world)
+    for machine in lost:
+        machine.crash(power=False)
+    store, id = member(survivor).directory.identity.store, member(survivor).raft.id
+    world.invariants = mock.Mock(revision=0)  # they hold only within one epoch
+    world.ask(survivor, "found", store, 1, [(id, survivor.node, True)], 10_000)
+    for machine in lost:
+        machine.start()
+    world.pass_time(10)
+    assert [machine for machine in world.machines.values() if member(machine).raft.leader] == [survivor]
 
 
 def test_damaged_values_are_fetched_from_another_member(world: Simulation) -> None:

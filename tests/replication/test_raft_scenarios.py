@@ -23,7 +23,7 @@ class Group:
             log = RaftLog(Applied(membership=membership), 0, [LogEntry(term) for term in log_terms])
             log.commit = commit
             latest = max(term for one in terms.values() for term in (0, *one))
-            self.raft[id] = Raft(id, HardState(latest), log, lambda low, high: high)
+            self.raft[id] = Raft(id, HardState(latest), log, (max, min)[id == "c"])
 
     def deliver(self, among: str, passes: Callable[[Message], bool] = lambda message: True) -> None:
         moved = True
@@ -127,4 +127,14 @@ def test_a_lost_link_shortens_the_election_only_if_a_majority_has_lost_it() -> N
     assert group.raft["b"].leader is None
     group.raft["c"].leader_lost()
     group.tick("bc", 1)
-    assert group.raft["b"].leader is not None
+    assert any(group.raft[id].leader for id in "bc")
+
+
+def test_a_split_vote_is_repeated_soon() -> None:
+    group = Group({id: [] for id in "abc"})
+    for id in "bc":
+        group.raft[id].campaign(transfer=True)
+    group.deliver("bc")
+    assert not any(raft.leader for raft in group.raft.values())
+    group.tick("bc", ELECTION_TICKS // 2)
+    assert any(raft.leader for raft in group.raft.values())

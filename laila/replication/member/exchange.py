@@ -65,6 +65,7 @@ class Exchange:
         strangers: The directory that answered in place of a member, by that member's id, if it could join the store.
         routes: Addresses to use instead of those in the membership, by id.
         excluded: Why this member is no longer part of the store, if another one has said so.
+        superseded: Whether a later epoch exists. The members of this one then form no quorum any more.
         room: The bytes that this member can still store.
     """
 
@@ -76,7 +77,7 @@ class Exchange:
         self.problems: dict[str, str] = {}
         self.strangers: dict[str, Sender] = {}
         self.routes: dict[str, str] = {}
-        self.excluded = ""
+        self.excluded, self.superseded = "", False
         self.room = 0
         self._clock_offsets: dict[str, float] = {}
         self._unanswered: list[tuple[str, Reply]] = []
@@ -147,6 +148,8 @@ class Exchange:
         )  # fmt: skip
 
     def _deliver(self, sender: Sender, messages: Sequence[Message]) -> None:
+        if self.superseded:
+            return
         self.contacts[sender.id] = sender
         self._clock_offsets[sender.id] = sender.time - self._host.now()
         for message in messages:
@@ -176,7 +179,7 @@ class Exchange:
         if sender.store not in ("", identity.store):
             return f"it belongs to another store ({sender.store[:8]}, not {identity.store[:8]})"
         if sender.epoch > identity.epoch:
-            self.excluded = "its store was recovered without it"
+            self.excluded, self.superseded = "its store was recovered without it", True
             return "it has been recovered"
         listed = any(sender.id == other.id for other in self._raft.log.membership)
         if listed or (sender.advertised != member.address and is_usable(sender.advertised, member.address)):

@@ -250,7 +250,7 @@ class Requests:
         if all(member.id != identity.member for member in membership):
             raise MixedReplicas("its directory has been replaced meanwhile; try again")
         directory.join(store, epoch)
-        self._member.exchange.excluded = ""
+        self._member.exchange.excluded, self._member.exchange.superseded = "", False
         self._raft.found(membership, pack((self._host.wall(), int(revision), None)))
         reply(None)
 

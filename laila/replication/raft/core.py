@@ -230,6 +230,13 @@ class Raft:
         if not response.granted:
             if response.term > self.term:
                 self._follow(response.term)
+            elif (
+                response.term == self.term
+                and self._votes is not None
+                and not (response.pre_vote or self._pre_vote)
+            ):
+                self._backoff = 1  # the vote may be split, and a whole timeout would only prolong the outage
+                self._timeout = min(self._timeout, self._elapsed + self._randint(1, _PROMPT_TICKS))
         elif (response.pre_vote, response.term) == (self._pre_vote, self.term + self._pre_vote):
             self._count_vote(sender)
 
