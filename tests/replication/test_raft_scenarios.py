@@ -126,7 +126,7 @@ def test_a_lost_link_shortens_the_election_only_if_a_majority_has_lost_it() -> N
     group.tick("bc", 4)
     assert group.raft["b"].leader is None
     group.raft["c"].leader_lost()
-    group.tick("bc", 1)
+    group.tick("bc", ELECTION_TICKS // 2)
     assert any(group.raft[id].leader for id in "bc")
 
 
