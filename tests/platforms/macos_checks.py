@@ -244,6 +244,13 @@ def test_a_shared_store_keeps_a_name_from_one_that_differs_only_in_case(tmp_path
         assert text_of(store.load_cached("model")) == "first"
 
 
+def test_a_replicated_store_keeps_a_name_from_one_that_differs_only_in_case(tmp_path: Path) -> None:
+    with laila.ReplicatedStore([tmp_path / "replica"], secret=SECRET) as store:
+        store.save("model", create_maif("first"))
+        with pytest.raises(BadName, match="ignores case"):
+            store.save("Model", create_maif("second"))
+
+
 def test_the_versions_seen_of_two_such_names_stay_apart(tmp_path: Path) -> None:
     """The store may be on a volume that has both."""
     RollbackGuard(tmp_path).record("Model", HighWaterMark(5, "ab" * 4))

@@ -137,7 +137,11 @@ class Machine:
             self.replica.open()
         self.replica.tick()
         if self.member is not None and self.member.raft.leader is not None:
-            self.handle(("totals", ""), partial(_require_fresh, self._simulation.invariants.revision))
+            self._later(self._simulation.chance.uniform(0, timeouts.TICK), self._probe)
+
+    def _probe(self) -> None:
+        """Read at a member that takes itself for the leader."""
+        self.handle(("totals", ""), partial(_require_fresh, self._simulation.invariants.revision))
 
     # -- the member's host --
 

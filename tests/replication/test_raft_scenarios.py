@@ -75,6 +75,12 @@ def test_an_append_commits_only_what_it_has_matched() -> None:
     assert follower.log.commit == 2
 
 
+def test_a_late_append_cuts_off_nothing() -> None:
+    follower = Group({"a": [1, 1, 1], "b": [1, 1, 1]}).raft["b"]
+    follower.step("a", AppendRequest(1, 1, 1, [LogEntry(1)], 0, False))
+    assert follower.log.last == 3
+
+
 def test_a_new_leader_changes_no_members_before_its_first_entry_is_committed() -> None:
     """A change of its predecessor may be on a minority, and their majorities need not overlap with a second one's."""
     group = Group({id: [1] for id in "abcd"}, commit=1)

@@ -84,9 +84,7 @@ def repair(member: Member, host: Host, reply: Reply, key: bytes) -> None:
         if not damage or table.get(key) != row:  # a later write has replaced both the value and the file
             reply("")
             return
-        log.warning(
-            "repaired a value", extra={"path": str(directory.root), "key": repr(key), "reason": damage}
-        )
+        log.warning("repaired %r in %s: %s", key[1:].decode(errors="replace"), directory.root, damage)
         member.repairs += 1
         table.database.execute("UPDATE rows SET value = ? WHERE key = ?", (value, key))
         if key.startswith(FILE):

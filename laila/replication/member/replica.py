@@ -187,9 +187,7 @@ class Replica:
             self.directory.keep_reserve(False)
         if str(before) != str(self.error):
             unexpected = not isinstance(error, LailaError | OSError | sqlite3.Error)
-            log.warning(
-                "a replica is unusable", extra={"reason": str(self.error)}, exc_info=unexpected and error
-            )
+            log.warning("a replica is unusable: %s", self.error, exc_info=unexpected and error)
 
     def _translated(self, error: Exception) -> LailaError:
         if isinstance(error, LailaError):

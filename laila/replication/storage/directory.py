@@ -187,7 +187,7 @@ class Directory:
 
     def renew(self, reason: str, *, keep_data: bool, epoch: int | None = None) -> None:
         """Take a new id. Without `keep_data`, the next `open` moves the log and the table to quarantine."""
-        log.warning("a member gets a new id and is rebuilt", extra={"path": str(self.root), "reason": reason})
+        log.warning("the member in %s gets a new id and is rebuilt, because %s", self.root, reason)
         self._set_identity(
             member=secrets.token_hex(8), initialized=keep_data, epoch=epoch or self.identity.epoch
         )

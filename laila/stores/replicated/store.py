@@ -22,7 +22,7 @@ from laila.artifacts.artifact import require_artifact
 from laila.artifacts.signing import agent_id_of
 from laila.common.closable import Closable
 from laila.common.keyring import Secret, cluster_keyring
-from laila.common.name_rules import check_name
+from laila.common.name_rules import check_name, refuse_case_clash
 from laila.errors import (
     AlreadyPublished,
     ArtifactError,
@@ -318,6 +318,8 @@ class ReplicatedStore(Closable):
                 if waiting is not None and not has_turn:
                     await_free(client, turn)
                     continue
+                if row is None:
+                    self._refuse_case_clash(name)
                 if if_absent and row is not None:
                     raise AlreadyPublished(f"another process has created {name!r} meanwhile: edit it again")
                 version = self._successor(name, before.snapshot(), row and VersionSummary.in_row(row), loaded)
@@ -347,6 +349,11 @@ class ReplicatedStore(Closable):
                 path=name,
                 signer=key.hex(),
             )
+
+    def _refuse_case_clash(self, name: str) -> None:
+        for path in (Path(address, f"{name}.maif") for address in self._labels if not is_node(address)):
+            for other in self.names() if path.exists() else ():
+                refuse_case_clash(path, name, other)
 
     def _successor(
         self, name: str, artifact: Artifact, current: VersionSummary | None, loaded: str
