@@ -81,6 +81,16 @@ def test_a_late_append_cuts_off_nothing() -> None:
     assert follower.log.last == 3
 
 
+def test_a_read_waits_for_a_round_that_begins_after_it() -> None:
+    group = Group({id: [] for id in "abc"})
+    deposed = group.elect("abc").leader
+    group.tick("abc", 1)
+    group.raft["c"].leader_lost()
+    group.elect("bc")
+    assert deposed is not None
+    assert deposed.read_barrier()[0] > deposed.confirmed
+
+
 def test_a_new_leader_changes_no_members_before_its_first_entry_is_committed() -> None:
     """A change of its predecessor may be on a minority, and their majorities need not overlap with a second one's."""
     group = Group({id: [1] for id in "abcd"}, commit=1)
