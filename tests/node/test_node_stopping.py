@@ -116,13 +116,9 @@ def test_one_node_of_three_may_stop_unless_all_are_stopping(cluster: list[Runnin
     assert second.get("/may-stop").status == 503
     assert may_stop(first, "--hook")["may_stop"]
 
-    def stop_with_hook(node: Running) -> str:
-        code: str = may_stop(node, "--hook")["code"]
-        node.stop()
-        return code
-
     with ThreadPoolExecutor() as threads:
-        assert "shutdown" in set(threads.map(stop_with_hook, [second, third]))
+        answers = threads.map(lambda node: may_stop(node, "--hook"), [second, third])
+        assert [answer["code"] for answer in answers] == ["shutdown", "shutdown"]
 
 
 @pytest.mark.real
