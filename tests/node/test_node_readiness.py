@@ -61,7 +61,7 @@ def test_a_node_that_lost_its_disk_is_not_ready_until_it_is_rebuilt(cluster: lis
     save(cluster)
     second.kill()  # so that the rebuild cannot begin
     lose_disk(third)
-    wait_for_reason(third.start(), "a member is rebuilt while a majority works")
+    wait_for_reason(third.start(), "laila replicas recover")  # blank, or already a learner of the last leader
     second.start()
     assert replica_of(third.ready())["rows"] == replica_of(second.ready())["rows"] > 0
     assert [member["voter"] for member in replica_of(third)["members"]] == [True] * 3
