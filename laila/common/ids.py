@@ -12,12 +12,19 @@ from collections.abc import Sequence
 
 NICKNAME_NAMESPACE = uuid.UUID("6c8dcd4c-d490-58bc-81a7-6afbe8d17594")
 """uuid5(NAMESPACE_DNS, "laila"), as a constant because computing it would import hashlib."""
+_NAMESPACE_BYTES = NICKNAME_NAMESPACE.bytes
 _VARIANT = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
 
 
 def nickname_id(nickname: str) -> str:
     """The id for a nickname, the same in every process: `nickname_id("remote-entry")[:8] == "f69bf63a"`."""
-    return str(uuid.uuid5(NICKNAME_NAMESPACE, nickname))
+    import hashlib  # imported only for nicknames
+
+    digits = hashlib.sha1(
+        _NAMESPACE_BYTES + nickname.encode(), usedforsecurity=False
+    ).hexdigest()  # uuid5, in a third of its time
+    variant = _VARIANT[digits[16]]
+    return f"{digits[:8]}-{digits[8:12]}-5{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:32]}"
 
 
 def has_name(node_name: str, name: str) -> bool:
@@ -67,6 +74,10 @@ _SELECTOR = (
 )
 
 
+def _is_uuid(text: str) -> bool:
+    return len(text) == 36 and re.fullmatch(_UUID, text) is not None
+
+
 def split_reference(reference: str) -> tuple[str, str]:
     """Split a reference into its name and its version selector, such as "@evolution=2" ("" if it has none)."""
     found = "@" in reference and re.search(_SELECTOR, reference)
@@ -101,25 +112,25 @@ def resolve_global_id(reference: str, *, evolution: int | None = None) -> str:
     """
     name, selector = split_reference(reference)
     name = without_scope(name)
-    if not re.fullmatch(_UUID, name):
+    if not _is_uuid(name):
         name = nickname_id(name.encode(errors="replace").decode())
     return name + (selector if evolution is None else f"{EVOLUTION}{evolution}")
 
 
 def is_node_id(text: str) -> bool:
     """Whether a string has the form of a node's id."""
-    return bool(re.fullmatch(_UUID, text)) and text[14] == "8"
+    return _is_uuid(text) and text[14] == "8"
 
 
 def is_random_id(text: str) -> bool:
     """Whether a string has the form of a `random_id`."""
-    return bool(re.fullmatch(_UUID, text)) and text[14] == "4"
+    return _is_uuid(text) and text[14] == "4"
 
 
 def resolve_ids(references: Sequence[str], *, nicknames: bool) -> Sequence[str]:
     """Return the references and the ids they may resolve to. Calls that share any of these run in order."""
     names = [split_reference(one)[0] for one in references if "@" in one]
     if nicknames and len(references) <= MAX_NICKNAMES:
-        others = (split_reference(one)[0] for one in references if not re.fullmatch(_UUID, one))
+        others = (split_reference(one)[0] for one in references if not _is_uuid(one))
         names += map(resolve_global_id, others)
     return [*references, *set(names).difference(references)] if names else references

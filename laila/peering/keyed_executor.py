@@ -10,23 +10,30 @@ thread that may wait, keeps its place in the order, and blocks no worker.
 
 Group commit: puts that would wait for a worker anyway queue for their pool, and one worker stores them together. Each
 is answered when its group is on disk. A put that the group could not store is run alone, and so gets its own error.
+
+A thread that makes one call after the other runs them itself, because two thread switches cost as much as a round trip:
+its call is *deferred* until it waits. If it does anything else, a worker takes the call within `_PATROL_INTERVAL`.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
+import weakref
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from laila.codec import Buffer
 from laila.common.mutex import new_mutex
+from laila.common.timers import call_later
 from laila.errors import Busy, Closed, LailaError, PeerLost
+from laila.peering.call_future import at_exit
 
 if TYPE_CHECKING:
     from laila.peering.pool_operations import Put
@@ -36,6 +43,7 @@ MAX_GROUP = 2048
 """The maximum number of puts in one group commit."""
 MAX_GROUPED_BYTES = 65_536
 """Largest record that joins a group; a larger one would delay the others."""
+_PATROL_INTERVAL = 0.02
 _NO_THREAD = "can't start new thread"
 """The text of Python's error. When it is raised, the executor has already queued the call."""
 _thread = threading.local()
@@ -137,15 +145,30 @@ class KeyedExecutor:
         self._groups: dict[Pool, deque[tuple[_Task, Put]]] = {}
         """The puts that wait for a group commit, for each pool that has one running or due."""
         self._closed = self._draining = False
+        self._deferred: _Task | None = None
+        self._waiter = 0
+        """The thread that last waited for a call without a timeout. Only its calls are deferred."""
+        self._patrolled = False
+        self._pid = os.getpid()
+        at_exit(partial(_run_deferred_at_exit, weakref.ref(self)))
 
     def submit(
-        self, call: Callable[[], object], keys: Sequence[Hashable] = (), put: Put | None = None
+        self,
+        call: Callable[[], object],
+        keys: Sequence[Hashable] = (),
+        put: Put | None = None,
+        *,
+        defer: bool = False,
     ) -> None:
         """Run `call` in a worker, or commit `put` in a group instead. `call` must not raise.
+
+        With `defer`, the calling thread may run it instead, in `run_deferred`.
 
         Raises Closed, and Busy when there is no worker and none can be started; then `call` is not run.
         """
         task = _Task(keys, call)
+        if self._deferred is not None:
+            self.release_deferred()
         with self._idle:
             if self._draining:
                 raise PeerLost("this node is stopping; the call was not run", executed="no")
@@ -153,6 +176,14 @@ class KeyedExecutor:
                 raise Closed("this node is closing; it accepts no more calls")
             self._running += 1
             if self._order.enter(task) or (put is not None and self._join_group(task, put)):
+                return
+            if (
+                defer
+                and self._running == 1
+                and self._waiter == threading.get_ident()
+                and self._start_patrol()
+            ):
+                self._deferred = task
                 return
             try:
                 self._workers.submit(partial(self._run, task))
@@ -162,6 +193,39 @@ class KeyedExecutor:
                 if _NO_THREAD not in str(error):
                     raise Closed(f"this program is exiting; it accepts no more calls ({error})") from error
                 raise Busy(f"this node {error}; try again in a moment") from error
+
+    def run_deferred(self) -> None:
+        """Run the deferred call if it is this thread's, which is about to wait without a timeout."""
+        if self._waiter != threading.get_ident():
+            self.release_deferred()
+            self._waiter = threading.get_ident()
+        elif (task := self._take_deferred()) is not None:
+            self._run(task)
+
+    def release_deferred(self) -> None:
+        """Let a worker run the deferred call, if there is one."""
+        if (task := self._take_deferred()) is not None:
+            self._waiter = 0
+            if not self._try_submit(partial(self._run, task)):
+                self._run(task)
+
+    def _take_deferred(self) -> _Task | None:
+        with self._idle:
+            task, self._deferred = self._deferred, None
+        return task
+
+    def _start_patrol(self) -> bool:
+        """Return whether a patrol is scheduled. Call it with the lock."""
+        with suppress(Busy):
+            if not self._patrolled:
+                call_later(_PATROL_INTERVAL, self._patrol)
+                self._patrolled = True
+        return self._patrolled
+
+    def _patrol(self) -> None:
+        with self._idle:
+            self._patrolled = False
+        self.release_deferred()
 
     def _join_group(self, task: _Task, put: Put) -> bool:
         """Queue a put for a group commit, if it is small and would have to wait. Call it with the lock."""
@@ -278,17 +342,24 @@ class KeyedExecutor:
 
     def drain(self, timeout: float) -> None:
         """Refuse new calls as if their link had ended, and wait up to `timeout` seconds for the submitted ones."""
+        self.release_deferred()
         with self._idle:
             self._draining = True
             self._idle.wait_for(lambda: self._running == 0, timeout)
 
     def close(self, timeout: float | None = None) -> None:
         """Refuse new calls, and wait for the submitted ones, at most `timeout` seconds."""
+        self.release_deferred()
         with self._idle:
             self._closed = True
             done = self._idle.wait_for(lambda: self._running == 0, timeout)
         self._workers.close(done)
         self._waiting.close(done)
+
+
+def _run_deferred_at_exit(reference: weakref.ref[KeyedExecutor]) -> None:
+    if (executor := reference()) is not None and executor._pid == os.getpid():
+        executor.release_deferred()
 
 
 class PendingCall(Protocol):

@@ -215,7 +215,7 @@ class Policy(MemoryApi, Closable):
             if self._executor is None:
                 from laila.peering.keyed_executor import KeyedExecutor
 
-                self._executor = KeyedExecutor(self.limits.workers, self.name)
+                self._executor = self._worker_calls.executor = KeyedExecutor(self.limits.workers, self.name)
             return self._executor
 
     def close(self, grace: float | None = None) -> None:
@@ -315,7 +315,9 @@ class Policy(MemoryApi, Closable):
             grouped = store.commits_groups and future.op is Opcode.MEMORIZE and len(keys) == 1
             put = Put(store, future.ids[0], arguments[1][0], future.stored) if grouped else None
             future.driver = self._worker_calls
-            self.executor().submit(lambda: self._run(future, store, nickname, arguments), keys, put)
+            self.executor().submit(
+                lambda: self._run(future, store, nickname, arguments), keys, put, defer=store._is_log
+            )
         else:
             self._run(future, store, nickname, arguments)
 
@@ -331,7 +333,7 @@ class Policy(MemoryApi, Closable):
         future.answer_from(operation)
         if future.long_poll:
             self._long_polls.hold(operation)
-        operation.start("")
+        operation.start("", defer=store._is_log and not future.long_poll)
 
     def _run(self, future: CallFuture, store: Pool, nickname: str, arguments: Any) -> None:
         try:
@@ -346,6 +348,9 @@ class Policy(MemoryApi, Closable):
                 error.message += ". This call looked in its own process; policy= asks a peer"
                 error.args = (error.message,)
             future.reject(error)
+        except KeyboardInterrupt:  # the caller ran it
+            future.reject(Closed(f"{future.what} was interrupted; it may have run"))
+            raise
         else:
             future.resolve(value)
 
@@ -354,11 +359,15 @@ class _WorkerCalls:
     """The driver of the futures that worker threads complete. A forked child has the futures, but not the threads."""
 
     forked = False
+    executor: KeyedExecutor | None = None
 
     def drive(self, future: Future, deadline: float | None) -> None:
         if self.forked:
             future.reject(Closed(f"{future.what}: this process was forked; the answer goes to the parent"))
-        elif deadline is None or deadline > time.monotonic():
+            return
+        if self.executor is not None:
+            (self.executor.run_deferred if deadline is None else self.executor.release_deferred)()
+        if not future.done and (deadline is None or deadline > time.monotonic()):
             future.block(deadline)
 
 

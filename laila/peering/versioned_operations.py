@@ -18,6 +18,7 @@ from laila.common.timers import call_later
 from laila.entries import Entry
 from laila.errors import (
     BadValue,
+    Closed,
     ConditionFailed,
     LailaError,
     OutcomeUnknown,
@@ -188,18 +189,17 @@ class VersionedOperation(LongPoll):
                     one._subscriptions.add(key, self._wake, one._feed())
             self.add_done_callback(self._unsubscribe)
 
-    def start(self, source: str) -> None:
+    def start(self, source: str, *, defer: bool = False) -> None:
         """Begin, after the earlier calls of this source on the entry."""
-        self._submit(
-            [(source, self._pools[0].global_id, key) for key in {*self._keys, *self._request.conditions}]
-        )
+        keys = {*self._keys, *self._request.conditions}
+        self._submit([(source, self._pools[0].global_id, key) for key in keys], defer)
 
-    def _submit(self, order: Sequence[Hashable] = ()) -> None:
+    def _submit(self, order: Sequence[Hashable] = (), defer: bool = False) -> None:
         if self._executor is None:
             self._run()
             return
         try:
-            self._executor.submit(self._run, order)
+            self._executor.submit(self._run, order, defer=defer)
         except LailaError as error:
             self.end(error)
 
@@ -215,6 +215,9 @@ class VersionedOperation(LongPoll):
                 self._check()
         except Exception as error:  # the waiting caller gets the error
             self.end(error)
+        except KeyboardInterrupt:  # the caller ran it
+            self.end(outcome_unknown(self._request.key, Closed("it was interrupted")))
+            raise
 
     def _read(self) -> VersionedAnswer | None:
         """Return what `remember` would find, unless it has the request's version. Fills no cache."""

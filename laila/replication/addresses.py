@@ -6,6 +6,7 @@ import ipaddress
 import os
 import re
 from collections.abc import Sequence
+from functools import lru_cache
 from pathlib import Path
 from urllib.parse import quote, unquote
 
@@ -66,6 +67,7 @@ def node_address(node: str, store: str) -> str:
     return f"{SCHEME}{quote(node, safe=':[]')}/{store}"
 
 
+@lru_cache(maxsize=256)
 def split_node(address: str) -> tuple[str, str]:
     """Return the node, as HOST:PORT or a peer's name, and the name of its replica. Raises BadConfig."""
     node, _, store = address.removeprefix(SCHEME).rstrip("/").partition("/")

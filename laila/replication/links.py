@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from laila.codec import Buffer
 from laila.common.host_port import format_address, split_address
 from laila.common.keyring import Secret
 from laila.common.mutex import new_mutex
@@ -26,6 +27,8 @@ from laila.replication.member.host import Reply, Request
 SERVICE = "replica/"
 """With the replica's name, the name of its service."""
 
+_SMALL = 16 << 10
+
 _users: WeakKeyDictionary[Dialer, int] = WeakKeyDictionary()
 """For each dialer that was created here, the number of `Links` that use it."""
 _lock = unlocked_in_child(new_mutex())
@@ -35,16 +38,26 @@ class StillConnecting(Unreachable):
     """The first attempt to reach a node has not ended yet."""
 
 
+def to_wire(value: Any) -> tuple[dict[str, Any], Sequence[Buffer]]:
+    """Return the fields and buffers for a request or an answer. A small one is cheaper as a field."""
+    data = pack(value)
+    return ({"data": data}, ()) if len(data) <= _SMALL else ({}, [data])
+
+
+def from_wire(fields: Mapping[str, Any], buffers: Sequence[Buffer]) -> Any:
+    return unpack(buffers[0] if buffers else fields["data"])
+
+
 def submit(node: RemoteMemory, store: str, request: Request) -> CallFuture:
     """Send a request to the replica named `store`. Raises PeerLost."""
-    return node.invoke(SERVICE + store, {}, [pack(request)])
+    return node.invoke(SERVICE + store, *to_wire(request))
 
 
 def answer_of(future: Future) -> Any:
     """Return the answer to a request that has ended, or raise its error."""
     try:
-        return unpack(future.data.buffers[0])
-    except (IndexError, ValueError, TypeError) as error:
+        return from_wire(*future.data)
+    except (LookupError, ValueError, TypeError) as error:
         if isinstance(error, LailaError):
             raise
         raise ProtocolError("the answer of the other side's replica cannot be read") from error

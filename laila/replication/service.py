@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.codec import Buffer
-from laila.common.keyring import Secret
+from laila.common.keyring import Role, Secret
 from laila.common.system.durable_files import reported
 from laila.errors import BadConfig, BadValue, Busy, LailaError, MixedReplicas, NotLeader, StorageError
 from laila.futures import Future
@@ -23,8 +23,7 @@ from laila.peering.services import Caller
 from laila.peering.wire.messages import ServiceAnswer
 from laila.replication import timeouts
 from laila.replication.addresses import is_node, split_node
-from laila.replication.commands import pack, unpack
-from laila.replication.links import Links, on_outcome, submit
+from laila.replication.links import Links, from_wire, on_outcome, submit, to_wire
 from laila.replication.member.host import Reply, Request
 from laila.replication.member.replica import Replica
 from laila.replication.member.requests import ROLES
@@ -81,9 +80,10 @@ class ReplicaService:
     def __call__(self, caller: Caller, fields: dict[str, Any], buffers: Sequence[Buffer]) -> LongPoll:
         """Pass a peer's request to the member. This runs in the I/O thread."""
         try:
-            request = unpack(buffers[0])
+            request = from_wire(fields, buffers)
             name = request[0]
-            caller.require(ROLES.get(name, max(ROLES.values())), f"use the operation {name!r} of a replica")
+            if caller.role is not Role.NODE:
+                caller.require(ROLES.get(name, Role.NODE), f"use the operation {name!r} of a replica")
         except (LookupError, TypeError, ValueError) as error:
             raise BadValue(
                 "this is not a request to a replica; see docs/reference/replica-service.md"
@@ -222,4 +222,4 @@ class ReplicaService:
 
 
 def _end(poll: LongPoll, answer: Any) -> None:
-    poll.end(answer if isinstance(answer, BaseException) else ServiceAnswer({}, [pack(answer)]))
+    poll.end(answer if isinstance(answer, BaseException) else ServiceAnswer(*to_wire(answer)))

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import queue
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
+from unittest import mock
 
 import pytest
 
@@ -70,3 +74,32 @@ def test_a_closed_executor_refuses_calls(executor: KeyedExecutor) -> None:
     executor.close()
     with pytest.raises(Closed):
         executor.submit(lambda: None)
+
+
+def test_a_deferred_call_runs_in_the_thread_that_waits_and_otherwise_in_a_worker() -> None:
+    executor, threads = KeyedExecutor(2, "test"), queue.SimpleQueue[int]()
+
+    def submit() -> None:
+        executor.submit(lambda: threads.put(threading.get_ident()), defer=True)
+
+    with mock.patch("laila.peering.keyed_executor.call_later") as call_later:
+        executor.run_deferred()
+        submit()
+        executor.run_deferred()
+        assert threads.get_nowait() == threading.get_ident()
+        submit()
+        assert threads.empty()
+        call_later.call_args.args[1]()
+        assert threads.get(timeout=30) != threading.get_ident()
+    executor.close()
+
+
+def test_a_deferred_call_is_not_lost_at_exit() -> None:
+    program = (
+        "from laila.peering import keyed_executor\n"
+        "keyed_executor.call_later = lambda *_: None\n"
+        "executor = keyed_executor.KeyedExecutor(1, 'test')\n"
+        "executor.run_deferred()\n"
+        "executor.submit(lambda: print('ran'), defer=True)\n"
+    )
+    assert subprocess.check_output([sys.executable, "-c", program], timeout=60) == b"ran\n"

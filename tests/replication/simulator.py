@@ -41,6 +41,7 @@ from laila.replication.member.replica import Replica
 from laila.replication.member.requests import store_id
 from laila.replication.raft import leader
 from laila.replication.raft.messages import MemberInfo
+from laila.replication.storage import wal
 from laila.replication.storage.table import TableDamaged
 from tests.replication.invariants import Invariants, Violation, require
 from tests.replication.simulated_disk import PowerLoss, SimulatedDisk
@@ -239,6 +240,7 @@ class Simulation:
                 mounts,
                 {"mount_of": lambda _: mount, "remember": lambda _: None, "require_mounted": lambda _: None},
             ),
+            (wal, {"_PADDING": bytes(choice((0, 300)))}),
             (syncfs, {"is_faster": lambda _: False}),
             (leader, {"MAX_APPEND_BYTES": choice((1, 1, 300, 1 << 20))}),
             (

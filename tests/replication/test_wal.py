@@ -20,6 +20,12 @@ def read(directory: Path) -> StoredLog:
         return wal.read()
 
 
+@pytest.fixture(autouse=True)
+def no_padding(monkeypatch: pytest.MonkeyPatch) -> None:
+    """So that every byte is part of a record. The simulator covers the padding."""
+    monkeypatch.setattr("laila.replication.storage.wal._PADDING", b"")
+
+
 @pytest.fixture
 def segment(tmp_path: Path) -> Path:
     """The only segment of a log with three entries, each in a record of its own."""

@@ -92,11 +92,11 @@ class Member:
     def flush(self) -> bool:
         """Write, send and apply what is due. Return whether there is more to do at once."""
         self._follow_role()
-        # Whatever is committed is answered first, so that its clients do not wait for the next fsync.
-        self._apply()
+        if self.leadership is not None:
+            self._apply()  # the clients of committed entries need not wait for the next fsync
         self._persist()
-        more = self._apply()
         self.exchange.answer()
+        more = self._apply()
         if self._applying is None:
             self.housekeeping.maintain(self._state, tick=self._ticked)
             self._ticked = False

@@ -27,6 +27,8 @@ from laila.replication.raft.messages import LogEntry, entry_from_wire
 _HEADER = struct.Struct("<8sII")
 _MARK = struct.Struct("<QQ")
 _SEGMENT = re.compile(r"([0-9]{12})-([0-9a-f]{16})")
+_PADDING = bytes(128 << 10)
+"""Follows a record that extends its segment. An fsync that changes no file size needs no commit of the journal."""
 _FLAGS = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
 
 
@@ -65,7 +67,7 @@ class WriteAheadLog:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._segments: list[_Segment] = []
-        self._file = -1
+        self._file, self._file_size = -1, 0
         self._mark = open_shared(directory / "synced", _FLAGS)
 
     def read(self) -> StoredLog:
@@ -92,8 +94,7 @@ class WriteAheadLog:
         """Continue a log without damage, after removing a torn record."""
         segment = self._segments[-1]
         self._file = os.open(self._directory / segment.name, _FLAGS)
-        os.ftruncate(self._file, segment.size)
-        fdatasync(self._file)  # a killed process may have left its last record in the cache only
+        self._cut_padding()  # its fsync also covers a record that a killed process left in the cache
         if not segment.size:
             self.append(log.state, log.commit, log.last + 1, ())
         sync_directory(self._directory)
@@ -111,10 +112,11 @@ class WriteAheadLog:
         """Durably replace the hard state, and the entries from the index `first` on."""
         segment, payload = self._segments[-1], pack((state, commit, first, entries, new_log))
         record = _HEADER.pack(segment.salt, len(payload), zlib.crc32(payload)) + payload
+        data = record + _PADDING if entries and segment.size + len(record) > self._file_size else record
         try:
             written = 0
             while written < len(record):
-                written += os.pwrite(self._file, record[written:], segment.size + written)
+                written += os.pwrite(self._file, data[written:], segment.size + written)
             fdatasync(self._file)
         except OSError:
             with contextlib.suppress(
@@ -122,6 +124,7 @@ class WriteAheadLog:
             ):  # after a failed fsync, the cache has bytes that the disk lacks
                 os.ftruncate(self._file, segment.size)
             raise
+        self._file_size = max(self._file_size, segment.size + written)
         segment.size += len(record)
         segment.highest = max(segment.highest, first + len(entries) - 1 if entries else 0)
         if segment.size > len(record):  # the name of a new segment is not durable yet
@@ -146,6 +149,9 @@ class WriteAheadLog:
     ) -> None:
         number = max(self._synced()[0], self._segments[-1].number if self._segments else 0) + 1
         segment = _Segment(number, os.urandom(8))
+        if self._file >= 0:
+            self._cut_padding()
+        self._file_size = 0
         previous, self._file = self._file, open_shared(self._directory / segment.name, _FLAGS)
         if previous >= 0:
             os.close(previous)
@@ -153,6 +159,12 @@ class WriteAheadLog:
         self.append(state, commit, first, entries, new_log=new_log)
         sync_directory(self._directory)
         self._mark_synced()
+
+    def _cut_padding(self) -> None:
+        """Only the last segment may have anything after its records."""
+        self._file_size = self._segments[-1].size
+        os.ftruncate(self._file, self._file_size)
+        fdatasync(self._file)
 
     def _remove_oldest(self) -> None:
         (self._directory / self._segments.pop(0).name).unlink(missing_ok=True)
