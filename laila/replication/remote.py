@@ -27,6 +27,7 @@ from laila.errors import (
     LinkError,
     MixedReplicas,
     NotLeader,
+    SelfPeer,
     UnknownPeer,
     UnknownService,
     VersionMismatch,
@@ -99,9 +100,12 @@ class RemoteTransport:
                 future.abandon()  # type: ignore[attr-defined]
 
     def to_member(self, address: str, request: Request, timeout: float) -> Any:
-        if self._own is not None and address in (OWN, self._own.advertised, self._own_address()):
-            return self._own.submit(request).wait(timeout)
-        return self._links.call(self.listed_as(address), request, timeout)
+        if self._own is None:
+            return self._links.call(self.listed_as(address), request, timeout)
+        if address not in (OWN, self._own.advertised, self._own_address()):
+            with contextlib.suppress(SelfPeer):  # a node may have other addresses than it advertises
+                return self._links.call(address, request, timeout)
+        return self._own.submit(request).wait(timeout)
 
     def listed_as(self, address: str) -> str:
         with self._changed:

@@ -10,6 +10,7 @@ import pytest
 from laila import ReplicatedStore
 from laila.errors import BadConfig
 from tests.node.replicated_nodes import (
+    configure,
     content,
     leader_first,
     open_store,
@@ -64,6 +65,11 @@ def test_an_address_that_names_no_single_node_is_not_recorded(blank: list[Runnin
     with open_store(start(blank, "--advertise", address)) as store:
         store.save("plan", text("one"))
         assert recorded(store) == set(places(blank))
+
+
+def test_nodes_create_their_store_although_they_advertise_no_address(nodes: Nodes) -> None:
+    with open_store(start(cluster := configure(nodes), "--advertise", "0.0.0.0:7400")) as store:
+        assert recorded(store) == set(places(cluster))
 
 
 @pytest.mark.parametrize("move", ["all get new addresses", "two swap their addresses"])

@@ -22,9 +22,10 @@ from tests.node.replicated_nodes import (
     lose_disk,
     places,
     run,
+    start,
     wait_for_reason,
 )
-from tests.support.running_nodes import Nodes, Running
+from tests.support.running_nodes import Nodes, Running, laila_with
 from tests.support.waiting import wait_until
 
 
@@ -78,14 +79,16 @@ def test_a_client_of_a_load_balancer_outlives_its_node(
 
 @pytest.mark.real
 @pytest.mark.thorough
-def test_an_entry_expires_and_is_reclaimed_although_its_node_restarts(
-    cluster: list[Running], client: Policy
-) -> None:
+def test_an_entry_expires_and_is_reclaimed_although_its_node_restarts(nodes: Nodes, client: Policy) -> None:
     def is_large(path: Path) -> bool:
         with suppress(FileNotFoundError):
             return path.stat().st_size >= 5 << 20
         return False
 
+    cluster = configure(nodes)
+    for node in cluster:
+        node.program = laila_with({"laila.replication.timeouts.HISTORY": 1.0})
+    start(cluster)
     entries = [constant(1, nickname="run/kept"), constant(bytes(5 << 20), nickname="run/brief", ttl=3)]
     connect(client, cluster[0]).memorize(entries).wait()
     cluster[0].kill()
