@@ -132,7 +132,7 @@ def test_a_node_that_lost_its_disk_serves_the_old_entries(cluster: list[Running]
 
 @pytest.mark.real
 def test_a_stopping_node_finishes_its_calls(cluster: list[Running], client: Policy) -> None:
-    first, *others = cluster
+    *others, first = leader_first(cluster)
     peer = connect(client, first)
     peer.memorize(constant(0)).wait()
     for node in others:
@@ -140,7 +140,8 @@ def test_a_stopping_node_finishes_its_calls(cluster: list[Running], client: Poli
     call = peer.memorize(constant(1))
     peer.ping(60)  # the call has arrived
     first.signal(signal.SIGTERM)
-    wait_until(lambda: "draining" in first.log_text(), "the drain")
+    later = [peer.keys()]
+    wait_until(lambda: any(one.done for one in later) or later.append(peer.keys()), "a call to be refused")
     for node in others:
         node.signal(signal.SIGCONT)
     assert connect(client, others[0]).remember(call.wait()).data == 1
