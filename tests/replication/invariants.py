@@ -37,8 +37,9 @@ class Invariants:
         self._checked: dict[Member, int] = {}
         self._logs: dict[str, _Log] = {}
 
-    def answered(self, request: Any, answer: Any) -> None:
+    def answered(self, member: Member, request: Any, answer: Any) -> None:
         """Note what a member has promised in its answer to another one's messages."""
+        self._note_log(member)  # it may lose power before its next check
         asker, (sender, messages, _) = request[2][2], answer
         for message in (from_wire(*fields) for fields in messages):
             promise = sender[2], message.term

@@ -95,8 +95,8 @@ class Machine:
 
         def answer(value: Any) -> None:
             if self.replica is replica and not isinstance(sys.exception(), PowerLoss):
-                if request[0] == "messages" and not isinstance(value, Exception):
-                    self._simulation.invariants.answered(request, value)
+                if request[0] == "messages" and self.member and not isinstance(value, Exception):
+                    self._simulation.invariants.answered(self.member, request, value)
                 reply(value if isinstance(value, Exception) else unpack(pack(value)))
 
         if (replica := self.replica) is not None:
