@@ -85,7 +85,7 @@ def test_objects_list_their_public_names(policy: DefaultPolicy) -> None:
         (policy.keys(), waitable + "add_done_callback detach remove_done_callback"),
         (FutureGroup([]), waitable + "count index"),
         (laila.constant(1), "data evolution evolve global_id kind nickname state creation_timestamp "
-         "locally_modified reference scopes uuid version"),
+         "locally_modified reference removed scopes uuid version"),
     ):  # fmt: skip
         assert [name for name in dir(shown) if name[:2] != "__"] == sorted(names.split()), type(shown)
     assert "key" not in MagicMock(spec=MemoryPool())

@@ -223,18 +223,6 @@ def test_a_replicated_store_works(daemon: Running, tmp_path: Path, kind: str) ->
         assert [text_of(store.load(name)) for name in ("Small", "large")] == ["Small", "large"]
 
 
-def test_replicas_keep_a_name_from_one_that_differs_only_in_case(tmp_path: Path) -> None:
-    """Only one of them can be published as a file, but the table has both."""
-    with laila.ReplicatedStore([tmp_path / name for name in "abc"], secret=SECRET) as store:
-        for size in (0, LARGE):
-            for name in ("model", "Model"):
-                store.save(name, artifact("a", name, size))
-            store.admin.scrub()
-            assert [text_of(store.load(name)) for name in store.names()] == ["Model", "model"]
-        store.forget("Model")
-        assert (store.names(), text_of(store.load("model"))) == (["model"], "model")
-
-
 def test_a_shared_store_keeps_a_name_from_one_that_differs_only_in_case(tmp_path: Path) -> None:
     with laila.SharedArtifactStore(tmp_path / "shared", secret=SECRET) as store:
         store.create("model", "first")

@@ -57,6 +57,7 @@ class Housekeeping:
         directory.keep_reserve(self._free > 0)
         machine.released.update(directory.values.digests())
         machine.changed_files = {key: revision == FOREIGN for key, revision in self.unsynced_files()}
+        self.publish()
         for index in range(self._checkpointed, raft.log.base, -1):
             if not all(directory.values.has(digest) for digest, _ in raft.log.entry(index).values):
                 raft.log.compact(index)  # it had been compacted, but its segment has later entries too

@@ -161,8 +161,6 @@ class Member:
                     leadership.serve_reads()
             else:
                 return True
-        if self.machine.changed_files:
-            self.housekeeping.publish()
         appended = log.last
         if leadership is not None:
             leadership.serve_reads()
