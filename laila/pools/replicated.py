@@ -31,7 +31,7 @@ from laila.common.ids import (
 )
 from laila.common.keyring import Secret, cluster_keyring
 from laila.entries import deadline_of, header_of
-from laila.errors import BadValue, Busy, Corrupt, LailaError, QuorumLost, StorageError
+from laila.errors import BadValue, Busy, Corrupt, LailaError, OutcomeUnknown, QuorumLost, StorageError
 from laila.pooling.base import KeyChange, Pool, PoolCapabilities, StoredPool, check_key
 from laila.pooling.expiry import Expiry
 from laila.pooling.listing import EntrySummary, Peek, listed_name, summary_of
@@ -288,10 +288,12 @@ class ReplicatedPool(StoredPool):
         for number, batch in enumerate(rounds):
             try:
                 self.put_many(list(batch.items()))
-            except (BadValue, StorageError):
-                if number:
-                    raise
-                return set()  # nothing was stored, and each call gets its own error
+            except LailaError as error:
+                if number:  # as it is, it would tell the earlier rounds that nothing was stored
+                    raise OutcomeUnknown(f"the entry may or may not have been stored: {error}") from error
+                if isinstance(error, BadValue | StorageError):
+                    return set()  # each call gets its own error
+                raise
         return set(writes)
 
     def _read(self, keys: list[bytes]) -> list[Encoded | None]:
@@ -407,20 +409,13 @@ class _Transaction(StoredPool):
         if not wanted:
             return
         self.requests += 1
-        for key, row in zip(
-            wanted, self._client.get([ENTRY + key for key in wanted], values=values), strict=True
-        ):
-            earlier = rows.setdefault(key, row)
-            if earlier is not row:
-                if (
-                    row is None
-                    or earlier is None
-                    or (key in self._exact and row.revision != earlier.revision)
-                ):
-                    raise Busy(
-                        "an entry changed during the transaction"
-                    )  # its comparison fails, so it is repeated
-                rows[key] = row
+        found = self._client.get([ENTRY + key for key in wanted], values=values)
+        for key, row in zip(wanted, found, strict=True):
+            earlier = rows.get(key)
+            if earlier and (row is None or (key in self._exact and row.revision != earlier.revision)):
+                # The comparison of the earlier read fails, so the transaction is repeated.
+                raise Busy("an entry changed during the transaction")
+            rows[key] = row
 
     def _read(self, keys: list[bytes]) -> list[Encoded | None]:
         self._load(keys, values=True)

@@ -112,27 +112,28 @@ class Admin:
         statuses = self._ask_all(addresses, ("status", ""), timeouts.ANSWER)
         self._introduce(statuses)
         wanted = self._wanted(statuses, self.members())
-        before, deadline = None, 0.0
+        best: tuple[int, ...] = ()
         while True:
             leader = self._leader_status()
             current = membership_from_wire(leader["members"])
-            wanted = {
-                next((one.id for one in current if one.address == to), id)
-                if id not in {one.id for one in current}
-                else id: to
-                for id, to in wanted.items()
-            }
-            if {one.id: one.address for one in current if one.voter} == wanted and len(current) == len(
-                wanted
-            ):
+            wanted = _with_current_ids(wanted, current)
+            if set(current) == {MemberInfo(*pair) for pair in wanted.items()}:
                 return current
-            learners = [one for one in current if not one.voter and one.id in wanted]
-            state = leader["membership_index"], [leader["followers"][one.id]["problem"] for one in learners]
-            if state != before or (learners and not any(state[1])):
-                before, deadline = state, time.monotonic() + self._client.timeout
+            learners = self._ask_all(
+                [one.address for one in current if not one.voter], ("status", ""), timeouts.ANSWER
+            )
+            if (reached := (leader["membership_index"], *_catch_up(learners))) > best:
+                best, deadline = reached, time.monotonic() + self._client.timeout
             elif time.monotonic() > deadline:
+                reasons = {
+                    where: one["reason"] if isinstance(one, dict) else str(one)
+                    for where, one in learners.items()
+                }
+                details = "; ".join(f"{address}: {reason}" for address, reason in reasons.items())
                 raise QuorumLost(
-                    f"the members have not changed for {self._client.timeout:g} s: {'; '.join(state[1])}"
+                    f"the change has made no progress for {self._client.timeout:g} s ({details}); run it again, or "
+                    "with the earlier members",
+                    reasons=reasons,
                 )
             if change := _next_change(current, wanted):
                 with contextlib.suppress(MembershipBusy):
@@ -463,6 +464,18 @@ def _recorded(statuses: Statuses, known: dict[str, str]) -> list[MemberInfo]:
         MemberInfo(status["id"], address)
         for status, address in zip(statuses.values(), addresses, strict=True)
     ]
+
+
+def _with_current_ids(wanted: dict[str, str], current: Membership) -> dict[str, str]:
+    """Leave it to the leader to replace a member that has another id now, because it has lost its data."""
+    ids = {member.address: member.id for member in current}
+    return {id if id in ids.values() else ids.get(address, id): address for id, address in wanted.items()}
+
+
+def _catch_up(learners: Statuses) -> tuple[int, int]:
+    """Return numbers that grow while learners catch up, from the log or from a snapshot."""
+    statuses = [status for status in learners.values() if isinstance(status, dict)]
+    return sum(one["last_index"] for one in statuses), sum(one["received"] for one in statuses)
 
 
 def _next_change(current: Membership, wanted: dict[str, str]) -> tuple[str, Membership] | None:

@@ -14,7 +14,7 @@ from unittest import mock
 
 import pytest
 
-from laila.errors import BadValue, NotFound
+from laila.errors import BadValue, MembershipBusy, NotFound
 from laila.replication import timeouts
 from laila.replication.commands import Operation, Result, Status, pack
 from laila.replication.member import housekeeping, state_machine
@@ -130,6 +130,16 @@ def test_members_that_were_given_up_form_no_store_of_their_own(world: Simulation
         machine.start()
     world.pass_time(10)
     assert [machine for machine in world.machines.values() if member(machine).raft.leader] == [survivor]
+
+
+def test_a_new_leader_does_not_take_members_for_down_before_it_has_asked_them(world: Simulation) -> None:
+    first, (successor, slow) = head(world), followers(world)
+    slow.paused_until = world.now + 0.8
+    first.run(lambda: member(first).lead().hand_over({member(successor).raft.id}))
+    world.until(lambda: (new := member(successor).raft.leader) and new.may_reconfigure, "it was not elected")
+    log = member(successor).raft.log
+    remaining = [one for one in log.membership if one.address != first.node]
+    assert isinstance(world.ask(successor, "reconfigure", log.membership_index, remaining), MembershipBusy)
 
 
 def test_damaged_values_are_fetched_from_another_member(world: Simulation) -> None:

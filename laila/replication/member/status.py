@@ -46,6 +46,7 @@ def status_of(member: Member, host: Host) -> dict[str, Any]:
         "reason": reason,
         "time": host.wall(),
         "last_index": raft.log.last,
+        "received": member.transfers.received,
         "last_term": raft.log.last_term,
         "lag": lag,
         "rows": sum(count for count, _ in totals.values()),

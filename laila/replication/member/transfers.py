@@ -43,11 +43,13 @@ class Transfers:
 
     Attributes:
         in_use: For values that no entry may name yet or any more: the monotonic time until which they are kept.
+        received: The bytes that have arrived from other members since the last snapshot began.
     """
 
     def __init__(self, directory: Directory, host: Host, sources: Callable[[], list[str]]) -> None:
         self._directory, self._values, self._host, self._sources = directory, directory.values, host, sources
         self.in_use: dict[bytes, float] = {}
+        self.received = 0
         self._uploads: dict[bytes, tuple[Upload, float]] = {}
         self._fetches: dict[bytes, _Fetch] = {}
 
@@ -152,6 +154,7 @@ class Transfers:
                 piece_size = next_piece_size(piece_size, self._host.now() - began)
                 if not piece:
                     raise Corrupt("its copy is truncated")
+                self.received += len(piece)
                 if upload.write(piece):
                     return True
                 if fetch := self._fetches.get(digest):
@@ -212,10 +215,11 @@ class Snapshots:
         try:
             writer = SnapshotWriter(self._directory.values.temporary(), Header.unpack(header), sessions)
             try:
-                after = b""
+                after, self._transfers.received = b"", 0
                 while page := call(("snapshot_page", store, id, after)):
                     writer.add([self._completed(sources, fields) for fields in page])
                     after = page[-1][0]
+                    self._transfers.received += sum(len(fields[0]) + len(fields[8] or b"") for fields in page)
                 writer.finish()
             except BaseException:
                 writer.discard()
