@@ -33,6 +33,8 @@ class Invariants:
         self.revision = 0
         """The highest revision that any member has applied."""
         self.acknowledged: dict[tuple[str, int], int] = {}
+        self._inherited: dict[int, int] = {}
+        """The commit index of each term's leader when it was elected."""
         self._hashes: dict[int, tuple[int, int]] = {}
         self._checked: dict[Member, int] = {}
         self._logs: dict[str, _Log] = {}
@@ -76,7 +78,7 @@ class Invariants:
     def check_leader(self, member: Member) -> None:
         raft, log = member.raft, member.raft.log
         if raft.leader is not None and raft.term not in self.leaders:
-            self.leaders[raft.term] = raft.id
+            self.leaders[raft.term], self._inherited[raft.term] = raft.id, log.commit
             voters = [one.id for one in log.membership if one.voter]
             votes = sum(id == raft.id or self._votes.get((id, raft.term)) == raft.id for id in voters)
             require(2 * votes > len(voters), f"the leader of term {raft.term} has no majority")
@@ -87,6 +89,12 @@ class Invariants:
                     f"the leader of term {raft.term} lacks the committed entry {index}",
                 )
         require(raft.leader is None or self.leaders[raft.term] == raft.id, f"two leaders in term {raft.term}")
+        if raft.leader is not None and log.commit < raft.leader.first_index:
+            require(
+                log.commit == self._inherited[raft.term],
+                "an entry of an earlier term was committed by itself",
+            )
+            require(log.membership_index < raft.leader.first_index, "a leader changed the members too early")
 
     def _note_log(self, member: Member) -> None:
         log, known = member.raft.log, self._logs.get(member.raft.id)

@@ -46,6 +46,7 @@ from laila.replication.storage.table import TableDamaged
 from tests.replication.invariants import Invariants, Violation, require
 from tests.replication.simulated_disk import PowerLoss, SimulatedDisk
 
+MIN_DELAY = 0.001
 KEYS = (b"eplain", b"/published.maif")
 TWIN = b"etwin"
 """Written in the same transaction as the first key, so that a read sees both or neither."""
@@ -142,7 +143,17 @@ class Machine:
 
     def _probe(self) -> None:
         """Read at a member that takes itself for the leader."""
-        self.handle(("totals", ""), partial(_require_fresh, self._simulation.invariants.revision))
+        revision, asked_at = self._simulation.invariants.revision, self.now()
+
+        def answered(answer: Any) -> None:
+            if self.member is not None and not isinstance(answer, Exception):
+                alone = sum(one.voter for one in self.member.raft.log.membership) == 1
+                require(
+                    alone or self.now() - asked_at > 2 * MIN_DELAY, "a read was answered without a round trip"
+                )
+                require(answer[0] >= revision, "a leader has answered a read from the past")
+
+        self.handle(("totals", ""), answered)
 
     # -- the member's host --
 
@@ -306,9 +317,9 @@ class Simulation:
 
     def delay(self) -> float:
         return (
-            self.chance.uniform(0, 1.5)
+            self.chance.uniform(MIN_DELAY, 1.5)
             if self.chance.random() < self.lateness
-            else self.chance.uniform(0.001, 0.02)
+            else self.chance.uniform(MIN_DELAY, 0.02)
         )
 
     def delivers(self, source: Machine | None, target: Machine | None) -> bool:
@@ -556,12 +567,6 @@ class Simulation:
             seen = revision
             self.history[position] = record(result=result, end=self.now, outcome=OK)
             self.counts["operations"] += 1
-
-
-def _require_fresh(revision: int, answer: Any) -> None:
-    require(
-        isinstance(answer, Exception) or answer[0] >= revision, "a leader has answered a read from the past"
-    )
 
 
 class _UnexpectedErrors(logging.Handler):
