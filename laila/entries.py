@@ -9,7 +9,8 @@ returned, do not affect it. A record is the codec's encoding of one of these lis
     [kind, nickname, evolution, timestamp, history, ttl, expires, data]  an entry that expires
 
 The timestamp is a string for a variable with a history, and a Unix time for all other entries. `history` is true if the
-variable names no bound of its own, so that the pool keeps the one that it has.
+variable names no bound of its own, so that the pool keeps the one that it has. The pool also sets `expires` when it
+stores the record, so that no client's clock has a say; in an entry it is always `MAX_TIME`.
 """
 
 from __future__ import annotations
@@ -221,9 +222,10 @@ class Entry(_Fields, Wrapper):
             raise BadValue(
                 f"{reference} is an index of versions, not an entry; list them with pool.index.candidates(id)"
             )
-        header = record_header(record)
         if selector:
             require_content(reference, record)
+        record = with_deadline(record, MAX_TIME)
+        header = record_header(record)
         name = resolve_global_id(name) if without_scope(name) == header.nickname else _strip_scope(name)
         return Entry._build(name, *header, buffers.readonly(record), _MISSING)
 
@@ -317,7 +319,7 @@ class Entry(_Fields, Wrapper):
         return constant(data, nickname=self.nickname, global_id=self.global_id, ttl=self._retention.ttl)
 
     def evolve(self, data: Any, *, history: int | None = None) -> Entry:
-        """Return the next version of a variable, with the same id. Its `ttl`, if it has one, starts again.
+        """Return the next version of a variable, with the same id and `ttl`.
 
         Args:
             data: The new value.
@@ -447,7 +449,7 @@ def constant(
         data: The value. It is encoded immediately, so later changes to it do not affect the entry.
         nickname: A name from which the id is derived, so that it is the same in every process.
         global_id: An explicit id. Without this and without a nickname, the id is random.
-        ttl: The time to live, in seconds from now. After that, pools treat the entry as absent and remove it.
+        ttl: The time to live, in seconds from each `memorize`. Then the pool treats the entry as absent and removes it.
         copy: If false, use a numpy array's memory instead of copying it. The array becomes read-only, and you must not
             write to it through a view that was created earlier.
 
@@ -491,8 +493,8 @@ def variable(
         history: How many of the most recently memorized versions a pool keeps, up to 100,000. True leaves the bound
             of a stored variable as it is, and means 10 for a new one. Each `memorize` sends and writes the payload
             twice, unless this is 0 or False.
-        ttl: The time to live of each version, in seconds from its creation. After that, pools treat the version as
-            absent and remove it.
+        ttl: The time to live of each version, in seconds from its `memorize`. Then the pool treats the version as
+            absent and removes it.
         constitution: Not supported, because laila never runs code from a pool.
         manifest: Not supported, for the same reason.
 
@@ -518,7 +520,7 @@ def _header(
         return [*header, history] if history else header
     if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 0 < ttl <= _MAX_TTL:
         raise BadValue(f"ttl= takes a number of seconds above 0 and up to {_MAX_TTL:g}, or None, not {ttl!r}")
-    return [*header, history or None, float(ttl), now + float(ttl)]
+    return [*header, history or None, float(ttl), MAX_TIME]
 
 
 def _checked_history(history: object) -> int:
@@ -618,11 +620,20 @@ def deadline_of(record: Encoded) -> float | None:
     return retention_of(record).expires if record.head[:1] == EXPIRING else None
 
 
+def with_deadline(record: Encoded, deadline: float) -> Encoded:
+    """Return a record that expires at this Unix time instead. One that does not expire is returned as it is."""
+    if deadline_of(record) in (None, deadline):
+        return record
+    fields, end = _header_fields(record.head)
+    header = msgpack.packb([*fields[:-1], deadline], unicode_errors="surrogatepass")
+    return Encoded(b"".join((EXPIRING, header[1:], memoryview(record.head)[end:])), record.buffers)
+
+
 def _content(record: Encoded) -> Encoded:
-    """Return the record without a timestamp that only listings show, so that equal constants have equal bytes."""
+    """Return the record without its deadline, or without a timestamp that only listings show, for comparisons."""
     fields, end = _header_fields(record.head)
     if len(fields) != 4 or type(fields[3]) is not float:
-        return record
+        return with_deadline(record, MAX_TIME)
     head, start = (
         memoryview(record.head),
         end - 9,
@@ -649,7 +660,12 @@ def record_digest(record: Encoded) -> str:
 def require_content(reference: str, record: Encoded) -> None:
     """Raise EntryNotFound if the reference contains a digest that the record does not match."""
     name, selector = split_reference(reference)
-    if selector.startswith((DIGEST, COPY)) and selector.partition("=")[2] != content_digest(record):
+    if not selector.startswith((DIGEST, COPY)):
+        return
+    digest = selector.partition("=")[2]
+    if digest != content_digest(record) and digest != record_digest(
+        record
+    ):  # in old backups, with the deadline
         raise EntryNotFound(
             f"the entry {name} does not match the manifest's digest; look for the manifest in another pool",
             missing=(reference,),

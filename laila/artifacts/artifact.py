@@ -764,12 +764,6 @@ class Artifact(Versioned):
             other._drafts, other._key, other._written_valid = [*self._drafts], self._key, self._written_valid
             return other
 
-    def squashed_onto(self, base: Artifact) -> Artifact:
-        """Return an earlier version of this artifact, with all later items as unsaved additions. For stores."""
-        other, known = base.as_loaded(), {item.block_id for item in base._items()}
-        other._drafts = [item for item in self._items() if item.block_id not in known]
-        return other
-
     def continue_from(self, saved: Artifact, snapshot: Artifact) -> None:
         """Become the version that was saved from a snapshot. Items that were added since stay unsaved. For stores."""
         with self._lock:

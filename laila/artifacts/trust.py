@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import copy
 import functools
-import hashlib
 import os
 import threading
 from collections.abc import Callable, Container, Iterable, Sequence
@@ -93,12 +92,6 @@ class KeyCertificates:
 def pack_certificates(pairs: Iterable[CertifiedKey]) -> bytes:
     """Serialize the pairs, using 96 bytes for each."""
     return b"".join(key + certificate for key, certificate in pairs)
-
-
-def digest_certificates(pairs: Iterable[CertifiedKey]) -> str:
-    """A hash of a collection, 32 hex digits; empty for an empty one."""
-    data = pack_certificates(sorted(pairs))
-    return hashlib.sha256(data).hexdigest()[:32] if data else ""
 
 
 def unpack_certificates(data: bytes) -> list[CertifiedKey]:

@@ -1,4 +1,4 @@
-"""What this process has already verified of a growing artifact.
+"""The part of a growing artifact that this process has already verified.
 
 Each version of an artifact begins with the blocks and the provenance of the version before. If a file has the same key
 and identity as one that passed verification, and its blocks and provenance begin with the same bytes (by SHA-256), the

@@ -49,7 +49,7 @@ def comparison_lines(report: Mapping[str, Any]) -> list[str]:
 
 
 def verify_lines(found: Mapping[str, Mapping[str, Mapping[str, Any]]]) -> list[str]:
-    """What each replica has of each artifact."""
+    """Each replica's version of each artifact."""
     results = [
         (name, address, item) for name, replicas in found.items() for address, item in replicas.items()
     ]

@@ -8,16 +8,12 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from laila.errors import BadConfig
-
 T = TypeVar("T")
 
 NEGLIGIBLE = 0.02
 """Work that takes less than this many seconds needs no pause."""
 PAUSE_FACTOR = 20
 """Slower work pauses for this many times its duration."""
-BURST = 1.0
-"""Maximum saved tokens, in seconds of the rate."""
 
 
 class Clock:
@@ -78,39 +74,3 @@ class CachedGauge:
             taken = self._clock.now() - started
             self._known[key] = (started + taken + self._paces[key].pause(taken), value)
             return value
-
-
-class RateLimit:
-    """Limits the average to `rate` bytes per second; None means no limit.
-
-    Raises BadConfig for a rate that is not above zero.
-
-    It is a token bucket that may go below zero. A caller that takes more than is available proceeds, and later callers
-    wait, so a large copy does not have to be split. Several threads may share one limit.
-    """
-
-    def __init__(self, rate: float | None = None, *, clock: Clock = SYSTEM) -> None:
-        if rate is not None and not rate > 0:
-            raise BadConfig(f"a rate must be a number above zero, or None for no limit, not {rate!r}")
-        self.rate = rate
-        self._clock = clock
-        self._mutex = threading.Lock()
-        self._left = 0.0 if rate is None else rate * BURST
-        self._at = clock.now()
-
-    def delay(self, amount: float) -> float:
-        """Consume this amount, and return the seconds to wait before doing the work."""
-        if self.rate is None:
-            return 0.0
-        with self._mutex:
-            now = self._clock.now()
-            self._left = min(self.rate * BURST, self._left + (now - self._at) * self.rate)
-            self._at = now
-            debt = max(0.0, -self._left)
-            self._left -= amount
-        return debt / self.rate
-
-    def take(self, amount: float, cancel: threading.Event) -> bool:
-        """Consume this amount and wait as long as necessary. Return False as soon as `cancel` is set."""
-        seconds = self.delay(amount)
-        return not (cancel.wait(seconds) if seconds > 0 else cancel.is_set())

@@ -77,9 +77,12 @@ def _forget(pool: Pool, nickname: str | None, ids: list[str], missing_ok: bool) 
 
 
 def persist(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> None:
-    """Store remembered records under their own keys."""
-    entries = [Entry.from_record(one, record) for one, record in zip(references, records, strict=True)]
-    items = copies(references, entries)
+    """Store remembered records under their own keys. They keep their deadlines."""
+    items = {
+        key: record
+        for reference, record in zip(references, records, strict=True)
+        for key in copies([reference], [Entry.from_record(reference, record)])
+    }
     pool._atomically(lambda view: manifest_index.store(view, list(items), list(items.values())))
 
 

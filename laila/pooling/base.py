@@ -264,9 +264,9 @@ class Pool(HtmlRepr, Closable):
     def _fill(self, items: Sequence[tuple[str, Encoded]]) -> None:
         try:
             with self.index.storing(dict(items)):
-                expiring = self._expiry.before_write(items)
+                items = self._expiry.before_write(items)
                 self._put_many(items, replace=False)
-                self._expiry.after_write(expiring)
+                self._expiry.after_write(items)
         except LailaError as error:
             self.fill_failures += 1
             self.last_fill_failure = error.with_traceback(None)
@@ -431,9 +431,9 @@ class Pool(HtmlRepr, Closable):
 
     def put_many(self, items: Sequence[tuple[str, Encoded]]) -> None:
         """Store several records, atomically unless the backend says otherwise. For duplicate keys, the last wins."""
-        expiring = self._expiry.before_write(items)
+        items = self._expiry.before_write(items)
         self._put_many(items, replace=True)
-        self._expiry.after_write(expiring)
+        self._expiry.after_write(items)
 
     def put_group(self, items: Sequence[tuple[str, Encoded]]) -> set[str]:
         """Store the records of independent calls together (group commit); return the keys of those that were stored.
@@ -453,12 +453,12 @@ class Pool(HtmlRepr, Closable):
         """
         if before is not None and self._expiry.hide([key], [before])[0] is None:
             return False
-        expiring = self._expiry.before_write([(key, after)])
+        ((_, after),) = items = self._expiry.before_write([(key, after)])
         swapped = self._replace_if(key, before, after) or (
             before is None and self._replace_expired(key, after)
         )
         if swapped:
-            self._expiry.after_write(expiring)
+            self._expiry.after_write(items)
         return swapped
 
     def _replace_expired(self, key: str, record: Encoded) -> bool:
@@ -493,6 +493,7 @@ class Pool(HtmlRepr, Closable):
             before, current = self.get_versioned(key) or (None, None)
             if current != version:
                 return None
+        record = self._expiry.dated(record)
         return record_digest(record) if self.swap(key, before, record) else None
 
     def _atomically(self, work: Callable[[Pool], T], *, frees_space: bool = False) -> T:
@@ -502,7 +503,7 @@ class Pool(HtmlRepr, Closable):
     def _commit_if(self, versions: Mapping[str, str | None], work: Callable[[Pool], object]) -> str | None:
         """Like `put_if`, for the versions of several keys and all writes of `work`."""
         raise BadValue(
-            f"a {self.kind} pool has no transactions, so a condition applies to a single entry that is no manifest; "
+            f"a {self.kind} pool has no transactions, so a condition applies to a single entry other than a manifest; "
             "use a replicated pool, or memorize the data first, and then its id in one entry on the condition"
         )
 

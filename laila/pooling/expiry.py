@@ -1,8 +1,8 @@
 """Entries that expire: hiding them from reads, and reclaiming their space.
 
-A record contains its own deadline, so a read only has to compare that with the pool's clock. Space is reclaimed by a
-thread, which runs while this process knows of a deadline: from a write, a read or a scan. It deletes conditionally, so
-it never removes a newer write.
+The pool writes a deadline into the record by its own clock, and a read compares it with that clock. Space is reclaimed
+by a thread, which runs while this process knows of a deadline: from a write, a read or a scan. It deletes
+conditionally, so it never removes a newer write.
 
 If the pool has a server, its clock is the server's. Reads use an estimate of it, and each deletion a new reading.
 
@@ -29,11 +29,13 @@ from laila.codec import Encoded
 from laila.common.clock import PAUSE_FACTOR, SYSTEM
 from laila.common.ids import COPY, EXPIRY, pin_key, split_reference
 from laila.common.system import forks
-from laila.entries import EXPIRING, deadline_of
+from laila.entries import EXPIRING, MAX_TIME, deadline_of, retention_of, with_deadline
 from laila.errors import Corrupt, LailaError, StorageError
 from laila.pooling.listing import EntrySummary, ListedStore, deadlines, matching
 from laila.pooling.server_clock import ServerClock
 from laila.pooling.variable_index import RecordStore, VariableIndex
+
+Items = Sequence[tuple[str, Encoded]]
 
 NOTICE_KEY = f"laila{EXPIRY}"
 SCAN_INTERVAL = 600.0
@@ -43,7 +45,6 @@ MAX_SCHEDULED = 100_000
 _MAX_SCHEDULED_KEY = 300
 _MAX_SLEEP = 10.0  # the clock may be set meanwhile
 _MIN_RETRY = 1.0  # a server may report only whole seconds
-_MAX_LAG = 2.0  # seconds by which a writer's clock may be behind the server's
 _STUB = Encoded(msgpack.packb(["constant", None, 0, 0.0, None, 1.0, 1.0, None]))
 """Replaces an expired record on a server that can write conditionally, but not delete conditionally."""
 
@@ -136,31 +137,25 @@ class Expiry:
         pinned = set(compress(pins.values(), self._pool._exists_many(list(pins)))) if pins else ()
         return [key for key in keys if key not in pinned]
 
-    def before_write(self, items: Iterable[tuple[str, Encoded]]) -> dict[str, float]:
-        """Store the notice if any of these records expire. Return their deadlines, for `after_write`."""
-        expiring = {key: deadline for key, record in items if (deadline := deadline_of(record))}
-        if expiring:
-            self._refuse_slow_clock(expiring.values())
-            self.in_use = True
-            if self._needs_notice:
-                self._renew_notice()
-        return expiring
+    def dated(self, record: Encoded) -> Encoded:
+        """Start the time to live of a record. One that another pool has stored keeps its deadline."""
+        if deadline_of(record) != MAX_TIME:
+            return record
+        return with_deadline(record, self.now() + (retention_of(record).ttl or 0.0))
 
-    def after_write(self, expiring: dict[str, float]) -> None:
-        for key, deadline in expiring.items():
-            self._schedule(key, deadline)
+    def before_write(self, items: Items) -> Items:
+        """Return the records as they are to be stored, and store the notice if any of them expire."""
+        if not any(record.head[:1] == EXPIRING for _, record in items):
+            return items
+        self.in_use = True
+        if self._needs_notice:
+            self._renew_notice()
+        return [(key, self.dated(record)) for key, record in items]
 
-    def _refuse_slow_clock(self, expires: Iterable[float]) -> None:
-        """A record that expires on arrival only because this machine's clock is slow would erase a live entry."""
-        if not isinstance(self.clock, ServerClock):
-            return
-        now, own = self.now(), time.time()
-        if now - own > _MAX_LAG and any(own < deadline <= now for deadline in expires):
-            raise StorageError(
-                f"cannot write to {self._pool.place}: this machine's clock is {now - own:.0f} s behind the server's, "
-                "so the entry would expire at once (ETIME); synchronize the clocks",
-                reason="ETIME",
-            )
+    def after_write(self, items: Items) -> None:
+        for key, record in items if self.in_use else ():
+            if deadline := deadline_of(record):
+                self._schedule(key, deadline)
 
     def _renew_notice(self) -> None:
         now, valid_until = self.now(), self._notice()

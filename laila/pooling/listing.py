@@ -145,7 +145,7 @@ def _outside_of_answers() -> contextlib.AbstractContextManager[None]:
 
 
 def _summary(pool: ListedStore, key: str, peek: Peek) -> EntrySummary | None:
-    """Describe a record, even a damaged one or one that is no entry. Return None if it was just removed."""
+    """Describe a record, even a damaged one or one that is not an entry. Return None if it was just removed."""
     with contextlib.suppress(Corrupt):
         return summary_of(*peek)
     size = None

@@ -138,15 +138,15 @@ class MemoryPool(Pool):
             return self._versioned(key)
 
     def put_if(self, key: str, record: Encoded, version: str | None) -> str | None:
-        batch = _checked([(key, record)])
-        expiring = self._expiry.before_write(batch.items())
+        items = self._expiry.before_write([(key, record)])
+        batch = _checked(items)
         with self._writing:
             _, current = self._versioned(key) or (None, None)
             if current != version:
                 return None
             self._place(batch)
             version = self._versions[key] = random_id()
-        self._expiry.after_write(expiring)
+        self._expiry.after_write(items)
         self._subscriptions.notify(batch)
         return version
 

@@ -380,7 +380,6 @@ class FilesystemPool(StoredPool):
 
     def put_group(self, items: Sequence[tuple[str, Encoded]]) -> set[str]:
         placed: dict[bytes, int] = {}
-        expiring: dict[str, float] = {}
         what = f"{len(items)} entries in {self.path}"
         with contextlib.ExitStack() as stack:
             with contextlib.suppress(LailaError), self._writing(what):
@@ -388,15 +387,15 @@ class FilesystemPool(StoredPool):
                 syncfs_fd = stack.enter_context(self._file_system(len(items)))
                 # Several workers fsync faster than this one, and a subclass may check or change records in `put`.
                 if syncfs_fd is not None and type(self) is FilesystemPool:
-                    expiring = self._expiry.before_write(items)
+                    items = self._expiry.before_write(items)
                     self._put_files(
                         {check_key(key): record for key, record in items}, True, placed, syncfs_fd
                     )
             if placed:
                 with self._writing(what):
                     self._commit(placed, syncfs_fd)
-        self._expiry.after_write(expiring)
         stored = {key.decode() for key in placed}
+        self._expiry.after_write([item for item in items if item[0] in stored])
         self._subscriptions.notify(stored)
         return stored
 

@@ -30,10 +30,10 @@ from laila.common.ids import (
     split_reference,
 )
 from laila.common.keyring import Secret, cluster_keyring
-from laila.entries import deadline_of, header_of
+from laila.entries import MAX_TIME, deadline_of, header_of, retention_of
 from laila.errors import BadValue, Busy, Corrupt, LailaError, OutcomeUnknown, QuorumLost, StorageError
 from laila.pooling.base import KeyChange, Pool, PoolCapabilities, StoredPool, check_key
-from laila.pooling.expiry import Expiry
+from laila.pooling.expiry import Expiry, Items
 from laila.pooling.listing import EntrySummary, Peek, listed_name, summary_of
 from laila.pooling.subscriptions import Feed
 from laila.pools import record_format
@@ -63,17 +63,23 @@ def record_of(row: Row) -> Encoded:
     return record_format.unpack(row.value, b"", f"the entry {row.key[1:].decode(errors='replace')}")
 
 
-def _value_of(record: Encoded) -> Value:
-    return Value(list(record_format.pack(b"", record)))
+def _value_of(record: Encoded, expiry: Expiry) -> Value:
+    return Value(list(record_format.pack(b"", expiry.dated(record))))
+
+
+def _time_left(record: Encoded, expiry: Expiry) -> float | None:
+    if (deadline := deadline_of(record)) is None:
+        return None
+    return retention_of(record).ttl if deadline == MAX_TIME else deadline - expiry.now()
 
 
 def _put(
-    batch: Batch, key: bytes, record: Encoded, value: Value, now: float, *, replace: bool = True
+    batch: Batch, key: bytes, record: Encoded, value: Value, expiry: Expiry, *, replace: bool = True
 ) -> None:
     text = key.decode()
     name, selector = split_reference(text)
     header, nickname = header_of(record)
-    deadline, label, keeper = deadline_of(record), None, None
+    ttl, label, keeper = _time_left(record, expiry), None, None
     if not selector:
         label = _NAME + listed_name(text, nickname).encode(errors="replace")
     elif selector.startswith(EVOLUTION):
@@ -83,12 +89,12 @@ def _put(
     elif selector.startswith(f"{MEMBERS}="):
         label = _LISTS
     if selector == INDEX:  # it lasts as long as any of its versions, which may be written after it
-        deadline, keeper = now + timeouts.HISTORY, _VERSIONS + name.encode()
+        ttl, keeper = timeouts.HISTORY, _VERSIONS + name.encode()
     elif selector.startswith(COPY):
-        deadline = None
-    elif deadline is not None and (pin := pin_key(text)):
+        ttl = None
+    elif ttl is not None and (pin := pin_key(text)):
         keeper = _PIN + pin.encode()
-    ttl, summary = None if deadline is None else deadline - now, record.nbytes.to_bytes(8) + header
+    summary = record.nbytes.to_bytes(8) + header
     batch.put(ENTRY + key, value, label=label, summary=summary, ttl=ttl, keeper=keeper, replace=replace)
 
 
@@ -117,8 +123,8 @@ class _ExpiryByMembers(Expiry):
     def read_clock(self) -> float:
         return -math.inf
 
-    def before_write(self, items: Iterable[tuple[str, Encoded]]) -> dict[str, float]:
-        return {}
+    def before_write(self, items: Items) -> Items:
+        return items  # `_value_of` dates them, once for all attempts of a transaction
 
     def scan(self) -> int:
         return 0
@@ -164,7 +170,6 @@ class ReplicatedPool(StoredPool):
     commits_groups = True
     _is_log = True
     _recheck_interval = math.inf
-    _unlisted = f"{Pool._unlisted} clock_offset"
 
     def __init__(
         self,
@@ -177,10 +182,9 @@ class ReplicatedPool(StoredPool):
     ) -> None:
         super().__init__(nickname)
         self._expiry = _ExpiryByMembers(self, in_memory=False)
+        self._expiry.use_server_clock(self._server_time)
         self._connection = Connection(replicas, cluster_keyring(secret), policy, timeout)
         self._where = self._connection().transport.store
-        self.clock_offset = 0.0
-        """Added to this process's clock for deadlines that another clock has set, as in a backup."""
 
     @property
     def admin(self) -> Admin:
@@ -208,7 +212,7 @@ class ReplicatedPool(StoredPool):
         if revision is None:
             return None
         batch.require(ENTRY + encoded, revision)
-        _put(batch, encoded, record, _value_of(record), self._now())
+        _put(batch, encoded, record, _value_of(record, self._expiry), self._expiry)
         result = self._client.commit(batch)
         return None if result is None else str(result.revision)
 
@@ -309,9 +313,9 @@ class ReplicatedPool(StoredPool):
         return list(map(_peek, self._client.get([ENTRY + key for key in keys], values=False)))
 
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
-        writes, now = Batch(), self._now()
+        writes = Batch()
         for key, record in batch.items():
-            _put(writes, key, record, _value_of(record), now, replace=replace)
+            _put(writes, key, record, _value_of(record, self._expiry), self._expiry, replace=replace)
         self._client.commit(writes)
 
     def _remove(self, keys: list[bytes]) -> int:
@@ -333,7 +337,7 @@ class ReplicatedPool(StoredPool):
             head, size = _peek(row) or (b"", 0)
             try:
                 summary = summary_of(head, size)._replace(expires=row.expires)
-            except Corrupt:  # it is a value, but no entry's record
+            except Corrupt:  # it is a value, but not an entry's record
                 summary = EntrySummary(size=size)
             rows.append((row.key[1:].decode(), summary))
         return rows
@@ -349,8 +353,8 @@ class ReplicatedPool(StoredPool):
         for start in range(0, len(keys), _EMPTY_BATCH):
             self._remove(keys[start : start + _EMPTY_BATCH])
 
-    def _now(self) -> float:
-        return time.time() + self.clock_offset
+    def _server_time(self) -> float:
+        return float(self._client.request("status")["time"])
 
     def _close(self) -> None:
         """`close` has done it."""
@@ -366,7 +370,7 @@ class _Transaction(StoredPool):
         self, pool: ReplicatedPool, client: Client, values: dict[int, tuple[Encoded, Value]]
     ) -> None:
         super().__init__()
-        self._expiry = _ExpiryByMembers(self, in_memory=False)
+        self._expiry = pool._expiry
         self._pool, self._client, self._values, self._upstream = pool, client, values, pool.upstream
         self.writes: dict[bytes, Encoded | None] = {}
         self.requests = 0
@@ -376,7 +380,7 @@ class _Transaction(StoredPool):
         self._lists_read_at: int | None = None
 
     def batch(self, *, writes: bool) -> Batch:
-        batch, now = Batch(), self._pool._now()
+        batch = Batch()
         for key, row in self._rows.items():
             batch.require(
                 ENTRY + key, ABSENT if row is None else row.revision if key in self._exact else PRESENT
@@ -388,8 +392,8 @@ class _Transaction(StoredPool):
                 batch.delete(ENTRY + key)
                 continue
             if id(record) not in self._values:
-                self._values[id(record)] = record, _value_of(record)
-            _put(batch, key, record, self._values[id(record)][1], now)
+                self._values[id(record)] = record, _value_of(record, self._expiry)
+            _put(batch, key, record, self._values[id(record)][1], self._expiry)
         return batch
 
     def revisions(self, keys: list[str]) -> list[int]:

@@ -35,7 +35,7 @@ from laila.errors import (
 )
 from laila.replication import timeouts
 from laila.replication.addresses import is_node
-from laila.replication.member.host import Reply, Request
+from laila.replication.member.host import Reply, Request, outcome_of
 from laila.replication.member.member import Member
 from laila.replication.member.replica import Replica
 from laila.replication.member.requests import store_id
@@ -68,14 +68,7 @@ class _Host:
         return self._transport.to_member(address, request, timeouts.NO_PROGRESS)
 
     def spawn(self, job: Callable[[], Any], done: Reply) -> None:
-        def run() -> None:
-            try:
-                outcome = job()
-            except Exception as error:  # the member decides what it means
-                outcome = error
-            done(outcome)
-
-        self._transport.queue.append(run)
+        self._transport.queue.append(lambda: done(outcome_of(job)))
 
     def problem(self, address: str) -> str:
         return self._transport.problems().get(address, "")

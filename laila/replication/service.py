@@ -24,7 +24,7 @@ from laila.peering.wire.messages import ServiceAnswer
 from laila.replication import timeouts
 from laila.replication.addresses import is_node, split_node
 from laila.replication.links import Links, from_wire, on_outcome, submit, to_wire
-from laila.replication.member.host import Reply, Request
+from laila.replication.member.host import Reply, Request, outcome_of
 from laila.replication.member.replica import Replica
 from laila.replication.member.requests import ROLES
 
@@ -136,11 +136,7 @@ class ReplicaService:
 
     def spawn(self, job: Callable[[], Any], done: Reply) -> None:
         def run() -> None:
-            try:
-                outcome = job()
-            except Exception as error:  # the member decides what it means
-                outcome = error
-            self._post(done, outcome)
+            self._post(done, outcome_of(job))
 
         try:
             threading.Thread(target=run, name="laila-member-job", daemon=True).start()

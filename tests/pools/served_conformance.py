@@ -30,6 +30,7 @@ from laila.pools import Pool
 from tests.locks.servers import Server, started
 from tests.support.effort import amount
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 CALL_TIMEOUT = 60.0
 
@@ -291,15 +292,8 @@ class ServedPoolConformance(SharedPoolConformance):
     def test_a_fast_clock_deletes_nothing(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         assert_a_fast_clock_deletes_nothing(lambda: self.make(tmp_path), monkeypatch)
 
-    def test_a_slow_clock_keeps_nothing_and_replaces_nothing(
-        self, pool: Pool, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        pool["live"] = "live"
-        shift_clock(monkeypatch, -5)
-        expired = constant("expired", ttl=0.001)
-        shift_clock(monkeypatch, 0)
-        pool["expired"] = expired
+    def test_a_slow_clock_shortens_no_life(self, pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
         shift_clock(monkeypatch, -1800)
-        with pytest.raises(errors.StorageError, match=r"clock is 1\d{3} s behind"):
-            pool["live"] = constant("expired on arrival", ttl=1200)
+        pool["live"], pool["expired"] = constant("live", ttl=1200), constant("expired", ttl=0.001)
+        wait_until(lambda: "expired" not in pool)
         assert (pool["live"], pool["expired"]) == ("live", None)

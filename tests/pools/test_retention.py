@@ -14,7 +14,9 @@ import pytest
 import laila
 from laila import errors
 from laila.codec import Encoded, encode
-from laila.entries import Entry
+from laila.common.ids import COPY
+from laila.entries import Entry, record_digest
+from laila.macros.defaults import DefaultPolicy
 from laila.peering.call_future import ListingFuture
 from laila.peering.peer import Peer
 from laila.peering.wire.messages import KEYS, pack
@@ -149,6 +151,44 @@ def test_the_clock_of_the_node_decides(peer: Peer, pool: Pool, monkeypatch: pyte
     for future in (peer.remember(key), peer.remember(["n"]), peer.forget(key)):
         assert isinstance(future.exception, errors.EntryNotFound)
     assert (peer.exists(key).data, peer.keys().data, peer.keys(prefix="").data) == (False, [], [])
+
+
+@pytest.mark.parametrize("error", [-2 * HOUR, 2 * HOUR], ids=["slow", "fast"])
+def test_the_clock_of_a_writer_has_no_say(peer: Peer, pool: Pool, error: float) -> None:
+    clock = pool._expiry.clock = ManualClock(time.time() - error)
+    names = "plain", "conditional", "variable"
+    peer.memorize(laila.constant(1, nickname="plain", ttl=HOUR)).wait()
+    peer.memorize(laila.constant(2, nickname="conditional", ttl=HOUR), if_absent=True).wait()
+    peer.memorize(laila.variable(3, nickname="variable", ttl=HOUR)).wait()
+    clock.advance(HOUR - 1)
+    assert peer.remember(list(names)).data == [1, 2, 3]
+    clock.advance(2)
+    assert peer.exists(list(names)).data == [False] * 3
+
+
+def test_each_memorize_starts_the_time_again(peer: Peer, pool: Pool) -> None:
+    clock = pool._expiry.clock = ManualClock(time.time())
+    entry = laila.constant(1, nickname="n", ttl=HOUR)
+    peer.memorize(entry).wait()
+    clock.advance(HOUR - 1)
+    remembered = peer.remember("n").result
+    assert remembered == entry
+    peer.memorize(remembered).wait()
+    clock.advance(HOUR - 1)
+    assert peer.remember("n").data == 1
+
+
+def test_a_persisted_copy_keeps_its_deadline(pool: Pool) -> None:
+    pool._expiry.clock = ManualClock(time.time() - 60)
+    with DefaultPolicy() as policy:
+        policy.memorize(laila.constant(1, nickname="n", ttl=HOUR), pool=pool).wait()
+        policy.remember("n", pool=pool, persist=True).wait()
+        assert policy.keys(prefix="n").data[0].expires == pool.keys(prefix="n")[0].expires
+
+
+def test_a_manifest_of_an_old_backup_names_a_record_with_its_deadline() -> None:
+    record = encode(["constant", None, 0, 100.0, None, 60.0, 160.0, "kept"])
+    assert Entry.from_record(f"id{COPY}{record_digest(record)}", record).data == "kept"
 
 
 def test_conditions_and_waits_take_an_expired_entry_for_absent(

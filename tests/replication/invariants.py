@@ -5,7 +5,15 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from laila.replication.member.member import Member
-from laila.replication.raft.messages import AppendResponse, LogEntry, VoteResponse, from_wire
+from laila.replication.raft.core import Raft
+from laila.replication.raft.messages import (
+    AppendRequest,
+    AppendResponse,
+    LogEntry,
+    Message,
+    VoteResponse,
+    from_wire,
+)
 
 
 class Violation(BaseException):
@@ -50,6 +58,12 @@ class Invariants:
             elif isinstance(message, AppendResponse) and message.accepted:
                 require(self.leaders.get(message.term) == asker, "entries were taken from a former leader")
                 self.acknowledged[promise] = max(self.acknowledged.get(promise, 0), message.position)
+
+    def stepped(self, raft: Raft, message: Message, commit: int) -> None:
+        """Check a member that has handled a message, and had this commit index before."""
+        if isinstance(message, AppendRequest):
+            matched = message.previous_index + len(message.entries)
+            require(raft.log.commit <= max(commit, matched), "an entry was committed without being matched")
 
     def check(self, member: Member) -> None:
         raft, log = member.raft, member.raft.log

@@ -40,7 +40,8 @@ from laila.replication.member.member import Member
 from laila.replication.member.replica import Replica
 from laila.replication.member.requests import store_id
 from laila.replication.raft import leader
-from laila.replication.raft.messages import MemberInfo
+from laila.replication.raft.core import Raft
+from laila.replication.raft.messages import MemberInfo, Message
 from laila.replication.storage import wal
 from laila.replication.storage.table import TableDamaged
 from tests.replication.invariants import Invariants, Violation, require
@@ -243,6 +244,11 @@ class Simulation:
             path = os.readlink(f"/proc/self/fd/{descriptor}")  # noqa: PTH115  # faster
             self.machines[path.removeprefix(f"{self.root}/")[0]].disk.sync(descriptor, path)
 
+        def step(raft: Raft, sender: str, message: Message, real: Callable[..., None] = Raft.step) -> None:
+            commit = raft.log.commit
+            real(raft, sender, message)
+            self.invariants.stepped(raft, message, commit)
+
         choice, mount = self.chance.choice, mounts.mount_of(self.root)
         patches: list[tuple[Any, dict[str, Any]]] = [
             (os, {"fsync": sync, "fdatasync": sync, "urandom": self.chance.randbytes}),
@@ -252,6 +258,7 @@ class Simulation:
                 {"mount_of": lambda _: mount, "remember": lambda _: None, "require_mounted": lambda _: None},
             ),
             (wal, {"_PADDING": bytes(choice((0, 300)))}),
+            (Raft, {"step": step}),
             (syncfs, {"is_faster": lambda _: False}),
             (leader, {"MAX_APPEND_BYTES": choice((1, 1, 300, 1 << 20))}),
             (
@@ -275,7 +282,7 @@ class Simulation:
             self.until(self.is_whole, "the store was not created")
             yield self
 
-    def run(self, seconds: float = 6.0) -> None:
+    def run(self, seconds: float) -> None:
         """Run clients under faults, heal, and judge. Raises Violation."""
         self.loss, self.lateness = self.chance.choice((0, 0.02, 0.15)), self.chance.choice((0, 0.02, 0.2))
         self._clients_stop = end = self.now + seconds
@@ -412,7 +419,7 @@ class Simulation:
             "pause": 1,
             "election": 3,
         }
-        faults |= {"blackout": 1, "disk": 2, "members": 3, "hand over": 1, "clock": 1}
+        faults |= {"blackout": 1, "disk": 2, "members": 3, "hand over": 1, "clock": 1, "snapshot": 3}
         (fault,) = chance.choices(list(faults), list(faults.values()))
         if fault == "heal":
             self.cut.clear()
@@ -432,6 +439,10 @@ class Simulation:
             victim.paused_until = self.now + chance.uniform(0.2, 3.0)
         elif fault == "hand over":
             victim.handle(("hand_over", ""), lambda _: None)
+        elif fault == "snapshot":  # as when a request for one arrives late
+            for machine in machines:
+                if machine.member is not None and machine.member.raft.leader is None:
+                    machine.member.raft.needs_snapshot = True
         elif fault == "clock":
             victim.clock_offset = chance.uniform(-3600, 3600)
         elif fault == "disk" and (self._reckless or (self.is_whole() and len(self.members()) >= 3)):
@@ -577,15 +588,15 @@ class _UnexpectedErrors(logging.Handler):
             raise Violation(f"a member raised {record.exc_info[1]!r}") from record.exc_info[1]
 
 
-def simulate(seed: int, parent: Path) -> Simulation:
-    """Run one seed in a new directory below `parent`. Raises Violation."""
+def simulate(seed: int, parent: Path, seconds: float = 6.0) -> Simulation:
+    """Run one seed, with this much simulated time of faults, in a new directory below `parent`. Raises Violation."""
     logger = logging.getLogger("laila.replication")
     with (
         mock.patch.multiple(logger, handlers=[_UnexpectedErrors()], propagate=False),
         tempfile.TemporaryDirectory(dir=parent) as root,
         Simulation(seed, Path(root).resolve()).running() as simulation,
     ):
-        simulation.run()
+        simulation.run(seconds)
     simulation.counts["elections"] = len(simulation.invariants.leaders)
     simulation.counts["memberships"] = sum(
         bool(one.membership) for one, _ in simulation.invariants.committed.values()

@@ -23,7 +23,7 @@ def test_the_store_stays_safe_and_recovers(part: int, tmp_path: Path) -> None:
     totals = Counter[str]()
     for seed in range(part, SEEDS, PARTS):
         try:
-            totals += simulate(seed, tmp_path).counts
+            totals += simulate(seed, tmp_path, amount(2.5, 6.0)).counts
         except Violation as violation:
             raise AssertionError(f"seed {seed}: {violation}") from violation
     if SEEDS >= 200:

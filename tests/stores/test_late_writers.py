@@ -7,7 +7,6 @@ which removing the lock files imitates. tests/guest has the same on real servers
 from __future__ import annotations
 
 import contextlib
-import itertools
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
@@ -25,7 +24,7 @@ from laila.pools import FilesystemPool
 from laila.stores.agents import DistributedAgent
 from laila.stores.shared import SharedArtifactStore
 from tests.support.effort import THOROUGH
-from tests.support.system_calls import Stopped
+from tests.support.system_calls import Stopped, calls_of
 
 pytestmark = pytest.mark.filterwarnings("ignore::laila.stores.shared.UnprobedVolume")
 _CHANGES = {"rename", "replace", "link", "unlink", "mkdir", "rmdir", "pwrite", "write", "flock", "listdir"}
@@ -201,14 +200,18 @@ def test_a_writer_that_is_overtaken_at_any_call_erases_nothing(
     tmp_path: Path, prepare: Callable[[Path, Open], Race]
 ) -> None:
     refused_at = Counter[str]()
-    for at in itertools.count(1):
-        root = tmp_path / str(at)
+    with contextlib.ExitStack() as stack:
+        calls = Counter(calls_of(prepare(tmp_path / "undisturbed", stack.enter_context).late))
+    # Each name is counted by itself, because taking a lock needs more calls in one run than in another.
+    stops = [(name, at + 1) for name in calls if THOROUGH or name in _CHANGES for at in range(calls[name])]
+    for name, at in stops:
+        root = tmp_path / f"{name}-{at}"
         with contextlib.ExitStack() as stack:
             race = prepare(root, stack.enter_context)
-            late = Stopped(race.late, at, only=None if THOROUGH else _CHANGES)
+            late = Stopped(race.late, at, only={name})
             if not late.call:
                 assert not isinstance(late.finish(), Exception)
-                break
+                continue
             for pattern in ("*.lock", ".swap"):
                 for lock_file in (root / "shared").rglob(pattern):
                     lock_file.unlink()

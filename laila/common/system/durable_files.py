@@ -272,10 +272,6 @@ class AtomicWrite:
     def sync(self) -> None:
         fsync(self._descriptor)
 
-    def sync_data(self) -> None:
-        """Like `sync`, but skip the file's timestamps."""
-        fdatasync(self._descriptor)
-
     def publish(
         self, target: str | os.PathLike[str], *, durably: bool = True, rename: Rename | None = None
     ) -> os.stat_result:
@@ -355,17 +351,6 @@ def add_name(path: Path, new: Path) -> bool:
         # A network file system may have created the link, lost the answer, and tried again.
         revalidate(new)
         return os.path.samestat(os.lstat(path), os.lstat(new))
-    return True
-
-
-def move_durably(path: Path, new: Path) -> bool:
-    """Rename a file, for example into quarantine. Return False when there is none. Raises OSError."""
-    try:
-        path.rename(new)
-    except FileNotFoundError:
-        return False
-    sync_directory(new.parent)
-    sync_directory(path.parent)
     return True
 
 

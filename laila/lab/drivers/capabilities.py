@@ -430,7 +430,7 @@ class Pod:
     rollout: str
     """The id of the `Pods.roll` that created it, if any."""
     progress: str
-    """What it is doing or waiting for, for messages."""
+    """Its current activity, for messages."""
 
     def __str__(self) -> str:
         return f"{self.uid[:8]} on {self.machine or 'no machine'}"

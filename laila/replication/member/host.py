@@ -11,6 +11,14 @@ Reply = Callable[[Any], object]
 """Takes an answer, or an exception. It may be called in any thread."""
 
 
+def outcome_of(job: Callable[[], Any]) -> Any:
+    """Run a job, and return its result or its exception. The member decides what that means."""
+    try:
+        return job()
+    except Exception as error:
+        return error
+
+
 class Host(Protocol):
     """A member's network, background threads, clocks and chance. Callbacks run in the member's thread.
 

@@ -10,7 +10,7 @@ import hashlib
 import math
 from collections import OrderedDict, deque
 from collections.abc import Generator, Iterator
-from dataclasses import astuple, dataclass, field
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from laila.common.name_rules import is_name
@@ -93,7 +93,8 @@ class Sessions:
         execute = self._table.database.execute
         for id in self._changed:
             if session := self._sessions.get(id):
-                execute("INSERT OR REPLACE INTO sessions VALUES (?, ?)", (id, pack(astuple(session))))
+                state = session.floor, session.used, session.finished, session.results
+                execute("INSERT OR REPLACE INTO sessions VALUES (?, ?)", (id, pack(state)))
             else:
                 execute("DELETE FROM sessions WHERE id = ?", (id,))
         self._changed.clear()

@@ -44,7 +44,7 @@ def status_of(member: Member, host: Host) -> dict[str, Any]:
     return view_of(member, host) | {
         "state": state,
         "reason": reason,
-        "time": host.wall(),
+        "time": exchange.quorum_time(),
         "last_index": raft.log.last,
         "received": member.transfers.received,
         "last_term": raft.log.last_term,

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import sqlite3
 from collections.abc import Iterator
-from dataclasses import astuple, dataclass, field
+from dataclasses import dataclass, field
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
@@ -74,7 +74,7 @@ class Header:
         return self.offset + self.applied.position
 
     def pack(self) -> bytes:
-        return pack(astuple(self))
+        return pack((self.applied, self.offset, self.hash, self.session_floor, self.totals))
 
     @classmethod
     def unpack(cls, data: bytes) -> Header:

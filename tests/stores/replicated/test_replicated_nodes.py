@@ -141,10 +141,15 @@ def disk_use(directory: Path) -> int:
     return total
 
 
+def resident_bytes(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+
+@pytest.mark.linux
 @pytest.mark.parametrize(
     "keys", [2000, pytest.param(200_000, marks=[pytest.mark.thorough, pytest.mark.long])]
 )
-def test_the_disks_follow_the_live_data(cluster: Cluster, keys: int) -> None:
+def test_disk_and_memory_follow_the_live_data(cluster: Cluster, keys: int) -> None:
     nodes = list(map(cluster.node, "abc"))
     for node in nodes:
         node.program = laila_with(
@@ -153,6 +158,8 @@ def test_the_disks_follow_the_live_data(cluster: Cluster, keys: int) -> None:
     pool = cluster.start(nodes).pool()
     pool["live"] = "kept"
     for start in range(0, keys, 250):
+        if start == keys // 4:  # the caches of a long run are full
+            warm = [resident_bytes(node.process.pid) for node in nodes]
         names = [f"k{number}" for number in range(start, start + 250)]
         ttl = 0.05 if start % 500 else None
         record = constant(os.urandom(1000), ttl=ttl).record
@@ -162,3 +169,8 @@ def test_the_disks_follow_the_live_data(cluster: Cluster, keys: int) -> None:
     for node in nodes:
         wait_until(lambda node=node: disk_use(replica(node)) < 1 << 20, f"{node.name} to shrink")
     assert (pool.count(), pool["live"]) == (1, "kept")
+    memory = [resident_bytes(node.process.pid) for node in nodes]
+    print(
+        f"resident MiB: {[one >> 20 for one in warm]} after a quarter, {[one >> 20 for one in memory]} at the end"
+    )
+    assert max(memory) < max(warm) + (10 << 20)  # 70 bytes for each key of the long run

@@ -201,14 +201,17 @@ def test_idle_waits_send_no_requests(cluster: Cluster, monkeypatch: pytest.Monke
 def test_a_clients_clock_deletes_nothing(
     cluster: Cluster, pool: ReplicatedPool, monkeypatch: pytest.MonkeyPatch, seconds: int
 ) -> None:
-    pool["before"] = constant(1, ttl=1200)
+    pool["before"], node = constant(1, ttl=1200), through(cluster, "node")
     with monkeypatch.context() as patch:
         patch.setattr(time, "time", lambda: time.time_ns() / 1e9 + seconds)
         skewed = cluster.pool()
         skewed["during"], skewed["short"] = constant(2, ttl=1200), constant(3, ttl=0.05)
         wait_until(lambda: "short" not in skewed)
         assert (skewed.remove_expired(), skewed["before"], len(skewed.keys(prefix=""))) == (0, 1, 2)
-    assert through(cluster, "node").remember(["before", "during"]).data == [1, 2]
+        node.memorize(constant(4, nickname="through a node", ttl=1200)).wait()
+        left = [key.expires.timestamp() - time.time_ns() / 1e9 for key in skewed.keys(prefix="")]
+        assert left == [pytest.approx(1200, abs=600)] * 3
+    assert node.remember(["before", "during", "through a node"]).data == [1, 2, 4]
 
 
 def test_expiry_leaves_no_rows(

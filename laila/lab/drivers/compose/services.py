@@ -11,11 +11,6 @@ from laila.lab.drivers.docker.engine import connect
 from laila.lab.topology import Topology
 
 
-def project_name(topology: Topology, run_id: str) -> str:
-    """Return the name of the project that a run attaches to, or else creates."""
-    return topology.attach or f"laila-{run_id}"
-
-
 def service_of(topology: Topology, name: str) -> str:
     """Return the service of a node. Raises BadConfig for an unknown node."""
     return topology.node(name).service or name

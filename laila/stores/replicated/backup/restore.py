@@ -6,7 +6,6 @@ One that it has is never rolled back: to overwrite it, the backup's content beco
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Literal, TypeVar
@@ -85,7 +84,6 @@ def restore_backup(
         _certify_writers(client, backup.summary.writers, trust, secret)
         # The backup's store may have issued any number of revisions after it.
         client.request("skip_to", max(revision_floor(), backup.summary.revision + 1))
-        pool.clock_offset = client.request("status")["time"] - time.time()
         restore.write_artifacts(client, store)
         restore.write_entries(pool)
     return restore.report
@@ -147,12 +145,12 @@ class _Restore:
                     key for key, _ in items if self._entries.get(split_reference(key)[0] + INDEX) is False
                 ]
                 pool.index.include(keys)
-                expiring = pool._expiry.before_write(items)
+                items = list(pool._expiry.before_write(items))
                 pool._put_many([item for item in items if item[0] not in self._entries], replace=False)
                 pool.put_many(
                     [item for item in items if item[0] in self._entries and not item[0].endswith(INDEX)]
                 )
-                pool._expiry.after_write(expiring)
+                pool._expiry.after_write(items)
 
     def _entry_batches(self, *, pins: bool | None = None) -> Iterator[list[tuple[str, Encoded]]]:
         def wanted(key: str) -> bool:
