@@ -155,7 +155,7 @@ def test_what_cannot_be_atomic_is_refused(at: Setup) -> None:
     api, entry = at.api, named(1)
     for text, call in {
         "replicated pool": lambda: api.memorize([entry, laila.constant(2)], if_absent=True).wait(),
-        "no manifest": lambda: api.memorize(laila.manifest({"a": entry}), if_absent=True).wait(),
+        "other than a manifest": lambda: api.memorize(laila.manifest({"a": entry}), if_absent=True).wait(),
         "distinct entries": lambda: api.memorize([entry, entry], if_absent=True),
         "one version or None for each": lambda: api.memorize([entry], if_version=["1", "2"]),
         "not a version": lambda: api.memorize(entry, if_version=None),
