@@ -11,6 +11,7 @@ from laila.replication.raft.messages import (
     AppendResponse,
     LogEntry,
     Message,
+    VoteRequest,
     VoteResponse,
     from_wire,
 )
@@ -59,11 +60,14 @@ class Invariants:
                 require(self.leaders.get(message.term) == asker, "entries were taken from a former leader")
                 self.acknowledged[promise] = max(self.acknowledged.get(promise, 0), message.position)
 
-    def stepped(self, raft: Raft, message: Message, commit: int) -> None:
-        """Check a member that has handled a message, and had this commit index before."""
+    def stepped(self, raft: Raft, message: Message, commit: int, vote: str) -> None:
+        """Check a member that has handled a message, and had this commit index and vote before."""
         if isinstance(message, AppendRequest):
             matched = message.previous_index + len(message.entries)
             require(raft.log.commit <= max(commit, matched), "an entry was committed without being matched")
+        elif isinstance(message, VoteRequest) and raft._vote not in ("", vote):
+            is_current = (message.last_term, message.last_index) >= (raft.log.last_term, raft.log.last)
+            require(is_current, "a vote went to a candidate with an older log")
 
     def check(self, member: Member) -> None:
         raft, log = member.raft, member.raft.log

@@ -41,7 +41,7 @@ from laila.replication.member.replica import Replica
 from laila.replication.member.requests import store_id
 from laila.replication.raft import leader
 from laila.replication.raft.core import Raft
-from laila.replication.raft.messages import MemberInfo, Message
+from laila.replication.raft.messages import AppendRequest, MemberInfo, Message
 from laila.replication.storage import wal
 from laila.replication.storage.table import TableDamaged
 from tests.replication.invariants import Invariants, Violation, require
@@ -245,9 +245,14 @@ class Simulation:
             self.machines[path.removeprefix(f"{self.root}/")[0]].disk.sync(descriptor, path)
 
         def step(raft: Raft, sender: str, message: Message, real: Callable[..., None] = Raft.step) -> None:
-            commit = raft.log.commit
+            if isinstance(message, AppendRequest) and self.chance.random() < self.loss:
+                # As when a member still lacks the value of an entry.
+                message = message._replace(
+                    entries=message.entries[: self.chance.randint(0, len(message.entries))]
+                )
+            commit, vote = raft.log.commit, raft._vote
             real(raft, sender, message)
-            self.invariants.stepped(raft, message, commit)
+            self.invariants.stepped(raft, message, commit, vote)
 
         choice, mount = self.chance.choice, mounts.mount_of(self.root)
         patches: list[tuple[Any, dict[str, Any]]] = [

@@ -1,4 +1,4 @@
-"""The simulator's seeds. `LAILA_TEST_SEEDS` sets their number."""
+"""The simulator's seeds. `LAILA_TEST_SEEDS` sets their number, and gives each its full length."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from tests.support.effort import amount
 pytestmark = pytest.mark.linux
 
 SEEDS = int(os.environ.get("LAILA_TEST_SEEDS") or amount(200, 5000))
+SECONDS = amount(2.5, 6.0) if "LAILA_TEST_SEEDS" not in os.environ else 6.0
 PARTS = 4
 
 
@@ -23,7 +24,7 @@ def test_the_store_stays_safe_and_recovers(part: int, tmp_path: Path) -> None:
     totals = Counter[str]()
     for seed in range(part, SEEDS, PARTS):
         try:
-            totals += simulate(seed, tmp_path, amount(2.5, 6.0)).counts
+            totals += simulate(seed, tmp_path, SECONDS).counts
         except Violation as violation:
             raise AssertionError(f"seed {seed}: {violation}") from violation
     if SEEDS >= 200:
