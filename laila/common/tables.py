@@ -53,7 +53,7 @@ def _value(wanted: Any, value: Any, where: str, others: bool, defaults: bool) ->
         return None if value is None else _value(inner[0], value, where, others, defaults)
     if origin is tuple and isinstance(value, list | tuple):
         return tuple(_value(inner[0], one, where, others, defaults) for one in value)
-    if origin is Mapping and get_origin(inner[1]) is tuple and isinstance(value, Mapping):
+    if origin is Mapping and inner[1] is not Any and isinstance(value, Mapping):
         return {key: _value(inner[1], one, where, others, defaults) for key, one in value.items()}
     if isinstance(wanted, type) and dataclasses.is_dataclass(wanted):
         return build(wanted, value, where, others=others, defaults=defaults)

@@ -10,6 +10,7 @@ import dataclasses
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, ClassVar, Protocol
 
 from laila.errors import BadConfig
@@ -328,6 +329,27 @@ class Configurator(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
+class TlsIdentity:
+    """The files, in PEM, with which a node serves TLS in tests. The key must not be encrypted."""
+
+    certificate: str
+    key: str
+
+    def read(self) -> str:
+        """Return the content of both. Raises BadConfig."""
+        import ssl  # short commands load topologies too
+
+        try:
+            ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(self.certificate, self.key, password="")
+            return "\n".join(Path(file).read_text(encoding="ascii") for file in (self.certificate, self.key))
+        except (OSError, UnicodeError) as error:
+            raise BadConfig(
+                f"[tls] cannot use {self.certificate} with {self.key}: {error}; give a certificate and its unencrypted "
+                "key, both in PEM"
+            ) from error
+
+
+@dataclass(frozen=True, slots=True)
 class Topology:
     """The nodes of a lab, their volumes, and the system that runs on them."""
 
@@ -374,6 +396,10 @@ class Topology:
     """Whether nodes are started so that their wall clocks can be shifted."""
     eager_health_checks: bool = False
     """Whether a starting service's health check runs several times a second, whatever its `interval`."""
+    relayed: bool = False
+    """Whether each node has its relay from its start on. One that begins later has to reset the open connections."""
+    tls: Mapping[str, TlsIdentity] = field(default_factory=dict, hash=False)
+    """The nodes whose TLS the relay reads."""
 
     # -- faults
 
@@ -391,6 +417,8 @@ class Topology:
     """The kinds of faults that make no sense on these nodes, each with the reason. Trials leave them out."""
     keep_alive: tuple[str, ...] = ()
     """The nodes that a campaign must not kill, such as mocks that keep their state in memory."""
+    known_failures: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """Patterns of the failures that a campaign reports but accepts, each with the reason."""
     roles: Mapping[str, Any] = field(default_factory=dict, hash=False)
     """By name, a command that exits with 0 on a node that has this role: a string for `sh -c`, or an argument list."""
     hooks: Mapping[str, Any] = field(default_factory=dict, hash=False)
@@ -422,6 +450,9 @@ class Topology:
         self.check_roles(self.roles)
         self.check_nodes("keep_alive", self.keep_alive)
         self.check_nodes("clients_on", self.clients_on)
+        self.check_nodes("tls", self.tls)
+        if unexplained := [pattern for pattern, reason in self.known_failures.items() if not reason.strip()]:
+            raise BadConfig(f"known_failures: give a reason for {unexplained[0]!r}")
         self._check_volumes()
 
     def check_nodes(self, option: str, names: Iterable[str]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -92,6 +93,13 @@ def _resolve_paths(table: Table, directory: Path) -> dict[str, Any]:
         fields["workloads"] = [str(directory.absolute() / one) for one in workloads]
     if isinstance(client := fields.get("client"), dict):
         fields["client"] = {**client, "directory": str((directory / client.get("directory", "")).resolve())}
+    if isinstance(tls := fields.get("tls"), dict) and all(isinstance(one, dict) for one in tls.values()):
+        fields["tls"] = {
+            node: {
+                key: str((directory / os.path.expandvars(str(file))).resolve()) for key, file in files.items()
+            }
+            for node, files in tls.items()
+        }
     for key in ("nodes", "extra_nodes"):
         if isinstance(fields.get(key), list):
             fields[key] = [_resolve_node(node, directory) for node in fields[key]]

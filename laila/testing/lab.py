@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
@@ -11,11 +12,12 @@ from typing import Any
 
 from laila import topologies
 from laila.errors import BadConfig, LabError, LailaError
-from laila.lab.campaign.search import SHRINK_SECONDS, Campaign, CampaignBudget, findings, prepare_for_campaign
+from laila.lab.campaign.report import findings
+from laila.lab.campaign.search import SHRINK_SECONDS, Campaign, CampaignOptions, prepare_for_campaign
 from laila.lab.checkers.verdict import Verdict
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver, record
-from laila.lab.faults.schedule import NONE
+from laila.lab.faults.schedule import NONE, Schedule
 from laila.lab.report.result import RunResult, RunVerdict
 from laila.lab.report.run_folder import REPORT
 from laila.lab.run.client import Client, ObjectClient, describe_error
@@ -62,7 +64,7 @@ class Lab:
         self.roles: dict[str, NodeFunction] = {}
         self.hooks: dict[str, NodeFunction] = {}
         self._defaults = Plan()
-        self._campaign_seconds: float | None = None
+        self._campaign_options: CampaignOptions | None = None
 
     @classmethod
     def start(
@@ -73,7 +75,7 @@ class Lab:
         nodes: int | None = None,
         seed: int | None = None,
         out: str | Path = "lab-runs",
-        faults: str | None = None,
+        faults: str | Schedule | None = None,
         roles: Mapping[str, NodeFunction] | None = None,
         hooks: Mapping[str, NodeFunction] | None = None,
         for_campaign: bool = False,
@@ -91,7 +93,7 @@ class Lab:
                 application connects.
             roles: Functions that tell whether a node has a role. They override the topology's roles.
             hooks: Functions that perform an operator's action on a node. They override the topology's hooks.
-            for_campaign: Give the nodes disks that can lose power, and let them restart faster.
+            for_campaign: Give the nodes relays and disks that can lose power, and let them restart faster.
 
         Raises:
             BadConfig: The topology or the faults are invalid.
@@ -264,8 +266,8 @@ class Lab:
             duration=duration,
             settle=settle,
         )
-        if self._campaign_seconds is not None and during is None and not self.manual.active_faults:
-            return self._campaign(plan, CampaignBudget(self._campaign_seconds), client)
+        if self._campaign_options is not None and during is None and not self.manual.active_faults:
+            return self._campaign(plan, self._campaign_options, client)
         plan = replace(plan, during=during and partial(_catch, errors, during))
         self.runs.append(self._trial_result(self.controller.run(plan)))
         if errors:
@@ -275,22 +277,30 @@ class Lab:
     def campaign(
         self,
         *workloads: str | Workload | WorkloadFactory,
-        time: float,
+        time: float = math.inf,
+        allow_incomplete: bool = False,
+        shard: str = "1/1",
+        copies: int = 1,
         shrink: float = SHRINK_SECONDS,
         settle: float | None = None,
         client: ClientFactory | None = None,
         clients: int | None = None,
         clients_on: str | Sequence[str] = (),
     ) -> TrialResult:
-        """Search for a fault that makes the workloads fail, and shrink its schedule. See docs/lab/campaigns.md.
+        """Search for the faults that make the workloads fail, and shrink them. See docs/lab/campaigns.md.
 
         Example:
-            lab.campaign(Shop, time=120).check()
+            lab.campaign(Shop).check()
 
         Args:
             *workloads: As for `run`.
-            time: How long to search, in seconds. `pytest --lab-campaign` overrides it.
-            shrink: How long to shrink and replay a failing schedule, in seconds. Each replay replaces the nodes.
+            time: How long to search, in seconds; by default until every systematic fault has been tried.
+                `pytest --lab-campaign` overrides this and the next two.
+            allow_incomplete: Whether the verdict can be ok if the time ends before that.
+            shard: `K/N`, to try only the Kth of N parts of the systematic faults.
+            copies: How many copies of the system run trials at once. The workloads must reach the nodes only
+                through `self.nodes`, and prepare them in their `setup`.
+            shrink: How long to shrink and replay the failing schedules, in seconds. Each replay replaces the nodes.
             settle: Seconds for which the clients keep working after each fault. Defaults to 0; allow for anything
                 that happens late, such as a redelivery.
             client: As for `run`.
@@ -308,15 +318,20 @@ class Lab:
                 f"a campaign chooses its own faults; end {self.manual.active_faults[0].spec} first"
             )
         plan = self._plan(workloads, client, clients_on, clients=clients, settle=settle)
-        return self._campaign(plan, CampaignBudget(self._campaign_seconds or time, shrink), client)
+        options = self._campaign_options or CampaignOptions(
+            time, allow_incomplete=allow_incomplete, shard=shard
+        )
+        return self._campaign(plan, replace(options, shrink=shrink, copies=copies), client)
 
-    def _campaign(self, plan: Plan, budget: CampaignBudget, client: ClientFactory | None) -> TrialResult:
-        campaign = Campaign(self.controller, plan, budget, source_of(client) if client else "")
+    def _campaign(self, plan: Plan, options: CampaignOptions, client: ClientFactory | None) -> TrialResult:
+        campaign = Campaign(self.controller, plan, options, source_of(client) if client else "")
         result = campaign.run()
         verdict = _verdict_of(result)
         text = "\n".join(findings(result) if result.causes else [result.sentence, *findings(result)])
         summary, error = (text, "") if verdict is Verdict.OK else ("", text)
-        judgements = () if campaign.failure is None else campaign.failure.judgements
+        judgements = [
+            one for failure in campaign.failures.unexpected[:1] for one in failure.attempt.judgements
+        ]
         violations = tuple(one for one in judgements if one.verdict is Verdict.ILLEGAL)
         self.runs.append(TrialResult(result, violations, summary, error, verdict))
         return self.runs[-1]
@@ -387,10 +402,14 @@ class Lab:
     # -- for the plugin
 
     def begin_test(
-        self, name: str = "", command: str = "", defaults: Plan | None = None, campaign: float | None = None
+        self,
+        name: str = "",
+        command: str = "",
+        defaults: Plan | None = None,
+        campaign: CampaignOptions | None = None,
     ) -> None:
-        """Prepare for another test, with this name, command to reproduce it, defaults of `run`, and campaign time."""
-        self._campaign_seconds = campaign
+        """Prepare for another test, with this name, command to reproduce it, defaults of `run`, and campaign."""
+        self._campaign_options = campaign
         self.controller.reset(name, command)
         self.runs, self._defaults = [], defaults or Plan()
         self.manual.prepare(self._defaults.schedule() or ())

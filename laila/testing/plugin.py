@@ -11,7 +11,6 @@ import argparse
 import contextlib
 import json
 import logging
-import math
 import os
 import re
 import shutil
@@ -72,8 +71,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--lab-campaign",
         type=_seconds,
         metavar="SECONDS",
-        help="turn each lab.run into a campaign: search this long for a fault that makes it fail, and shrink the "
-        "schedule, e.g. --lab-campaign=120",
+        help="turn each lab.run into a campaign, which searches this long for the faults that make it fail; with "
+        "--lab-campaign=inf, until every systematic fault has been tried",
+    )
+    group.addoption(
+        "--lab-allow-incomplete",
+        action="store_true",
+        help="let a campaign pass although its time has ended before every systematic fault was tried",
+    )
+    group.addoption(
+        "--lab-shard",
+        default="1/1",
+        metavar="K/N",
+        help="let each campaign try only the Kth of N parts of its faults",
     )
     group.addoption(
         "--lab-seed",
@@ -85,7 +95,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def _seconds(text: str) -> float:
     with contextlib.suppress(ValueError):
-        if 0 < float(text) < math.inf:
+        if float(text) > 0:
             return float(text)
     raise argparse.ArgumentTypeError(f"must be a positive number of seconds, not {text!r}")
 
@@ -262,19 +272,22 @@ def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> Non
 def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     """A `laila.testing.Lab` whose nodes are ready. The test's `lab` marker names the topology."""
     from laila.errors import LailaError
-    from laila.lab.run.plan import NEED_CLOCKS, NEED_DISK
+    from laila.lab.campaign.search import CampaignOptions
+    from laila.lab.run.plan import NEED_CLOCKS, NEED_DISK, NEED_RELAYS
     from laila.testing.lab import EVIDENCE, Lab
 
     config = request.config
     labs, out = config.stash[_LABS], config.invocation_params.dir / config.getoption("--lab-out")
     topology, options = _lab_marker(request)
-    campaign = config.getoption("--lab-campaign")
-    if campaign:
+    seconds, shard = config.getoption("--lab-campaign"), config.getoption("--lab-shard")
+    if seconds:
         options["for_campaign"] = True
     request.node.stash[_FAILED] = ""
     try:
         plan, functions = _faults_marker(request)
-        needs = plan.kinds() & (NEED_DISK | NEED_CLOCKS) if plan.faults else ()
+        allowed = config.getoption("--lab-allow-incomplete")
+        campaign = CampaignOptions(seconds, allow_incomplete=allowed, shard=shard) if seconds else None
+        needs = plan.kinds() & (NEED_DISK | NEED_CLOCKS | NEED_RELAYS) if plan.faults else ()
         seed = config.getoption("--lab-seed")
         found = labs.get_or_start(
             (topology, *sorted(options.items()), *sorted(needs)),
@@ -287,7 +300,7 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
         _fail_setup("\n".join([f"cannot start the lab: {error}", *evidence]))
     name = re.sub(r"[^\w.-]+", "-", f"{request.node.name}-{found.controller.run_id}")
     command = f"pytest '{request.node.nodeid}' --lab-seed {found.seed}"
-    found.begin_test(name, command + (f" --lab-campaign {campaign:g}" if campaign else ""), plan, campaign)
+    found.begin_test(name, command + (f" --lab-campaign {seconds:g}" if seconds else ""), plan, campaign)
     found.roles, found.hooks = functions["roles"], functions["hooks"]
     yield found
     if labs.lab is found:  # otherwise the session ended in the middle of the test

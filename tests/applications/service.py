@@ -28,7 +28,7 @@ def serve(*functions):
             self.wfile.write(body)
 
     ThreadingHTTPServer.request_queue_size = 64
-    ThreadingHTTPServer(("", 8000), Handler).serve_forever()
+    ThreadingHTTPServer(("", int(os.environ.get("PORT", "8000"))), Handler).serve_forever()
 
 
 def valkey(host, timeout=1.0):

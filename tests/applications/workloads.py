@@ -10,10 +10,8 @@ class Application(RuleBasedWorkload):
     def setup(self):
         self.acknowledged = set()
 
-    def call(self, *path):
-        with urlopen(
-            f"http://{self.nodes['api'].address(8000)}/{'/'.join(path)}", b"", timeout=3
-        ) as response:
+    def call(self, *path, node="api"):
+        with urlopen(f"http://{self.nodes[node].address(8000)}/{'/'.join(path)}", b"", timeout=3) as response:
             return json.load(response)
 
 
@@ -70,3 +68,14 @@ class Notes(Application):
     def no_note_is_lost(self):
         lost = self.acknowledged - set(self.call("notes", self.key))
         assert not lost, f"lost: {lost}"
+
+
+class Booking(Application):
+    @operation(booking=unique)
+    def book(self, booking):
+        self.call("book", booking)
+
+    @eventually(within=1)
+    def nobody_pays_for_nothing(self):
+        stranded = self.call("stranded", self.key, node="bank")
+        assert not stranded, f"paid, but neither seated nor refunded: {stranded}"

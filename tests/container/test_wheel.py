@@ -127,11 +127,13 @@ def test_the_readmes_test_passes_as_a_campaign(user: User) -> None:
     compose = user.home / "compose.yaml"  # each health check costs 0.1 s of processor time
     compose.write_text(compose.read_text().replace("interval: 2s", "interval: 5s"))
     # Saved schedules are tried whatever the budget, so the search does not depend on this machine's speed.
-    saved = SavedSchedules(user.home / "lab-runs", "keyvalue", ["register"])
+    saved = SavedSchedules(user.home / "lab-runs", "keyvalue-register")
     saved.add("drop-request@east/leader")
     (user.home / "lab-runs").chmod(0o777)
     saved.path.chmod(0o644)
-    result = user.run("pytest", "test_readme.py", "--lab-campaign=0.001", "--lab-evidence=all")
+    result = user.run(
+        "pytest", "test_readme.py", "--lab-campaign=0.001", "--lab-allow-incomplete", "--lab-evidence=all"
+    )
     assert result.stderr.count(f"building the image laila-faults:{user.tag}") == 1
     (report,) = user.home.glob("lab-runs/*campaign*/result.json")
     kinds = {re.split("[:@]", fault["spec"])[0] for fault in json.loads(report.read_bytes())["faults"]}

@@ -82,9 +82,10 @@ RUNS = (
 
 
 def test_every_fault_and_workload_is_among_the_runs() -> None:
-    """But for what only packets or pods can have, and for request faults, which need a link to be named."""
+    """But for what only containers or pods can have, and for request faults, which need a link to be named."""
     here = {kind for kind, fault in KINDS.items() if not issubclass(fault, PodFault | RequestFault)} - {
-        "loss"
+        "loss",
+        "new-address",
     }
     assert set(re.split("[,+]", ",".join(faults for _, _, faults in RUNS))) == here
     ours = {*offered_workloads(replicated()), *offered_workloads(shared_volume())}

@@ -19,7 +19,7 @@ from laila.lab import terminal
 
 COMMANDS: Mapping[str, tuple[str, str]] = {
     "check": ("check.check", "start a topology, inject faults under load, and check the results"),
-    "campaign": ("check.campaign", "search for a fault that violates a rule, and shrink it"),
+    "campaign": ("check.campaign", "search for the faults that violate a rule, and shrink them"),
     "up": ("check.up", "start a persistent lab"),
     "status": ("persistent.status", "show the nodes of a persistent lab and their peers"),
     "down": ("persistent.down", "stop and remove a persistent lab"),
@@ -47,7 +47,7 @@ EXAMPLES: Mapping[str, str] = {
   laila lab check replicated --faults kill,partition --time 60
                                                   alternate two faults for a minute
   laila lab check mine.toml --keep                check your own topology and keep its nodes running
-  laila lab campaign mine.toml --time 120         search for a fault that breaks your application
+  laila lab campaign mine.toml                    search for the faults that break your application
   laila lab recheck lab-runs/RUN                  check a saved history again
   laila lab judge history.edn --as cas            check a Jepsen or Porcupine history
   laila lab doctor                                show what this machine supports
@@ -75,13 +75,15 @@ topology's standard check.
 exit codes: 0 ok, 1 a check failed, 2 unknown or error
 """,
     "campaign": """\
-  laila lab campaign app.toml --time 120
-  laila lab campaign app.toml --time 600 --workloads test_shop.py:Shop --out build/lab --json
+  laila lab campaign app.toml
+  laila lab campaign app.toml --time 120 --allow-incomplete
+  laila lab campaign app.toml --shard 2/4 --workloads test_shop.py:Shop --out build/lab --json
   laila lab campaign replicated --driver process --time 60 --workloads register
 
 Schedules that fail are saved in OUT/failing-schedules, and the next campaign tries them first.
+An incomplete campaign leaves its progress in OUT/campaign-progress, and the next one continues it.
 
-exit codes: 0 ok, 1 a rule was violated, 2 unknown or error
+exit codes: 0 ok, 1 a rule was violated, 2 incomplete, unknown or error
 """,
     "up": "  laila lab up\n  laila lab up shared-volume --driver process --json",
     "status": "  laila lab status\n  laila lab status RUN --json",
@@ -177,9 +179,16 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
     "campaign": [
         _TOPOLOGY,
         *_NODES,
-        option("--time SECONDS", "how long to search, once the nodes are running", required=True),
+        option("--time SECONDS", "how long to search (default: until every systematic fault has been tried)"),
+        option(
+            "--allow-incomplete", "pass although the time has ended before every systematic fault was tried"
+        ),
+        option("--shard K/N", "try only the Kth of N parts of the faults, for one of N jobs in CI"),
+        option(
+            "--copies N", "run trials on this many copies of the system (default: the cores plus one, up to 6)"
+        ),
         option("--settle SECONDS", "how long clients keep working after each fault (default: 0)"),
-        option("--shrink SECONDS", "how long to shrink and replay a failing schedule (default: 120)"),
+        option("--shrink SECONDS", "how long to shrink and replay the failing schedules (default: 120)"),
         *_TRIAL,
     ],
     "up": [_TOPOLOGY, *_NODES],

@@ -16,7 +16,8 @@ from laila.cli.lab.output import print_result
 from laila.common.display.formatting import quantity
 from laila.errors import BadConfig
 from laila.lab import drivers
-from laila.lab.campaign.search import SHRINK_SECONDS, Campaign, CampaignBudget, findings, prepare_for_campaign
+from laila.lab.campaign.report import findings
+from laila.lab.campaign.search import SHRINK_SECONDS, Campaign, CampaignOptions, prepare_for_campaign
 from laila.lab.drivers import Choice
 from laila.lab.faults.schedule import LONGEST
 from laila.lab.report import causes, job_summary, run_folder
@@ -31,7 +32,7 @@ from laila.selfcheck.topologies import shared_volume
 
 REPEATED = (
     "volume", "context", "confirm_namespace", "nodes", "image", "faults", "duration", "settle", "time",
-    "workloads", "clients", "fail_fast", "shrink",
+    "workloads", "clients", "fail_fast", "shrink", "allow_incomplete", "shard", "copies",
 )  # fmt: skip
 """The options that the command to reproduce a check must repeat, besides topology, driver and seed."""
 
@@ -60,7 +61,13 @@ def check(options: argparse.Namespace) -> int:
 
 
 def campaign(options: argparse.Namespace) -> int:
-    budget = CampaignBudget(options.time, SHRINK_SECONDS if options.shrink is None else options.shrink)
+    campaign_options = CampaignOptions(
+        math.inf if options.time is None else options.time,
+        SHRINK_SECONDS if options.shrink is None else options.shrink,
+        options.allow_incomplete,
+        options.shard or "1/1",
+        options.copies,
+    )
     topology, plan = (
         load_topology(options),
         Plan(_workloads(options), clients=options.clients, settle=options.settle),
@@ -74,7 +81,7 @@ def campaign(options: argparse.Namespace) -> int:
         interruptible(),
         LabController(prepare_for_campaign(topology), run_options, display) as lab,
     ):
-        result = Campaign(lab, plan, budget).run()
+        result = Campaign(lab, plan, campaign_options).run()
     return _report(options, "campaign", result, findings(result))
 
 
@@ -83,7 +90,7 @@ def _report(options: argparse.Namespace, command: str, result: RunResult, more: 
     job_summary.write(result, f"laila lab {command} {options.topology}")
     text = "".join(f"\n{line}" for line in result.promise_lines)
     text += f"\n{result.verdict.value.upper()}: {result.sentence}{result.errors}"
-    if result.causes:
+    if result.causes and command != "campaign":  # its findings say the same
         text += f"\n{causes.as_text(result.causes)}"
     text += "".join(f"\n{line}" for line in more)
     text += f"\nreport: {result.directory / run_folder.REPORT}"

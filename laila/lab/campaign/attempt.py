@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 
+from laila.lab.campaign.calls import ObservedCall
 from laila.lab.checkers.rules import LINEARIZABLE
 from laila.lab.checkers.verdict import SOMETIMES, Judgement, Verdict
+from laila.lab.faults.process_faults import IGNORED
 from laila.lab.faults.requests.base import MISSED
 from laila.lab.faults.schedule import Schedule
 from laila.lab.remote.interference import GAVE_UP
 from laila.lab.report.result import RunResult
+from laila.lab.run.plan import Plan
 from laila.lab.workloads import WORKLOADS
 
 RECOVERY = "the system recovers"
+NO_TRAFFIC = "it hit no traffic"
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,8 +26,10 @@ class Attempt:
     """A schedule, and the result of one trial of it."""
 
     schedule: Schedule
+    plan: Plan
     result: RunResult
     judgements: tuple[Judgement, ...]
+    calls: Sequence[ObservedCall] = ()
 
     @property
     def violated(self) -> list[str]:
@@ -32,11 +39,18 @@ class Attempt:
             rules.append(RECOVERY)
         return list(dict.fromkeys(rules))
 
+    def describe(self, rule: str) -> str:
+        """Say how a rule was violated."""
+        found = [one.why for one in self.judgements if one.why and rule_name(one) == rule]
+        return f"{found[0].kind}: {found[0].text}" if found else self.result.bad_steps[0].detail
+
     @property
-    def missed(self) -> bool:
-        """Whether a fault has hit none of the system's traffic."""
+    def missed(self) -> str:
+        """Why a fault has had no effect on the system's own work; empty if all have had one."""
+        if IGNORED in self.error:
+            return "the node did not exit after SIGTERM"
         counts = [[link["count"] for link in fault["traffic"]] for fault in self.result.faults]
-        return MISSED in self.error or any(links and not any(links) for links in counts)
+        return NO_TRAFFIC if MISSED in self.error or any(links and not any(links) for links in counts) else ""
 
     @property
     def repeatable(self) -> bool:

@@ -1,87 +1,165 @@
-"""The faults that a campaign tries: first each fault at each point in turn, then random combinations.
+"""The faults that a campaign tries: each fault at each point, second faults, and random combinations.
 
 The systematic part follows Filibuster (Meiklejohn and others, SoCC 2021) and lineage-driven fault injection (Alvaro and
-others, SIGMOD 2015): only what a successful run relied on can break it. Cheap faults come first.
+others, SIGMOD 2015): only what a successful run relied on can break it. What a run relied on to survive one fault gets
+a second one.
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 import random
-from collections.abc import Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from laila.errors import BadConfig
 from laila.lab import faults
+from laila.lab.campaign import points
+from laila.lab.campaign.attempt import Attempt
 from laila.lab.campaign.points import InjectionPoint
 from laila.lab.drivers.base import Driver, unsupported_reason
-from laila.lab.drivers.capabilities import Disks, Pods
+from laila.lab.drivers.capabilities import AddressChanges, Disks, Pods
 from laila.lab.faults.pods.base import PodFault
 from laila.lab.faults.schedule import FaultSpec, Schedule, Timing
+from laila.lab.remote.protocols.base import REPLY, REQUEST
 
-SYSTEMATIC = (
-    "drop-request", "drop-reply", "kill", "power-loss", "kill-on-request", "delay-reply", "isolate", "pause",
-    "kill-on-reply", "delay-request", "evict", "rollout",
-)  # fmt: skip
+SYSTEMATIC = {
+    "drop-reply": 8, "drop-request": 8, "fail-request": 4, "restart": 3, "kill": 2, "new-address": 1, "power-loss": 1,
+    "fail-reply": 1, "kill-on-request": 1, "delay-request": 1, "delay-reply": 1, "kill-on-reply": 1, "isolate": 1,
+    "pause": 1, "evict": 1, "rollout": 1,
+}  # fmt: skip
+"""The kinds take turns, so that each comes early. Cheap ones get this many faults in each round."""
 RANDOM_ONLY = ("limit-data", "slice", "reset", "latency", "one-way")
-_ON_NODES = ("kill", "power-loss", "isolate", "pause")
+DOWN_AT_START = "a dependency that is down at the start"
+_SECOND = ("drop-request", "drop-reply", "fail-request", "kill-on-request")
+_STOPS = ("kill", "restart", "new-address", "power-loss")
+_ON_NODES = (*_STOPS, "isolate", "pause")
 _ON_PODS = ("evict", "rollout")
 _ON_LINKS = ("reset", "latency", "one-way")
-_NEED_NO_REPLY = ("drop-request", "delay-request", "kill-on-request")
+_ON_REQUESTS = ("drop-request", "delay-request", "kill-on-request", "fail-request")
 _MOMENT = 0.1
 """The duration in seconds of a fault whose damage is done at its beginning."""
+_GRACE = "5"
+"""Seconds in which a node must exit after SIGTERM."""
+_DOWN_FOR = 2.0
+_RACE_WINDOW = "700"
+"""Milliseconds for which a request is delayed so that another operation overtakes it, but its own does not time out."""
 _JUST_IN_TIME = 0.8
 """The fraction of a client's timeout for which a reply is delayed so that the client still acts on it."""
+_SECOND_FAULT_MARGIN = 4
+"""Seconds that a second fault waits longer than its call took to appear."""
 
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """A fault, and the node, link or point at which it is injected."""
+    """The faults of one turn, what they are called, and the node, link or point at which they are injected.
 
-    spec: FaultSpec
+    In a turn with two request faults, the first one is the one that is meant to hit last, so that it is ready in time.
+    """
+
+    turn: tuple[FaultSpec, ...]
+    kind: str
     place: str
+
+    def __str__(self) -> str:
+        """Its name, which is the same in every campaign on the system."""
+        return f"{self.kind} at {self.place}"
 
     def just_in_time(self, timeout: float) -> Candidate:
         """Return this delay, but ending shortly before the client's timeout, which is in milliseconds."""
-        options = {**self.spec.options, "ms": str(max(1, round(timeout * _JUST_IN_TIME)))}
-        return replace(self, spec=replace(self.spec, options=options))
+        (spec,) = self.turn
+        options = {**spec.options, "ms": str(max(1, round(timeout * _JUST_IN_TIME)))}
+        return Candidate((replace(spec, options=options),), f"{self.kind} until just in time", self.place)
+
+
+def _single(spec: FaultSpec, place: str, remark: str = "") -> Candidate:
+    return Candidate((spec,), spec.kind + remark, place)
 
 
 class Candidates:
     """The faults that are possible on a running system with these points.
 
     Attributes:
-        systematic: The faults to try in turn.
+        points: The points, including those that have appeared only after a fault.
+        systematic: The single faults to try, in their order.
         left_out: The faults that cannot be tried, each with the reason.
     """
 
-    def __init__(self, driver: Driver, points: Sequence[InjectionPoint], rng: random.Random) -> None:
+    def __init__(self, driver: Driver, observed: Sequence[InjectionPoint], rng: random.Random) -> None:
         self._driver, self._topology, self._rng = driver, driver.topology, rng
-        self._points = _interleaved(points, rng)
-        self.left_out = {f"killing {name}": "it is in keep_alive" for name in self._topology.keep_alive}
-        by_kind = {
-            kind: list(self._of_kind(kind)) for kind in (*SYSTEMATIC, *RANDOM_ONLY) if self._allows(kind)
+        self.points = _interleaved(observed, self._topology.names, rng)
+        self._links = {
+            one.link: (one.source, one.target) for one in observed if one.source in self._topology.names
         }
-        self.systematic = [one for kind in SYSTEMATIC for one in by_kind.get(kind, ())]
+        self.left_out = {f"stopping {name}": "it is in keep_alive" for name in self._topology.keep_alive}
+        self._kinds = [kind for kind in (*SYSTEMATIC, *RANDOM_ONLY) if self._allows(kind)]
+        by_kind = {kind: list(self._of_kind(kind)) for kind in self._kinds}
         self._all = [one for candidates in by_kind.values() for one in candidates]
+        unread = {str(one) for one in observed if one.encrypted}
+        for point in (one for one in observed if one.encrypted):
+            advice = f"give the test certificate and its key in [tls.{point.target}]"
+            self.left_out[f"the calls on {point.link}"] = f"its TLS is not read; {advice}"
+        queues = [(SYSTEMATIC[kind], by_kind[kind]) for kind in self._kinds if kind in SYSTEMATIC]
+        queues.insert(3, (3, list(self._races(by_kind.get("delay-request", ())))))
+        queues.append((1, list(self._down_at_start())))
+        self.systematic = [one for one in _in_rounds(queues) if one.place not in unread]
 
-    def random_turns(self) -> Iterator[tuple[Candidate, ...]]:
-        """Yield single faults and pairs, at random moments. A pair can hit the code that handles its first fault."""
-        companions = [
-            one for one in self._all if one.spec.kind in ("drop-request", "drop-reply", "delay-reply")
-        ]
+    def second_faults(self, first: Candidate, attempt: Attempt) -> list[Candidate]:
+        """Return the faults for the calls that a trial with one fault has caused: retries, and calls of a new kind."""
+        if len(first.turn) > 1:
+            return []
+        (spec,) = first.turn
+        calls = [one for one in attempt.calls if one.source in self._topology.names]
+        found = [self._on_retry(spec, first.place, attempt)]
+        began = attempt.result.started + min((one["from"] for one in attempt.result.faults), default=math.inf)
+        for point in points.discover(self.points, [one for one in calls if one.start >= began]):
+            self.points.append(point)
+            appeared = max((one.start for one in calls if point.selects(one)), default=began) - began
+            found += self._after(spec, point, math.ceil(appeared) + _SECOND_FAULT_MARGIN)
+        return [one for one in found if one is not None]
+
+    def _on_retry(self, spec: FaultSpec, place: str, attempt: Attempt) -> Candidate | None:
+        point = next((one for one in self.points if str(one) == place), None)
+        if point is None or not point.distinct or "count" in spec.options or spec.kind not in _SECOND[:3]:
+            return None
+        copies = Counter(one.digest for one in attempt.calls if point.selects(one))
+        if not any(copies[one.digest] > 1 for one in attempt.calls if one.effect):
+            return None
+        return _single(replace(spec, options={**spec.options, "count": "2"}), place, " with its retry")
+
+    def _after(self, first: FaultSpec, point: InjectionPoint, timeout: float) -> Iterator[Candidate]:
+        if first.kind.startswith("kill-on-"):  # its node must be back before the second fault ends
+            first = replace(first, timing=replace(first.timing, lasts=_MOMENT))
+        specs = [spec for kind in _SECOND if kind in self._kinds and (spec := self._at(point, kind))]
+        variants = [(spec, "") for spec in specs]
+        if "restart" in self._kinds:
+            kills = [spec for spec in specs if spec.kind == "kill-on-request"]
+            variants += [
+                (replace(one, options={**one.options, "grace": _GRACE}), " by SIGTERM") for one in kills
+            ]
+        for spec, remark in variants:
+            turn = replace(spec, timing=Timing(timeout=timeout)), first
+            yield Candidate(turn, f"{spec.kind}{remark} as a second fault", str(point))
+
+    def random_turns(self) -> Iterator[Candidate]:
+        """Yield single faults and pairs, at random moments."""
+        companions = [one for one in self._all if one.kind in ("drop-request", "drop-reply", "delay-reply")]
         while self._all:
-            first = self._varied(self._rng.choice(self._all))
+            first = self._rng.choice(self._all)
             others = [one for one in companions if one.place != first.place]
-            paired = others and first.spec.kind.startswith(("drop-", "delay-")) and self._rng.random() < 0.5
-            yield (first, self._varied(self._rng.choice(others))) if paired else (first,)
+            paired = others and first.kind.startswith(("drop-", "delay-")) and self._rng.random() < 0.5
+            chosen = (first, self._rng.choice(others)) if paired else (first,)
+            yield replace(first, turn=tuple(self._varied(one.turn[0]) for one in chosen))
 
     def require_allowed(self, schedule: Schedule) -> None:
         """Raise BadConfig if the topology has ruled out a fault since this schedule was saved."""
         for spec in (spec for turn in schedule for spec in turn):
-            victims = [spec.options["node"]] if "node" in spec.options else itertools.chain(*spec.groups[-1:])
-            spared = faults.fault_class(spec).kills_clients and set(victims) & set(self._topology.keep_alive)
-            if spared or spec.kind in self._topology.excluded_faults:
+            if (
+                set(victims(spec)) & set(self._topology.keep_alive)
+                or spec.kind in self._topology.excluded_faults
+            ):
                 raise BadConfig("the topology excludes it")
             if self._driver.borrowed and (reason := self._opt_in_reason(spec)):
                 raise BadConfig(reason)
@@ -90,21 +168,23 @@ class Candidates:
         kind = faults.fault_class(spec)
         return kind.opt_in_reason(self._driver) if issubclass(kind, PodFault) else ""
 
-    def _varied(self, candidate: Candidate) -> Candidate:
-        spec, rng = candidate.spec, self._rng
+    def _varied(self, spec: FaultSpec) -> FaultSpec:
+        rng = self._rng
         if spec.kind in (*_ON_NODES, *_ON_PODS, *_ON_LINKS):
-            lasts = rng.choice((0.5, 2.0, self._topology.durations[1]))
-            return replace(candidate, spec=replace(spec, timing=Timing(lasts=lasts)))
+            return replace(spec, timing=Timing(lasts=rng.choice((0.5, 2.0, self._topology.durations[1]))))
         numbers = {"nth": rng.choice((1, 2, 3, 5)), "count": rng.randint(1, 3) if "drop" in spec.kind else 1}
         options = {name: value for name, value in spec.options.items() if name not in numbers}
         options |= {name: str(number) for name, number in numbers.items() if number > 1}
-        return replace(candidate, spec=replace(spec, options=options))
+        return replace(spec, options=options)
 
     def _allows(self, kind: str) -> bool:
         if kind in _ON_PODS and unsupported_reason(self._driver, Pods):
             return False  # not a gap in the coverage
-        if kind in self._topology.excluded_faults:
-            self.left_out[kind] = self._topology.excluded_faults[kind] or "the topology excludes it"
+        if kind == "new-address" and not unsupported_reason(self._driver, Pods):
+            return False  # an eviction gives a pod a new address
+        excluded = self._topology.excluded_faults
+        if kind in excluded:
+            self.left_out[kind] = excluded[kind] or "the topology excludes it"
         elif reason := self._opt_in_reason(FaultSpec(kind)) or faults.KINDS[kind].unsupported_reason(
             self._driver, FaultSpec(kind)
         ):
@@ -112,32 +192,48 @@ class Candidates:
         return kind not in self.left_out
 
     def _of_kind(self, kind: str) -> Iterator[Candidate]:
-        names = self._topology.names
         if kind in _ON_NODES:
-            lasts = _MOMENT if kind in ("kill", "power-loss") else self._topology.durations[0]
+            lasts = _MOMENT if kind in _STOPS else self._topology.durations[0]
+            options = {"grace": _GRACE} if kind == "restart" else {}
             for group in self._groups(kind):
-                yield Candidate(FaultSpec(kind, {}, (group,), Timing(lasts=lasts)), " and ".join(group))
+                yield _single(FaultSpec(kind, options, (group,), Timing(lasts=lasts)), " and ".join(group))
         elif kind in _ON_PODS:
             places: dict[str, list[str]] = {}
             for node in self._topology.nodes:
                 places.setdefault(node.workload if kind == "rollout" else node.name, []).append(node.name)
             for place, nodes in places.items():
                 if not set(nodes) & set(self._topology.keep_alive):
-                    yield Candidate(FaultSpec(kind, {}, (tuple(nodes),), Timing(lasts=_MOMENT)), place)
+                    yield _single(FaultSpec(kind, {}, (tuple(nodes),), Timing(lasts=_MOMENT)), place)
         elif kind in _ON_LINKS:
-            links = {one.link: (one.source, one.target) for one in self._points if one.source in names}
-            for place, (source, target) in links.items():
-                yield Candidate(FaultSpec(kind, {}, ((source,), (target,))), place)
+            for place, (source, target) in self._links.items():
+                yield _single(FaultSpec(kind, {}, ((source,), (target,))), place)
         else:
-            for point in self._points:
-                if (point.answered or kind in _NEED_NO_REPLY) and (spec := self._at(point, kind)):
-                    yield Candidate(spec, str(point))
+            yield from (_single(spec, str(point)) for point in self.points if (spec := self._at(point, kind)))
+
+    def _races(self, delays: Iterable[Candidate]) -> Iterator[Candidate]:
+        for one in delays:
+            (spec,) = one.turn
+            if one.place.partition(" ")[0] in self._links:
+                yield _single(
+                    replace(spec, options={**spec.options, "ms": _RACE_WINDOW}), one.place, " for a moment"
+                )
+
+    def _down_at_start(self) -> Iterator[Candidate]:
+        for place, (source, target) in self._links.items():
+            if {"kill", "restart"} <= set(self._kinds) and self._can_stop(source) and self._can_stop(target):
+                down = FaultSpec("kill", {}, ((target,),), Timing(lasts=_DOWN_FOR))
+                yield Candidate(
+                    (down, FaultSpec("restart", {"grace": _GRACE}, ((source,),))), DOWN_AT_START, place
+                )
 
     def _groups(self, kind: str) -> list[tuple[str, ...]]:
         """Return the groups of nodes to try. Replicas hide a missing fsync unless they all lose power together."""
         names = self._rng.sample(self._topology.names, len(self._topology.names))
-        if kind in ("kill", "power-loss"):
-            names = list(filter(self._can_kill, names))
+        if kind in _STOPS:
+            names = list(filter(self._can_stop, names))
+        if kind == "new-address":
+            dialed = {target for _, target in self._links.values()}
+            names = [name for name in names if name in dialed and self._can_move(name)]
         if kind != "power-loss":
             return [(name,) for name in names]
         storage = self._driver.require(Disks).storage
@@ -152,16 +248,27 @@ class Candidates:
         return [together, *groups] if len(together) > 1 else groups
 
     def _at(self, point: InjectionPoint, kind: str) -> FaultSpec | None:
-        """A client dies with its work half done, and a server with its work unacknowledged."""
-        if kind == "kill-on-request":
-            return point.fault(kind, node=point.source) if self._can_kill(point.source) else None
-        if kind == "kill-on-reply" and not self._can_kill(point.target):
+        """Return the fault of a kind at a point, if it makes sense there."""
+        side = REQUEST if kind in _ON_REQUESTS else REPLY
+        if point.pushed if side == REQUEST else not point.answered:
             return None
+        # A workload's own client takes an error for a refusal, and nothing is learned about the system.
+        if kind.startswith("fail-") and (
+            side not in point.failable or point.source not in self._topology.names
+        ):
+            return None
+        # A client dies with its work half done, and a server with its work unacknowledged.
+        if kind == "kill-on-request":
+            return point.fault(kind, node=point.source) if self._can_stop(point.source) else None
+        if kind == "kill-on-reply" and not self._can_stop(point.target):
+            return None
+        if kind in ("drop-reply", "kill-on-reply") and point.polls:
+            return point.fault(kind, empty="0")
         if kind == "drop-request" and point.repeated:  # perhaps only the last one of an operation matters
             return point.fault(kind, count="3")
         return point.fault(kind, bytes="3") if kind == "slice" else point.fault(kind)
 
-    def _can_kill(self, name: str) -> bool:
+    def _can_stop(self, name: str) -> bool:
         topology = self._topology
         return (
             name in topology.names
@@ -169,10 +276,33 @@ class Candidates:
             and "kill" not in topology.excluded_faults
         )
 
+    def _can_move(self, name: str) -> bool:
+        if reason := self._driver.require(AddressChanges).obstacle(name):
+            self.left_out[f"new-address of {name}"] = reason
+        return not reason
 
-def _interleaved(points: Sequence[InjectionPoint], rng: random.Random) -> list[InjectionPoint]:
-    """Shuffle the points, so that short campaigns differ, and let the links take turns."""
+
+def victims(spec: FaultSpec) -> tuple[str, ...]:
+    """Return the nodes that a fault stops."""
+    if not faults.fault_class(spec).kills_clients:
+        return ()
+    return (spec.options["node"],) if "node" in spec.options else tuple(itertools.chain(*spec.groups[-1:]))
+
+
+def _interleaved(
+    observed: Sequence[InjectionPoint], nodes: Sequence[str], rng: random.Random
+) -> list[InjectionPoint]:
+    """Shuffle the points, and let the links take turns. Housekeeping comes later, and the workload's own calls last."""
     links: dict[str, list[InjectionPoint]] = {}
-    for point in rng.sample(points, len(points)):
+    for point in rng.sample(observed, len(observed)):
         links.setdefault(point.link, []).append(point)
-    return [point for row in itertools.zip_longest(*links.values()) for point in row if point is not None]
+    mixed = [point for row in itertools.zip_longest(*links.values()) for point in row if point is not None]
+    return sorted(mixed, key=lambda point: (point.source not in nodes, not point.is_work))
+
+
+def _in_rounds(kinds: Sequence[tuple[int, list[Candidate]]]) -> Iterator[Candidate]:
+    """Take each kind's share in turn."""
+    queues = [(share, deque(candidates)) for share, candidates in kinds]
+    while any(queue for _, queue in queues):
+        for share, queue in queues:
+            yield from (queue.popleft() for _ in range(min(share, len(queue))))

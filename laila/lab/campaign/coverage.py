@@ -1,4 +1,4 @@
-"""What a campaign has covered, and what it has not."""
+"""The faults that a campaign has covered, and those that it has not."""
 
 from __future__ import annotations
 
@@ -6,15 +6,16 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from laila.lab.campaign.attempt import Attempt, rule_name
+from laila.lab.campaign.agenda import Agenda
+from laila.lab.campaign.attempt import NO_TRAFFIC, Attempt, rule_name
 from laila.lab.campaign.candidates import Candidate
 from laila.lab.checkers.verdict import SOMETIMES, Verdict
 from laila.lab.faults.schedule import format_schedule
 from laila.lab.report.result import Record
 
 _TIMES = ("from", "injected", "to", "healed")
-_NO_TRAFFIC = "it hit no traffic"
-_LISTED = 4
+_NOT_REACHED = "not reached"
+_LISTED = 2
 """The maximum number of places on a line of text. `result.json` has all of them."""
 
 
@@ -22,9 +23,9 @@ _LISTED = 4
 class Coverage:
     """Adds up the trials of a campaign. A fault is covered if it hit the system and its trial had a verdict."""
 
-    started: float
+    agenda: Agenda
+    started: float = 0.0
     """When the campaign began, in seconds since the epoch."""
-    planned: Sequence[Candidate] = ()
     left_out: dict[str, str] = field(default_factory=dict)
     trials: int = 0
     operations: int = 0
@@ -42,7 +43,7 @@ class Coverage:
     def add(
         self,
         attempt: Attempt,
-        candidates: Sequence[Candidate] = (),
+        candidate: Candidate | None = None,
         *,
         repeats: bool = False,
         required: bool = False,
@@ -56,7 +57,7 @@ class Coverage:
                 self.has_rare_conditions = True
             if one.check == SOMETIMES and self._conditions.get(rule_name(one)) != "":
                 self._conditions[rule_name(one)] = "" if one.verdict is Verdict.OK else one.reason
-        keys = [(one.spec.kind, one.place) for one in candidates]
+        keys = [] if candidate is None else [(candidate.kind, candidate.place)]
         why = attempt.error + ("" if attempt.missed else f" (see {result.directory})")
         if attempt.violated or not (attempt.missed or attempt.error):
             self._covered |= dict.fromkeys(keys)
@@ -65,55 +66,65 @@ class Coverage:
                 {**one, **{key: round(one[key] + offset, 4) for key in _TIMES}} for one in result.faults
             ]
         elif attempt.missed and not (required and attempt.error):
-            self._gaps |= dict.fromkeys(keys, _NO_TRAFFIC)
+            self._gaps |= dict.fromkeys(keys, attempt.missed)
             if not keys:
-                self.left_out[schedule] = _NO_TRAFFIC
+                self.left_out[schedule] = attempt.missed
         elif repeats:
             self.left_out[f"a first attempt at {schedule}"] = why
         else:
             self._gaps |= dict.fromkeys(keys, "its trial had no verdict")
             self.undecided[schedule] = why
 
-    def is_silent(self, place: str) -> bool:
-        """Whether requests of a point have stopped coming, as when their size has changed."""
-        key = "drop-request", place  # it hits any request
-        return self._gaps.get(key) == _NO_TRAFFIC and key not in self._covered
+    def skips(self, candidate: Candidate) -> bool:
+        """Whether the calls of a point have stopped coming, as when their size has changed. That is noted as a gap."""
+        misses = [
+            kind for (kind, place), why in self._gaps.items() if (place, why) == (candidate.place, NO_TRAFFIC)
+        ]
+        is_silent = len(misses) > 1 and all(place != candidate.place for _, place in self._covered)
+        if is_silent:
+            self._gaps[candidate.kind, candidate.place] = NO_TRAFFIC
+        return is_silent
 
     def problems(self) -> list[str]:
-        """Return the reasons why a campaign without a violation is not ok."""
+        """Return the reasons why a campaign without a violation is not ok, apart from being incomplete."""
         found = [f"{schedule} had no verdict: {reason}" for schedule, reason in self.undecided.items()]
         found += [f"{name}: {reason}" for name, reason in self._conditions.items() if reason]
-        return found if self.faults else [*found, "no fault hit the system; give the campaign more time"]
+        return found if self.faults or self.agenda.inherited else [*found, "no fault hit the system"]
 
     def covered(self) -> dict[str, list[str]]:
-        """For each kind of fault, the places at which it was covered."""
+        """For each kind of fault, the places at which this campaign has covered it."""
         return _grouped(self._covered)
 
     def not_covered(self) -> dict[str, list[str]]:
         """For each kind of fault and reason, the planned places at which it was not covered."""
-        keys = [(one.spec.kind, one.place) for one in self.planned]
-        return _grouped(
-            (
-                f"{kind} ({self._gaps.get((kind, place), _NO_TRAFFIC if self.is_silent(place) else 'not reached')})",
-                place,
-            )
-            for kind, place in keys
-            if (kind, place) not in self._covered
-        )
+        planned = {(one.kind, one.place) for one in self.agenda.planned.values()}
+        gaps = {key: why for key, why in self._gaps.items() if key in planned and key not in self._covered}
+        gaps |= {(one.kind, one.place): _NOT_REACHED for one in self.agenda.left}
+        return _grouped((f"{kind} ({why})", place) for (kind, place), why in gaps.items())
 
     def sentence(self) -> str:
-        done = len(self.planned) - sum(map(len, self.not_covered().values()))
+        agenda = self.agenda
+        tried = len(agenda.planned) - len(agenda.left)
+        remarks = [f"{agenda.inherited} in earlier campaigns"] * bool(agenda.inherited)
+        if missed := sum(map(len, self.not_covered().values())) - len(agenda.left):
+            remarks.append(f"{missed} without effect")
         return (
-            f"{len(self.faults)} faults hit the system in {self.trials} trials with {self.operations:,} operations, "
-            f"including {done} of the {len(self.planned)} systematic ones"
+            f"{tried} of the {len(agenda.planned)} systematic faults were tried"
+            + (f" ({', '.join(remarks)})" if remarks else "")
+            + f"; {len(self.faults)} faults hit the system in {self.trials} trials with {self.operations:,} operations"
         )
 
     def lines(self) -> list[str]:
         """Describe the coverage, with one line for each kind of fault."""
         reasons = _grouped((reason, what) for what, reason in self.left_out.items())
+        gaps = {what: places for what, places in self.not_covered().items() if _NOT_REACHED not in what}
+        left = ", ".join(
+            f"{kind} ({count})" for kind, count in Counter(one.kind for one in self.agenda.left).items()
+        )
         return [
             *_lines("covered", self.covered()),
-            *_lines("not covered", self.not_covered()),
+            *_lines("not covered", gaps),
+            *[f"{_NOT_REACHED}: {left}"] * bool(left),
             *(f"not covered: {', '.join(what)}: {reason}" for reason, what in reasons.items()),
         ]
 

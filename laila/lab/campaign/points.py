@@ -1,8 +1,9 @@
-"""Learn the injection points of a system from the requests that it sends without faults.
+"""Learn the injection points of a system from the calls that it makes.
 
-A point is one kind of request on one link. Requests are of one kind if they begin with the same words, leaving out
-those that vary: words with digits, and words that only one of the observed trials has used. Requests without words,
-such as encrypted ones, are told apart by their position in a short connection, or else by their size.
+A point is one kind of call on one link: a route, a method, a statement or a script, in its context. In an unknown
+protocol, requests are of one kind if they begin with the same words, leaving out those that vary: words with digits,
+and words that only one of the observed trials has used. Requests without words are told apart by their position in a
+short connection, or else by their size. A link whose TLS is not read has one point.
 """
 
 from __future__ import annotations
@@ -11,136 +12,232 @@ import os
 import re
 import statistics
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
-from fnmatch import fnmatchcase
-from urllib.parse import quote
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from urllib.parse import quote, unquote
 
+from laila.lab.campaign.calls import ObservedCall, without_credentials, words_of
 from laila.lab.faults.schedule import FaultSpec
+from laila.lab.remote.protocols.base import as_pattern, is_named
 
-MAX_POINTS = 16
-"""The number of kinds of request that are kept for each link. One more point stands for all others."""
+MAX_POINTS = 48
+"""The number of kinds of call that are kept for each link. One more point stands for all others."""
 _MAX_WORDS = 3
 _MIN_REPEATS = 3
 """How often a position or a size must occur to count as a kind."""
-_WORD = re.compile(r"(?<![\w-])[A-Za-z][A-Za-z_-]{2,23}(?![\w-])", re.ASCII)
-_IGNORED = re.compile(
-    r"""(?isx) (?:
-        \ HTTP/1\.[01]\r\n | \?\w+=                        # headers and query strings say little about a request
-        | (?<=\bauth) | (?<=pass) | (?<=token) | (?<=secret)  # a credential may follow
-        | (?<=plain) | (?<=login) | (?<=mqtt)
-        | \A(?-i:p)\x00                                     # PostgreSQL's password message
-    ) .*"""
-)
+_MAX_VARIANTS = 12
+"""More names than this that differ in one word are one kind, with that word as an argument."""
+_MAX_CONTEXTS = 8
+_SHORT_CONNECTION = 16
 Selector = tuple[tuple[str, str], ...]
-"""The options with which a request fault selects a kind of request."""
-
-
-@dataclass(frozen=True, slots=True)
-class ObservedRequest:
-    """A request that the proxy in front of `target` has recorded. `head` is its beginning; empty under TLS."""
-
-    source: str
-    target: str
-    port: int
-    position: int
-    size: int
-    head: str
-    answered: bool = False
-
-    @property
-    def text(self) -> str:
-        """The part of the head that may appear in a selector."""
-        return _IGNORED.sub("", self.head)
-
-    @property
-    def words(self) -> list[str]:
-        return _WORD.findall(self.text)
+"""The options with which a request fault selects a kind of call."""
+Kinds = dict[tuple[str, Selector], list[ObservedCall]]
+"""The calls of each kind, by its label and its selector."""
 
 
 @dataclass(frozen=True, slots=True)
 class InjectionPoint:
-    """One kind of request on one link. `source` is empty for clients that have no name in a schedule."""
+    """One kind of call on one link. `source` is empty for clients that have no name in a schedule.
+
+    Attributes:
+        failable: The sides at which its protocol has an error.
+        is_work: Whether its calls carry ids or end a transaction, unlike most housekeeping.
+        polls: Whether only some of its replies have data.
+        distinct: Whether no two of its requests are equal, so that a repeated one is a retry.
+        repeated: Whether its source sends it more often than most others, and so several times for one operation.
+    """
 
     source: str
     target: str
     selector: Selector = ()
+    label: str = field(default="", compare=False)
     answered: bool = True
+    failable: frozenset[str] = frozenset()
+    encrypted: bool = False
+    pushed: bool = False
+    is_work: bool = False
+    polls: bool = False
+    distinct: bool = False
     repeated: bool = False
-    """Whether its source sends it more often than most others, and so probably several times for one operation."""
 
     def fault(self, kind: str, **options: str) -> FaultSpec:
         groups = tuple((name,) for name in (self.source, self.target) if name)
         return FaultSpec(kind, {**dict(self.selector), **options}, groups)
+
+    def selects(self, call: ObservedCall) -> bool:
+        """Whether a fault at this point may hit a call."""
+        options = dict(self.selector)
+        numbers = {"port": call.port, "position": call.position, "size": call.size}
+        return (
+            (call.source, call.target) == (self.source, self.target)
+            and all(options.get(name, str(number)) == str(number) for name, number in numbers.items())
+            and is_named(call.name, options.get("call", "*"))
+            and is_named(call.context, options.get("after", "*"))
+            and _contains(call.head, options.get("match", ""))
+        )
 
     @property
     def link(self) -> str:
         return f"{self.source or 'others'}→{self.target}"
 
     def __str__(self) -> str:
-        return f"{self.link} {':'.join(map('='.join, self.selector)) or 'any request'}"
+        return f"{self.link} {self.label or ':'.join(map('='.join, self.selector)) or 'any request'}"
 
 
-def learn(trials: Sequence[Sequence[ObservedRequest]]) -> list[InjectionPoint]:
-    """Return the points of all links, given the requests of each observed trial."""
-    # Both the words and the sizes that every trial has seen. A size may grow with an id, for example.
+def learn(trials: Sequence[Sequence[ObservedCall]]) -> list[InjectionPoint]:
+    """Return the points of all links, given the calls of each observed trial."""
+    # What every trial has seen. A size may grow with an id, for example.
     stable = set.intersection(
-        *({part for one in trial for part in (*one.words, one.size)} for trial in trials)
+        *({part for one in trial for part in (one.name, one.size, *words_of(one.head))} for trial in trials)
     )
-    links: dict[tuple[str, str, int], list[ObservedRequest]] = defaultdict(list)
-    for request in (one for trial in trials for one in trial):
-        links[request.source, request.target, request.port].append(request)
+    links: dict[tuple[str, str, int], list[ObservedCall]] = defaultdict(list)
+    for call in (one for trial in trials for one in trial):
+        links[call.source, call.target, call.port].append(call)
     ports = Counter((source, target) for source, target, _ in links)
     counts: dict[InjectionPoint, int] = {}
-    for (source, target, port), requests in sorted(links.items()):
+    for (source, target, port), calls in sorted(links.items()):
         by_port = (("port", str(port)),) if ports[source, target] > 1 else ()
-        for selector, group in _kinds(requests, stable).items():
-            answered = any(one.answered for one in group)
-            counts[InjectionPoint(source, target, by_port + selector, answered)] = len(group)
+        for (label, selector), group in _kinds(calls, stable).items():
+            label += f" on port {port}" * bool(label and by_port)
+            counts[_point(group, by_port + selector, label)] = len(group)
     return [replace(point, repeated=_is_repeated(point, counts)) for point in counts]
+
+
+def discover(known: Sequence[InjectionPoint], calls: Sequence[ObservedCall]) -> list[InjectionPoint]:
+    """Return the points of those calls that belong to none of the known ones."""
+    specific = [point for point in known if point.selector or point.encrypted]
+    kinds = {(one.link, one.port, one.name, one.context, one.head): one for one in calls}
+    new = [call for call in kinds.values() if not any(point.selects(call) for point in specific)]
+    return [point for point in learn([new]) if dict(point.selector).keys() & {"call", "match"}]
+
+
+def _point(calls: Sequence[ObservedCall], selector: Selector, label: str) -> InjectionPoint:
+    replies = [one for one in calls if one.end]
+    ids = {id for one in calls for id in (*one.ids, *one.reply_ids)}
+    return InjectionPoint(
+        calls[0].source,
+        calls[0].target,
+        selector,
+        label,
+        answered=bool(replies),
+        failable=frozenset(side for one in calls for side in one.failable),
+        encrypted=all(one.encrypted for one in calls),
+        pushed=all(one.pushed for one in calls),
+        is_work=len(ids) >= _MIN_REPEATS or any(one.name and one.context for one in calls),
+        polls=len({one.empty for one in replies}) > 1,
+        distinct=len({one.digest for one in calls}) == len(calls),
+    )
 
 
 def _is_repeated(point: InjectionPoint, counts: Mapping[InjectionPoint, int]) -> bool:
     """Compare only points with a pattern, because each of the others may stand for several kinds of request."""
-    siblings = [one for one in counts if one.source == point.source and "match" in dict(one.selector)]
+    siblings = [
+        one for one in counts if one.source == point.source and dict(one.selector).keys() & {"call", "match"}
+    ]
     return point in siblings and counts[point] >= 1.5 * statistics.median_low(counts[one] for one in siblings)
 
 
-def _kinds(
-    requests: Sequence[ObservedRequest], stable: Collection[object]
-) -> dict[Selector, Sequence[ObservedRequest]]:
-    """Group the requests of one link by the selector of their kind."""
-    short_lived = sum(one.position == 1 for one in requests) * MAX_POINTS >= len(requests)
-    groups: dict[tuple[str, str], list[ObservedRequest]] = defaultdict(list)
-    for one in requests:
-        if words := [word for word in one.words if word in stable][:_MAX_WORDS]:
-            groups["match", "*".join(words)].append(one)
+def _kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kinds:
+    """Group the calls of one link."""
+    kinds = _named_kinds([one for one in calls if one.name], stable)
+    kinds |= _raw_kinds([one for one in calls if not (one.name or one.encrypted)], stable)
+    kept = sorted(kinds, key=lambda key: -len(kinds[key]))[:MAX_POINTS]
+    found = {key: kinds[key] for key in sorted(kept)}
+    grouped = {call for group in found.values() for call in group}
+    rest = [call for call in calls if call not in grouped]
+    if not found or len(rest) >= _MIN_REPEATS:
+        found["", ()] = rest
+    return found
+
+
+# -- known protocols
+
+
+def _named_kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kinds:
+    general = _generalized({one.name for one in calls}, stable)
+    contexts: dict[str, set[str]] = defaultdict(set)
+    for one in calls:
+        contexts[general[one.name]].add(one.context)
+    kinds: Kinds = defaultdict(list)
+    for one in calls:
+        name = general[one.name]
+        selector: Selector = (("call", as_pattern(name)),)
+        if one.context and len(contexts[name]) <= MAX_POINTS // 2:
+            name, selector = f"{name} after {one.context}", (*selector, ("after", as_pattern(one.context)))
+        kinds[name, selector].append(one)
+    return dict(kinds)
+
+
+def _generalized(names: Collection[str], stable: Collection[object]) -> dict[str, str]:
+    """Map each name to that of its kind. Readers mask ids, but cannot know that `alice` in /users/alice is one."""
+    variants: dict[str, list[str]] = defaultdict(list)
+    for name in sorted(names):
+        for word in list(re.finditer(r"[A-Za-z0-9]+", name))[2:]:
+            variants[f"{name[: word.start()]}*{name[word.end() :]}"].append(name)
+    general = {name: name for name in names}
+    for pattern, members in variants.items():
+        passing = [name for name in members if name not in stable]
+        merged = members if len(members) > _MAX_VARIANTS else passing if len(passing) >= _MIN_REPEATS else ()
+        general |= dict.fromkeys(merged, pattern)
+    return general
+
+
+# -- unknown protocols
+
+
+def _raw_kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kinds:
+    def pattern_of(head: str) -> str:
+        return "*".join([word for word in words_of(head) if word in stable][:_MAX_WORDS])
+
+    short_lived = sum(one.position == 1 for one in calls) * _SHORT_CONNECTION >= len(calls)
+    groups: dict[tuple[str, str], list[ObservedCall]] = defaultdict(list)
+    for one in calls:
+        if pattern := pattern_of(one.head):
+            groups["match", pattern].append(one)
         elif short_lived:
             groups["position", str(one.position)].append(one)
         elif one.size in stable:
             groups["size", str(one.size)].append(one)
-    kinds = [key for key, group in groups.items() if key[0] == "match" or len(group) >= _MIN_REPEATS]
-    kinds = sorted(kinds, key=lambda key: (key[0] != "match", -len(groups[key])))[:MAX_POINTS]
-    found: dict[Selector, Sequence[ObservedRequest]] = {}
-    for option, value in sorted(kinds):
-        group = groups[option, value]
-        found[_unambiguous(value, group, requests) if option == "match" else ((option, value),)] = group
-    if not found or len(requests) - sum(map(len, found.values())) >= _MIN_REPEATS:
-        found[()] = requests
-    return found
+    kinds: Kinds = {}
+    for (option, value), group in groups.items():
+        if option == "match":
+            selector = _unambiguous(value, group, calls)
+            for after, part in _by_context(group, [pattern_of(one.context) for one in group], value):
+                kinds["", selector + after] = part
+        elif len(group) >= _MIN_REPEATS:
+            kinds["", ((option, value),)] = group
+    return kinds
 
 
-def _unambiguous(
-    pattern: str, group: Sequence[ObservedRequest], requests: Sequence[ObservedRequest]
-) -> Selector:
+def _by_context(
+    calls: list[ObservedCall], contexts: Sequence[str], own: str
+) -> Iterator[tuple[Selector, list[ObservedCall]]]:
+    """Split requests without arguments, such as COMMIT, by the request before them, which decides what they do.
+
+    One that follows itself is a poll.
+    """
+    known = set(contexts) - {""}
+    if len({one.head for one in calls}) > 1 or own in known or not 1 < len(known) <= _MAX_CONTEXTS:
+        yield (), calls
+        return
+    for context in known:
+        part = [call for call, its in zip(calls, contexts, strict=True) if its == context]
+        yield (("after", f"*{context}*"),), part
+
+
+def _contains(head: str, pattern: str) -> bool:
+    parts = (re.escape(unquote(part, encoding="latin-1")) for part in pattern.split("*"))
+    return bool(re.search(".*".join(parts), head, re.IGNORECASE | re.DOTALL))
+
+
+def _unambiguous(pattern: str, group: Sequence[ObservedCall], calls: Sequence[ObservedCall]) -> Selector:
     """Narrow a pattern that other kinds match too, as a script matches `GET`: by its first bytes, or by its size."""
     own = set(group)
-    rivals = [
-        one for one in requests if one not in own and fnmatchcase(one.head.lower(), f"*{pattern.lower()}*")
-    ]
+    rivals = [one for one in calls if one not in own and _contains(one.head, pattern)]
     if not rivals:
         return (("match", pattern),)
-    common = os.path.commonprefix([one.text for one in group])  # noqa: RUF071  these are not paths
+    texts = [without_credentials(one.head) for one in group]
+    common = os.path.commonprefix(texts)  # noqa: RUF071  these are not paths
     first_word = pattern.partition("*")[0]
     if first_word in common:
         for length in range(common.index(first_word) + len(first_word), len(common) + 1):

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Sequence
 from pathlib import Path
 
 from laila.common.system.durable_files import replace_durably
@@ -16,8 +14,7 @@ MAX_SAVED = 20
 class SavedSchedules:
     """The file of one topology and its workloads, below the output directory."""
 
-    def __init__(self, out: str | Path, topology: str, workloads: Sequence[str]) -> None:
-        name = re.sub(r"[^\w-]+", "-", "-".join([topology, *sorted(workloads)]))[:100]
+    def __init__(self, out: str | Path, name: str) -> None:
         self.path = Path(out, DIRECTORY, f"{name}.txt")
 
     def load(self) -> list[str]:

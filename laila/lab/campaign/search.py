@@ -1,195 +1,252 @@
-"""A campaign: observe the system, try faults until a rule is violated or the time is up, shrink, and report.
+"""A campaign: observe the system, try every systematic fault, shrink what fails, and report.
 
-Every attempt is an ordinary trial of `LabController.run`. If one fails, the campaign's directory is that of the
-smallest failing trial, with the campaign's own steps added. So the report and `recheck` work as for any run.
+Every attempt is an ordinary trial of `LabController.run`. If any fails, the campaign's directory is that of the
+smallest trial of the first failure, with the campaign's own steps added. So the report and `recheck` work as usual.
 """
 
 from __future__ import annotations
 
-import itertools
 import math
-import shutil
+import re
+import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass, replace
-from pathlib import Path
-from typing import Any
 
+from laila.common.display.formatting import quantity
 from laila.errors import BadConfig, LabError, LailaError
-from laila.lab.campaign import points
+from laila.lab.campaign import copies, points
+from laila.lab.campaign.agenda import Agenda, file_name
 from laila.lab.campaign.attempt import Attempt
+from laila.lab.campaign.calls import ObservedCall
 from laila.lab.campaign.candidates import Candidate, Candidates
+from laila.lab.campaign.copies import Copies
 from laila.lab.campaign.coverage import Coverage
+from laila.lab.campaign.failures import Failures
+from laila.lab.campaign.report import CampaignReport
 from laila.lab.campaign.saved_schedules import SavedSchedules
-from laila.lab.campaign.shrink import Shrinker
+from laila.lab.campaign.shrink import shrink_failure
 from laila.lab.campaign.trials import Trials
 from laila.lab.drivers.base import unsupported_reason
-from laila.lab.drivers.capabilities import Packets
+from laila.lab.drivers.capabilities import AddressChanges, Packets
 from laila.lab.faults.schedule import Schedule, format_schedule
 from laila.lab.history.record import History
-from laila.lab.report import render, run_folder
-from laila.lab.report.result import RunResult, StepResult, Summary, Tile
+from laila.lab.report import run_folder
+from laila.lab.report.result import RunResult
 from laila.lab.run import trial_steps
 from laila.lab.run.lab import LabController
-from laila.lab.run.plan import NEED_DISK, Plan, prepare_for_faults
-from laila.lab.run.rules.runner import source_of
+from laila.lab.run.plan import Plan, prepare_for_faults
 from laila.lab.run.step_runner import StepRunner
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import open_context
 from laila.lab.topology import Topology
 
 SHRINK_SECONDS = 120.0
-"""The default budget for shrinking."""
-DETAILS = "campaign"
-"""The key of a campaign's figures in `Summary.details`."""
+"""The default time for shrinking."""
 _NOT_NEEDED = "not needed"
 _STATUS_INTERVAL = 30.0
 """Seconds between two lines of progress, for logs that have no live display."""
+_POLL_INTERVAL = 0.1
 
 
 @dataclass(frozen=True, slots=True)
-class CampaignBudget:
-    """Seconds for the search, and for shrinking. A trial that has begun is always finished."""
+class CampaignOptions:
+    """How long a campaign runs, and how its work is divided. A trial that has begun is always finished.
 
-    search: float
+    Args:
+        seconds: The time for the search. What the systematic faults leave of it goes to random ones. By default the
+            search ends with the last systematic fault.
+        shrink: The seconds for shrinking all failures.
+        allow_incomplete: Whether a campaign may pass although it has not tried every systematic fault.
+        shard: `K/N`, to try only the Kth of N parts of the systematic faults.
+        copies: How many copies of the system run trials at once. With None, that depends on the machine.
+
+    Raises:
+        BadConfig: An option is out of range.
+    """
+
+    seconds: float = math.inf
     shrink: float = SHRINK_SECONDS
+    allow_incomplete: bool = False
+    shard: str = "1/1"
+    copies: int | None = 1
 
     def __post_init__(self) -> None:
-        if not 0 < self.search < math.inf:
+        if not self.seconds > 0:
             raise BadConfig(
-                f"the time of a campaign must be a positive number of seconds, not {self.search:g}"
+                f"the time of a campaign must be a positive number of seconds, not {self.seconds:g}"
             )
         if not 0 <= self.shrink < math.inf:
             raise BadConfig(f"the time for shrinking must be 0 or more seconds, not {self.shrink:g}")
+        if not re.fullmatch(r"[1-9]\d{0,3}/[1-9]\d{0,3}", self.shard) or self.part[0] > self.part[1]:
+            raise BadConfig(f"write a shard as K/N with K from 1 to N, such as 2/4, not {self.shard!r}")
+        if self.copies is not None and not 1 <= self.copies <= 32:
+            raise BadConfig(f"a campaign runs on 1 to 32 copies of the system, not {self.copies}")
+
+    @property
+    def part(self) -> tuple[int, int]:
+        number, count = map(int, self.shard.split("/"))
+        return number, count
 
 
 def prepare_for_campaign(topology: Topology) -> Topology:
-    """Return the topology with disks that can lose power, and with nodes that are found healthy without delay."""
+    """Return the topology with relays, disks that can lose power, and nodes that are found healthy without delay."""
     topology = prepare_for_faults(topology, Plan(faults=topology.faults))
     if "power-loss" not in topology.excluded_faults:
         topology = prepare_for_faults(topology, Plan(faults="power-loss"))
-    return replace(topology, eager_health_checks=True)
+    return replace(topology, eager_health_checks=True, relayed=True)
 
 
 class Campaign:
-    """Searches for a fault that makes a plan's workloads fail.
+    """Searches for the faults that make a plan's workloads fail.
 
     Example:
         with LabController(prepare_for_campaign(topology)) as lab:
-            result = Campaign(lab, Plan(workloads=(Shop,)), CampaignBudget(120)).run()
+            result = Campaign(lab, Plan(workloads=(Shop,)), CampaignOptions()).run()
 
     Args:
-        lab: The lab. Shrinking replaces its nodes.
+        lab: The lab. Its nodes are replaced after a failure.
         plan: The workloads and their clients. If it has a schedule, that is tried early on.
-        budget: The time limits.
+        options: The time limits, and the division of the work.
         client: The name of the plan's client class, for the line to paste into a test.
 
     Attributes:
-        failure: The smallest trial that has failed, if any.
+        failures: The trials that have failed.
 
     Raises:
         BadConfig: The plan is invalid.
     """
 
-    def __init__(self, lab: LabController, plan: Plan, budget: CampaignBudget, client: str = "") -> None:
-        self._lab, self._plan, self._budget, self._client = lab, plan, budget, client
+    def __init__(self, lab: LabController, plan: Plan, options: CampaignOptions, client: str = "") -> None:
+        self._lab, self._plan, self._options, self._client = lab, plan, options, client
         self._resolved = plan.for_trial(lab.topology, lab.nodes)
-        workloads = list(trial_steps.client_kinds(lab.topology, self._resolved))
+        name = file_name(lab.topology.name, list(trial_steps.client_kinds(lab.topology, self._resolved)))
         lab.validate(self._resolved)
-        self._saved = SavedSchedules(lab.options.directory, lab.topology.name, workloads)
-        self._trials = Trials(lab, plan)
-        self._coverage = Coverage(0.0)
+        if (options.copies or 1) > 1 and (lab.driver.borrowed or plan.client or plan.roles or plan.hooks):
+            raise BadConfig(
+                "copies need nodes that the lab has started itself, and no client, role or hook from the test, since "
+                "those reach only the first copy"
+            )
+        self._saved = SavedSchedules(lab.options.directory, name)
+        self._agenda = Agenda(lab.options.directory, name, options.part)
+        self._coverage = Coverage(self._agenda)
+        self.failures = Failures(lab.topology.known_failures)
+        self._undisturbed: list[ObservedCall] = []
         self._points: list[points.InjectionPoint] = []
-        self._replays: list[bool] = []
-        self._searched = 0.0
-        """Seconds from the beginning to the end of the search."""
-        self.failure: Attempt | None = None
+        self._lock = threading.Lock()
+        """Guards all of the above while copies work."""
+        self._running = 0
+        self._searching_since = self._searched = self._reported = 0.0
+        """Seconds into the campaign of the first fault, the latest trial and the latest line of progress."""
 
     def run(self) -> RunResult:
         """Run the campaign, starting the nodes if necessary, and write its report. Then an interrupt is raised."""
         lab = self._lab
         lab.start()
-        unsupported_reason(lab.driver, Packets)  # it may build an image, which must not use up the budget
+        for capability in (
+            Packets,
+            AddressChanges,
+        ):  # each may build an image, which must not use up the time
+            unsupported_reason(lab.driver, capability)
         directory = lab.make_directory("campaign")
         environment = run_folder.environment(lab.driver, lab.seed, lab.command)
         run_folder.write_json(directory / run_folder.ENVIRONMENT, environment)
         steps = [
-            Step("observe", "learn the requests without faults", self._observe, vital=True),
-            Step("search", "search for a fault that violates a rule", self._search, vital=True),
-            Step("shrink", "shrink the failing schedule", self._shrink),
+            Step("observe", "learn the calls without faults", self._observe, vital=True),
+            Step("search", "search for faults that violate a rule", self._search, vital=True),
+            Step("shrink", "shrink the failing schedules", self._shrink),
             Step("covered", "coverage", self._require_coverage),
         ]
+        self._copies = Copies(lab, self._plan, directory / "trials")
         with (
             History(directory / run_folder.HISTORY) as history,
             closing(open_context(lab.driver, history, lab.progress, lab.seed)) as context,
-            self._trials.reporting_to(directory / "trials"),
+            closing(self._copies),
         ):
             self._coverage.started = history.started
             runner = StepRunner(context)
             runner.run(steps)
-        result = self._write_report(directory, history, runner.results)
+        report = CampaignReport(
+            lab, self._coverage, self.failures, self._points, self._undisturbed, self._client
+        )
+        result = report.write(directory, history, runner.results, self._searched)
         if runner.interrupt is not None:
             raise runner.interrupt
         return result
 
-    # -- steps
+    # -- observing
 
     def _observe(self, context: StepContext) -> str:
-        """Observe two trials, because what differs between them, such as keys, does not identify a request."""
-        observed: list[list[points.ObservedRequest]] = []
+        """Observe two trials, because what differs between them, such as keys, does not identify a call."""
+        observed: list[list[ObservedCall]] = []
+        trials = self._copies.first
         for _ in range(2):
-            attempt, requests = self._trials.observe()
+            attempt, calls = trials.observe()
             self._coverage.add(attempt)
             if attempt.violated:
-                self.failure = attempt
-                advice = "; the first trial passed, so check that each keeps its data under self.key"
-                return f"{attempt.violated[0]} is violated without any fault{advice if observed else ''}"
+                return self._blame_observation(attempt, is_first=not observed)
             if attempt.error:
                 raise LabError(f"{attempt.error}{attempt.result.errors}")
-            observed.append(requests)
-        self._points = points.learn(observed)
+            observed.append(calls)
+        self._copies.start(self._options.copies or copies.default_count(self._lab))
+        # What only the first trial has seen belongs to the start of a node. A restart brings it back for second faults.
+        self._undisturbed = observed[-1]
+        self._points = [point for point in points.learn(observed) if any(map(point.selects, observed[-1]))]
         links = dict.fromkeys(point.link for point in self._points)
         return (
-            f"points: {len(self._points)}, on the links {', '.join(links)}"
+            f"{quantity(len(self._points), 'point')} on the links {', '.join(links)}"
             if links
-            else "no requests were seen"
+            else "no calls were seen"
         )
 
-    def _search(self, context: StepContext) -> str:
-        if self.failure is not None:
-            return _NOT_NEEDED
-        next_status = _STATUS_INTERVAL
-        for attempt in self._attempts(context):
-            self._searched, schedule = context.history.now(), format_schedule(attempt.schedule)
-            if attempt.violated:
-                self.failure = attempt
-                if attempt.schedule:
-                    self._saved.add(schedule)  # now, in case shrinking is interrupted
-                return f"{schedule} violates {attempt.violated[0]}, in trial {self._coverage.trials}"
-            if self._searched >= next_status:
-                next_status = self._searched + _STATUS_INTERVAL
-                context.progress.print(f"after {self._searched:.0f} s: {self._coverage.sentence()}")
-        return "no rule was violated"
+    def _blame_observation(self, attempt: Attempt, *, is_first: bool) -> str:
+        failure = self.failures.add(attempt)[0]
+        if resets := self._copies.first.resets:
+            failure.circumstance = (
+                f"after the lab reset {quantity(resets, 'connection')} that it could not see otherwise; "
+                "nodes that are started with for_campaign=True need no reset"
+            )
+        if not is_first:
+            failure.remarks.append("the first trial passed, so check that each keeps its data under self.key")
+        return failure.headline
 
-    def _attempts(self, context: StepContext) -> Iterator[Attempt]:
-        """Run the saved schedules and the plan's own. Then, while there is time, systematic faults and random ones."""
+    # -- searching
+
+    def _search(self, context: StepContext) -> str:
+        if list(self.failures):
+            return _NOT_NEEDED
         candidates = Candidates(self._lab.driver, self._points, context.rng)
-        self._coverage.planned, self._coverage.left_out = candidates.systematic, candidates.left_out
-        for schedule in self._saved_schedules(candidates):
-            yield self._try(context, schedule)
-        if (requested := self._resolved.schedule() or ()) or self._plan.seconds:
-            context.set_status("the trial as it is written")
-            self._coverage.add(attempt := self._trials.as_written(requested), required=True)
-            yield attempt
-        systematic = ((one,) for one in candidates.systematic if not self._coverage.is_silent(one.place))
-        for turn in itertools.chain(systematic, candidates.random_turns()):
-            if context.history.now() >= self._budget.search:
-                return
-            yield (attempt := self._try(context, (tuple(one.spec for one in turn),), turn))
-            if attempt.client_timeout:
-                late = turn[0].just_in_time(attempt.client_timeout)
-                yield self._try(context, ((late.spec,),), [late])
+        self._coverage.left_out, self._points = candidates.left_out, candidates.points
+        self._agenda.begin(candidates.systematic)
+        saved, random_turns = iter(list(self._saved_schedules(candidates))), candidates.random_turns()
+        self._searching_since = context.history.now()
+
+        def work(trials: Trials) -> None:
+            while not self._copies.stopping.is_set() and (schedule := next(saved, None)) is not None:
+                self._try(context, trials, schedule)
+            if trials is self._copies.first:
+                self._try_as_written(context)
+            while candidate := self._next_systematic(context):
+                self._try_systematic(context, trials, candidates, candidate)
+            while (
+                math.isfinite(self._options.seconds)
+                and self._has_time(context)
+                and not self.failures.unexpected
+            ):
+                with self._lock:
+                    candidate = next(random_turns, None)
+                if candidate is None:
+                    break
+                self._try(context, trials, (candidate.turn,), candidate)
+
+        self._copies.each(work)
+        if problems := self._copies.problems:
+            context.progress.print(f"only {self._copies.count} of the copies could be used: {problems[0]}")
+        return "; ".join(one.headline for one in self.failures.unexpected[:1]) or "no rule was violated"
+
+    def _has_time(self, context: StepContext) -> bool:
+        return context.history.now() < self._options.seconds and not self._copies.stopping.is_set()
 
     def _saved_schedules(self, candidates: Candidates) -> Iterator[Schedule]:
         for text in self._saved.load():
@@ -201,126 +258,107 @@ class Campaign:
             else:
                 yield schedule
 
-    def _try(self, context: StepContext, schedule: Schedule, candidates: Sequence[Candidate] = ()) -> Attempt:
+    def _try_as_written(self, context: StepContext) -> None:
+        if (requested := self._resolved.schedule() or ()) or self._plan.seconds:
+            context.set_status("the trial as it is written")
+            attempt = self._copies.first.as_written(requested)
+            with self._lock:
+                self._coverage.add(attempt, required=True)
+                self._note(context, attempt, ())
+
+    def _next_systematic(self, context: StepContext) -> Candidate | None:
+        """Return the next candidate. A trial on another copy may still suggest more, so it is waited for."""
+        while self._has_time(context):
+            with self._lock:
+                while (candidate := self._agenda.take()) and self._coverage.skips(candidate):
+                    self._agenda.finish(candidate, passed=True)
+                self._running += candidate is not None
+                if candidate is not None or not self._running:
+                    return candidate
+            time.sleep(_POLL_INTERVAL)
+        return None
+
+    def _try_systematic(
+        self, context: StepContext, trials: Trials, candidates: Candidates, one: Candidate
+    ) -> None:
+        try:
+            attempt = self._try(context, trials, (one.turn,), one)
+            with self._lock:
+                if not (attempt.violated or attempt.error):
+                    self._agenda.add(candidates.second_faults(one, attempt))
+                if attempt.client_timeout and not attempt.violated and "ms" not in one.turn[0].options:
+                    self._agenda.add([one.just_in_time(attempt.client_timeout)])
+                is_decided = not attempt.error or bool(attempt.missed)
+                self._agenda.finish(one, passed=is_decided and not attempt.violated)
+        finally:
+            with self._lock:
+                self._running -= 1
+
+    def _try(
+        self, context: StepContext, trials: Trials, schedule: Schedule, candidate: Candidate | None = None
+    ) -> Attempt:
         """Run a trial, and once more if that may give it a verdict."""
         for is_last in (False, True):
             context.set_status(f"trial {self._coverage.trials + 1}: {format_schedule(schedule)}")
-            attempt = self._trials.search(schedule)
+            attempt = trials.search(schedule)
             repeats = attempt.repeatable and not is_last
-            self._coverage.add(attempt, candidates, repeats=repeats)
+            with self._lock:
+                self._coverage.add(attempt, candidate, repeats=repeats)
+                self._note(context, attempt, trials.survived)
             if not repeats:
                 break
         return attempt
 
+    def _note(self, context: StepContext, attempt: Attempt, earlier: Schedule) -> None:
+        self._searched = context.history.now()
+        for failure in self.failures.add(attempt, earlier):
+            failure.found_after = self._searched
+            context.progress.print(f"after {self._searched:.0f} s: {failure.headline}")
+            if attempt.schedule and not failure.accepted:
+                self._saved.add(format_schedule(attempt.schedule))  # now, in case the campaign is interrupted
+        if self._searched >= self._reported + _STATUS_INTERVAL:
+            self._reported = self._searched
+            context.progress.print(f"after {self._searched:.0f} s: {self._coverage.sentence()}")
+
+    # -- afterwards
+
     def _shrink(self, context: StepContext) -> str:
-        if (original := self.failure) is None:
-            return _NOT_NEEDED
-        deadline = time.monotonic() + self._budget.shrink
-        seconds_per_turn = self._searched / self._coverage.trials
-        errors = []
+        failures = self.failures.unexpected
+        if not failures or not self._options.shrink:
+            return _NOT_NEEDED if not failures else "no time was given for it"
+        deadline, waiting = time.monotonic() + self._options.shrink, failures.copy()
 
-        def replay(schedule: Schedule) -> bool:
-            context.set_status(f"replaying {format_schedule(schedule)}")
-            attempt = self._trials.replay(schedule)
-            if failed := original.violated[0] in attempt.violated:
-                self.failure = attempt
-            elif attempt.error and not attempt.missed:
-                errors.append(f"; a replay had no verdict: {attempt.error}")
-            return failed
+        def work(trials: Trials) -> None:
+            while True:
+                with self._lock:
+                    if not waiting or self._copies.stopping.is_set():
+                        return
+                    share = math.ceil(len(waiting) / self._copies.count)
+                    failure = waiting.pop(0)
+                original, now = format_schedule(failure.attempt.schedule), time.monotonic()
+                shrink_failure(
+                    failure, trials, now + (deadline - now) / share, self._copies.stopping, context.set_status
+                )
+                with self._lock:
+                    if failure.attempt.schedule:
+                        self._saved.add(format_schedule(failure.attempt.schedule), replacing=original)
 
-        shrinker = Shrinker(replay, lambda turns: time.monotonic() + len(turns) * seconds_per_turn < deadline)
-        smallest = shrinker.shrink(self._trials.survived, original.schedule)
-        self._replays = shrinker.outcomes(smallest)
-        if smallest:
-            self._saved.add(format_schedule(smallest), replacing=format_schedule(original.schedule))
-        return self._describe_replays(smallest) + "".join(errors[:1])
-
-    def _describe_replays(self, schedule: Schedule) -> str:
-        what = format_schedule(schedule) if schedule else "a trial without faults"
-        state = (
-            "the same nodes, which the lab cannot recreate" if self._lab.driver.borrowed else "fresh state"
-        )
-        text = f"{what} fails in {sum(self._replays)} of {len(self._replays)} replays on {state}"
-        if not self._replays:
-            text = f"{what} was not replayed, for lack of time"
-        if not any(self._replays) and self._trials.survived:
-            text += f"; the nodes had been through {len(self._trials.survived)} other faults before"
-        return text
+        self._copies.each(work)
+        self.failures.merge()
+        return quantity(len(self.failures.unexpected), "cause")
 
     def _require_coverage(self, context: StepContext) -> str:
-        if self.failure is None and (problems := self._coverage.problems()):
-            raise LabError("; ".join(problems[:3]))
-        return self._coverage.sentence()
-
-    # -- the report
-
-    def _test_line(self, schedule: Schedule) -> str:
-        """Return the call that replays a schedule in a test."""
-        plan = self._trials.plan
-        options = {
-            "client": self._client,
-            "faults": f'"{format_schedule(schedule)}"',
-            "time": plan.seconds,
-            "clients": plan.clients,
-            "clients_on": list(plan.clients_on),
-            "duration": plan.duration,
-            "settle": f"{plan.settling_time:g}",
-        }
-        arguments = [source_of(one) for one in plan.workloads or self._lab.topology.workloads]
-        arguments += [f"{name}={value}" for name, value in options.items() if value]
-        waiver = "sometimes=False" if self._coverage.has_rare_conditions else ""
-        needs = ",".join(sorted({spec.kind for turn in schedule for spec in turn} & NEED_DISK))
-        return f"lab.run({', '.join(arguments)}).check({waiver})" + (
-            needs and f'  # with @pytest.mark.faults("{needs}")'
-        )
-
-    def _summary(self) -> Summary:
-        coverage = self._coverage
-        details: dict[str, Any] = {
-            "seconds": round(self._searched, 3),
-            "trials": coverage.trials,
-            "faults": len(coverage.faults),
-            "points": [str(point) for point in self._points],
-            "covered": coverage.covered(),
-            "not_covered": coverage.not_covered(),
-            "left_out": coverage.left_out,
-        }
-        if self.failure is not None:
-            details["failure"] = {
-                "rule": self.failure.violated[0],
-                "schedule": format_schedule(self.failure.schedule),
-                "replays": len(self._replays),
-                "failed_replays": sum(self._replays),
-            }
-        tiles = (Tile(f"{coverage.trials:,}", "trials"), Tile(str(len(self._points)), "kinds of request"))
-        return Summary(f"No rule was violated: {coverage.sentence()}.", tiles, {DETAILS: details})
-
-    def _write_report(self, directory: Path, history: History, steps: Sequence[StepResult]) -> RunResult:
-        steps = [*steps[:-1], replace(steps[-1], evidence=tuple(self._coverage.lines()))]
-        if self.failure is None:
-            run_folder.save_logs(directory, self._lab.driver)
-            result = replace(self._lab.result_of(history, steps), faults=tuple(self._coverage.faults))
-        else:
-            trial = self.failure.result
-            shutil.copytree(trial.directory, directory, dirs_exist_ok=True)
-            shutil.rmtree(trial.directory)
-            steps = [*trial.steps, *(replace(step, began=trial.seconds) for step in steps)]
-            result = replace(trial, steps=tuple(steps), command=self._test_line(self.failure.schedule))
-        result = replace(result, summary=self._summary(), directory=directory)
-        run_folder.write_json(directory / run_folder.RESULT, result.to_dict())
-        render.publish(run_folder.read(directory))
-        return result
-
-
-def findings(result: RunResult) -> list[str]:
-    """Return what a campaign adds to its verdict: how it found and shrank a failure, or else what it covered."""
-    steps = {step.key: step for step in result.steps}
-    if (failure := result.summary.details[DETAILS].get("failure")) is None:
-        return list(steps["covered"].evidence)
-    found = steps["search" if steps["search"].detail != _NOT_NEEDED else "observe"]
-    lines = [f"found: {found.detail}", f"shrunk: {steps['shrink'].detail}"]
-    if "kill" in failure["schedule"]:
-        lines.append(
-            "if the killed node is a mock that keeps its state in memory, list it in the topology's keep_alive"
-        )
-    return lines
+        sentence, left = self._coverage.sentence(), len(self._agenda.left)
+        if left:
+            tried = len(self._agenda.planned) - left - self._agenda.inherited
+            rest = left * (self._searched - self._searching_since) / tried if tried else 0.0
+            estimate = f"; the rest would take about {math.ceil(rest / 60)} min" * bool(tried)
+            sentence = f"incomplete: {sentence}{estimate}. The next campaign continues from here"
+        if self.failures.unexpected:
+            return sentence
+        problems = self._coverage.problems()[:3]
+        if left and not self._options.allow_incomplete:
+            problems.insert(0, f"{sentence}; to pass without the rest, allow an incomplete campaign")
+        if problems:
+            raise LabError("; ".join(problems))
+        return sentence

@@ -2,9 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
+from laila.lab.campaign import points
+from laila.lab.campaign.attempt import Attempt, rule_name
+from laila.lab.campaign.failures import Failure
+from laila.lab.campaign.trials import Trials
+from laila.lab.checkers.rules import EVENTUALLY
+from laila.lab.faults import fault_class
+from laila.lab.faults.requests.base import RequestFault
 from laila.lab.faults.schedule import Schedule, format_schedule
 
 ATTEMPTS = 3
@@ -20,10 +29,12 @@ class Shrinker:
     Args:
         replay: Runs a schedule on fresh state, and returns whether it violates the same rule.
         has_time: Whether the budget allows a replay of this schedule.
+        narrowed: Yields the schedule with faults that are aimed more precisely.
     """
 
     replay: Callable[[Schedule], bool]
     has_time: Callable[[Schedule], bool]
+    narrowed: Callable[[Schedule], Iterable[Schedule]] = lambda schedule: ()
     _outcomes: dict[str, list[bool]] = field(default_factory=dict)
 
     def shrink(self, earlier: Schedule, last: Schedule) -> Schedule:
@@ -32,10 +43,12 @@ class Shrinker:
         `last` is the schedule of the trial that failed, and `earlier` is what the same nodes had been through
         before. That is added only as far as necessary.
         """
+        if self._fails((), attempts=1):
+            return ()
         best = next(filter(self._fails, _suffixes(earlier, last)), None)
         if best is None:
             return last
-        while (smaller := next(filter(self._fails, _reductions(best)), None)) is not None:
+        while (smaller := next(filter(self._fails, self._reductions(best)), None)) is not None:
             best = smaller
         outcomes = self.outcomes(best)
         while len(outcomes) < CONFIRMATIONS and self.has_time(best):
@@ -47,11 +60,74 @@ class Shrinker:
         """Return for each replay of a schedule whether it has failed."""
         return self._outcomes.setdefault(format_schedule(schedule), [])
 
-    def _fails(self, schedule: Schedule) -> bool:
+    def _reductions(self, schedule: Schedule) -> Iterator[Schedule]:
+        yield from _reductions(schedule)
+        yield from self.narrowed(schedule)
+
+    def _fails(self, schedule: Schedule, attempts: int | None = None) -> bool:
         outcomes = self.outcomes(schedule)
-        while not any(outcomes) and len(outcomes) < ATTEMPTS and self.has_time(schedule):
+        while (
+            not any(outcomes)
+            and len(outcomes) < min(ATTEMPTS, attempts or ATTEMPTS)
+            and self.has_time(schedule)
+        ):
             outcomes.append(self.replay(schedule))
         return any(outcomes)
+
+
+def shrink_failure(
+    failure: Failure, trials: Trials, deadline: float, stopping: threading.Event, show: Callable[[str], None]
+) -> None:
+    """Give a failure its smallest trial and its replays, by a monotonic deadline.
+
+    If a rule has run out of time, one more replay waits longer, to tell late from lost. It may pass the deadline.
+    """
+    original, failed = failure.attempt, dict[str, Attempt]()
+
+    def replay(schedule: Schedule, *, overtime: bool = False) -> bool:
+        show(f"replaying {format_schedule(schedule)}")
+        attempt = trials.replay(schedule, original, overtime=overtime)
+        if failure.rule in attempt.violated:
+            failed[format_schedule(schedule)] = attempt
+        elif attempt.error and not attempt.missed:
+            failure.remarks.append(f"a replay had no verdict: {attempt.error}")
+        return failure.rule in attempt.violated
+
+    shrinker = Shrinker(
+        replay,
+        lambda schedule: time.monotonic() < deadline and not stopping.is_set(),
+        lambda schedule: _narrowed(schedule, failed[format_schedule(schedule)]),
+    )
+    smallest = shrinker.shrink(failure.earlier, original.schedule)
+    failure.replays = shrinker.outcomes(smallest)
+    is_timed = any(one.check == EVENTUALLY and rule_name(one) == failure.rule for one in original.judgements)
+    if is_timed and not stopping.is_set():
+        failure.replays.append(replay(smallest, overtime=True))
+    failure.attempt = failed.get(format_schedule(smallest), original)
+    if not failure.replays:
+        failure.remarks.append("it was not replayed, for lack of time")
+    if not any(failure.replays) and failure.earlier:
+        failure.remarks.append(f"the nodes had been through {len(failure.earlier)} other faults before")
+    if trials.lab.driver.borrowed:
+        failure.remarks.append("the replays had the same nodes, which the lab cannot recreate")
+
+
+def _narrowed(schedule: Schedule, attempt: Attempt) -> Iterator[Schedule]:
+    """Aim a fault on any request at the kind of call that it has hit."""
+    hits = [point for call in attempt.calls if call.effect for point in points.learn([[call]])]
+    for at, turn in enumerate(schedule):
+        for index, spec in enumerate(turn):
+            if issubclass(fault_class(spec), RequestFault) and not spec.options.keys() & {"call", "match"}:
+                for point in (
+                    one for one in hits if one.selector and one.fault("").groups[-1] == spec.groups[-1]
+                ):
+                    kept = {
+                        name: one
+                        for name, one in spec.options.items()
+                        if name not in ("nth", "position", "size")
+                    }
+                    aimed = replace(spec, options=dict(point.selector) | kept)
+                    yield *schedule[:at], (*turn[:index], aimed, *turn[index + 1 :]), *schedule[at + 1 :]
 
 
 def _suffixes(earlier: Schedule, last: Schedule) -> Iterator[Schedule]:

@@ -1,113 +1,112 @@
-"""Runs the trials of a campaign: those that observe, those that search, and replays."""
+"""Runs the trials of a campaign on one copy of the system: those that observe, those that search, and replays."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
 from laila.lab.campaign.attempt import Attempt
-from laila.lab.campaign.points import ObservedRequest
+from laila.lab.campaign.calls import ObservedCall
 from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import Relays
 from laila.lab.faults import fault_class
 from laila.lab.faults.requests.base import RequestFault
-from laila.lab.faults.schedule import AT_ONCE, FaultSpec, Schedule, Timing, format_schedule
+from laila.lab.faults.schedule import FaultSpec, Schedule
 from laila.lab.report.result import RunResult
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan
 from laila.lab.run.progress import ProgressDisplay
 
 OBSERVATION = 2.0
-"""Seconds for which one trial records requests."""
+"""Seconds for which one trial records calls."""
 _HIT_TIMEOUT = 2 * OBSERVATION
-"""Seconds that a fault waits for a request that has been observed."""
+"""Seconds that a fault waits for a call that has been observed."""
 
 
 class Trials:
     """Runs a plan's workloads under any schedule. Only trials that fail or have no verdict leave a report.
 
     Attributes:
-        plan: The plan of each trial, apart from its faults.
         survived: The turns that the current nodes have been through without a violation.
+        resets: The number of connections that the lab had to reset to see their calls.
     """
 
-    def __init__(self, lab: LabController, plan: Plan) -> None:
-        self._lab = lab
+    def __init__(self, lab: LabController, plan: Plan, directory: Path, name: str = "trial") -> None:
+        self.lab = lab
         self._original = plan
-        self.plan = replace(plan, seconds=0.0, settle=plan.settle or 0.0)
+        self._plan = replace(plan, seconds=0.0, settle=plan.settle or 0.0)
+        self._options = replace(lab.options, directory=directory, name=name, seed=lab.seed)
         self.survived: Schedule = ()
+        self.resets = 0
+        self._is_spoiled = False
 
-    @contextmanager
-    def reporting_to(self, directory: Path) -> Iterator[None]:
-        """Let the lab work silently, write to this directory, and take a new seed for each trial."""
-        lab = self._lab
-        before = lab.options, lab.progress, lab.seed
-        lab.options, lab.progress = replace(lab.options, directory=directory, name="trial"), ProgressDisplay()
-        try:
-            yield
-        finally:
-            lab.options, lab.progress, lab.seed = before
+    def observe(self, seconds: float | None = None) -> tuple[Attempt, list[ObservedCall]]:
+        """Run without faults. Return the calls from the time in which the clients work, without those of the setup."""
+        window: list[float] = []
 
-    def observe(self) -> tuple[Attempt, list[ObservedRequest]]:
-        """Run without faults, and record the requests while the clients work, but not those of the setup."""
-        topology, interception = self._lab.topology, self._lab.interception
-        targets = () if unsupported_reason(self._lab.driver, Relays) else topology.names
-        requests: list[ObservedRequest] = []
+        def wait() -> None:
+            window.append(time.time())
+            time.sleep(OBSERVATION if seconds is None else seconds)
+            window.append(time.time())
 
-        def record() -> None:
-            for node in targets:
-                interception.call(node, "record")
-            time.sleep(OBSERVATION)
-            for node in targets:
-                for sample in interception.call(node, "samples").get("samples", ()):
-                    has_name = sample["source"] in (*topology.names, topology.test_name)
-                    requests.append(
-                        ObservedRequest(target=node, **sample | ({} if has_name else {"source": ""}))
-                    )
-
-        if targets:
-            interception.begin(targets)
-        return self._run(
-            (), replace(self.plan, faults=format_schedule(()), brief=True, during=record)
-        ), requests
+        attempt = self._run((), replace(self._plan, faults=(), brief=True, during=wait))
+        return attempt, [call for call in attempt.calls if window and window[0] <= call.start <= window[-1]]
 
     def search(self, schedule: Schedule) -> Attempt:
-        """Try a schedule on the running nodes, as briefly as possible."""
-        impatient = format_schedule(tuple(tuple(map(_with_short_timeout, turn)) for turn in schedule))
-        attempt = self._run(schedule, replace(self.plan, faults=impatient, brief=True))
+        """Try a schedule as briefly as possible: on the running nodes, unless they have failed before."""
+        if self._is_spoiled:
+            self._renew()
+        impatient = tuple(tuple(map(_with_short_timeout, turn)) for turn in schedule)
+        attempt = self._run(schedule, replace(self._plan, faults=impatient, brief=True))
         if attempt.error and not attempt.violated:
-            self._lab.restore()
+            self.lab.restore()
         elif not attempt.violated:
             self.survived += schedule
         return attempt
 
     def as_written(self, schedule: Schedule) -> Attempt:
         """Run the plan with its own times, so that a campaign finds whatever the plain test would."""
-        attempt = self._run(schedule, self._original)
-        if attempt.violated:
-            self.plan = self._original  # the failure may need those times
-        return attempt
+        if self._is_spoiled:
+            self._renew()
+        return self._run(schedule, self._original)
 
-    def replay(self, schedule: Schedule) -> Attempt:
-        """Run a schedule as a test would. The nodes are new, unless the lab has only borrowed them."""
-        if self._lab.driver.borrowed:
-            self._lab.restore()
+    def replay(self, schedule: Schedule, like: Attempt, *, overtime: bool = False) -> Attempt:
+        """Run a schedule as a test would, with the times of another trial. The nodes are new, unless borrowed."""
+        self._renew()
+        return self._run(
+            schedule, replace(like.plan, faults=schedule, brief=False, during=None, overtime=overtime)
+        )
+
+    def _renew(self) -> None:
+        if self.lab.driver.borrowed:
+            self.lab.restore()
         else:
-            self._lab.recreate()
-        return self._run(schedule, replace(self.plan, faults=format_schedule(schedule)))
+            self.lab.recreate(ProgressDisplay())
+            self.survived = ()
+        self._is_spoiled = False
 
     def _run(self, schedule: Schedule, plan: Plan) -> Attempt:
+        lab = self.lab
+
         def is_interesting(result: RunResult) -> bool:
-            attempt = Attempt(schedule, result, self._lab.judgements)
+            attempt = Attempt(schedule, plan, result, lab.judgements)
             return bool(attempt.violated or (attempt.error and not attempt.missed))
 
-        self._lab.seed += 1
-        return Attempt(schedule, self._lab.run(plan, report_if=is_interesting), self._lab.judgements)
+        if not unsupported_reason(lab.driver, Relays):
+            self.resets += lab.interception.begin(lab.topology.names)
+        self._options = replace(self._options, seed=(self._options.seed or 0) + 1)
+        with lab.interception.recording() as samples:
+            result = lab.run(
+                plan, options=self._options, progress=ProgressDisplay(), report_if=is_interesting
+            )
+        names = (*lab.topology.names, lab.topology.test_name)
+        calls = [ObservedCall(**one | ({} if one["source"] in names else {"source": ""})) for one in samples]
+        attempt = Attempt(schedule, plan, result, lab.judgements, sorted(calls, key=lambda call: call.start))
+        self._is_spoiled = bool(attempt.violated)
+        return attempt
 
 
 def _with_short_timeout(spec: FaultSpec) -> FaultSpec:
-    waits = issubclass(fault_class(spec), RequestFault) and spec.timing == AT_ONCE
-    return replace(spec, timing=Timing(timeout=_HIT_TIMEOUT)) if waits else spec
+    waits = issubclass(fault_class(spec), RequestFault) and not spec.timing.timeout
+    return replace(spec, timing=replace(spec.timing, timeout=_HIT_TIMEOUT)) if waits else spec

@@ -22,6 +22,8 @@ from laila.lab.checkers.wing_gong import IMPOSSIBLE, ModelCall, search
 
 ALWAYS, EVENTUALLY, AT_END = "always", "eventually", "at the end"
 RULE_KINDS = (ALWAYS, EVENTUALLY, AT_END, SOMETIMES)
+WITHOUT_LOAD = {"load": "none"}
+"""The value of an evaluation for which the clients have paused. Those at the end of a trial have none."""
 LINEARIZABLE = "linearizable"
 MISTAKE = ", in the workload's own code"
 """The end of an error such as a NameError. It may hide a violation, as in the message of an assertion."""
@@ -47,6 +49,10 @@ def to_json(value: Any) -> Any:
 def judge_rule(name: str, kind: str, within: float, ops: Sequence[Op]) -> Judgement:
     """Judge one rule by its evaluations among `ops`. `within` is the time limit of an `eventually` rule, in seconds."""
     attempts = sorted((op for op in ops if op.op == f"{name}()"), key=attrgetter("start"))
+    if kind == EVENTUALLY and (late := _overdue(name, within, attempts, ops)):
+        return late
+    if kind == EVENTUALLY:
+        attempts = [op for op in attempts if op.value != WITHOUT_LOAD]
     held = [op for op in attempts if op.ok and op.result is True]
     broken = [op for op in attempts if op.ok and op.result is not True]
     count, title = len(attempts), f"{name} is violated"
@@ -54,10 +60,7 @@ def judge_rule(name: str, kind: str, within: float, ops: Sequence[Op]) -> Judgem
         return conclude(kind, name, count)
     if broken and kind == SOMETIMES:
         return conclude(kind, name, count, reason="it never held, so the run has not tested that case")
-    if kind == EVENTUALLY:
-        title = f"{name} does not hold within {within:g} s"
-        broken = [op for op in broken if op.start - attempts[0].start >= within]
-    if broken:
+    if broken and kind != EVENTUALLY:
         return _violation(kind, name, title, broken[:1], ops)
     if not attempts:
         return conclude(kind, name, 0, reason="it was not evaluated: the trial ended early or during a fault")
@@ -66,6 +69,31 @@ def judge_rule(name: str, kind: str, within: float, ops: Sequence[Op]) -> Judgem
     ):
         return conclude(kind, name, count, reason=f"it could not be evaluated: {error}")
     return conclude(kind, name, count, reason="" if held else "the trial ended before its time limit")
+
+
+def _overdue(name: str, within: float, attempts: Sequence[Op], ops: Sequence[Op]) -> Judgement | None:
+    """Return the violation of an `eventually` rule, if there is one. It says whether the rule held later."""
+    for value in (WITHOUT_LOAD, None):
+        series = [op for op in attempts if op.value == value]
+        broken = [
+            op for op in series if op.ok and op.result is not True and op.start - series[0].start >= within
+        ]
+        if not broken:
+            continue
+        held = next(
+            (op for op in attempts if op.ok and op.result is True and op.start > broken[0].start), None
+        )
+        title, waited = (
+            f"{name} does not hold within {within:g} s",
+            (held or broken[-1]).start - series[0].start,
+        )
+        if held is not None:
+            title = f"{name} is late: it holds after {waited:.0f} s instead of {within:g} s"
+            title += ", and only when more operations follow" * (held.value != value)
+        elif waited >= 2 * within > 0:
+            title += f", nor after {waited:.0f} s"
+        return _violation(EVENTUALLY, name, title, broken[:1], ops)
+    return None
 
 
 def judge_operation(name: str, ops: Sequence[Op]) -> list[Judgement]:

@@ -306,6 +306,26 @@ class Links(Capability):
         """Run a command of `remote.exchanges.RequestRules`. Its rules end when the driver is closed."""
 
 
+class AddressChanges(Capability):
+    """The IP addresses of a stopped node can be given to something else, so that it starts with new ones."""
+
+    missing = (
+        "the nodes of the {driver} driver have no addresses that could change; use --driver docker or compose"
+    )
+
+    @abc.abstractmethod
+    def obstacle(self, name: str) -> str:
+        """Say why a node cannot get new addresses; empty if it can."""
+
+    @abc.abstractmethod
+    def addresses(self, name: str) -> Mapping[str, str]:
+        """Return a running node's address in each of its networks."""
+
+    @abc.abstractmethod
+    def occupy(self, addresses: Mapping[str, str]) -> None:
+        """Take these free addresses until the end of the run. Connections to them are refused."""
+
+
 class Relays(Capability):
     """The connections to a node can run through a proxy that sees their requests. `interception` controls it."""
 

@@ -1,16 +1,21 @@
 """Reaches the proxy in front of a node: the link proxy of the process driver, or the relay in a container's agent.
 
-A container's relay is started on first use, and then stays until the lab closes or the node restarts: ending it would
-break the connections that run through it.
+A container's relay stays until the lab closes, because ending it would break the connections that run through it. When
+its node restarts, a new one begins with the node, so that no connection bypasses it.
 """
 
 from __future__ import annotations
 
+import functools
+import io
 import json
 import threading
-from collections.abc import Iterable
-from contextlib import suppress
+import zipfile
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from importlib.util import find_spec
 from ipaddress import ip_address
+from pathlib import Path
 from typing import Any
 
 from laila.common.concurrency import in_parallel
@@ -19,9 +24,24 @@ from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import ALIVE, Driver, record, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, Links, Packets, Relays, Unsupported
 from laila.lab.remote.fault_agent import PROBE_PORTS
+from laila.lab.remote.protocols import LIBRARIES
 
 FACT = "intercepted"
 """The key of the nodes that have had a relay, in the record of a run."""
+
+
+@functools.cache
+def relay_archive() -> bytes:
+    """Return the relay and its libraries as a zip file, for an agent that runs where laila is not installed."""
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as archive:
+        for name in ("laila.lab.remote", *LIBRARIES):
+            if (spec := find_spec(name)) is None or spec.origin is None:
+                raise LabError(f"the package {name} is missing; install 'laila-kit[lab]'")
+            package = Path(spec.origin).parent
+            for file in package.rglob("*.py"):
+                archive.writestr(str(file.relative_to(package.parent)), file.read_bytes())
+    return buffer.getvalue()
 
 
 class Interception:
@@ -30,7 +50,26 @@ class Interception:
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
         self._agents: dict[str, AgentClient] = {}
+        self._known: dict[str, dict[str, str]] = {}
+        """For each node that has a proxy, the names of addresses that it was last told."""
+        self._wanted: set[str] = set(driver.topology.names if driver.topology.relayed else ())
+        self._recorded: list[dict[str, Any]] | None = None
+        """During a recording, the calls that were seen by relays which have been replaced since."""
+        self.unreported = 0
+        """The connections that were reset before a trial. The next request fault reports them."""
         self._lock = threading.Lock()
+        driver.start_hooks.append(self._around_start)
+
+    @contextmanager
+    def _around_start(self) -> Iterator[None]:
+        yield
+        if self._wanted and not unsupported_reason(self._driver, Relays):
+            with suppress(LabError):  # the node has exited at once; whoever needs the relay begins it again
+                self.begin(self._wanted.copy())
+
+    @property
+    def in_use(self) -> bool:
+        return bool(self._wanted)
 
     @property
     def _has_link_proxy(self) -> bool:
@@ -41,12 +80,15 @@ class Interception:
 
         Returns the number of connections that had to be reset because they were already open.
         """
-        driver = self._driver
-        if self._has_link_proxy:
-            for node in nodes:
-                driver.require(Links).route_test(driver.topology.test_name, node)
-            return 0
+        driver, nodes = self._driver, list(nodes)
         with self._lock:
+            self._wanted.update(nodes)
+            if self._has_link_proxy:
+                for node in set(nodes) - self._known.keys():
+                    driver.require(Links).route_test(driver.topology.test_name, node)
+                    self._configure(node)
+                    self._known[node] = {}
+                return 0
             packets = driver.require(Packets)
             names: dict[str, str] = {}
             for name in driver.topology.names:
@@ -59,9 +101,16 @@ class Interception:
 
     def _intercept(self, node: str, packets: Packets, names: dict[str, str]) -> int:
         if node in self._agents and self._agents[node].stale:
+            if self._recorded is not None:
+                self._recorded += self._samples(node)
             self._agents.pop(node).close(1.0)
         if node not in self._agents:
             self._agents[node] = AgentClient(self._driver.require(Agents).open(node), node)
+            self._known.pop(node, None)
+            self._configure(node)
+        loopback = self._driver.require(Relays).loopback
+        if self._known.get(node) == names and not loopback:
+            return 0
         test, interfaces = self._driver.topology.test_name, packets.interfaces(node)
         of_test = {str(one.gateway) for one in interfaces}
         with suppress(Unsupported):  # the test is beyond the gateway
@@ -73,10 +122,37 @@ class Interception:
             names=dict.fromkeys(of_test, test) | names,
             subnets=[str(one.address.network) for one in interfaces],
             outside=test,
-            loopback=self._driver.require(Relays).loopback,
+            loopback=loopback,
             probe_ports=[PROBE_PORTS[0], PROBE_PORTS[-1]],
         )
+        self._known[node] = names
         return int(answer["reset"])
+
+    def _configure(self, node: str) -> None:
+        if identity := self._driver.topology.tls.get(node):
+            self.call(node, "identity", pem=identity.read())
+        if self._recorded is not None:
+            self.call(node, "record")
+
+    @contextmanager
+    def recording(self) -> Iterator[list[dict[str, Any]]]:
+        """Record the calls to all nodes that have a proxy. The list has them after the block."""
+        recorded = self._recorded = []
+        try:
+            for node in self._known.copy():
+                with suppress(LabError):  # it is down, and its next relay records
+                    self.call(node, "record")
+            yield recorded
+        finally:
+            self._recorded = None
+        for node in self._known.copy():
+            recorded += self._samples(node)
+
+    def _samples(self, node: str) -> list[dict[str, Any]]:
+        try:
+            return [one | {"target": node} for one in self.call(node, "samples").get("samples", ())]
+        except LabError:  # the agent has ended with its node
+            return []
 
     def call(self, node: str, command: str, **arguments: Any) -> dict[str, Any]:
         """Run a command of `remote.exchanges.RequestRules` at a node's proxy. Does nothing if it has none."""
@@ -88,5 +164,6 @@ class Interception:
 
     def close(self) -> None:
         """Stop the relays, which closes the connections that run through them."""
+        self._wanted.clear()
         agents, self._agents = self._agents, {}
         in_parallel(lambda node: agents[node].close(), agents)

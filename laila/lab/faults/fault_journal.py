@@ -27,7 +27,7 @@ from laila.lab.run_registry import Run
 _DIRECTORY = "faults"
 _ORPHAN_GRACE = 60.0
 """Seconds past its end time after which a fault counts as orphaned."""
-KEEP_DOWN = ("kill", "power-loss", "oom")
+KEEP_DOWN = ("kill", "new-address", "power-loss", "oom")
 """The kinds of faults whose nodes stay down until they are healed."""
 KEEP_UNREADY = (*KEEP_DOWN, "pause", "pids", "nofile")
 """The kinds of faults under which a restarted node does not become ready. Their healing waits for their nodes."""

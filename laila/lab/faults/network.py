@@ -26,6 +26,7 @@ from laila.common.concurrency import in_parallel
 from laila.common.host_port import split_address
 from laila.errors import LabError
 from laila.lab.client_connection import AgentClient
+from laila.lab.drivers import interception
 from laila.lab.drivers.base import LOOPBACK, Driver, unsupported_reason
 from laila.lab.drivers.capabilities import (
     CONNECTED,
@@ -119,7 +120,8 @@ class PacketControl:
         self._routes.update(routes)
 
         def change(node: str) -> None:
-            rules = self._rules_with_nodes(node, routes, effect, addresses)
+            rules = self._rules_behind_relay(node, routes, effect, addresses)
+            rules += self._rules_with_nodes(node, routes, effect, addresses)
             rules += self._rules_with_test(node, routes, effect, addresses)  # last, for their exemptions
             agent, installed = self._rules.get(node, (None, []))
             if rules == (installed if agent is agents[node] else []):
@@ -134,6 +136,17 @@ class PacketControl:
             self._replaced.append(self._counters.pop(node, Counter()))
 
         in_parallel(change, nodes)
+
+    def _rules_behind_relay(
+        self, node: str, routes: Sequence[Route], effect: Effect, addresses: Mapping[str, Addresses]
+    ) -> list[str]:
+        drops_all = effect.rule == Effect({}).rule and not (effect.tcp_flags or effect.once)
+        if not drops_all or node not in self._context.driver.run.facts.get(interception.FACT, ()):
+            return []
+        ips = {name: one.ips for name, one in addresses.items()}
+        if any({node, self._test} == set(route) for route in routes):
+            ips[self._test] = self._packets.test_ips(node)
+        return packet_rules.behind_relay(node, routes, ips)
 
     def _rules_with_nodes(
         self, node: str, routes: Sequence[Route], effect: Effect, addresses: Mapping[str, Addresses]

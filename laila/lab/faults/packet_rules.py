@@ -110,6 +110,22 @@ def at_node(
     return found
 
 
+def behind_relay(node: str, routes: Sequence[Route], addresses: Mapping[str, Sequence[str]]) -> list[str]:
+    """Return the rules that cut these routes between a node and its own relay too.
+
+    Otherwise the relay would acknowledge the node's data and its keepalive probes for a client that is cut off.
+    """
+    return [
+        f"-d {own} -i lo -p tcp -m conntrack --ctrepldst {ip} --ctdir {direction} -j DROP"
+        for source, target in routes
+        for peer, direction in ((source, "ORIGINAL"), (target, "REPLY"))
+        if node in (source, target) and peer != node
+        for own in addresses[node]
+        for ip in addresses[peer]
+        if (":" in own) == (":" in ip)
+    ]
+
+
 def service_exemptions(
     node: str, routes: Sequence[Route], ends: Collection[str], addresses: Mapping[str, Addresses]
 ) -> list[str]:

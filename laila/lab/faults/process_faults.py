@@ -10,11 +10,11 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, ClassVar
 
 from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Driver, NodeState, require_state
-from laila.lab.drivers.capabilities import Killing, Pausing
+from laila.lab.drivers.capabilities import AddressChanges, Capability, Killing, Pausing
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import (
     Fault,
@@ -28,6 +28,7 @@ from laila.lab.faults.base import (
 from laila.lab.faults.probes import KILLED, PeerProbe, exit_message, incarnation
 from laila.lab.faults.schedule import FaultSpec
 
+IGNORED = "did not exit within"
 _FULL_SPEED_SECONDS = 0.05
 """Seconds for which clients work without pauses before a node dies. It is longer than their usual pauses."""
 
@@ -125,7 +126,7 @@ def restart_exited(driver: Driver, facts: Mapping[str, Any], kind: str) -> None:
 class Kill(NodeFault, kind="kill"):
     """Nodes are killed with SIGKILL; healing restarts them."""
 
-    capability = Killing
+    capability: ClassVar[type[Capability]] = Killing
     kills_clients = abrupt = may_stop_nodes = True
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
@@ -155,6 +156,38 @@ class Kill(NodeFault, kind="kill"):
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
         restart_exited(driver, facts, cls.kind)
+
+
+class NewAddress(Kill, kind="new-address"):
+    """Nodes are killed, and something else takes their IP addresses; healing restarts them with new ones."""
+
+    capability = AddressChanges
+
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
+        self._before: dict[str, Mapping[str, str]] = {}
+
+    def _snapshot(self, name: str) -> None:
+        super()._snapshot(name)
+        changes = self.driver.require(AddressChanges)
+        if reason := changes.obstacle(name):
+            raise FaultHadNoEffect(f"{self.spec}: {name} cannot move: {reason}")
+        self._before[name] = changes.addresses(name)
+
+    def _inject_all(self) -> None:
+        super()._inject_all()
+        for name in self.nodes:
+            self.driver.require(AddressChanges).occupy(self._before[name])
+
+    def _prove_node_healed(self, name: str) -> str:
+        proof = super()._prove_node_healed(name)
+        before, now = (
+            set(self._before[name].values()),
+            set(self.driver.require(AddressChanges).addresses(name).values()),
+        )
+        if before & now:
+            raise FaultHadNoEffect(f"{self.spec}: {name} still has the address {min(before & now)}")
+        return f"{proof}; it has moved from {', '.join(sorted(before))} to {', '.join(sorted(now))}"
 
 
 class Pause(NodeFault, kind="pause"):
@@ -243,7 +276,7 @@ class Restart(NodeFault, kind="restart"):
             raise FaultHadNoEffect(f"{self.spec}: {name} was not restarted")
         if (code := self._codes[name]) in KILLED:
             raise FaultHadNoEffect(
-                f"{self.spec}: {name} did not exit within {self.grace:g} s and was killed; give it more "
+                f"{self.spec}: {name} {IGNORED} {self.grace:g} s and was killed; give it more "
                 f"time with restart:grace=SECONDS, or use kill"
             )
         was, now = self._processes.previous[name], incarnation(self.driver, name)

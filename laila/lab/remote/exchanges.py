@@ -1,9 +1,6 @@
-"""Splits the bytes of relayed connections into requests and replies, and applies the rules that are aimed at them.
+"""Follows the calls on relayed connections, and applies the rules that are aimed at them.
 
-No protocol is parsed. A request is what the side that dialed sends until the other side answers, or until it pauses.
-The answer is the reply. Only a TLS handshake is recognized, so that it does not count as the user's traffic.
-
-Like `relay`, this module is sent to fault agents, so it uses only the standard library and relative imports.
+`protocols` finds the calls. Like `relay`, this module is sent to fault agents, so it uses only relative imports.
 """
 
 from __future__ import annotations
@@ -14,63 +11,32 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from .interference import INTERFERENCES, REPLY, REQUEST, Action, Interference
+from . import protocols
+from .interference import INTERFERENCES, Action, Interference
+from .protocols.base import REPLY, REQUEST, Call, Reader, UnreadableError, is_named
+from .protocols.raw import Raw
+from .recording import Recording
 from .relay import Connection, End
+from .tls import TlsBridge, TlsHandshake
 
 _KUBELET_PROBE = b"\r\nUser-Agent: kube-probe/"
 PORT_PROBE = b"GET / HTTP/1.0\r\nUser-Agent: laila-lab\r\n\r\n"
 """What `faults.probes.connect_probe` sends. It is not the user's traffic."""
-REQUEST_GAP = 0.2
-"""Seconds of silence that end a request without a reply. Nagle's algorithm pauses for 0.04 s within one."""
 _MATCH_WINDOW = 4096
 """How many earlier bytes of a request a pattern can span."""
-_SAMPLE_BYTES, _MAX_SAMPLES = 160, 400
-"""How much of each request is recorded, and how many requests of each link."""
 _TICKET_WAIT, _TICKET_GAP = 0.1, 0.02
 """Seconds to wait for the first session ticket of a TLS 1.3 server, and then for the others."""
 
 
-class TlsHandshake:
-    """Finds the end of the client's side of a TLS handshake from the record headers (RFC 5246, 6.2; RFC 8446, 5)."""
+@dataclass
+class _Request:
+    """The state of a call's request while it arrives."""
 
-    CHANGE_CIPHER_SPEC, HANDSHAKE, ENCRYPTED = 20, 22, 23
-    FINISHED_SIZES = (53, 69)
-    """The sizes of a TLS 1.3 record that holds only a Finished message, with SHA-256 and with SHA-384."""
-
-    def __init__(self) -> None:
-        self.done = self.expects_tickets = False
-        self._previous = self._left = 0
-        self._header = b""
-        self._in_last_record = False
-
-    @classmethod
-    def begins(cls, data: bytes) -> bool:
-        """Whether the data starts with a ClientHello."""
-        return data[:2] == b"\x16\x03" and data[5:7] == b"\x01\x00"
-
-    def consume(self, data: bytes) -> int:
-        """Return how many of these bytes belong to the handshake."""
-        at = 0
-        while at < len(data) and not self.done:
-            if self._left:
-                taken = min(self._left, len(data) - at)
-                self._left, at = self._left - taken, at + taken
-                # A client with a certificate sends several encrypted records, all at once.
-                ends_flight = self.expects_tickets and at == len(data)
-                self.done = not self._left and (self._in_last_record or ends_flight)
-            else:
-                self._header, at = self._header + data[at : at + 1], at + 1
-                if len(self._header) == 5:
-                    self._begin_record()
-        return at
-
-    def _begin_record(self) -> None:
-        kind, self._left, self._header = self._header[0], int.from_bytes(self._header[3:], "big"), b""
-        if kind == self.ENCRYPTED:
-            self.expects_tickets, self._in_last_record = True, self._left in self.FINISHED_SIZES
-        elif (self._previous, kind) == (self.CHANGE_CIPHER_SPEC, self.HANDSHAKE):
-            self._in_last_record = self._left <= 96  # TLS 1.2's Finished, not a second ClientHello
-        self._previous = kind
+    position: int
+    window: bytes
+    """Its latest bytes, in lower case."""
+    size: int = 0
+    matched: set[RequestRule] = field(default_factory=set)
 
 
 @dataclass(eq=False)
@@ -81,6 +47,8 @@ class RequestRule:
     target: str
     sources: Sequence[str] = ()
     port: int = 0
+    call: str = ""
+    after: str = ""
     fragments: Sequence[bytes] = ()
     """Lower-case strings that a request must contain in this order."""
     position: int = 0
@@ -100,12 +68,14 @@ class RequestRule:
         on_link = exchanges.target == self.target and (not self.sources or exchanges.source() in self.sources)
         return on_link and self.port in (0, exchanges.port)
 
-    def matches(self, exchanges: Exchanges, text: bytes) -> bool:
-        if self.position not in (0, exchanges.position) or self.size not in (0, exchanges.size):
+    def matches(self, call: Call, request: _Request) -> bool:
+        if self.position not in (0, request.position) or self.size not in (0, request.size):
+            return False
+        if not (is_named(call.name, self.call or "*") and is_named(call.context, self.after or "*")):
             return False
         at = 0
         for fragment in self.fragments:
-            if (at := text.find(fragment, at)) < 0:
+            if (at := request.window.find(fragment, at)) < 0:
                 return False
             at += len(fragment)
         return True
@@ -133,8 +103,9 @@ class RequestRules:
 
     def __init__(self) -> None:
         self.rules: dict[str, RequestRule] = {}
-        self.samples: dict[str, dict[tuple[str, int], list[dict[str, Any]]]] = {}
-        """For each target whose requests are being recorded, those requests by source and port."""
+        self.recordings: dict[str, Recording] = {}
+        self.identities: dict[str, str] = {}
+        """For each target whose TLS is read, its certificate and key."""
 
     def execute(self, command: str, **arguments: Any) -> dict[str, Any]:
         return getattr(self, f"op_{command}")(**arguments) or {}
@@ -155,142 +126,171 @@ class RequestRules:
             for interference in self.rules.pop(rule).active.copy():
                 interference.end()
 
+    def op_identity(self, target: str, pem: str) -> None:
+        self.identities[target] = pem
+
     def op_record(self, target: str) -> None:
-        self.samples[target] = {}
+        self.recordings[target] = Recording()
 
     def op_samples(self, target: str) -> dict[str, Any]:
-        """Stop recording, and return the requests."""
-        return {"samples": [one for link in self.samples.pop(target, {}).values() for one in link]}
+        """Stop recording, and return the calls."""
+        return {"samples": self.recordings.pop(target, Recording()).samples}
 
 
 class Exchanges:
-    """The requests and replies of one connection, from `source()` to a port of `target`. It installs itself."""
+    """The calls of one connection, from `source()` to a port of `target`. It installs itself.
+
+    Bytes pass through TLS, a reader, and an interference, each if there is one.
+    """
 
     def __init__(
         self, rules: RequestRules, connection: Connection, source: Callable[[], str], target: str, port: int
     ) -> None:
         self.source, self.target, self.port = source, target, port
-        self.position = self.size = 0
-        """The number of the current request in the connection, and its bytes so far."""
         self._rules, self._connection = rules, connection
-        self._client, self._server = connection.ends
-        self._request_open_until = 0.0
-        self._window = b""
-        self._matched: set[RequestRule] = set()
-        self._sample: dict[str, Any] = {}
+        self._ends = dict(zip((REQUEST, REPLY), connection.ends, strict=True))
+        self._finished: set[str] = set()
+        self._bridge: TlsBridge | None = None
+        self._opaque: _OpaqueTls | None = None
+        self._reader: Reader | None = None
+        self._requests: dict[Call, _Request] = {}
+        self._position = 0
         self._interference: Interference | None = None
-        self._tls: TlsHandshake | None = None
-        self._ticket_timer: asyncio.TimerHandle | None = None
-        self._postponed: list[bytes | None] = []
         connection.receive, connection.on_close = self._receive, self._closed
 
+    # -- bytes that arrive
+
     def _receive(self, end: End, data: bytes | None) -> None:
-        if end is self._server:
-            self._from_server(data)
-        elif self._ticket_timer is not None:
-            self._postponed.append(data)
+        side = REQUEST if end is self._ends[REQUEST] else REPLY
+        if side == REQUEST and data and self._may_begin_tls() and TlsHandshake.begins(data):
+            self._begin_tls()
+        if tls := self._bridge or self._opaque:
+            tls.receive(side, data)
         else:
-            self._from_client(data)
+            self._read(side, data)
 
-    def _from_server(self, data: bytes | None) -> None:
-        if data:
-            self._request_open_until, self._sample["answered"] = 0.0, True
-            if self._ticket_timer is not None and self._ticket_timer.when() > time.monotonic() + _TICKET_GAP:
-                self._wait_for_tickets(_TICKET_GAP)
-        self._forward(REPLY, data)
+    def _may_begin_tls(self) -> bool:
+        reader = self._reader
+        is_between = reader is None or (isinstance(reader, Raw) and reader.between_requests)
+        return is_between and not (self._bridge or self._opaque)
 
-    def _from_client(self, data: bytes | None) -> None:
-        if (
-            data
-            and self._tls is None
-            and time.monotonic() > self._request_open_until
-            and TlsHandshake.begins(data)
-        ):
-            self._tls, self.position = TlsHandshake(), 0
-        if data and self._tls is not None and not self._tls.done:
-            self._handshake(self._tls, data)
-            return
-        if data and data != PORT_PROBE and _KUBELET_PROBE not in data[:512]:
-            self._request(data)
-        self._forward(REQUEST, data)
+    def _begin_tls(self) -> None:
+        self._position, self._reader = 0, None
+        if identity := self._rules.identities.get(self.target):
+            self._bridge = TlsBridge(identity, self._read, self._transmit)
+        else:
+            self._reader = Raw(self, encrypted=True)
+            self._opaque = _OpaqueTls(self._read, self._transmit, self._is_watched)
 
-    def _forward(self, side: str, data: bytes | None) -> None:
+    def _is_watched(self) -> bool:
+        return bool(self._covering_rules())
+
+    def _read(self, side: str, data: bytes | None) -> None:
+        if data and side == REQUEST and self._reader is None:
+            is_probe = data == PORT_PROBE or _KUBELET_PROBE in data[:512]
+            if not (is_probe or protocols.is_preamble(data)):
+                self._reader = protocols.reader_for(data, self)
+        if (reader := self._reader) is None:
+            self.forward(side, data, None)
+        elif not data:
+            self._flush(reader, side)
+            self.forward(side, data, None)
+        else:
+            try:
+                reader.feed(side, data)
+            except UnreadableError:
+                self._reader = Raw(self)
+                for one in (REPLY, REQUEST):
+                    self._flush(reader, one)
+                for call in self._requests.copy():
+                    call.done = True
+                    self.ended(call)
+
+    def _flush(self, reader: Reader, side: str) -> None:
+        if data := bytes(reader.unread[side]):
+            reader.unread[side].clear()
+            self.forward(side, data, None)
+
+    # -- the reader's observer
+
+    def began(self, call: Call) -> None:
+        self._position += 1
+        self._requests[call] = _Request(self._position, call.text.lower() if call.name else b"")
+        if self._interference is not None and self._interference.call.done:
+            self._interference.next_request()
+        rules = self._covering_rules()
+        for rule in rules:
+            rule.seen += 1
+            rule.encrypted += self._opaque is not None
+        if recording := self._rules.recordings.get(self.target):
+            recording.began(
+                call,
+                self.source(),
+                self.port,
+                is_selected=any(is_named(call.name, one.call or "*") and one.wants_more("") for one in rules),
+                position=self._position,
+                connection=id(self),
+                encrypted=self._opaque is not None,
+            )
+        if call.name:
+            self._match(call)
+
+    def forward(self, side: str, data: bytes | None, call: Call | None) -> None:
+        if data and call is not None:
+            if recording := self._rules.recordings.get(self.target):
+                recording.forwarded(call, side, data)
+            if side == REQUEST and (request := self._requests.get(call)):
+                request.size += len(data)
+                if self._opaque is None and self._rules.rules:
+                    request.window = request.window[-_MATCH_WINDOW:] + data.lower()
+                self._match(call)
         if self._interference is not None:
-            self._interference.receive(side, data)
+            self._interference.receive(side, data, call)
         else:
-            (self._client if side == REQUEST else self._server).enqueue(data)
+            self._send(side, data)
+
+    def ended(self, call: Call) -> None:
+        self._requests.pop(call, None)
+        if self._interference is not None and self._interference.call is call:
+            self._interference.call_ended()
+        if recording := self._rules.recordings.get(self.target):
+            recording.ended(call)
+
+    # -- bytes that leave
+
+    def _send(self, side: str, data: bytes | None) -> None:
+        (self._bridge.send if self._bridge else self._transmit)(side, data)
+
+    def _transmit(self, side: str, data: bytes | None) -> None:
+        """A reader or TLS may have ended a direction before its sender does."""
+        if data is None or side not in self._finished:
+            self._ends[side].enqueue(data)
+        if not data:
+            self._finished.add(side)
 
     def _closed(self) -> None:
         if self._interference is not None:
             self._interference.end()
 
-    # -- TLS
+    # -- rules
 
-    def _handshake(self, tls: TlsHandshake, data: bytes) -> None:
-        length = tls.consume(data)
-        self._client.enqueue(data[:length])
-        watched = self.target in self._rules.samples or any(
-            one.covers(self) for one in self._rules.rules.values()
-        )
-        if tls.done and tls.expects_tickets and watched:
-            self._wait_for_tickets(_TICKET_WAIT)
-        if data[length:]:
-            self._receive(self._client, data[length:])
+    def _covering_rules(self) -> list[RequestRule]:
+        return [rule for rule in self._rules.rules.values() if rule.covers(self)]
 
-    def _wait_for_tickets(self, seconds: float) -> None:
-        """Postpone the first request, because the session tickets that cross it would look like its reply."""
-        if self._ticket_timer is not None:
-            self._ticket_timer.cancel()
-        self._ticket_timer = self._connection.loop.call_later(seconds, self._resume)
+    def _match(self, call: Call) -> None:
+        request = self._requests[call]
+        for rule in () if self._connection.closed else self._covering_rules():
+            if rule not in request.matched and rule.matches(call, request):
+                request.matched.add(rule)
+                rule.matched += 1
+                self._select(rule, call, request)
 
-    def _resume(self) -> None:
-        postponed, self._postponed, self._ticket_timer = self._postponed, [], None
-        for data in postponed:
-            self._from_client(data)
-
-    # -- requests
-
-    def _request(self, data: bytes) -> None:
-        now = time.monotonic()
-        rules = [rule for rule in self._rules.rules.values() if rule.covers(self)]
-        if now > self._request_open_until:
-            self._begin_request(rules, data)
-        self._request_open_until = now + REQUEST_GAP
-        self._sample["size"] = self.size = self.size + len(data)
-        if rules and not self._connection.closed:
-            text = b"" if self._tls else self._window + data.lower()
-            self._window = text[-_MATCH_WINDOW:]
-            for rule in rules:
-                if rule not in self._matched and rule.matches(self, text):
-                    self._select(rule)
-
-    def _begin_request(self, rules: Sequence[RequestRule], data: bytes) -> None:
-        self.position += 1
-        self.size, self._window, self._sample = 0, b"", {}
-        self._matched.clear()
-        if self._interference is not None:
-            self._interference.next_request()
-        for rule in rules:
-            rule.seen += 1
-            rule.encrypted += self._tls is not None
-        if (links := self._rules.samples.get(self.target)) is not None:
-            samples = links.setdefault((self.source(), self.port), [])
-            if len(samples) < _MAX_SAMPLES:
-                head = "" if self._tls else data[:_SAMPLE_BYTES].decode("latin-1")
-                self._sample = {
-                    "source": self.source(),
-                    "port": self.port,
-                    "position": self.position,
-                    "head": head,
-                }
-                samples.append(self._sample)
-
-    def _select(self, rule: RequestRule) -> None:
-        """Interfere with the current request. It may never get a reply, so others remain eligible."""
-        self._matched.add(rule)
-        rule.matched += 1
-        source = self.source()
+    def _select(self, rule: RequestRule, call: Call, request: _Request) -> None:
+        """Interfere with a call. It may never get a reply, so others remain eligible."""
+        source, kind = self.source(), INTERFERENCES[rule.action.name]
         if rule.matched < rule.nth or not rule.wants_more(source) or self._interference is not None:
+            return
+        if not kind.is_possible(rule.action, call, has_begun=request.size > 0):
             return
 
         def claim() -> bool:
@@ -298,14 +298,65 @@ class Exchanges:
                 return False
             rule.hits[source] = rule.hits.get(source, 0) + 1
             rule.first = rule.first or interference
+            if recording := self._rules.recordings.get(self.target):
+                recording.hit(call, f"{rule.action.name} {rule.action.side}")
             return True
 
         def ended() -> None:
             rule.active.discard(interference)
             self._interference = None
 
-        link = f"{'TLS ' if self._tls else ''}connection from {source} to port {self.port} of {self.target}"
-        subject = f"request {self.position} ({self.size} bytes) of a {link}"
-        interference = INTERFERENCES[rule.action.name](rule.action, self._connection, subject, claim, ended)
-        self._interference = interference
+        if call.name:
+            subject = f"{call.name} from {source} to {self.target}"
+        else:
+            link = f"{'TLS ' if self._opaque else ''}connection from {source} to port {self.port} of {self.target}"
+            subject = f"request {request.position} ({request.size} bytes) of a {link}"
+        interference = self._interference = kind(
+            rule.action, self._connection, call, subject, self._send, claim, ended
+        )
         rule.active.add(interference)
+        interference.selected()
+
+
+class _OpaqueTls:
+    """Keeps the handshake of a connection that is not decrypted from counting as a request."""
+
+    def __init__(
+        self,
+        read: Callable[[str, bytes | None], None],
+        transmit: Callable[[str, bytes | None], None],
+        is_watched: Callable[[], bool],
+    ) -> None:
+        self._read, self._transmit, self._is_watched = read, transmit, is_watched
+        self._handshake = TlsHandshake()
+        self._ticket_timer: asyncio.TimerHandle | None = None
+        self._postponed: list[bytes | None] = []
+
+    def receive(self, side: str, data: bytes | None) -> None:
+        timer, handshake = self._ticket_timer, self._handshake
+        if side == REPLY:
+            if data and timer is not None and timer.when() > time.monotonic() + _TICKET_GAP:
+                self._wait_for_tickets(_TICKET_GAP)
+            self._read(side, data)
+        elif timer is not None:
+            self._postponed.append(data)
+        elif data and not handshake.done:
+            length = handshake.consume(data)
+            self._transmit(side, data[:length])
+            if handshake.done and handshake.expects_tickets and self._is_watched():
+                self._wait_for_tickets(_TICKET_WAIT)
+            if data[length:]:
+                self.receive(side, data[length:])
+        else:
+            self._read(side, data)
+
+    def _wait_for_tickets(self, seconds: float) -> None:
+        """Postpone the first request, because the session tickets that cross it would look like its reply."""
+        if self._ticket_timer is not None:
+            self._ticket_timer.cancel()
+        self._ticket_timer = asyncio.get_running_loop().call_later(seconds, self._resume)
+
+    def _resume(self) -> None:
+        postponed, self._postponed, self._ticket_timer = self._postponed, [], None
+        for data in postponed:
+            self._read(REQUEST, data)

@@ -9,7 +9,7 @@ The agent undoes all faults when its input ends, on SIGTERM, and when its lease 
 kernel have the fault's name, LAILA-<id>, so another agent can clear what a killed agent left. A child process holds
 delayed packets; if it dies, they pass.
 
-Only the operation `relay` needs more files: RELAY_MODULES, next to this one, and Python 3.10.
+Only the operation `relay` needs more: Python 3.11, and the rest of this package or RELAY_ARCHIVE next to this file.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ SYSTEM_PATHS = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 CLONE_NEWNS, CLONE_NEWNET = 0x00020000, 0x40000000
 EXEMPT = "-j RETURN"
 HOLD = "-j NFQUEUE"
-RELAY_MODULES = ("interceptor", "exchanges", "interference", "relay")
+RELAY_ARCHIVE = "relay.zip"
 PROBE_PORTS = range(64900, 64964)
 """The ports of sinks, by which rules distinguish any agent's probes from the system's packets. They are above Linux's
 ephemeral range (32768 to 60999 by default)."""
@@ -138,9 +138,12 @@ def child(*args: Any) -> list[str]:
 
 
 def import_sibling(name: str) -> Any:
-    """Import a module from the directory of this script, as part of a package so that its relative imports work."""
+    """Import a module of the relay, as part of a package so that its relative imports work."""
     package = sys.modules.setdefault("laila_remote", types.ModuleType("laila_remote"))
-    package.__path__ = [str(Path(__file__).parent)]
+    archive = Path(__file__).with_name(RELAY_ARCHIVE)
+    if archive.exists():
+        sys.path.insert(0, str(archive))
+    package.__path__ = [str(archive / "remote" if archive.exists() else archive.parent)]
     return importlib.import_module(f"laila_remote.{name}")
 
 

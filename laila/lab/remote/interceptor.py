@@ -2,7 +2,8 @@
 
 The kernel redirects each connection to a listener of the agent, which dials the original address. Source NAT gives that
 second connection the client's address, because servers authenticate clients and find their replicas by it. So neither
-side needs any configuration, and connections through published ports are included.
+side needs any configuration, and connections through published ports are included. The kernel redirects only
+what a socket listens for, so a closed port still refuses connections.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import ipaddress
+import itertools
 import os
 import resource
 import socket
@@ -51,7 +53,8 @@ class Interceptor:
         self._target = self._outside = ""
         self._names: Mapping[str, str] = {}
         self._subnets: list[Any] = []
-        self._redirected: set[tuple[str, int]] = set()
+        self._addresses: set[str] = set()
+        self._loopback_ports: set[int] = set()
         self._marks: dict[str, int] = {}
         self._rejected: list[str] = []
         self._connections: set[Connection] = set()
@@ -84,35 +87,39 @@ class Interceptor:
         probe_ports: Sequence[int],
         loopback: bool = False,
     ) -> dict[str, Any]:
-        """Redirect every port that is listening now. Returns how many connections that has reset.
+        """Redirect all connections to the node's addresses. Returns how many connections that has reset.
 
         `names` maps addresses to nodes. Any other address beyond `subnets` has the name `outside`. Connections
         from and to the range `probe_ports` are the lab's own, and are left alone. With `loopback`, local
-        connections to these ports are redirected too: that is how forwarded ports arrive in a pod.
+        connections to the ports that listen now are redirected too: that is how forwarded ports arrive in a pod.
         """
         self._target, self._names, self._outside = target, names, outside
         self._subnets = [ipaddress.ip_network(one) for one in subnets]
         own_port, (low, high) = self._listener.getsockname()[1], probe_ports
-        listening = {
-            (address, port)
-            for bound, port, _, _ in self._sockets(True)
-            for address, name in names.items()
-            if name == target and _accepts(bound, address) and port != own_port and not low <= port <= high
-        }
-        if loopback:
-            listening |= {(_LOOPBACK, port) for _, port in listening}
-        if not (added := listening - self._redirected):
+        addresses = {address for address, name in names.items() if name == target} - self._addresses
+        if not (addresses or loopback):
             return {"reset": 0}
-        self._add_sources(list(names))
-        rules = [
-            f"-d {address} -p tcp ! --sport {low}:{high} --dport {port} --syn -j REDIRECT --to-ports {own_port}"
-            for address, port in sorted(self._redirected | added)
-        ]
-        self._install(REDIRECT, "nat", ["PREROUTING"], rules)
-        if loopback:  # the relay's own connections have a mark
-            local = [one.replace(" -j ", " -m mark --mark 0 -j ") for one in rules if f" {_LOOPBACK} " in one]
-            self._install(REDIRECT_LOOPBACK, "nat", ["OUTPUT"], local)
-        self._redirected |= added
+        ports = {one[1] for one in self._sockets(True) if one[1] != own_port and not low <= one[1] <= high}
+        loopback_ports = ports - self._loopback_ports if loopback else set()
+        self._addresses, self._loopback_ports = (
+            self._addresses | addresses,
+            self._loopback_ports | loopback_ports,
+        )
+        not_a_probe, redirect = f"-m multiport ! --ports {low}:{high}", f"-j REDIRECT --to-ports {own_port}"
+        if addresses:
+            self._add_sources(list(names))
+            rules = [
+                f"-d {one} -p tcp --syn {not_a_probe} -m socket --nowildcard {redirect}"
+                for one in sorted(self._addresses)
+            ]
+            self._install(REDIRECT, "nat", ["PREROUTING"], rules)
+        if loopback_ports:  # the relay's own connections have a mark
+            rules = [
+                f"-d {_LOOPBACK} -p tcp --syn --dport {port} {not_a_probe} -m mark --mark 0 {redirect}"
+                for port in sorted(self._loopback_ports)
+            ]
+            self._install(REDIRECT_LOOPBACK, "nat", ["OUTPUT"], rules)
+        added = {*itertools.product(addresses, ports), *itertools.product([_LOOPBACK], loopback_ports)}
         older = [
             one for one in self._sockets(False) if tuple(one[:2]) in added and names.get(one[2]) != target
         ]
@@ -158,7 +165,7 @@ class Interceptor:
             return
         peer = peer.removeprefix("::ffff:")
         destination = _original_destination(client, ipv6=":" in peer)
-        if destination not in self._redirected:  # somebody has dialed the relay itself
+        if destination[1] in (0, self._listener.getsockname()[1]):  # somebody has dialed the relay itself
             client.close()
             return
         self._add_sources([peer])
@@ -168,11 +175,6 @@ class Interceptor:
         self._connections.add(connection)
         Exchanges(self._rules, connection, lambda: self._name_of(peer), self._target, destination[1])
         connection.pump()
-
-
-def _accepts(bound: str, address: str) -> bool:
-    """Whether a socket that listens on `bound` may accept connections to `address`."""
-    return bound in (address, "::") or (ipaddress.ip_address(bound).is_unspecified and ":" not in address)
 
 
 def _original_destination(client: socket.socket, *, ipv6: bool) -> tuple[str, int]:

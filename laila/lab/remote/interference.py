@@ -11,11 +11,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from .protocols.base import CANCELLED, REPLY, REQUEST, Call
+
 if TYPE_CHECKING:  # faults import this module, and short commands must not load asyncio
     from .relay import Connection
 
-REQUEST, REPLY = "request", "reply"
-GAVE_UP = "the client closed the connection after"
+GAVE_UP = "the client gave up after"
 LONGEST_WAIT = 5.0
 """Seconds after which a delay that waits for the client to give up ends anyway."""
 _RETRY_HEAD_START = 0.3
@@ -34,41 +35,53 @@ class Action:
     bytes: int = 0
     deliver: bool = False
     """Whether a held message is delivered in the end."""
+    status: int = 503
+    empty: bool = True
+    """Whether a reply without data is hit too."""
 
 
 class Interference(abc.ABC):
     """Sees all data of a connection from the selected request on, until it ends.
 
-    `claim` counts a hit, and returns False if the rule needs no more. `ended` is called once.
+    `send` passes data on. `claim` counts a hit, and returns False if the rule needs no more. `ended` is called once.
     """
 
     def __init__(
         self,
         action: Action,
         connection: Connection,
+        call: Call,
         subject: str,
+        send: Callable[[str, bytes | None], None],
         claim: Callable[[], bool],
         ended: Callable[[], None],
     ) -> None:
-        self.action, self.connection, self.subject = action, connection, subject
+        self.action, self.connection, self.call, self.subject = action, connection, call, subject
         self.sender = connection.ends[action.side == REPLY]
         self.hit_at = self.ended_at = 0.0
         self.affected = 0
         """The number of bytes that the sender has sent since the hit."""
-        self._claim, self._ended = claim, ended
+        self._send, self._claim, self._ended = send, claim, ended
 
-    def receive(self, side: str, data: bytes | None) -> None:
-        if side == self.action.side and not self.hit_at and self._applies(data):
-            if self._claim():
-                self.hit_at = time.monotonic()
-                self._begin()
-            else:
-                self.end()
+    @classmethod
+    def is_possible(cls, action: Action, call: Call, *, has_begun: bool) -> bool:
+        """Whether it can act on a call, of whose request some bytes may have been forwarded."""
+        return action.side == REPLY or not call.pushed
+
+    def selected(self) -> None:  # noqa: B027  most wait for data
+        """Called once, at the beginning."""
+
+    def receive(self, side: str, data: bytes | None, call: Call | None) -> None:
+        if side == self.action.side and not self.hit_at and self._applies(data, call):
+            self._hit()
         if side == self.action.side and self.hit_at:
             self.affected += len(data or b"")
             self._forward(data)
         else:
-            self.connection.ends[side == REPLY].enqueue(data)
+            self._send(side, data)
+
+    def call_ended(self) -> None:
+        self.next_request()
 
     def next_request(self) -> None:
         """End, unless it is in the middle of its work: the next reply belongs to another request."""
@@ -95,15 +108,22 @@ class Interference(abc.ABC):
     def evidence(self) -> str:
         """Describe what it has done to the user's bytes."""
 
-    def _applies(self, data: bytes | None) -> bool:
+    def _applies(self, data: bytes | None, call: Call | None) -> bool:
         """Whether this data of the sender is what it has been waiting for."""
-        return bool(data)
+        return bool(data) and call is self.call and (self.action.empty or not call.empty)
+
+    def _hit(self) -> None:
+        if self._claim():
+            self.hit_at = time.monotonic()
+            self._begin()
+        else:
+            self.end()
 
     def _begin(self) -> None:
         self.sender.on_hold = True
 
     def _forward(self, data: bytes | None) -> None:
-        self.sender.enqueue(data)
+        self._send(self.action.side, data)
 
     def _release(self) -> None:
         self.sender.on_hold = False
@@ -146,19 +166,28 @@ class _Delay(Interference):
         super()._begin()
         self._end_after(self.action.seconds or LONGEST_WAIT)
 
-    def receive(self, side: str, data: bytes | None) -> None:
-        if side == REQUEST and not data and self.hit_at and not self._gave_up:
+    def receive(self, side: str, data: bytes | None, call: Call | None) -> None:
+        if side == REQUEST and not data:
+            self._give_up()
+        super().receive(side, data, call)
+
+    def call_ended(self) -> None:
+        if self.call.status == CANCELLED:
+            self._give_up()
+        super().call_ended()
+
+    def _give_up(self) -> None:
+        if self.hit_at and not self._gave_up:
             self._gave_up = f"; {GAVE_UP} {self.milliseconds}"
             if not self.action.seconds:
                 self._end_after(_RETRY_HEAD_START if self.action.side == REQUEST else 0.0)
-        super().receive(side, data)
 
     def evidence(self) -> str:
         return f"{self.affected} bytes of the {self.action.side} were delayed by {self.milliseconds}{self._gave_up}"
 
 
 class _SlowClose(Interference):
-    def _applies(self, data: bytes | None) -> bool:
+    def _applies(self, data: bytes | None, call: Call | None) -> bool:
         return not data
 
     def next_request(self) -> None:
@@ -171,15 +200,15 @@ class _SlowClose(Interference):
         self._closing = data
 
     def _release(self) -> None:
-        self.sender.enqueue(self._closing)
+        self._send(self.action.side, self._closing)
 
     def evidence(self) -> str:
         return f"the {'server' if self.action.side == REPLY else 'client'}'s close was delayed by {self.milliseconds}"
 
 
 class _Slice(Interference):
-    def _applies(self, data: bytes | None) -> bool:
-        return len(data or b"") > self.action.bytes
+    def _applies(self, data: bytes | None, call: Call | None) -> bool:
+        return len(data or b"") > self.action.bytes and call is self.call
 
     def _begin(self) -> None:
         self.sender.slicing = self.action.bytes, self.action.seconds
@@ -198,7 +227,7 @@ class _Slice(Interference):
 class _Limit(Interference):
     _passed = 0
 
-    def _applies(self, data: bytes | None) -> bool:
+    def _applies(self, data: bytes | None, call: Call | None) -> bool:
         exceeds = self._passed + len(data or b"") > self.action.bytes
         if not exceeds:
             self._passed += len(data or b"")
@@ -214,17 +243,44 @@ class _Limit(Interference):
         if part := (data or b"")[: self.action.bytes - self._passed]:
             self._passed += len(part)
             self.affected -= len(part)
-            self.sender.enqueue(part)
+            self._send(self.action.side, part)
 
     def _release(self) -> None:
         self.connection.receive = lambda end, data: None if data else end.enqueue(data)
-        for end in self.connection.ends:
-            end.enqueue(b"")
+        for side in (REQUEST, REPLY):
+            self._send(side, b"")
 
     def evidence(self) -> str:
         return (
             f"the connection was closed after {self._passed} bytes of the {self.action.side}, "
             f"and {self.affected} more were dropped"
+        )
+
+
+class _Fail(Interference):
+    """Has the reader answer with its protocol's error."""
+
+    @classmethod
+    def is_possible(cls, action: Action, call: Call, *, has_begun: bool) -> bool:
+        return action.side in call.failable and not has_begun
+
+    def selected(self) -> None:
+        self._hit()
+
+    @property
+    def busy(self) -> bool:
+        return not self.call.done
+
+    def _begin(self) -> None:
+        self.call.fails_at, self.call.error_status = self.action.side, self.action.status
+
+    def _release(self) -> None:
+        """The reader finishes the call."""
+
+    def evidence(self) -> str:
+        delivered = "delivered" if self.action.side == REPLY else "kept from taking effect"
+        return f"it was {delivered}, and " + (
+            f"answered with {self.call.status}" if self.call.done else "never answered"
         )
 
 
@@ -235,4 +291,5 @@ INTERFERENCES: dict[str, type[Interference]] = {
     "slow-close": _SlowClose,
     "slice": _Slice,
     "limit": _Limit,
+    "fail": _Fail,
 }

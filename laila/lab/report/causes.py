@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import math
 import re
-from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from laila.lab.checkers.rules import RULE_KINDS
 from laila.lab.checkers.verdict import LOST_WRITE
 from laila.lab.topology import TEST
 from laila.lab.workloads.protocol import is_method
@@ -29,6 +30,15 @@ MAX_RECENT_FAULTS = 3
 _TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?(?:Z|[+-]\d\d:?\d\d)")
 """A time with its zone (RFC 3339), as container engines and laila's nodes write it."""
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
+
+
+_ALARMING = re.compile(
+    r"error|exception|traceback|fatal|panic|failed|refused|reset|lost|giv\w+ up", re.IGNORECASE
+)
+_CREDENTIAL = re.compile(
+    r"""(?ix) (://[^/\s:@]*:) [^\s@]+ (?=@) | (\b(?:bearer|basic)\ ) [\w.+/=~-]{8,}
+    | ((?:pass(?:word|wd)?|secret|token|api[_-]?key)["']?\s*[=:]\s*) (?:"[^"]*"|'[^']*'|[^\s&,;]+)"""
+)
 
 
 def grouped(judgements: Iterable[Record]) -> list[list[Record]]:
@@ -80,6 +90,12 @@ def find(
         # A campaign's nodes have logged the errors of many earlier trials.
         since = 0.0 if is_method(_offender(why)["op"]) else -math.inf
         title, lines = _log(files.get(node), started, since, at) if node else ("", [])
+        fault, fault_logs = _faults(faults, *_times(why)), []
+        begun = [one for one in faults if one["from"] <= at]
+        if begun and _offender(why)["key"] in RULE_KINDS:
+            # A rule notices late, and the node that took the operation is seldom the one that has lost it.
+            fault = "; ".join(f"{_describe_fault(one)}: {one['proof']}" for one in begun[-MAX_RECENT_FAULTS:])
+            fault_logs, title, lines = logs_after(begun, started, logs), "", []
         found.append(
             {
                 "headline": headline(group),
@@ -91,12 +107,33 @@ def find(
                 "node": node,
                 "answered": answered,
                 "client": _offender(why)["client"],
-                "fault": _faults(faults, *_times(why)),
+                "fault": fault,
+                "fault_logs": fault_logs,
                 "log_title": title,
                 "log": lines,
             }
         )
     return found
+
+
+def logs_after(faults: Sequence[Record], started: float, logs: Path) -> list[dict[str, Any]]:
+    """Return the `lines` that each `node` of the last faults has logged from their beginning on, errors first."""
+    since: dict[str, float] = {}
+    for fault in faults[-MAX_RECENT_FAULTS:]:
+        for node in (*fault["nodes"], *(name for link in fault["traffic"] for name in link["link"])):
+            since.setdefault(node, fault["from"])
+    found = []
+    for node, file in ((node, logs / f"{node}.log") for node in since):
+        lines = [(at, text) for at, text in _lines(file, started) if at is None or at >= since[node]]
+        alarming = [line for line in lines if _ALARMING.search(line[1])]
+        # Without timestamps, the latest lines are the likeliest to be about this fault.
+        chosen = alarming or lines
+        chosen = chosen[:LOG_LINES] if chosen and chosen[0][0] is not None else chosen[-LOG_LINES:]
+        if file.is_file():
+            found.append(
+                {"node": node, "lines": [_shown(*line) for line in chosen], "has_errors": bool(alarming)}
+            )
+    return sorted(found, key=lambda log: not log["has_errors"])
 
 
 def as_text(causes: Iterable[Record]) -> str:
@@ -111,6 +148,8 @@ def as_text(causes: Iterable[Record]) -> str:
             *(f"  {name}: {text}" for name, text in facts.items() if text),
             *(f"    {line}" for line in one["log"]),
         ]
+        for log in (log for log in one["fault_logs"] if log["lines"]):
+            lines += [f"  log of {log['node']} after the fault:", *(f"    {line}" for line in log["lines"])]
     return "\n".join(lines)
 
 
@@ -187,13 +226,26 @@ def _describe_fault(fault: Record) -> str:
 def _log(file: Path | None, started: float, since: float, until: float) -> tuple[str, list[str]]:
     """Return a title, and the last lines that a node wrote between two times of the run, each with its time.
 
-    A line without a time belongs to the line before it. If the log has no times at all, its last lines are returned.
+    If the log has no times at all, its last lines are returned.
     """
     if file is None or not file.is_file():
         return "the run has no log of this node", []
-    last: deque[tuple[float | None, str]] = deque(maxlen=LOG_LINES)
+    lines = list(_lines(file, started))
+    shown = [
+        _shown(at, text)
+        for at, text in [one for one in lines if one[0] is None or since <= one[0] <= until][-LOG_LINES:]
+    ]
+    if not shown:
+        return f"{file.stem} had not logged anything yet", []
+    if lines[-1][0] is None:
+        return f"the log of {file.stem} has no timestamps; these are its last lines of the whole run", shown
+    return f"the last lines of {file.stem} up to that point", shown
+
+
+def _lines(file: Path, started: float) -> Iterator[tuple[float | None, str]]:
+    """Yield the lines of a log with their times in the run. A line without a time belongs to the line before it."""
     at = None
-    with file.open(encoding="utf-8", errors="replace") as lines:
+    with suppress(FileNotFoundError), file.open(encoding="utf-8", errors="replace") as lines:
         for line in lines:
             if timestamp := _TIMESTAMP.search(line, 0, 100):
                 try:
@@ -201,18 +253,15 @@ def _log(file: Path | None, started: float, since: float, until: float) -> tuple
                 except ValueError:  # such as month 13
                     timestamp = None
             text = line[timestamp.end() :] if timestamp and not timestamp.start() else line
-            if text.strip() and (at is None or since <= at <= until):
-                last.append((at, text))
-    shown = [("" if when is None else f"{when:.2f} s  ") + _printable(text) for when, text in last]
-    if not shown:
-        return f"{file.stem} had not logged anything yet", []
-    if at is None:
-        return f"the log of {file.stem} has no timestamps; these are its last lines of the whole run", shown
-    return f"the last lines of {file.stem} up to that point", shown
+            if text.strip():
+                yield at, text[: 2 * MAX_LINE_LENGTH]
+
+
+def _shown(at: float | None, line: str) -> str:
+    masked = _CREDENTIAL.sub(lambda found: f"{found[1] or found[2] or found[3]}***", _COLOUR.sub("", line))
+    return ("" if at is None else f"{at:.2f} s  ") + _printable(masked)
 
 
 def _printable(line: str) -> str:
-    text = "".join(
-        one if one.isprintable() else " " for one in _COLOUR.sub("", line[: 2 * MAX_LINE_LENGTH])
-    ).strip()
+    text = "".join(one if one.isprintable() else " " for one in line).strip()
     return text if len(text) <= MAX_LINE_LENGTH else f"{text[:MAX_LINE_LENGTH]}…"

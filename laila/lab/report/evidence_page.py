@@ -219,7 +219,10 @@ def _cause_data(cause: Mapping[str, Any]) -> dict[str, Any]:
         same = {name: row[name] for name in ("client", "node", "outcome", "offender")}
         rows.append({**same, "from": row["start"], "to": row["end"], "text": describe_operation(row)})
     return {
-        **{name: cause[name] for name in ("at", "node", "answered", "fault", "log_title", "log", "headline")},
+        **{
+            name: cause[name]
+            for name in ("at", "node", "answered", "fault", "fault_logs", "log_title", "log", "headline")
+        },
         "title": ", ".join(filter(None, (cause["check"], cause["names"][0]))),
         "kind": why.get("title", why["kind"]),
         "text": why["text"],

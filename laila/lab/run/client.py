@@ -452,6 +452,8 @@ class ClientProcess:
             held = ""
             while rng is None or not self.over.is_set():
                 self._pause(invocation.pause, refused)
+                while self.workload.paused and not (client_id.observer or self.over.wait(REFUSAL_DELAY)):
+                    pass
                 op = yield from self._perform(invocation, client_id)
                 if op.outcome == UNKNOWN:
                     return False

@@ -17,7 +17,7 @@ from laila.lab.drivers.capabilities import Restarts, Unsupported
 from laila.lab.threads import in_threads
 
 POLL_INTERVAL = 0.5
-"""Seconds between two polls of a node. Polling a container takes two requests to the engine."""
+"""Seconds between two polls of a node."""
 
 
 @dataclass(slots=True)

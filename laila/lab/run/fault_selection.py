@@ -33,7 +33,7 @@ class Selection:
 def validate(driver: Driver, plan: Plan) -> None:
     """Raise BadConfig if a fault names an unknown node, option or value. The driver need not be prepared."""
     requested = plan.schedule()
-    if requested == () and plan.faults != NONE:
+    if requested == () and plan.faults not in (NONE, ()):
         raise BadConfig("the schedule is empty; use none to run without faults")
     rng = random.Random(0)  # noqa: S311  not used
     context = FaultContext(driver, driver.topology.names, rng, roles=plan.roles, hooks=plan.hooks)

@@ -128,12 +128,19 @@ class LabController:
         """Inject a fault for the duration of a block. See `laila.testing.Lab.fault`."""
         return self.manual.fault(spec)
 
-    def start(self) -> None:
+    def copy(self, number: int) -> LabController:
+        """Return another lab with the same topology and driver. Its nodes have not started."""
+        options = replace(self.options, seed=self.seed + (number << 20), keep=False, driver=self._choice)
+        return LabController(self.topology, options)
+
+    def start(self, progress: ProgressDisplay | None = None) -> None:
         """Start the nodes and wait until they are ready. Raises LabError or BadConfig if they do not start."""
         if self._started:
             return
         self._require_usable()
-        with closing(open_context(self.driver, self.manual.history, self.progress, self.seed)) as context:
+        with closing(
+            open_context(self.driver, self.manual.history, progress or self.progress, self.seed)
+        ) as context:
             runner = StepRunner(context, fail_fast=True)
             runner.run(self._start_steps(Plan(trial=False), None))
         self._started = (
@@ -150,7 +157,13 @@ class LabController:
         self._started = True
 
     def run(
-        self, plan: Plan, *, last: bool = False, report_if: Callable[[RunResult], bool] | None = None
+        self,
+        plan: Plan,
+        *,
+        last: bool = False,
+        options: RunOptions | None = None,
+        progress: ProgressDisplay | None = None,
+        report_if: Callable[[RunResult], bool] | None = None,
     ) -> RunResult:
         """Run a plan, starting the nodes first if necessary, and write its report to a new directory.
 
@@ -160,29 +173,33 @@ class LabController:
             plan: What to run.
             last: Close the lab as the run's final step, so that the verdict covers the cleanup. An interrupted last
                 run returns its result instead of raising KeyboardInterrupt.
+            options: The seed, the directory and the name of this run, in place of the lab's.
+            progress: Displays this run, in place of the lab's display.
             report_if: Decides whether the run leaves its directory. Without a report, a short run is much faster.
 
         Raises:
             BadConfig: The plan names an unknown workload, fault or node.
             LabError: The nodes are running and do not support a fault that the plan names.
         """
+        options = options or self.options
+        seed = self.seed if options is self.options or options.seed is None else options.seed
         plan = plan.for_trial(self.topology, self.nodes)
         self.ports.clear()
         self._run_count += 1
         number = "" if last and self._run_count == 1 else f"-{self._run_count}"
         trial = trial_steps.steps(self.topology, plan, self.manual.during, key_suffix=number)
         self.validate(plan)
-        directory = run_folder.make(self.options.directory, f"{self.options.name or self.run_id}{number}")
+        directory = run_folder.make(options.directory, f"{options.name or self.run_id}{number}")
 
         evidence = None if report_if else directory
         opening = self._attach_steps(evidence) if self._started else self._start_steps(plan, evidence)
         cleanup = self._remove_step(directory) if last else self._detach_step(evidence)
         with History(directory / HISTORY) as history:
-            context = open_context(self.driver, history, self.progress, self.seed)
-            runner = StepRunner(context, fail_fast=self.options.fail_fast)
+            context = open_context(self.driver, history, progress or self.progress, seed)
+            runner = StepRunner(context, fail_fast=options.fail_fast)
             checks = [*plan.steps, *trial, *plan.final_steps]
             runner.run([*opening, *checks], cleanup, self._late_steps if checks else None)
-            result = self._write_report(directory, context, runner.results, plan.promises, report_if)
+            result = self._write_report(directory, context, runner.results, seed, plan.promises, report_if)
         if runner.interrupt is not None and not last:
             raise runner.interrupt
         return result
@@ -258,12 +275,13 @@ class LabController:
                 continue
             self.wait_ready(name)
 
-    def recreate(self) -> None:
+    def recreate(self, progress: ProgressDisplay | None = None) -> None:
         """Replace the nodes with new ones that have no data. Raises LabError if they do not start."""
+        topology = replace(self.topology, relayed=self.interception.in_use)
         self.close()
-        self._register(self.topology, self.driver.run.mode)
+        self._register(topology, self.driver.run.mode)
         self._prepared = self._started = self._closed = False
-        self.start()
+        self.start(progress)
         self.reset(self.options.name, self.options.command)
 
     def make_directory(self, kind: str) -> Path:
@@ -293,7 +311,7 @@ class LabController:
         shutil.copyfile(self.driver.run.path / HISTORY, directory / HISTORY)
         self._save_environment(directory)
         run_folder.save_logs(directory, self.driver)
-        self._write_report(directory, context, [step])
+        self._write_report(directory, context, [step], self.seed)
         return directory
 
     def _require_usable(self) -> None:
@@ -402,6 +420,7 @@ class LabController:
         directory: Path,
         context: StepContext,
         steps: Sequence[StepResult],
+        seed: int,
         promises: tuple[Promise, ...] = (),
         report_if: Callable[[RunResult], bool] | None = None,
     ) -> RunResult:
@@ -410,6 +429,7 @@ class LabController:
         self.judgements = tuple(trial.judgements)
         result = replace(
             self.result_of(history, steps),
+            seed=seed,
             promises=promises,
             judgements=tuple(one.to_dict() for one in trial.judgements),
             faults=tuple(trial.faults),

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from typing import Protocol
 
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab.drivers.base import Driver, NodeState
@@ -19,7 +20,6 @@ from laila.lab.faults.schedule import FaultSpec, Schedule, schedule
 from laila.lab.faults.turns import ScheduledFault, run_turn
 from laila.lab.history.record import History
 from laila.lab.report.run_folder import HISTORY
-from laila.lab.run.trial import Trial
 
 _TRIAL_CALLBACKS = (
     "wait_ready",
@@ -35,6 +35,17 @@ _TRIAL_CALLBACKS = (
 """The fields of `FaultContext` through which faults interact with the clients of a trial."""
 
 
+class RunningTrial(Protocol):
+    """The part of a `Trial` that manual actions report to."""
+
+    turns: Schedule
+    context: FaultContext
+    history: History
+
+    def fault_injected(self, record: FaultRecord) -> None: ...
+    def wait_for_traffic(self) -> None: ...
+
+
 class ManualActions:
     """The manual actions of one test. `ready` waits until a node that was started is working."""
 
@@ -47,7 +58,7 @@ class ManualActions:
         self.injected: list[ScheduledFault] = []
         self._stopped: dict[str, FaultRecord] = {}
         """The nodes that the test has killed or paused."""
-        self._trial: Trial | None = None
+        self._trial: RunningTrial | None = None
         rng = random.Random(seed)  # noqa: S311  repeatable on purpose
         self.context = FaultContext(
             driver, driver.topology.names, rng, ready, idle=self.idle, interception=interception
@@ -74,7 +85,7 @@ class ManualActions:
         return {node for record in self.active_faults for node in record.idle}
 
     @contextmanager
-    def during(self, trial: Trial) -> Iterator[None]:
+    def during(self, trial: RunningTrial) -> Iterator[None]:
         """Report the active faults, and those injected inside the block, to a trial. It shares the lab's proxies."""
         trial.context.interception = self.context.interception
         self.prepare(trial.turns)

@@ -11,6 +11,7 @@ from pathlib import Path
 from laila.errors import BadConfig
 from laila.lab import faults
 from laila.lab.drivers import Choice
+from laila.lab.faults.requests.base import RequestFault
 from laila.lab.faults.schedule import LONGEST, NONE, FaultSpec, Schedule, schedule
 from laila.lab.report.result import Promise
 from laila.lab.run.client import Client
@@ -18,18 +19,20 @@ from laila.lab.run.node import Node
 from laila.lab.run.rules.runner import RuleRunner, WorkloadFactory, resolve
 from laila.lab.run.steps import Step
 from laila.lab.run.system import DEFAULT_FAULTS, system_of
-from laila.lab.run.trial import SETTLE
 from laila.lab.topology import Topology
 from laila.lab.workloads.base import Workload
 
 ALL = "all"
 """The value of `Plan.faults` that asks for every supported fault."""
+SETTLE = 5.0
+"""The default settling time in seconds."""
 SETTLE_VARIABLE = "LAILA_LAB_SETTLE"
 """The environment variable that overrides the default settling time."""
 STATE_MIB = 512
 """The size of a node's own disk in MiB, if a fault needs one."""
 NEED_DISK = frozenset({"disk-full", "power-loss", "slow-fsync"})
 NEED_CLOCKS = frozenset({"clock"})
+NEED_RELAYS = frozenset(kind for kind, fault in faults.KINDS.items() if issubclass(fault, RequestFault))
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,14 +72,16 @@ class Plan:
     Args:
         workloads: Workloads, their names as `NAME[:OPTION=VALUE]`, subclasses of `RuleBasedWorkload`, or such classes
             as `FILE.py:CLASS`. Defaults to the topology's, or else to all that the system offers.
-        faults: A schedule, `all` for every supported fault, or `none`. Defaults to the topology's schedule, or else
-            to `default_faults`.
+        faults: A schedule or its text, `all` for every supported fault, or `none`. Defaults to the topology's
+            schedule, or else to `default_faults`.
         default_faults: Faults to inject in random order, skipping those that the driver does not support.
         seconds: The minimum duration of the trial. The faults repeat until it has passed.
         clients: The number of clients per workload and node. By default each workload decides.
         clients_on: The nodes that get clients. Defaults to the topology's `clients_on`.
         duration: The duration in seconds of each fault without `for`. If 0, the topology decides.
         settle: Seconds for which the clients keep working after the last fault. Defaults to $LAILA_LAB_SETTLE or 5.
+            With 0, they wait until the rules of `@eventually` hold, which shows work that waits for more work.
+        overtime: Whether a rule of `@eventually` is still evaluated after its time, to tell late from lost.
         roles: Functions that tell whether the named node has a role. They override the topology's roles.
         hooks: Functions that perform an operator's action on the named node. They override the topology's hooks.
         during: Called once while the clients work, before the first scheduled fault.
@@ -93,13 +98,14 @@ class Plan:
     """
 
     workloads: tuple[str | Workload | WorkloadFactory, ...] = ()
-    faults: str | None = None
+    faults: str | Schedule | None = None
     default_faults: tuple[str, ...] = DEFAULT_FAULTS
     seconds: float = 0.0
     clients: int | None = None
     clients_on: tuple[str, ...] = ()
     duration: float = 0.0
     settle: float | None = None
+    overtime: bool = False
     roles: Mapping[str, Callable[[str], object]] = field(default_factory=dict)
     hooks: Mapping[str, Callable[[str], object]] = field(default_factory=dict)
     during: Callable[[], object] | None = None
@@ -145,7 +151,9 @@ class Plan:
         requested = self.workloads or (topology.workloads if self.trial and self.client is None else ())
         return replace(
             self.with_faults_of(topology),
-            workloads=tuple(resolve(one, nodes, topology.test_name) for one in requested),
+            workloads=tuple(
+                resolve(one, nodes, topology.test_name, overtime=self.overtime) for one in requested
+            ),
             clients_on=tuple(dict.fromkeys(self.clients_on or topology.clients_on)),
         )
 
@@ -153,7 +161,13 @@ class Plan:
         """Return the requested schedule, or None if the lab chooses the faults. Raises BadConfig if it is invalid."""
         if self.faults is None or self.faults == ALL:
             return None
-        turns = () if self.faults == NONE else schedule(self.faults)
+        turns = (
+            ()
+            if self.faults == NONE
+            else schedule(self.faults)
+            if isinstance(self.faults, str)
+            else self.faults
+        )
         for spec in (spec for turn in turns for spec in turn):
             faults.fault_class(spec)
         return turns
@@ -175,12 +189,14 @@ class Plan:
 
 
 def prepare_for_faults(topology: Topology, plan: Plan) -> Topology:
-    """Return the topology with the separate disks and shiftable clocks that a plan's faults need."""
+    """Return the topology with the separate disks, shiftable clocks and relays that a plan's faults need."""
     kinds = plan.kinds()
     if not topology.state_mib and NEED_DISK & kinds:
         topology = replace(topology, state_mib=STATE_MIB)
     if NEED_CLOCKS & kinds:
         topology = replace(topology, clocks=True)
+    if NEED_RELAYS & kinds and plan.faults != ALL:
+        topology = replace(topology, relayed=True)
     return topology
 
 

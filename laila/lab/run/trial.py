@@ -32,6 +32,7 @@ from laila.lab.history.record import History
 from laila.lab.run.client import Client, ClientFailure, ClientProcess
 from laila.lab.run.defects import Defects
 from laila.lab.run.exits import ExitWatch
+from laila.lab.run.plan import Plan
 from laila.lab.run.steps import CheckFailed
 from laila.lab.threads import PollingLock, in_threads
 from laila.lab.workloads import protocol
@@ -56,8 +57,6 @@ only heartbeats, laila's every 2 s, and a short fault would miss them by chance.
 """
 RECOVERY_GRACE = 5.0
 """Seconds after a fault in which it may still cause client failures, except for clients that have worked since."""
-SETTLE = 5.0
-"""The default settling time in seconds."""
 _SETTLE_ATTEMPTS = 3
 """How many times the settling period may start, if nodes exit during it and their policies restart them."""
 
@@ -75,23 +74,11 @@ class Trial:
     exits: ExitWatch
     _: KW_ONLY
     seed: int
-    seconds: float = 0.0
-    """The minimum duration, until which the turns repeat. Every turn runs at least once, however long that takes."""
-    clients: int | None = 2
-    """The number of clients per workload and node. With None, each workload decides."""
-    clients_on: tuple[str, ...] = ()
-    """The nodes that get clients. If empty, each workload decides."""
+    plan: Plan = field(default_factory=Plan)
+    """Its times, its clients, and what else it says about the trial."""
     op_timeout: float = 5.0
     warmup: float = 1.0
     """How long the clients work before the first fault."""
-    settle: float = SETTLE
-    """How long the clients keep working after the last fault. Every node must be running afterwards."""
-    durations: tuple[float, float] = (1.0, 3.0)
-    """The range from which the seed picks the duration of each fault without `for`."""
-    brief: bool = False
-    """See `Plan.brief`."""
-    during: Callable[[], object] | None = None
-    """Called once while the clients work, before the first turn. It may inject faults: see `fault_injected`."""
     min_operations: int = 10
     """The operations of each workload that must start before, between and after faults."""
     progress_timeout: float = PROGRESS_TIMEOUT
@@ -145,7 +132,7 @@ class Trial:
         if lost := [record for record in self.records if record.lost]:
             raise FaultHadNoEffect(f"{lost[0].spec}: {lost[0].last_proof}")
         self._check_clients()
-        if not self.brief:
+        if not self.plan.brief:
             self._check_traffic()
         if teardown_errors:
             raise LabError(teardown_errors[0])
@@ -199,7 +186,7 @@ class Trial:
         nodes = self.context.names
         common = (self._defects, self.alive, self.seed, self.history.began, self.op_timeout, self._over)
         for workload in self.workloads:
-            for client_id in workload.client_ids(nodes, self.clients_on, self.clients):
+            for client_id in workload.client_ids(nodes, self.plan.clients_on, self.plan.clients):
                 yield ClientProcess(
                     workload,
                     client_id,
@@ -289,18 +276,22 @@ class Trial:
         rng = random.Random(f"{self.seed} turns")  # noqa: S311  repeatable on purpose
         self.context.progress("running without faults")
         self._wait_for_progress("before any fault", began)
-        time.sleep(0 if self.brief else self.warmup)
+        time.sleep(0 if self.plan.brief else self.warmup)
         done = 0
         try:
-            if self.during is not None:
-                self.during()
+            if self.plan.during is not None:
+                self.plan.during()
                 self._recover("the manual actions", ())
-            while self.turns and (done < len(self.turns) or time.monotonic() - began < self.seconds):
+            while self.turns and (done < len(self.turns) or time.monotonic() - began < self.plan.seconds):
                 self.exits.settle(self.progress_timeout)
-                self._turn(self.turns[done % len(self.turns)], rng.uniform(*self.durations))
-                done += 1
-            time.sleep(max(0.0, began + self.seconds - time.monotonic() - self.settle))
-            if self.settle or self.exits.exits or not self.brief:
+                turn, done = self.turns[done % len(self.turns)], done + 1
+                self._turn(
+                    turn,
+                    self.plan.duration or rng.uniform(*self.context.driver.topology.durations),
+                    is_last=done == len(self.turns),
+                )
+            time.sleep(max(0.0, began + self.plan.seconds - time.monotonic() - self.plan.settling_time))
+            if self.plan.settling_time or self.exits.exits or not self.plan.brief:
                 self._settle()
             wait_until(
                 lambda: not any(one.needs_more(self.ops[one.name][:]) for one in self.workloads),
@@ -318,24 +309,38 @@ class Trial:
         self.context.progress("letting the system settle")
         for _ in range(_SETTLE_ATTEMPTS):
             since = time.monotonic()
-            time.sleep(self.settle)
+            time.sleep(self.plan.settling_time)
             self.exits.settle(self.progress_timeout)
             self._wait_for_progress("at the end", time.monotonic())
             if self.active_faults or not self.exits.since(since):
                 return
         raise Unrecovered(
-            f"the nodes do not keep running for {self.settle:g} s with no fault active: {self.exits.summary()}"
+            f"the nodes do not keep running for {self.plan.settling_time:g} s with no fault active: "
+            f"{self.exits.summary()}"
         )
 
-    def _turn(self, specs: Sequence[FaultSpec], duration: float) -> None:
+    def _turn(self, specs: Sequence[FaultSpec], duration: float, *, is_last: bool) -> None:
         """Run one turn, waiting for operations during each fault and after the last one.
 
         `duration` is the duration in seconds of a fault without `for`.
         """
         with run_turn(self.context, specs, self.fault_injected, duration, self._worked) as records:
             pass
+        if is_last and not (self.plan.settling_time or self.active_faults):
+            self._check_without_load()
         last = max(record.healed for record in records)
         self._recover(_kinds(records), [record for record in records if record.healed == last])
+
+    def _check_without_load(self) -> None:
+        """Steady load hides work that waits for the next operation, so the clients stop for a check."""
+        try:
+            for workload in self.workloads:
+                workload.paused = True
+            for workload in self.workloads:
+                workload.check_without_load()
+        finally:
+            for workload in self.workloads:
+                workload.paused = False
 
     def _worked(self, records: Sequence[ScheduledFault]) -> None:
         if all(record.fault.momentary for record in records):
@@ -387,7 +392,9 @@ class Trial:
         for workload in self.workloads:
             while True:
                 count = self._begun(workload.name, since - self.history.began)
-                needed = _MIN_OPERATIONS_IN_FAULT if self.active_faults or self.brief else self.min_operations
+                needed = (
+                    _MIN_OPERATIONS_IN_FAULT if self.active_faults or self.plan.brief else self.min_operations
+                )
                 if count >= needed or (
                     self.active_faults and (self.exits.exits or not self._any_client_works(workload))
                 ):

@@ -91,6 +91,8 @@ class Workload(abc.ABC):
     full_speed = False
     """A node is about to die. Clients skip short pauses, and a script may prefer writes, since only those can be lost.
     """
+    paused = False
+    """Whether clients other than observers wait before their next operation."""
     faults_active = False
     """Whether a fault outlasts the trial, so that the final reads run on a system that has not recovered."""
 
@@ -110,6 +112,9 @@ class Workload(abc.ABC):
     @abc.abstractmethod
     def script(self, client_id: ClientId, rng: random.Random) -> Script:
         """Generate this client's operations for the main part of the run, with and without faults."""
+
+    def check_without_load(self) -> None:  # noqa: B027  optional
+        """Have an observer check what must become true while the other clients are paused, and wait for that."""
 
     def finish(self, client_id: ClientId) -> Script:
         """Do the final reads. Every client runs this once after all faults are healed. Does nothing by default."""

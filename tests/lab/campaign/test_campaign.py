@@ -2,9 +2,12 @@
 
 import itertools
 import json
+import math
 import os
+import re
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -15,15 +18,16 @@ from laila.lab.campaign.candidates import RANDOM_ONLY, SYSTEMATIC, Candidates
 from laila.lab.campaign.saved_schedules import SavedSchedules
 from laila.lab.report.recheck import recheck
 from laila.lab.run.plan import Plan
-from laila.testing import Lab, at_end, sometimes
+from laila.testing import Lab, at_end, eventually, operation, sometimes, unique
+from tests.support.browser import Browser
 from tests.support.compose_projects import ROOT, need_engine
 from tests.support.inner_pytest import run_pytest
-from tests.support.ledger import Ledger, write_topology
+from tests.support.ledger import PORT, Ledger, ask, write_topology
 
 pytestmark = pytest.mark.real
 CULPRIT = "drop-reply:match=BOOK@gateway/store"
 ONLY_DROPS = "[excluded_faults]\n" + "".join(
-    f'{kind} = "too slow"\n' for kind in (*SYSTEMATIC[2:], *RANDOM_ONLY)
+    f'{kind} = "too slow"\n' for kind in (*SYSTEMATIC, *RANDOM_ONLY) if not kind.startswith("drop-")
 )
 
 
@@ -41,7 +45,7 @@ def campaign(
     directory: Path, capsys: pytest.CaptureFixture[str], *options: str, dedupe: bool
 ) -> tuple[int, dict]:
     topology = write_topology(directory, dedupe=dedupe, more=ONLY_DROPS)
-    code = main(["lab", "campaign", topology, "--time", "600", "--out", str(directory), "--json", *options])
+    code = main(["lab", "campaign", topology, "--copies", "1", "--out", str(directory), "--json", *options])
     return code, json.loads(capsys.readouterr().out)
 
 
@@ -51,13 +55,12 @@ def test_a_bug_is_found_shrunk_saved_and_tried_first(
     code, result = campaign(tmp_path, capsys, dedupe=False)
     figures = result["summary"]["details"]["campaign"]
     assert code == 1
-    assert figures["trials"] in (5, 6), "the seed decides which of the two links comes first"
-    assert figures["failure"] == {
-        "rule": "Ledger: booked_once",
-        "schedule": CULPRIT,
-        "replays": 1,
-        "failed_replays": 1,
-    }
+    (failure,) = figures["failures"]
+    assert (failure["rule"], failure["schedule"]) == ("Ledger: booked_once", CULPRIT)
+    assert (failure["replays"], failure["failed_replays"], figures["left"]) == (1, 1, 0)
+    calls = [(row["source"], row["target"], row["effect"]) for row in failure["diagram"]["broken"]]
+    assert calls[:3] == [("test", "gateway", ""), ("gateway", "store", "dropped"), ("gateway", "store", "")]
+    assert [row["source"] for row in failure["diagram"]["healthy"]] == ["test", "gateway"]
     assert result["command"] == f'lab.run(Ledger, faults="{CULPRIT}", settle=0).check()'
     assert not Path(result["folder"]).name.startswith(result["run_id"]), "the replay had the original nodes"
     assert recheck(result["folder"]).same
@@ -65,7 +68,7 @@ def test_a_bug_is_found_shrunk_saved_and_tried_first(
     saved = tmp_path / "failing-schedules/ledger-Ledger.txt"
     assert saved.read_text() == f"{CULPRIT}\n"
     saved.write_text(f"kill@renamed\nkill-on-reply@store\n{CULPRIT}\n")
-    code, result = campaign(tmp_path, capsys, "--shrink", "0", dedupe=False)
+    code, result = campaign(tmp_path, capsys, "--shrink", "0", "--time", "0.001", dedupe=False)
     assert (code, result["summary"]["details"]["campaign"]["trials"]) == (1, 3)
     assert run_registry.runs() == []
 
@@ -84,19 +87,115 @@ def test_conditions_and_hits_count_for_the_whole_campaign(tmp_path: Path) -> Non
     with Lab.start(write_topology(tmp_path, dedupe=True, more=ONLY_DROPS), out=tmp_path) as lab:
         run_id = lab.controller.run_id
         summary = lab.campaign(Rare, time=600).check().summary
-        assert "including 4 of the 4 systematic ones" in summary
+        assert "6 of the 6 systematic faults were tried" in summary
         assert "covered: drop-reply at gateway→store match=BOOK, test→gateway match=BOOK\n" in summary
-        assert "not covered: killing store: it is in keep_alive" in summary
+        assert "covered: drop-reply with its retry at gateway→store match=BOOK\n" in summary
+        assert "not covered: stopping store: it is in keep_alive" in summary
         assert lab.controller.run_id == run_id
 
         result = lab.campaign(Rare, time=0.001)
     assert result.verdict == "unknown"
     for text in (
+        "incomplete: 0 of the 4",
         "in_the_third_trial: it never held",
         "no fault hit",
-        "not covered: drop-reply (not reached)",
+        "not reached: drop-reply (2)",
     ):
         assert text in result.error
+
+
+def write_booking(directory: Path, more: str = "") -> str:
+    """The application `booking` as processes, with its bug."""
+    code = ROOT / "tests/applications"
+    text = f'workloads = ["{code}/workloads.py:Booking"]\nkeep_alive = ["api", "bank"]\n{ONLY_DROPS}'
+    text += f'drop-reply = "too slow"\n{more}\n'
+    for name, own in (("bank", ""), ("api", ', BANK = "{address:bank}"')):
+        text += f"""
+            [[nodes]]
+            name = "{name}"
+            command = ["{{python}}", "-S", "{code}/booking/app.py", "{name}"]
+            environment = {{BUG = "1", PYTHONPATH = "{code}", PORT = "{{port}}"{own}}}
+            ports = {{http = 8000}}
+            probe = "http"
+            """
+    (directory / "booking.toml").write_text(text)
+    return str(directory / "booking.toml")
+
+
+def test_a_bug_that_needs_two_faults_is_found_and_drawn(tmp_path: Path, browser: Browser) -> None:
+    with Lab.start(write_booking(tmp_path), out=tmp_path) as lab:
+        result = lab.campaign(shrink=0, copies=2)
+    assert result.verdict == "illegal"
+    assert "\n  calls: " in result.error
+    assert "api→bank POST /refund/* ✘ request dropped" in result.error
+    assert run_registry.runs() == []
+    browser.open((result.folder / "report.html").as_uri())
+    assert browser.run(
+        "return [...document.querySelectorAll('.failure .broken title')].map(one => one.textContent)"
+    )[-1] == ("POST /refund/*: dropped")
+    assert "POST /seat/*" in browser.run("return document.querySelectorAll('.diagrams svg')[1].textContent")
+    assert "Log of api" in browser.text(".failure dl")
+    assert browser.errors() == []
+
+
+def test_a_known_failure_is_accepted_and_hides_no_other(tmp_path: Path) -> None:
+    known = '[known_failures]\n"drop-reply*booked_once" = "issue 7"\n"never" = "it was fixed"\n'
+
+    class Strict(Ledger):
+        @at_end
+        def the_gateway_got_every_request(self):
+            assert not self.unsent
+
+        def setup(self):
+            self.unsent = []
+
+        @operation(entry=unique)
+        def book(self, entry):
+            try:
+                super().book(entry)
+            except OSError:
+                if entry not in ask(self.nodes["store"].address(PORT), f"LIST {self.key}"):
+                    self.unsent.append(entry)
+
+    with Lab.start(write_topology(tmp_path, dedupe=False, more=ONLY_DROPS + known), out=tmp_path) as lab:
+        result = lab.campaign(Strict, shrink=0)
+    assert result.verdict == "illegal"
+    assert f"known: {CULPRIT} violates Strict: booked_once (issue 7)" in result.error
+    assert "found: drop-request:match=BOOK@test/gateway violates Strict: the_gateway_got" in result.error
+    assert "a known failure did not occur: never" in result.error
+
+
+@pytest.mark.parametrize(
+    ("needs", "verdict"),
+    [
+        ("time", r"is late: it holds after \d s instead of 0.3 s:"),
+        ("load", "is late: .* only when more operations follow"),
+        ("a miracle", "does not hold within 0.3 s, nor after"),
+    ],
+)
+def test_late_is_told_from_lost_and_a_quiet_system_is_checked(
+    tmp_path: Path, needs: str, verdict: str
+) -> None:
+    class Lagging(Ledger):
+        def setup(self):
+            self.first_check, self.started = math.inf, []
+
+        @operation
+        def work(self):
+            self.started.append(time.monotonic())
+
+        @eventually(within=0.3)
+        def catches_up(self):
+            """A rule is overdue only if an evaluation that began too late has failed, so those are counted."""
+            now = time.monotonic()
+            self.first_check, was_overdue = min(self.first_check, now), getattr(self, "is_overdue", False)
+            self.is_overdue = now > self.first_check + 0.35
+            assert {"time": was_overdue, "load": max(self.started) > self.first_check + 0.3}.get(needs)
+
+    with Lab.start(write_topology(tmp_path, dedupe=True), out=tmp_path) as lab:
+        plan = Plan((Lagging,), "drop-reply@gateway/store", settle=0.0, overtime=True, brief=True)
+        (cause,) = lab.controller.run(plan).causes
+    assert re.search(verdict, f"{cause['why']['kind']}:")
 
 
 def test_state_that_leaks_between_trials_is_not_blamed_on_a_fault(tmp_path: Path) -> None:
@@ -124,8 +223,8 @@ def test_the_pytest_option_turns_a_run_into_a_campaign(tmp_path: Path) -> None:
         "import pytest\nfrom laila.lab.campaign import shrink\nshrink.ATTEMPTS, shrink.CONFIRMATIONS = 0, 1\n"
         "@pytest.mark.lab('ledger.toml')\ndef test_it(lab):\n    lab.run()\n"
     )
-    SavedSchedules(tmp_path / "lab-runs", "ledger", ["Ledger"]).add(CULPRIT)  # shortens the search
-    done = run_pytest(tmp_path, "--lab-campaign", "600", timeout=300)
+    SavedSchedules(tmp_path / "lab-runs", "ledger-Ledger").add(CULPRIT)  # shortens the search
+    done = run_pytest(tmp_path, "--lab-campaign", "0.001", timeout=300)
     assert f'again: lab.run(Ledger, faults="{CULPRIT}", settle=0).check()' in done.stdout, done.stdout
 
 
@@ -139,6 +238,7 @@ def test_the_pytest_option_turns_a_run_into_a_campaign(tmp_path: Path) -> None:
         ("tests/applications/lock", "1", "Lock: linearizable"),
         ("tests/applications/cache", "1", "Cache: prices_are_current"),
         ("tests/applications/mailer", "1", "Mailer: all_mail_is_delivered"),
+        ("tests/applications/booking", "1", "Booking: nobody_pays_for_nothing"),
         ("tests/applications/notes", "1", "Notes: no_note_is_lost"),
     ],
 )
@@ -146,10 +246,10 @@ def test_each_planted_bug_is_found(tmp_path: Path, application: str, bug: str, r
     need_engine()
     subprocess.run([ROOT / "tools/image", "shop"], check=True, timeout=600)
     argv = [sys.executable, "-m", "laila.cli.main", "lab", "campaign", ROOT / application / "app.toml"]
-    argv += ["--time", "600", "--shrink", "0", "--out", tmp_path, "--json"]
+    argv += ["--time", "120", "--shrink", "0", "--out", tmp_path, "--json"]
     done = subprocess.run(argv, env=os.environ | {"BUG": bug}, capture_output=True, timeout=900, check=False)
     assert done.returncode == 1, done.stderr
-    assert json.loads(done.stdout)["summary"]["details"]["campaign"]["failure"]["rule"] == rule
+    assert json.loads(done.stdout)["summary"]["details"]["campaign"]["failures"][0]["rule"] == rule
 
 
 @pytest.mark.thorough
@@ -159,4 +259,4 @@ def test_a_campaign_is_never_greener_than_its_plain_test(tmp_path: Path) -> None
         assert "had no verdict: drop-reply:match=typo" in lab.campaign(time=0.001).error
         lab.begin_test(defaults=Plan(faults="drop-reply:match=BOOK k@store", seconds=0.1, settle=0.2))
         assert "time=0.1, settle=0.2" in lab.campaign(time=0.001, shrink=0).command
-    assert SavedSchedules(tmp_path, "ledger", ["Ledger"]).load() == ["drop-reply:match=BOOK k@store"]
+    assert SavedSchedules(tmp_path, "ledger-Ledger").load() == ["drop-reply:match=BOOK k@store"]

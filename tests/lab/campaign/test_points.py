@@ -2,12 +2,57 @@
 
 import pytest
 
-from laila.lab.campaign.points import MAX_POINTS, ObservedRequest, learn
+from laila.lab.campaign.calls import ObservedCall
+from laila.lab.campaign.points import MAX_POINTS, discover, learn
 from laila.lab.faults.schedule import FaultSpec
 
 
-def requests(*heads: str, port: int = 80) -> list[ObservedRequest]:
-    return [ObservedRequest("api", "db", port, 99, len(head), head, True) for head in heads]
+def requests(*heads: str, port: int = 80) -> list[ObservedCall]:
+    return [ObservedCall("api", "db", port, 99, len(head), head=head, end=1.0) for head in heads]
+
+
+def calls(*names: str) -> list[ObservedCall]:
+    """A name may be followed by a bar and its context."""
+    parts = [name.partition("|") for name in names]
+    return [ObservedCall("api", "db", name=name, context=context) for name, _, context in parts]
+
+
+def test_each_name_in_each_context_is_a_point() -> None:
+    trial = calls("SET job:*", "COMMIT|INSERT a 1f00", "COMMIT|INSERT b 2e11")
+    assert [str(point.fault("drop-reply")) for point in learn([trial, trial])] == [
+        "drop-reply:call=COMMIT:after=INSERT_a_1f00@api/db",
+        "drop-reply:call=COMMIT:after=INSERT_b_2e11@api/db",
+        "drop-reply:call=SET_job_*@api/db",
+    ]
+
+
+def test_a_word_that_varies_between_trials_is_an_argument() -> None:
+    trials = [calls("GET /users/all", *(f"GET /users/{name}" for name in names)) for names in ("ab", "cd")]
+    assert [point.label for point in learn(trials)] == ["GET /users/*", "GET /users/all"]
+
+
+def test_only_new_kinds_of_call_are_discovered() -> None:
+    known = learn([calls("POST /charge/*")])
+    assert [point.label for point in discover(known, calls("POST /charge/*", "POST /refund/*"))] == [
+        "POST /refund/*"
+    ]
+
+
+def test_a_request_without_arguments_is_told_apart_by_the_one_before_it() -> None:
+    trial = [
+        ObservedCall("api", "db", position=99, head=head, context=before)
+        for verb in ("CLAIM", "UPDATE")
+        for head, before in ((verb, "COMMIT"), ("COMMIT", verb))
+    ]
+    assert [str(point) for point in learn([trial, trial]) if "COMMIT" in str(point)] == [
+        "api→db match=COMMIT:after=*CLAIM*",
+        "api→db match=COMMIT:after=*UPDATE*",
+    ]
+
+
+def test_a_link_whose_tls_is_not_read_has_one_point() -> None:
+    trial = [ObservedCall("api", "db", position=1, size=9, encrypted=True) for _ in range(6)]
+    assert [(point.selector, point.encrypted) for point in learn([trial, trial])] == [((), True)]
 
 
 @pytest.mark.parametrize(
@@ -28,15 +73,15 @@ def test_a_kind_is_its_stable_words(first: str, second: str, selector: str) -> N
     assert point.fault("drop-reply") == FaultSpec.parse(f"drop-reply:match={selector}@api/db")
 
 
-def test_encrypted_requests_differ_by_position_or_in_a_pooled_connection_by_size() -> None:
-    short = [ObservedRequest("api", "psp", 443, 1 + n % 2, 100 + n, "") for n in range(6)]
-    pooled = [ObservedRequest("api", "db", 5432, 50 + n, 30 + n % 2, "") for n in range(6)]
+def test_binary_requests_differ_by_position_or_in_a_pooled_connection_by_size() -> None:
+    short = [ObservedCall("api", "psp", 443, 1 + n % 2, 100 + n, "") for n in range(6)]
+    pooled = [ObservedCall("api", "db", 5432, 50 + n, 30 + n % 2, "") for n in range(6)]
     points = [str(point) for point in learn([short + pooled] * 2)]
     assert points == ["api→db size=30", "api→db size=31", "api→psp position=1", "api→psp position=2"]
 
 
 def test_a_link_has_a_bounded_number_of_points_and_one_for_the_rest() -> None:
-    trial = requests(*(f"get{letter}" for letter in "abcdefghijklmnopqrstuvwxyz")) + requests("ping", port=81)
+    trial = requests(*(f"get{a}{b}" for a in "abcdefgh" for b in "abcdefgh")) + requests("ping", port=81)
     points = [str(point) for point in learn([trial, trial])]
     assert points[MAX_POINTS:] == ["api→db port=80", "api→db port=81:match=ping"]
 
@@ -44,8 +89,8 @@ def test_a_link_has_a_bounded_number_of_points_and_one_for_the_rest() -> None:
 def test_a_selector_does_not_match_another_kind() -> None:
     trials = [requests(f"*2 GET k{number}", "*4 EVAL call('GET')") for number in (1, 2)]
     assert [str(point) for point in learn(trials)] == [
-        "api→db match=EVAL*call*GET",
         "api→db match=%2A2%20GET",
+        "api→db match=EVAL*call*GET",
     ]
 
 

@@ -37,5 +37,9 @@ def test_no_fault_is_blamed_for_a_failure_that_needs_none() -> None:
     assert shrunk("", "kill", lambda text: next(race))[0] == "none"
 
 
+def test_no_fault_is_tried_first() -> None:
+    assert shrunk("a,b", "kill", lambda text: True, replays=1) == ("none", [True])
+
+
 def test_the_budget_ends_the_replays() -> None:
-    assert shrunk("a,b", "kill", lambda text: False, replays=2) == ("kill", [False, False])
+    assert shrunk("a,b", "kill", lambda text: False, replays=3) == ("kill", [False, False])

@@ -30,6 +30,7 @@ from laila.lab.report.result import StepResult
 from laila.lab.run import defects
 from laila.lab.run.client import Client, ObjectClient, ok
 from laila.lab.run.client_programs import Programs
+from laila.lab.run.plan import Plan
 from laila.lab.run.trial import Trial
 from laila.lab.workloads.base import ClientId, Invocation, Workload
 from laila.testing import TrialResult
@@ -124,9 +125,8 @@ def play(
             start,
             no_exits(),
             seed=3,
-            clients=1,
+            plan=Plan(clients=1, settle=0.1),
             warmup=0.1,
-            settle=0.1,
             progress_timeout=progress_timeout,
         )
         trial.run()

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import select
 import socket
 import ssl
 import subprocess
-import threading
-from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,62 +15,8 @@ import pytest
 
 from laila.common.concurrency import wait_until
 from laila.lab.faults.probes import connect_probe
-from laila.lab.remote.exchanges import PORT_PROBE, Exchanges, RequestRules
-from laila.lab.remote.relay import Connection, Direction
-
-
-class Proxy:
-    def __init__(self, stack: ExitStack) -> None:
-        self.stack, self.rules, self.loop = stack, RequestRules(), asyncio.new_event_loop()
-        self.connections: set[Connection] = set()
-
-    def inside(self, function: Callable[[], Any]) -> Any:
-        async def call() -> Any:
-            return function()
-
-        return asyncio.run_coroutine_threadsafe(call(), self.loop).result(30)
-
-    def call(self, command: str, **arguments: Any) -> dict[str, Any]:
-        return self.inside(lambda: self.rules.execute(command, target="db", **arguments))
-
-    def arm(self, name: str, side: str, seconds: float = 0, bytes: int = 0, **selector: Any) -> None:
-        action = {"name": name, "side": side, "seconds": seconds, "bytes": bytes}
-        self.call("arm", rule="r", action=action, **selector)
-
-    def status(self) -> dict[str, Any]:
-        return self.call("status", rule="r")
-
-    def connect(self, source: str = "api", latency: float = 0) -> tuple[socket.socket, socket.socket]:
-        """Return the client's and the server's end of a relayed connection."""
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            client = socket.create_connection(listener.getsockname(), 30)
-            near, _ = listener.accept()
-
-            def relay() -> None:
-                directions = Direction(delay=latency), Direction()
-                connection = Connection(near, listener.getsockname(), directions, self.connections.discard)
-                self.connections.add(connection)
-                Exchanges(self.rules, connection, lambda: source, "db", 5432)
-                connection.pump()
-
-            self.inside(relay)
-            server, _ = listener.accept()
-        server.settimeout(30)
-        return self.stack.enter_context(client), self.stack.enter_context(server)
-
-
-@pytest.fixture
-def proxy() -> Iterator[Proxy]:
-    with ExitStack() as stack:
-        proxy = Proxy(stack)
-        thread = threading.Thread(target=proxy.loop.run_forever)
-        thread.start()
-        yield proxy
-    proxy.inside(lambda: [one.close(reset=True) for one in proxy.connections.copy()])
-    proxy.inside(lambda: None)
-    proxy.loop.call_soon_threadsafe(proxy.loop.stop)
-    thread.join()
-    proxy.loop.close()
+from laila.lab.remote.exchanges import PORT_PROBE
+from tests.lab.remote.proxy import Proxy
 
 
 def carry(sender: socket.socket, receiver: socket.socket, data: bytes) -> None:
@@ -115,7 +58,7 @@ def test_only_the_selected_request_is_dropped(proxy: Proxy, selector: dict[str, 
 
 
 def test_a_pattern_may_span_segments(proxy: Proxy, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("laila.lab.remote.exchanges.REQUEST_GAP", 60)
+    monkeypatch.setattr("laila.lab.remote.protocols.raw.REQUEST_GAP", 60)
     proxy.arm("drop", "request", fragments=[b"commit".hex()])
     client, server = proxy.connect()
     carry(client, server, b"com")
@@ -155,7 +98,7 @@ def test_a_delayed_request_arrives_after_its_client_has_gone(
     client.sendall(b"write")
     client.close()
     assert [server.recv(100), server.recv(100)] == [b"write", b""]
-    assert "the client closed the connection" in proxy.status()["evidence"]
+    assert "the client gave up" in proxy.status()["evidence"]
 
 
 def test_a_slow_close_delays_only_the_close(proxy: Proxy) -> None:

@@ -318,3 +318,16 @@ def test_the_sentence_of_a_run_names_the_workload_that_failed_first() -> None:
     steps = tuple(StepResult(f"judge-{name}", name, "failed", f"{name} at …") for name in ("set", "cas"))
     result = RunResult("r", "t", "process", "", (), 1, "", 0.0, 1.0, steps, causes=({"headline": "cas at"},))
     assert result.sentence == "cas: cas at …"
+
+
+def test_the_logs_after_a_fault_show_errors_first_and_no_credentials(tmp_path: Path) -> None:
+    (tmp_path / "db.log").write_text("1970-01-01T00:00:09Z checkpoint\n")
+    (tmp_path / "worker.log").write_text(
+        "1970-01-01T00:00:01Z ERROR of an earlier trial\n1970-01-01T00:00:06Z polling\n"
+        "1970-01-01T00:00:07Z ERROR at postgres://app:sesame@db with password='open sesame' and Bearer sesame123\n"
+    )
+    fault = {"from": 5.0, "nodes": ["db"], "traffic": [{"link": ["db", "worker"], "count": 1}]}
+    assert [log["lines"] for log in causes.logs_after([fault], 0.0, tmp_path)] == [
+        ["7.00 s  ERROR at postgres://app:***@db with password=*** and Bearer ***"],
+        ["9.00 s  checkpoint"],
+    ]

@@ -97,9 +97,8 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., int]:
                 lambda workload, client_id: ObjectClient(nodes),
                 ExitWatch(nodes),
                 seed=3,
-                clients=1,
+                plan=Plan(clients=1, settle=SETTLE),
                 warmup=0.0,
-                settle=SETTLE,
             ).run()
         return len(settled)
 

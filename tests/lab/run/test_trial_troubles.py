@@ -21,6 +21,7 @@ from laila.lab.faults.schedule import schedule
 from laila.lab.history.record import History
 from laila.lab.run import trial
 from laila.lab.run.client import Client, ClientResult, ok, unknown
+from laila.lab.run.plan import Plan
 from laila.lab.run.trial import Trial, Unrecovered
 from laila.lab.workloads.base import Invocation
 from tests.support.labs import no_exits
@@ -64,7 +65,7 @@ class Program(Client):
     def close(self) -> None: ...
 
 
-def inject_fault(made: Trial, specs: Sequence[Any], hold: float) -> None:
+def inject_fault(made: Trial, specs: Sequence[Any], hold: float, *, is_last: bool) -> None:
     """Breaks nothing, and says that it did: no driver is needed."""
     began = time.monotonic()
     NOW.update(faults=NOW["faults"] + 1, broken=True)
@@ -105,9 +106,8 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
                 ),
                 no_exits(),
                 seed=3,
-                clients=1,
+                plan=Plan(clients=1, settle=0.2, duration=1.0),
                 warmup=0.2,
-                settle=0.2,
                 progress_timeout=progress_timeout,
             )
             made.run()

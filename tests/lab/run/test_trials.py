@@ -30,6 +30,7 @@ from laila.lab.history.record import History
 from laila.lab.run import trial as trials
 from laila.lab.run.client import Client, ClientResult, ObjectClient, ProgramClient, fail, ok, unknown
 from laila.lab.run.exits import Exit, ExitWatch
+from laila.lab.run.plan import Plan
 from laila.lab.run.steps import CheckFailed
 from laila.lab.run.trial import Trial, Unrecovered
 from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
@@ -142,9 +143,14 @@ def trial(
             start,
             no_exits(),
             seed=3,
-            seconds=seconds,
+            plan=Plan(
+                seconds=seconds,
+                settle=0.1,
+                duration=1.0,
+                clients=more.pop("clients", 2),
+                during=more.pop("during", None),
+            ),
             warmup=0.1,
-            settle=0.1,
             progress_timeout=more.pop("progress_timeout", 5.0),
             **more,
         )
@@ -174,7 +180,9 @@ def test_turns_are_repeated_until_the_time_is_over(
     clock, turns = ManualClock(), []
     monkeypatch.setattr(trials, "time", SimpleNamespace(monotonic=clock.now, sleep=clock.advance))
     monkeypatch.setattr(Trial, "_wait_for_progress", lambda *_: None)
-    monkeypatch.setattr(Trial, "_turn", lambda _, turn, hold: (turns.append(turn), clock.advance(10)))
+    monkeypatch.setattr(
+        Trial, "_turn", lambda _, turn, hold, is_last: (turns.append(turn), clock.advance(10))
+    )
     for made in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), seconds=seconds):
         made.turns = ("a", "b")
         made._inject_faults(clock.now())
@@ -589,9 +597,8 @@ def test_a_workload_that_cannot_go_on_has_shown_nothing(tmp_path: Path, part: st
             lambda workload, client_id: ObjectClient(system),
             no_exits(),
             seed=3,
-            seconds=0.3,
+            plan=Plan(seconds=0.3, settle=0.1, clients=2),
             warmup=0.1,
-            settle=0.1,
             progress_timeout=1.0,
         ).run()
 
@@ -609,7 +616,7 @@ def test_a_trial_without_workloads_ends(tmp_path: Path) -> None:
             no_exits(),
             seed=1,
             warmup=0.0,
-            settle=0.0,
+            plan=Plan(settle=0.0, clients=2),
         )
         trial.run()
     assert trial.judgements == []

@@ -1,4 +1,4 @@
-"""Campaigns on applications with a planted bug and without it, and the rate at which the lab injects faults.
+"""Campaigns on applications with a planted bug and without it, and the rate at which they cover faults.
 
 Ten repetitions take about three hours, so this group runs only when it is named.
 """
@@ -20,7 +20,10 @@ SECONDS = 120
 """The time of a campaign."""
 APPLICATIONS = {
     "shop": CHECKOUT / "docs/examples/shop",
-    **{name: CHECKOUT / "tests/applications" / name for name in ("lock", "cache", "mailer", "notes")},
+    **{
+        name: CHECKOUT / "tests/applications" / name
+        for name in ("lock", "cache", "mailer", "notes", "booking")
+    },
 }
 BUGS = {
     "early-ack": "shop",
@@ -29,14 +32,12 @@ BUGS = {
     "stale-cache": "cache",
     "ack-first": "mailer",
     "no-fsync": "notes",
+    "lost-refund": "booking",
 }
 """Each bug's application. A workload that is named after an application runs it without its bug."""
 RATE = "fault-rate"
 CONTENDERS = {
     "laila": Facts("campaign_driver", "campaign", "laila", environment="lab", checkout=True),
-    "short-check": Facts(
-        "campaign_driver", "check", "check, faults of 0.1 s", environment="lab", works=(RATE,), checkout=True
-    ),
 }
 _FOUND = (
     ("found", "found", ".0f"),
@@ -53,16 +54,21 @@ def _table(heading: str, work: str, columns: tuple[tuple[str, str, str], ...]) -
 TABLES = {
     **{bug: _table(f"{name} with the bug {bug}", bug, _FOUND) for bug, name in BUGS.items()},
     **{name: _table(f"{name} without a bug", name, _CORRECT) for name in APPLICATIONS},
-    RATE: _table("faults injected, proven and healed on the shop", RATE, (("faults", "per minute", ".1f"),)),
+    RATE: _table("systematic faults covered on the shop", RATE, (("faults", "per minute", ".1f"),)),
 }
 
 
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
-    """Run one campaign or check in its own process, on new nodes and without saved schedules."""
+    """Run one campaign in its own process, on new nodes and without saved schedules."""
     (work,) = works
     application = "shop" if work == RATE else BUGS.get(work, work)
     with plan.folder() as out:
-        arguments = (name, work, APPLICATIONS[application] / "app.toml", SECONDS, out)
+        arguments = (
+            work,
+            APPLICATIONS[application] / "app.toml",
+            SECONDS // 2 if work == RATE else SECONDS,
+            out,
+        )
         try:
             return plan.measure(
                 CONTENDERS[name], "campaign_driver", *arguments, BUG=work if work in BUGS else ""
@@ -79,13 +85,13 @@ GROUP = Group(
     contenders=CONTENDERS,
     works=tuple(TABLES),
     tables=TABLES,
-    references=(("short-check", "of check"),),
-    note="Times include the start of the nodes, but no shrinking. A build without campaigns runs its standard check.",
+    references=(),
+    note="Times count from the first trial, and include no shrinking.",
     bars=(
         *(Bar(f"{bug}.found", 1.0 if bug == "early-ack" else 0.9, mean=True) for bug in BUGS),
         Bar("early-ack.faults", 1, at_most=True, mean=True),
         *(Bar(f"{name}.alarms", 0, at_most=True, mean=True) for name in APPLICATIONS),
-        Bar(f"{RATE}.faults", 5, NAME),
+        Bar(f"{RATE}.faults", 3, NAME),
     ),
     steps=partial(interleaved, CONTENDERS),
     do=do,

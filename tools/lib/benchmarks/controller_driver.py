@@ -16,6 +16,7 @@ from laila.lab.faults.base import FaultContext
 from laila.lab.history.record import History
 from laila.lab.run.client import ClientResult, ObjectClient, ok
 from laila.lab.run.exits import ExitWatch
+from laila.lab.run.plan import Plan
 from laila.lab.run.trial import Trial
 from laila.lab.workloads.base import Invocation
 
@@ -58,10 +59,8 @@ def asked(work: str, clients: int, seconds: float) -> Numbers:
             lambda workload, client_id: ObjectClient(system),
             ExitWatch(driver),
             seed=1,
-            seconds=seconds,
-            clients=clients,
+            plan=Plan(seconds=seconds, clients=clients, settle=0),
             warmup=0,
-            settle=0,
         )
         trial.run()
     check(worst(trial.judgements) is Verdict.OK, "a correct system did not pass")

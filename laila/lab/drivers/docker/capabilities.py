@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from functools import cached_property, partial
 from ipaddress import IPv4Network
 from pathlib import Path
+from typing import Any
 
 from laila.common.line_channel import LineChannel
 from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Capabilities, NodeState, require_state, unsupported_reason
 from laila.lab.drivers.capabilities import (
+    AddressChanges,
     Agents,
     Clocks,
     DataDirectory,
@@ -29,7 +31,7 @@ from laila.lab.drivers.capabilities import (
 )
 from laila.lab.drivers.docker import containers, podman
 from laila.lab.drivers.docker.engine import NO_OWN_NETWORK, tar_of
-from laila.lab.drivers.docker.fault_agents import AgentLauncher, start_for_test
+from laila.lab.drivers.docker.fault_agents import IMAGE, AgentLauncher, start_for_test
 from laila.lab.drivers.docker.nodes import NodeContainers
 from laila.lab.drivers.docker.run_engine import CLOCKS_DIR
 from laila.lab.drivers.linux import cgroups, clock_shift, disks, local_addresses
@@ -49,6 +51,7 @@ def container_capabilities(
         Agents: agents,
         Packets: ContainerPackets(nodes, agents),
         Relays: ContainerRelays(nodes),
+        AddressChanges: ContainerAddressChanges(nodes, agents.launcher),
         Mounts: ContainerMounts(agents),
         Disks: ContainerDisks(nodes, storage),
         StateDisks: state_disks,
@@ -78,7 +81,7 @@ class ContainerRestarts(Restarts):
         self._restart_by_policy = restart_by_policy
 
     def started_at(self, name: str) -> str:
-        container = self._nodes.find(name)
+        container = self._nodes.recent(name)
         return "" if container is None else str(container.attrs["State"]["StartedAt"])
 
     def restart_by_policy(self, name: str) -> bool:
@@ -148,7 +151,9 @@ class ContainerPackets(Packets):
         return tuple(sorted(gateways | local_addresses.assigned()))
 
     def ips(self, name: str) -> tuple[str, ...]:
-        networks = self._nodes.get(name).attrs["NetworkSettings"]["Networks"].values()
+        networks = (
+            (self._nodes.recent(name) or self._nodes.get(name)).attrs["NetworkSettings"]["Networks"].values()
+        )
         addresses = [network.get(key) for network in networks for key in ("IPAddress", "GlobalIPv6Address")]
         if not any(addresses):
             raise LabError(f"{name} has no address: it is not running, or not on any network")
@@ -181,6 +186,46 @@ class ContainerRelays(Relays):
 
     def why_unusable(self) -> str:
         return unsupported_reason(self._nodes.driver, Packets)
+
+
+class ContainerAddressChanges(AddressChanges):
+    """An engine gives a container the lowest free address, and takes a chosen one only in a configured subnet."""
+
+    def __init__(self, nodes: NodeContainers, launcher: AgentLauncher) -> None:
+        self._nodes, self._launcher = nodes, launcher
+
+    def why_unusable(self) -> str:
+        if self._nodes.driver.borrowed:
+            return "the lab does not move containers that it has not created"
+        return self._launcher.no_image_reason and f"the lab {self._launcher.no_image_reason}"
+
+    def obstacle(self, name: str) -> str:
+        networks = self._networks(name)
+        if any((one.get("IPAMConfig") or {}).get("IPv4Address") for one in networks.values()):
+            return "its address is fixed"
+        return "" if self.addresses(name) else "it has no network of its own"
+
+    def addresses(self, name: str) -> Mapping[str, str]:
+        return {
+            network: one["IPAddress"] for network, one in self._networks(name).items() if one.get("IPAddress")
+        }
+
+    def occupy(self, addresses: Mapping[str, str]) -> None:
+        engine = self._nodes.engine
+        for network, address in addresses.items():
+            for _ in self._nodes.driver.topology.all_names:  # other stopped nodes may have left lower ones
+                start = partial(
+                    engine.client.containers.run, IMAGE, detach=True, network=network, labels=engine.labels()
+                )
+                holder = engine.request(f"occupy the address {address}", start)
+                engine.request("inspect a container", holder.reload)
+                if holder.attrs["NetworkSettings"]["Networks"][network]["IPAddress"] == address:
+                    break
+
+    def _networks(self, name: str) -> dict[str, Any]:
+        container = self._nodes.get(name)
+        self._nodes.engine.request(f"inspect {name}", container.reload)
+        return dict(container.attrs["NetworkSettings"]["Networks"] or {})
 
 
 class ContainerMounts(Mounts):

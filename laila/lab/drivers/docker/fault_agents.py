@@ -25,8 +25,9 @@ from laila.lab.drivers.docker.containers import ContainerProgram, local_pid
 from laila.lab.drivers.docker.engine import error_summary, tar_of
 from laila.lab.drivers.docker.fault_image.recipe import FAULTS
 from laila.lab.drivers.docker.run_engine import RunEngine
+from laila.lab.drivers.interception import relay_archive
 from laila.lab.remote import supervisor
-from laila.lab.remote.fault_agent import RELAY_MODULES
+from laila.lab.remote.fault_agent import RELAY_ARCHIVE
 
 AGENT = Path(__file__).parents[2] / "remote" / "fault_agent.py"
 IMAGE = FAULTS.name
@@ -100,12 +101,12 @@ class AgentLauncher:
             reason = why
         if self._mode == "host":
             return f"{reason}, and {MODE_VARIABLE}=host allows no alternative"
-        if self._no_image_reason:
-            return f"{reason}; a side container would work, but the lab {self._no_image_reason}"
+        if self.no_image_reason:
+            return f"{reason}; a side container would work, but the lab {self.no_image_reason}"
         return ""
 
     @functools.cached_property
-    def _no_image_reason(self) -> str:
+    def no_image_reason(self) -> str:
         """Build the image when faults are selected, so that no trial waits for it. A failed build is not repeated."""
         try:
             self._engine.ensure_image(FAULTS)
@@ -149,8 +150,8 @@ class AgentLauncher:
             if old.labels.get(AGENT_LABEL) == started and old.status == "running":
                 return old
             old.remove(force=True)
-        if self._no_image_reason:
-            raise LabError(f"no fault agent for {node}: {self._no_image_reason}")
+        if self.no_image_reason:
+            raise LabError(f"no fault agent for {node}: {self.no_image_reason}")
         side = self._client.containers.create(
             IMAGE,
             name=side_name,
@@ -162,7 +163,7 @@ class AgentLauncher:
             mem_limit="256m",
             pids_limit=256,
         )
-        for file in (AGENT, *map(AGENT.with_stem, RELAY_MODULES)):
-            side.put_archive("/", tar_of(file.name, file.read_bytes(), 0o444, 0))
+        for name, content in ((AGENT.name, AGENT.read_bytes()), (RELAY_ARCHIVE, relay_archive())):
+            side.put_archive("/", tar_of(name, content, 0o444, 0))
         side.start()
         return side

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import re
 import tarfile
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from laila.common.concurrency import wait_until
 from laila.common.host_port import format_address
@@ -30,6 +31,7 @@ from laila.lab.drivers.capabilities import Disks, StateDisks
 from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.engine import archive
 from laila.lab.drivers.docker.run_engine import RunEngine
+from laila.lab.process_id import ProcessId
 
 _STATES = {
     "running": NodeState.RUNNING,
@@ -39,6 +41,16 @@ _STATES = {
 }
 _NOT_STARTED = re.compile(rb"OCI runtime exec failed.*|Error: .*: OCI .*")
 """What Docker and podman print when a program could not be started."""
+
+
+_MAX_AGE = 2.0
+"""Seconds for which a container counts as running while its process lives. Only a pause by somebody else ends that."""
+
+
+class _Running(NamedTuple):
+    container: Any
+    process: ProcessId
+    until: float
 
 
 class NodeContainers:
@@ -63,6 +75,7 @@ class NodeContainers:
         self.find = find
         self._on_start = on_start
         self._addresses = AddressCache()
+        self._running: dict[str, list[_Running]] = {}
 
     def get(self, name: str) -> Any:
         """Return the container of a node. Raises LabError if there is none."""
@@ -70,8 +83,24 @@ class NodeContainers:
             raise LabError(f"{name} has no container: it was never started, or has been removed")
         return container
 
-    def state(self, name: str) -> NodeState:
+    def recent(self, name: str) -> Any | None:
+        """Like `find`, but ask the engine only now and then about a running container on this machine.
+
+        The watches of a trial ask so often that this took half of a campaign's processor time.
+        """
+        known = self._running.setdefault(name, [])  # a concurrent change of the node discards this list
+        for container, process, until in known[-1:]:
+            if time.monotonic() < until and process.alive:
+                return container
         container = self.find(name)
+        pid = (
+            containers.local_pid(container) if container is not None and container.status == "running" else 0
+        )
+        known[:] = [_Running(container, ProcessId.of(pid), time.monotonic() + _MAX_AGE)] if pid else []
+        return container
+
+    def state(self, name: str) -> NodeState:
+        container = self.recent(name)
         return NodeState.ABSENT if container is None else _STATES.get(container.status, NodeState.EXITED)
 
     def exit_status(self, name: str) -> ExitStatus:
@@ -134,6 +163,7 @@ class NodeContainers:
             raise LabError(f"cannot pause {name}: one of its programs is blocked on the volume")
         # The freezer of cgroup v1 sometimes needs another attempt.
         self.engine.request(f"pause {name}", container.pause, attempts=5)
+        self._running.pop(name, None)
 
     def resume(self, name: str) -> None:
         require_state(self.driver, name, NodeState.PAUSED, "resume")

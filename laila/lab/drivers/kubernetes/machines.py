@@ -17,6 +17,7 @@ from laila.common.concurrency import in_parallel, wait_until
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.capabilities import Unsupported
+from laila.lab.drivers.interception import relay_archive
 from laila.lab.drivers.kubernetes import pod_status
 from laila.lab.drivers.kubernetes.cluster import error_summary
 from laila.lab.drivers.kubernetes.helpers import DIRECTORY, PERMISSIONS, HelperPods
@@ -24,7 +25,7 @@ from laila.lab.drivers.kubernetes.manifests import ClusterTools, Object
 from laila.lab.drivers.kubernetes.namespace import ENFORCE, RUN_LABEL, run_labels
 from laila.lab.drivers.kubernetes.pods import NodePods
 from laila.lab.image_recipe import TAG
-from laila.lab.remote.fault_agent import PROBE_PORTS, RELAY_MODULES
+from laila.lab.remote.fault_agent import PROBE_PORTS, RELAY_ARCHIVE
 
 PROCESS_AGENT = ("python3", "-IS", f"{DIRECTORY}/process_agent.py")
 POLICY_PERMISSIONS = tuple((verb, "networking.k8s.io", "networkpolicies") for verb in ("list", "create"))
@@ -36,8 +37,9 @@ _POD_SECURITY = "violates PodSecurity"
 
 @cache
 def _scripts() -> dict[str, bytes]:
-    names = [f"{module}.py" for module in ("process_agent", "fault_agent", *RELAY_MODULES)]
-    return {name: files("laila.lab.remote").joinpath(name).read_bytes() for name in names}
+    package = files("laila.lab.remote")
+    scripts = {name: package.joinpath(name).read_bytes() for name in ("process_agent.py", "fault_agent.py")}
+    return scripts | {RELAY_ARCHIVE: relay_archive()}
 
 
 class MachineHelpers:

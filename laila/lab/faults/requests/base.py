@@ -52,6 +52,8 @@ class RequestFault(Fault):
     repeatable: ClassVar[bool] = True
     """Whether `count` can be other than 1."""
 
+    call = Option("", "only calls with this name, such as POST_/orders/* or COMMIT; _ stands for a space")
+    after = Option("", "only calls that follow this one in their transaction or connection")
     match = Option(
         "", "only requests that contain this, in any case; * stands for anything, and %XX for a byte"
     )
@@ -85,7 +87,8 @@ class RequestFault(Fault):
     def prepare(cls, context: FaultContext, spec: FaultSpec) -> None:
         """Start the proxy before the clients connect. A role or a random choice can fall on any node."""
         servers = [name for group in spec.groups[-1:] for name in group if name in context.names]
-        _interception(context, spec).begin(servers or context.names)
+        interception = _interception(context, spec)
+        interception.unreported += interception.begin(servers or context.names)
 
     @abc.abstractmethod
     def _action(self) -> Action:
@@ -93,7 +96,8 @@ class RequestFault(Fault):
 
     def inject(self) -> None:
         require_state(self.driver, self.server, ALIVE, "intercept the requests to")
-        self._reset = _interception(self.context, self.spec).begin([self.server])
+        interception = _interception(self.context, self.spec)
+        self._reset, interception.unreported = interception.begin([self.server]) + interception.unreported, 0
         self._arm()
 
     def _arm(self) -> None:
@@ -101,6 +105,8 @@ class RequestFault(Fault):
             "arm",
             action=dataclasses.asdict(self._action()),
             sources=self.clients,
+            call=self.call,
+            after=self.after,
             fragments=[unquote_to_bytes(one).hex() for one in self.match.split("*") if one],
             port=self._actual_port(),
             position=self.position,
@@ -167,14 +173,12 @@ class RequestFault(Fault):
 
     def _why_missed(self, status: RuleStatus) -> str:
         if status.matched >= self.nth:
-            return (
-                f"{status.matched} were selected, but none had the reply, size or close that this fault needs"
-            )
+            return f"{status.matched} were selected, but none had what this fault needs, such as a reply"
         if not status.seen:
             return f"none was sent {self._link}; name the side that opens the connection first"
         text = f"{status.matched} of {status.seen} requests {self._link} were selected"
-        if status.encrypted and self.match:
-            text += "; the link uses TLS, so select by position=, size= or nth= instead of match="
+        if status.encrypted and (self.match or self.call):
+            text += f"; the link uses TLS, so give the key in [tls.{self.server}], or select by position= or size="
         return text
 
     def traffic(self) -> dict[tuple[str, str], int]:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor, wait
+from dataclasses import replace
 from typing import Any, ClassVar
 
 from laila.errors import BadConfig, LailaError
@@ -13,11 +15,16 @@ from laila.lab.faults.probes import exit_message
 from laila.lab.faults.process_faults import NodeProcesses, restart_exited
 from laila.lab.faults.requests.base import POLL_INTERVAL, RequestFault
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.remote.interference import LONGEST_WAIT, REPLY, REQUEST, Action
+from laila.lab.remote.interference import LONGEST_WAIT, Action
+from laila.lab.remote.protocols.base import REPLY, REQUEST
 
 _DELAY = f"the delay; 0 waits until the client closes the connection, for at most {LONGEST_WAIT:g} s"
 _SIDE = f"the direction to act on: {REPLY} or {REQUEST}"
+_EMPTY = "0 spares replies without data, such as those to a poll of an empty queue"
+_STATUS = "the status for HTTP; other protocols have their own error"
 _MAX_MS = 600_000
+_SIGNAL_HEAD_START = 0.3
+"""Seconds for which a message is still held after SIGTERM. A node may need it to finish its work."""
 
 
 def _checked_side(spec: FaultSpec, side: str) -> str:
@@ -36,8 +43,30 @@ class DropRequest(RequestFault, kind="drop-request"):
 class DropReply(RequestFault, kind="drop-reply"):
     """A request is delivered, but the connection is cut before its reply reaches the client."""
 
+    empty = Option(1, _EMPTY, maximum=1)
+
     def _action(self) -> Action:
-        return Action("drop", REPLY)
+        return Action("drop", REPLY, empty=bool(self.empty))
+
+
+class FailRequest(RequestFault, kind="fail-request"):
+    """A request has no effect, and gets its protocol's own error, such as 503 or a serialization failure."""
+
+    status = Option(503, _STATUS)
+    side: ClassVar[str] = REQUEST
+    statuses: ClassVar[tuple[int, ...]] = (429, 500, 502, 503, 504)
+
+    def _action(self) -> Action:
+        if self.status not in self.statuses:
+            raise BadConfig(f"{self.spec}: status must be one of {', '.join(map(str, self.statuses))}")
+        return Action("fail", self.side, status=self.status)
+
+
+class FailReply(FailRequest, kind="fail-reply"):
+    """A request takes effect, but gets its protocol's own error in place of the reply."""
+
+    side = REPLY
+    statuses = (500, 502, 503, 504)  # a server that limits the rate has not handled the request
 
 
 class DelayRequest(RequestFault, kind="delay-request"):
@@ -93,6 +122,9 @@ class _KillOnMessage(RequestFault):
     """The proxy holds a message while a thread kills the node, which therefore dies at an exact point."""
 
     node = Option("", "the node to kill; by default the server")
+    grace = Option(
+        0.0, "send SIGTERM, deliver the message, and kill the node after this time", " s", maximum=600
+    )
     held: ClassVar[str]
     repeatable = False
     kills_clients = True
@@ -109,7 +141,7 @@ class _KillOnMessage(RequestFault):
 
     def _action(self) -> Action:
         bystander = bool(self.clients) and self.node not in ("", self.server, *self.clients)
-        return Action("hold", self.held, deliver=bystander)
+        return Action("hold", self.held, deliver=bystander or bool(self.grace))
 
     def inject(self) -> None:
         self._processes.record(self._victim, ALIVE)
@@ -123,10 +155,21 @@ class _KillOnMessage(RequestFault):
                 if self._healing.wait(POLL_INTERVAL):
                     return
             self.context.before_kill(self._victim)
-            self._processes.kill(self._victim)
+            if self.grace:
+                self._terminate()
+            else:
+                self._processes.kill(self._victim)
             self._call("disarm")
         except LailaError as error:
             self._error = error
+
+    def _terminate(self) -> None:
+        with ThreadPoolExecutor(1) as thread:
+            stopping = thread.submit(self.driver.stop, self._victim, self.grace)
+            wait([stopping], _SIGNAL_HEAD_START)
+            self._call("disarm")
+            stopping.result()
+        self.context.close_clients(self._victim)
 
     def prove_again(self, masked: Mapping[str, str]) -> str:
         status = self._wait_for_hits()
@@ -164,4 +207,8 @@ class KillOnRequest(_KillOnMessage, kind="kill-on-request"):
 class KillOnReply(_KillOnMessage, kind="kill-on-reply"):
     """A node is killed after a request was handled, and before its reply arrives; healing restarts it."""
 
+    empty = Option(1, _EMPTY, maximum=1)
     held = REPLY
+
+    def _action(self) -> Action:
+        return replace(super()._action(), empty=bool(self.empty))

@@ -2,7 +2,8 @@
 "use strict";
 
 const data = JSON.parse(document.getElementById("data").textContent),
-  result = data.result;
+  result = data.result,
+  failures = result.summary.details.campaign?.failures ?? [];
 const $ = (id) => document.getElementById(id),
   MARK = {ok: "✔", failed: "✘", illegal: "✘", error: "!", skipped: "–", unknown: "?"};
 const formatSeconds = (t) =>

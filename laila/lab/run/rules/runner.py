@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import random
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -16,7 +17,7 @@ from typing import Any
 from laila.errors import BadConfig
 from laila.lab import user_code
 from laila.lab.checkers.operations import Op
-from laila.lab.checkers.rules import ALWAYS, AT_END, EVENTUALLY, to_json
+from laila.lab.checkers.rules import ALWAYS, AT_END, EVENTUALLY, WITHOUT_LOAD, to_json
 from laila.lab.checkers.verdict import SOMETIMES, Judgement
 from laila.lab.history.client_errors import in_code
 from laila.lab.run.client import Client, ObjectClient, describe_error
@@ -36,10 +37,20 @@ WorkloadFactory = Callable[[], RuleBasedWorkload]
 """A subclass of `RuleBasedWorkload`, or a function that creates an instance of one."""
 RULE_INTERVAL = 0.1
 """Seconds between two evaluations of a rule."""
+OVERTIME = 3
+"""With overtime, a rule is evaluated for this many times its time limit after that has passed."""
+STALLED = 0.2
+"""Seconds after which an operation is taken to be held up, and another client repeats its arguments."""
+_AFTER_LOAD = 2.0
+"""Seconds for which a rule that was violated without load is evaluated again after more operations."""
 
 
 def resolve(
-    workload: str | Workload | WorkloadFactory, nodes: Mapping[str, Node], test_name: str
+    workload: str | Workload | WorkloadFactory,
+    nodes: Mapping[str, Node],
+    test_name: str,
+    *,
+    overtime: bool = False,
 ) -> str | Workload:
     """Return a runner for a user's class or `FILE.py:CLASS`, and any other workload unchanged. Raises BadConfig."""
     if isinstance(workload, str) and user_code.is_reference(workload):
@@ -60,7 +71,7 @@ def resolve(
     if not isinstance(instance, RuleBasedWorkload):
         raise BadConfig(f"{source_of(workload)} is not a subclass of laila.testing.RuleBasedWorkload")
     instance.nodes = nodes
-    return RuleRunner(instance, test_name)
+    return RuleRunner(instance, test_name, overtime=overtime)
 
 
 def source_of(workload: object) -> str:
@@ -78,7 +89,7 @@ class RuleRunner(Workload):
     summary = "its rules hold"
     ops = ()
 
-    def __init__(self, instance: RuleBasedWorkload, test_name: str) -> None:
+    def __init__(self, instance: RuleBasedWorkload, test_name: str, *, overtime: bool = False) -> None:
         self._instance, self._class = instance, type(instance)
         self.name = self._class.__name__  # type: ignore[misc]  # one class serves all of the user's classes
         self._test_name = test_name
@@ -91,6 +102,11 @@ class RuleRunner(Workload):
         self._rule_set = RuleSet(tuple(self._operations), tuple(rules), reference_to(model) if model else "")
         self._states: dict[tuple[str, int], ClientState] = {}
         self._decided: set[RuleSpec] = set()
+        self._overtime = OVERTIME * overtime
+        self._in_flight: dict[str, tuple[float, str, dict[str, Any]]] = {}
+        """By client, when its current operation begins, its name and its arguments."""
+        self._checked = threading.Event()
+        self._checked.set()
         self._is_set_up = False
         _ = instance.key  # cached now, before several threads ask for it
 
@@ -115,12 +131,20 @@ class RuleRunner(Workload):
         state = self._states[client_id.node, client_id.number]
         state.rng = rng
         current_client.set(state)
-        yield from self._observe() if client_id.observer else self._operate(rng)
+        yield from self._observe() if client_id.observer else self._operate(client_id.name, rng)
+
+    def check_without_load(self) -> None:
+        if rules := self._rules(EVENTUALLY):
+            self._checked.clear()
+            longest = max(rule.within for rule in rules) * (1 + self._overtime)
+            self._checked.wait(longest + (len(self._rule_set.rules) + 2) * self._class.timeout)
+            self._checked.set()
 
     def finish(self, client_id: ClientId) -> Script:
         if client_id.observer:
             if not self.faults_active:
-                yield from self._decide(self._rules(EVENTUALLY))
+                rules = [rule for rule in self._rule_set.rules if rule.kind == EVENTUALLY]
+                yield from self._decide(rules)
             yield from self._decide(self._rules(AT_END, ALWAYS, SOMETIMES))
 
     def teardown(self, client_id: ClientId) -> Script:
@@ -138,7 +162,7 @@ class RuleRunner(Workload):
 
     # -- operations
 
-    def _operate(self, rng: random.Random) -> Script:
+    def _operate(self, client: str, rng: random.Random) -> Script:
         """Choose operations for as long as any precondition holds. The client starts over when its script ends."""
         pause = 0.0
         while names := self._enabled():
@@ -147,9 +171,29 @@ class RuleRunner(Workload):
                 parameter: source(self._instance) if callable(source) else rng.choice(source)
                 for parameter, source in self._operations[name].arguments.items()
             }
+            if stalled := self._stalled(names):
+                (name, arguments), pause = stalled, 0.0
             recorded = {parameter: to_json(value) for parameter, value in arguments.items()}
-            yield Invocation(f"{name}()", "", recorded or None, self._class.timeout, arguments, pause)
+            self._in_flight[client] = time.monotonic() + pause, name, arguments
+            try:
+                yield Invocation(f"{name}()", "", recorded or None, self._class.timeout, arguments, pause)
+            finally:
+                self._in_flight.pop(client, None)
             pause = rng.uniform(0, 2 * self._class.pause)
+
+    def _stalled(self, enabled: Sequence[str]) -> tuple[str, dict[str, Any]] | None:
+        """Return an operation like one that is held up, once for each: a race needs two that touch the same data.
+
+        Arguments that are chosen from a sequence are the same. Generated ones are new.
+        """
+        for client, (since, name, arguments) in self._in_flight.copy().items():
+            sources = self._operations[name].arguments
+            can_collide = name in enabled and not all(map(callable, sources.values()))
+            if can_collide and time.monotonic() > since + STALLED:
+                self._in_flight.pop(client, None)
+                fresh = {key: source(self._instance) for key, source in sources.items() if callable(source)}
+                return name, arguments | fresh
+        return None
 
     def _enabled(self) -> list[str]:
         return [
@@ -164,30 +208,40 @@ class RuleRunner(Workload):
         """Return the rules of these kinds, except conditions that have held and rules that have been violated."""
         return [rule for rule in self._rule_set.rules if rule.kind in kinds and rule not in self._decided]
 
-    def _evaluation(self, rule: RuleSpec, pause: float = 0.0) -> Invocation:
-        return Invocation(f"{rule.name}()", rule.kind, timeout=self._class.timeout, pause=pause, retry=False)
+    def _evaluation(self, rule: RuleSpec, pause: float = 0.0, value: object = None) -> Invocation:
+        return Invocation(f"{rule.name}()", rule.kind, value, self._class.timeout, pause=pause, retry=False)
 
     def _observe(self) -> Script:
-        while rules := self._rules(ALWAYS, SOMETIMES):
+        while True:
+            if not self._checked.is_set():
+                yield from self._decide(self._rules(EVENTUALLY), WITHOUT_LOAD)
+                self._checked.set()
+            if not (rules := self._rules(ALWAYS, SOMETIMES)):
+                return
             for rule in rules:
                 op = yield self._evaluation(rule, RULE_INTERVAL / len(rules))
                 if op.ok and op.result == (rule.kind == SOMETIMES):
                     self._decided.add(rule)
 
-    def _decide(self, rules: list[RuleSpec]) -> Script:
+    def _decide(self, rules: list[RuleSpec], value: object = None) -> Script:
         """Evaluate the rules in turn until each has a result. Errors are retried, as pools may be stale."""
         first_attempt: dict[RuleSpec, float] = {}
         interval = RULE_INTERVAL / 4  # most systems have nearly caught up
         while rules:
             for rule in rules.copy():
-                op = yield self._evaluation(rule)
-                overdue = op.start - first_attempt.setdefault(rule, op.start) - rule.within
+                op = yield self._evaluation(rule, value=value)
+                waited = op.start - first_attempt.setdefault(rule, op.start)
                 if op.ok:
-                    decided = op.result or overdue >= 0
+                    limit = rule.within * (1 + self._overtime)
+                    decided = op.result or waited >= (
+                        min(limit, _AFTER_LOAD) if rule in self._decided else limit
+                    )
                 else:
-                    decided = overdue >= (0 if in_code(op.error) else self._class.timeout)
+                    decided = waited >= rule.within + (0 if in_code(op.error) else self._class.timeout)
                 if decided:
                     rules.remove(rule)
+                if decided and op.ok and not op.result and rule.kind == EVENTUALLY:
+                    self._decided.add(rule)
             if rules:
                 time.sleep(interval)
                 interval = min(2 * interval, RULE_INTERVAL)

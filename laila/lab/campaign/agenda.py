@@ -1,0 +1,102 @@
+"""The systematic faults that are still to be tried, in this campaign and in those that continue it."""
+
+from __future__ import annotations
+
+import json
+import re
+import zlib
+from collections import deque
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from laila.common.system.durable_files import replace_durably
+from laila.errors import BadConfig, LabError
+from laila.lab.campaign.candidates import Candidate
+from laila.lab.faults.schedule import format_schedule, schedule
+
+DIRECTORY = "campaign-progress"
+_FIRST_ROUND, _SINGLES_PER_SECOND_FAULT = 45, 2
+"""Faults that a trial has suggested wait until every kind has been tried, and then take turns with the others."""
+
+
+def file_name(topology: str, workloads: Sequence[str]) -> str:
+    """Return the stem of the files that campaigns keep for a topology and its workloads."""
+    return re.sub(r"[^\w-]+", "-", "-".join([topology, *sorted(workloads)]))[:100]
+
+
+class Agenda:
+    """The candidates of one shard. A file lists those that have passed, until all have been tried.
+
+    Attributes:
+        planned: All candidates so far, by name.
+        inherited: The number of those that earlier campaigns have tried.
+    """
+
+    def __init__(self, out: str | Path, name: str, shard: tuple[int, int] = (1, 1)) -> None:
+        suffix = "" if shard[1] == 1 else f"-{shard[0]}-of-{shard[1]}"
+        self.path, self._shard = Path(out, DIRECTORY, f"{name}{suffix}.json"), shard
+        self.planned: dict[str, Candidate] = {}
+        self.inherited = 0
+        self._singles: deque[Candidate] = deque()
+        self._suggested: deque[Candidate] = deque()
+        self._taken = 0
+        self._tried: set[str] = set()
+        self._passed: set[str] = set()
+        self._discovered: list[Candidate] = []
+
+    def begin(self, systematic: Iterable[Candidate]) -> None:
+        """Plan this shard's part of the single faults, and what earlier campaigns have left. Raises LabError."""
+        self._load()
+        number, count = self._shard
+        own = [one for one in systematic if zlib.crc32(str(one).encode()) % count == number - 1]
+        self._plan(own, self._singles)
+        self._plan(self._discovered, self._suggested)
+        self.inherited = len(self._tried)
+
+    def add(self, candidates: Iterable[Candidate]) -> None:
+        """Plan faults that a trial has suggested."""
+        new = [one for one in candidates if str(one) not in self.planned]
+        self._discovered += new
+        self._plan(new, self._suggested)
+
+    def take(self) -> Candidate | None:
+        self._taken += 1
+        is_their_turn = self._taken > _FIRST_ROUND and not self._taken % (_SINGLES_PER_SECOND_FAULT + 1)
+        queue = self._suggested if is_their_turn and self._suggested else self._singles or self._suggested
+        return queue.popleft() if queue else None
+
+    def finish(self, candidate: Candidate, *, passed: bool) -> None:
+        """Note that a candidate was tried. Unless it has passed, the next campaign tries it again."""
+        self._tried.add(str(candidate))
+        self._passed.update([str(candidate)] * passed)
+        if not self.left:
+            self.path.unlink(missing_ok=True)
+            return
+        discovered = [[format_schedule((one.turn,)), one.kind, one.place] for one in self._discovered]
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        content = {"passed": sorted(self._passed), "discovered": discovered}
+        replace_durably(self.path, json.dumps(content, indent=1).encode())
+
+    @property
+    def left(self) -> list[Candidate]:
+        return [one for name, one in self.planned.items() if name not in self._tried]
+
+    def _plan(self, candidates: Iterable[Candidate], queue: deque[Candidate]) -> None:
+        for one in candidates:
+            if str(one) in self._passed:
+                self._tried.add(str(one))
+            elif str(one) not in self.planned:
+                queue.append(one)
+            self.planned[str(one)] = one
+
+    def _load(self) -> None:
+        try:
+            content = json.loads(self.path.read_bytes())
+            self._passed = set(content["passed"])
+            self._discovered = [
+                Candidate(schedule(text)[0], *names) for text, *names in content["discovered"]
+            ]
+        except FileNotFoundError:
+            pass
+        except (OSError, ValueError, LookupError, TypeError, BadConfig) as error:
+            raise LabError(f"cannot continue from {self.path}: {error}; remove it to begin again") from error

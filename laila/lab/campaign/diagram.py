@@ -1,0 +1,142 @@
+"""The calls of one operation across the services, as the data of a sequence diagram.
+
+Calls belong together if they share an id that few others have, or if a node made one while it served only the other.
+That is a guess from the traffic: nothing in the system is instrumented.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any
+
+from laila.lab.campaign.attempt import Attempt
+from laila.lab.campaign.calls import ObservedCall
+from laila.lab.remote.recording import ids_in
+
+MAX_CALLS = 14
+_MAX_REPEATS = 3
+"""An id belongs to no single operation if more calls of one name have it, or several of the test's."""
+_NEIGHBOURS, _MAX_GAP = 2, 0.1
+"""How many calls before and after a broken one on its connection are shown, and within how many seconds."""
+_EFFECTS = {
+    "drop": "dropped",
+    "hold": "held while a node was stopped",
+    "delay": "delayed",
+    "fail": "replaced by an error",
+    "limit": "cut short",
+    "slice": "sliced",
+    "slow-close": "closed late",
+}
+
+
+def diagrams(attempt: Attempt, undisturbed: Sequence[ObservedCall]) -> dict[str, Any]:
+    """Return the operation that a violation concerns as `broken`, and one like it without faults as `healthy`."""
+    nodes, result = attempt.result.nodes, attempt.result
+    hits = [call for call in attempt.calls if call.effect]
+    mentioned = {id for why in _first_arguments(attempt) for id in ids_in(why.encode())}
+    affected = [call for call in attempt.calls if mentioned.intersection(call.ids)][:1]
+    seeds = hits + affected
+    if not seeds:  # what a client tried after the fault
+        began = result.started + max((one["to"] for one in result.faults), default=0.0)
+        seeds = [call for call in attempt.calls if call.source not in nodes and call.start > began][:1]
+    if not seeds:
+        return {}
+    alike = [
+        call
+        for call in undisturbed
+        if (call.link, call.label) in {(seed.link, seed.label) for seed in seeds} and not call.empty
+    ]
+    alike = [call for call in alike if call.link == alike[0].link and call.label == alike[0].label]
+    broken = _related(attempt.calls, seeds, nodes)
+    outages = [
+        {"at": result.started + one["from"] - broken[0].start, "nodes": one["nodes"], "text": one["spec"]}
+        for one in result.faults
+        if not one["what"].endswith(("-request", "-reply"))
+    ]
+    healthy = _related(undisturbed, [alike[len(alike) // 2]], nodes) if alike else []
+    return {"broken": _rows(broken), "healthy": _rows(healthy), "faults": outages}
+
+
+def as_text(diagram: dict[str, Any]) -> str:
+    """Summarize the broken operation in one line: its first call, and those around the fault."""
+    rows = diagram.get("broken", [])
+    marked = [index for index, row in enumerate(rows) if row["effect"]] or [len(rows) - 1]
+    parts = []
+    for row in (row for index, row in enumerate(rows) if index in (0, *marked[:2], marked[-1] + 1)):
+        outcome = f"✘ {row['side']} {row['effect']}" if row["effect"] else row["status"]
+        parts.append(f"{row['source']}→{row['target']} {row['label']} {outcome}".rstrip())
+    return "; ".join(parts)
+
+
+def _first_arguments(attempt: Attempt) -> list[str]:
+    """Return the arguments of the first operation that each violated rule mentions."""
+    return [json.dumps(one.why.operations[0].value, default=str) for one in attempt.judgements if one.why]
+
+
+def _related(
+    calls: Sequence[ObservedCall], seeds: Sequence[ObservedCall], nodes: Collection[str]
+) -> list[ObservedCall]:
+    """Return the calls that belong to the seeds, the most closely related ones if there are too many, in order."""
+    groups = list(_by_id(calls, nodes)) + list(_by_nesting(calls))
+    for seed in seeds:
+        groups.append([seed, *(call for call in calls if _is_neighbour(call, seed))])
+    found = dict.fromkeys(seeds)
+    while len(found) < MAX_CALLS:
+        more = {
+            call for group in groups if not found.keys().isdisjoint(group) for call in group
+        } - found.keys()
+        if not more:
+            break
+        nearest = sorted(more, key=lambda call: abs(call.start - seeds[0].start))
+        found |= dict.fromkeys(nearest[: MAX_CALLS - len(found)])
+    return sorted(found, key=lambda call: call.start)
+
+
+def _by_id(calls: Sequence[ObservedCall], nodes: Collection[str]) -> Iterable[list[ObservedCall]]:
+    """The replies to a test are left out, because its rules list the ids of all operations."""
+    users: dict[int, list[ObservedCall]] = defaultdict(list)
+    for call in calls:
+        for id in {*call.ids, *(call.reply_ids if call.source in nodes else ())}:
+            users[id].append(call)
+    for group in users.values():
+        repeats = max(Counter((call.link, call.label) for call in group).values())
+        if repeats <= _MAX_REPEATS and sum(call.source not in nodes for call in group) <= 1:
+            yield group
+
+
+def _by_nesting(calls: Sequence[ObservedCall]) -> Iterable[list[ObservedCall]]:
+    served: dict[str, list[ObservedCall]] = defaultdict(list)
+    for call in calls:
+        served[call.target].append(call)
+    for call in calls:
+        parents = [one for one in served[call.source] if one.start <= call.start <= one.end]
+        if len(parents) == 1:
+            yield [call, *parents]
+
+
+def _is_neighbour(call: ObservedCall, seed: ObservedCall) -> bool:
+    """Whether a call is in the same transaction, as far as that shows: BEGIN and COMMIT have no ids."""
+    is_close = abs(call.position - seed.position) <= _NEIGHBOURS and abs(call.start - seed.start) <= _MAX_GAP
+    return (call.link, call.connection) == (seed.link, seed.connection) and is_close and bool(seed.context)
+
+
+def _rows(calls: Sequence[ObservedCall]) -> list[dict[str, Any]]:
+    """Times count from the first call."""
+    rows = []
+    for call in calls:
+        effect, _, side = call.effect.partition(" ")
+        rows.append(
+            {
+                "source": call.source or "others",
+                "target": call.target,
+                "label": call.label,
+                "start": None if call.pushed else round(call.start - calls[0].start, 4),
+                "end": round(call.end - calls[0].start, 4) if call.end else None,
+                "status": call.status,
+                "effect": _EFFECTS.get(effect, ""),
+                "side": side,
+            }
+        )
+    return rows

@@ -1,0 +1,157 @@
+"""The result of a campaign: its figures, and for each failure its diagram, its logs and the line that replays it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from laila.common.display.formatting import quantity
+from laila.lab.campaign import diagram
+from laila.lab.campaign.attempt import Attempt
+from laila.lab.campaign.calls import ObservedCall
+from laila.lab.campaign.coverage import Coverage
+from laila.lab.campaign.failures import Failure, Failures
+from laila.lab.campaign.points import InjectionPoint
+from laila.lab.faults.schedule import format_schedule
+from laila.lab.history.record import History
+from laila.lab.report import causes, render, run_folder
+from laila.lab.report.result import RunResult, StepResult, Summary, Tile
+from laila.lab.run.lab import LabController
+from laila.lab.run.plan import NEED_DISK, NEED_RELAYS
+from laila.lab.run.rules.runner import source_of
+
+DETAILS = "campaign"
+"""The key of a campaign's figures in `Summary.details`."""
+
+
+@dataclass(frozen=True)
+class CampaignReport:
+    """Writes the directory of a campaign. `undisturbed` are the calls of a trial without faults."""
+
+    lab: LabController
+    coverage: Coverage
+    failures: Failures
+    points: Sequence[InjectionPoint]
+    undisturbed: Sequence[ObservedCall]
+    client: str
+
+    def write(
+        self, directory: Path, history: History, steps: Sequence[StepResult], seconds: float
+    ) -> RunResult:
+        first = next(iter(self.failures.unexpected), None)
+        summary = self._summary(directory, steps[-1].detail, seconds)
+        steps = [*steps[:-1], replace(steps[-1], evidence=tuple(self.coverage.lines()))]
+        if first is None:
+            run_folder.save_logs(directory, self.lab.driver)
+            result = replace(self.lab.result_of(history, steps), faults=tuple(self.coverage.faults))
+        else:
+            trial = first.attempt.result
+            shutil.copytree(trial.directory, directory, dirs_exist_ok=True)
+            steps = [*trial.steps, *(replace(step, began=trial.seconds) for step in steps)]
+            result = replace(trial, steps=tuple(steps), command=self._test_line(first.attempt))
+        result = replace(result, summary=summary, directory=directory)
+        run_folder.write_json(directory / run_folder.RESULT, result.to_dict())
+        render.publish(run_folder.read(directory))
+        return result
+
+    def _summary(self, directory: Path, sentence: str, seconds: float) -> Summary:
+        coverage, accepted = self.coverage, sum(bool(one.accepted) for one in self.failures)
+        details: dict[str, Any] = {
+            "seconds": round(seconds, 3),
+            "trials": coverage.trials,
+            "faults": len(coverage.faults),
+            "systematic": len(coverage.agenda.planned),
+            "left": len(coverage.agenda.left),
+            "points": [str(point) for point in self.points],
+            "covered": coverage.covered(),
+            "not_covered": coverage.not_covered(),
+            "left_out": coverage.left_out,
+            "failures": [self._describe(one, directory) for one in self.failures],
+            "known_but_not_seen": [] if coverage.agenda.left else self.failures.unmatched,
+        }
+        tiles = (Tile(f"{coverage.trials:,}", "trials"), Tile(str(len(self.points)), "kinds of call"))
+        verdict = (
+            f"Only {quantity(accepted, 'known failure')} occurred" if accepted else "No rule was violated"
+        )
+        unread = sorted({point.link for point in self.points if point.encrypted})
+        caveat = f" The TLS of {', '.join(unread)} was not read." * bool(unread)
+        return Summary(f"{verdict}: {sentence}.{caveat}", tiles, {DETAILS: details})
+
+    def _describe(self, failure: Failure, directory: Path) -> dict[str, Any]:
+        attempt, result = failure.attempt, failure.attempt.result
+        schedule = format_schedule(attempt.schedule)
+        return {
+            "headline": failure.headline,
+            "rule": failure.rule,
+            "schedule": schedule,
+            "other_schedules": [one for one in dict.fromkeys(failure.schedules[1:]) if one != schedule],
+            "accepted": failure.accepted,
+            "found_after": round(failure.found_after, 1),
+            "violation": attempt.describe(failure.rule),
+            "replays": len(failure.replays),
+            "failed_replays": sum(failure.replays),
+            "remark": "; ".join(dict.fromkeys(failure.remarks)),
+            "command": self._test_line(attempt),
+            "report": os.path.relpath(result.directory / run_folder.REPORT, directory),
+            "diagram": diagram.diagrams(attempt, self.undisturbed),
+            "logs": causes.logs_after(result.faults, result.started, result.directory / "logs"),
+            "exits": result.exits,
+        }
+
+    def _test_line(self, attempt: Attempt) -> str:
+        """Return the call that replays a trial in a test."""
+        plan, topology = attempt.plan, self.lab.topology
+        options = {
+            "client": self.client,
+            "faults": f'"{format_schedule(attempt.schedule)}"',
+            "time": plan.seconds,
+            "clients": plan.clients,
+            "clients_on": list(plan.clients_on),
+            "duration": plan.duration,
+            "settle": f"{plan.settling_time:g}",
+        }
+        arguments = [source_of(one) for one in plan.workloads or topology.workloads]
+        arguments += [f"{name}={value}" for name, value in options.items() if value]
+        waiver = "sometimes=False" if self.coverage.has_rare_conditions else ""
+        prepared = NEED_DISK | (NEED_RELAYS if self.lab.driver.name != "process" else set())
+        needs = ",".join(sorted({spec.kind for turn in attempt.schedule for spec in turn} & prepared))
+        return f"lab.run({', '.join(arguments)}).check({waiver})" + (
+            needs and f'  # with @pytest.mark.faults("{needs}")'
+        )
+
+
+def findings(result: RunResult) -> list[str]:
+    """Return what a campaign adds to its verdict: its failures, and what it has covered."""
+    details, covered = result.summary.details[DETAILS], result.steps[-1]
+    failures = details["failures"]
+    lines = [line for one in failures for line in _lines(one)]
+    lines += [f"a known failure did not occur: {pattern}" for pattern in details["known_but_not_seen"]]
+    if any("kill" in one["schedule"] and not one["accepted"] for one in failures):
+        lines.append(
+            "if a killed node is a mock that keeps its state in memory, list it in the topology's keep_alive"
+        )
+    if all(one["accepted"] for one in failures):
+        return [*lines, *covered.evidence]
+    return [*lines, covered.detail] if details["systematic"] else lines
+
+
+def _lines(failure: Mapping[str, Any]) -> list[str]:
+    if failure["accepted"]:
+        return [f"known: {failure['headline']} ({failure['accepted']})"]
+    log = next((f"{one['node']}: {one['lines'][0]}" for one in failure["logs"] if one["has_errors"]), "")
+    replays = f"fails in {failure['failed_replays']} of {failure['replays']} replays" * bool(
+        failure["replays"]
+    )
+    others = len(failure["other_schedules"])
+    remarks = (failure["violation"], replays, f"also with {quantity(others, 'other fault')}" * bool(others))
+    facts = {
+        "calls": diagram.as_text(failure["diagram"]),
+        "log": "; ".join(filter(None, (log, failure["exits"]))),
+        "result": "; ".join(filter(None, (*remarks, failure["remark"]))),
+        "repeat": failure["command"],
+    }
+    return [f"found: {failure['headline']}", *(f"  {name}: {text}" for name, text in facts.items() if text)]

@@ -1,0 +1,38 @@
+"""Readers that split the bytes of a connection into calls, each for one protocol and without I/O.
+
+A reader is imported when its protocol is first seen, because every fault agent loads this package.
+"""
+
+from __future__ import annotations
+
+import importlib
+import re
+
+from .base import Observer, Reader
+from .raw import Raw
+
+LIBRARIES = ("h11", "hpack", "pamqp")
+"""The packages that readers import. They are pure Python, and are sent to fault agents along with this one."""
+_OPENINGS = {
+    "http2": re.compile(rb"PRI \* HTTP/2\.0\r\n"),
+    "http1": re.compile(rb"[A-Z]{3,12} [!-~]+ HTTP/1\.[01]\r\n"),
+    "postgres": re.compile(rb"\0\0..\0\x03\0[\0\x02][a-z_]", re.DOTALL),
+    "redis": re.compile(rb"\*\d+\r\n\$\d+\r\n"),
+    "amqp": re.compile(rb"AMQP\0\0\x09\x01"),
+}
+_PREAMBLE = re.compile(rb"\0\0\0.\x04\xd2\x16[\x2e-\x30]", re.DOTALL)
+"""PostgreSQL's requests for a cancellation, TLS and GSSAPI. The real opening follows the last two."""
+
+
+def is_preamble(data: bytes) -> bool:
+    """Whether the first bytes of a client neither carry work nor show which protocol follows."""
+    return bool(_PREAMBLE.match(data))
+
+
+def reader_for(data: bytes, observer: Observer) -> Reader:
+    """Return the reader for a connection whose client has begun with these bytes."""
+    for name, opening in _OPENINGS.items():
+        if opening.match(data):
+            reader: type[Reader] = importlib.import_module(f".{name}", __name__).READER
+            return reader(observer)
+    return Raw(observer)

@@ -1,0 +1,146 @@
+"""The interface of all readers, and the names of calls."""
+
+from __future__ import annotations
+
+import abc
+import re
+import zlib
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from typing import ClassVar, Protocol
+
+REQUEST, REPLY = "request", "reply"
+"""The two directions of a connection: from the side that has dialed, and towards it."""
+CANCELLED = "cancelled"
+"""The status of a call that its client has given up."""
+MAX_MESSAGE = 16 << 20
+"""The most bytes that a reader holds back while it waits for the end of a message."""
+_MAX_NAME = 100
+_UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+_IDENTIFIER = re.compile(r"(?<![^\W_])(?!v\d{1,2}(?![^\W_]))(?:[^\W_]*\d[^\W_]*|[^\W_]{32,})")
+
+
+class UnreadableError(Exception):
+    """The bytes are malformed, or have left the part of the protocol that the reader knows."""
+
+
+@dataclass(eq=False)
+class Call:
+    """A request that carries work, and its reply. Handshakes, logins and heartbeats are not calls.
+
+    Attributes:
+        name: The route, method, statement or script, without its arguments. Empty if the protocol is unknown.
+        text: What a pattern may match besides the bytes of the request, such as decompressed headers.
+        context: What came before it on its connection, if that decides what it does, as for a COMMIT.
+        failable: The sides at which the protocol can answer with an error: instead of the request, or of the reply.
+        fails_at: The side at which it does. Only `Observer.began` may set it.
+        error_status: The status of that error, where the protocol has a choice.
+        status: The outcome, as the client sees it.
+        pushed: Whether the server sends it without a request.
+        empty: Whether the reply has no data, as when a queue is polled in vain.
+    """
+
+    name: str
+    text: bytes = b""
+    context: str = ""
+    failable: tuple[str, ...] = ()
+    fails_at: str = ""
+    error_status: int = 503
+    status: str = ""
+    pushed: bool = False
+    empty: bool = False
+    done: bool = False
+
+
+class Observer(Protocol):
+    """Receives the output of a reader."""
+
+    def began(self, call: Call) -> None:
+        """Note a call, before any of its bytes."""
+
+    def forward(self, side: str, data: bytes, call: Call | None) -> None:
+        """Send bytes on in this direction. No bytes at all end it."""
+
+    def ended(self, call: Call) -> None:
+        """Note that a call is done, after all of its bytes."""
+
+
+class Reader(abc.ABC):
+    """Forwards every byte unchanged and in order, unless a call is to fail.
+
+    Bytes leave `unread` only when they are forwarded or replaced, so another reader can take over after any error.
+    """
+
+    name: ClassVar[str]
+
+    def __init__(self, observer: Observer) -> None:
+        self.unread = {REQUEST: bytearray(), REPLY: bytearray()}
+        self._observer = observer
+
+    def feed(self, side: str, data: bytes) -> None:
+        """Take the next bytes of one direction. Raises UnreadableError."""
+        unread = self.unread[side]
+        unread += data
+        read = self._read_request if side == REQUEST else self._read_reply
+        try:
+            while unread and read(unread):
+                pass
+        except Exception as error:  # the libraries raise many kinds, and no input may end a connection
+            raise UnreadableError(f"{self.name}: {error!r}") from error
+        if len(unread) > MAX_MESSAGE:
+            raise UnreadableError(f"{self.name}: a message is larger than {MAX_MESSAGE} bytes")
+
+    @abc.abstractmethod
+    def _read_request(self, unread: bytearray) -> bool:
+        """Handle the first message from the client. Return False if it is incomplete."""
+
+    @abc.abstractmethod
+    def _read_reply(self, unread: bytearray) -> bool:
+        """Handle the first message from the server. Return False if it is incomplete."""
+
+    def _pass(self, side: str, length: int, call: Call | None = None) -> None:
+        self._replace(side, length, bytes(self.unread[side][:length]), call)
+
+    def _replace(self, side: str, length: int, data: bytes = b"", call: Call | None = None) -> None:
+        del self.unread[side][:length]
+        if data:
+            self._observer.forward(side, data, call)
+
+    def _end(self, call: Call | None, status: str = "") -> None:
+        if call is not None and not call.done:
+            call.status, call.done = status or call.status, True
+            self._observer.ended(call)
+
+
+def template(text: str) -> str:
+    """Replace what looks like an id or a token with `*`.
+
+    Example:
+        >>> template("/v1/orders/4711/items/a-7")
+        '/v1/orders/*/items/a-*'
+    """
+    masked = _IDENTIFIER.sub("*", _UUID.sub("*", text[: 4 * _MAX_NAME]))
+    return re.sub(r"[^ -~]+", "?", re.sub(r"\*(?:[-_.]?\*)+", "*", masked))[:_MAX_NAME]
+
+
+def fingerprint(text: str) -> str:
+    """Return four hex digits that tell long texts apart."""
+    return f"{zlib.crc32(text.encode()) & 0xFFFF:04x}"
+
+
+def route(method: bytes, target: bytes) -> str:
+    """Name an HTTP request. Its query and its host are left out, because either may hold a credential."""
+    path = re.sub(rb"^\w+://[^/]*|[?#;].*", b"", target)
+    return f"{method.decode('latin-1')} {template(path.decode('latin-1'))}"
+
+
+def as_pattern(name: str) -> str:
+    """Write a name as an option of a fault, in which spaces and most punctuation are not allowed."""
+    return re.sub(r"[^A-Za-z0-9*/.-]", "_", name)
+
+
+def is_named(name: str, pattern: str) -> bool:
+    """Whether a whole name matches a pattern, in any case. In a pattern with a slash, `*` is within one segment."""
+    parts = as_pattern(pattern).lower().split("/")
+    segments = as_pattern(name).lower().split("/") if len(parts) > 1 else [as_pattern(name).lower()]
+    return len(parts) == len(segments) and all(map(fnmatchcase, segments, parts))

@@ -1,0 +1,117 @@
+"""HTTP/1.0 and HTTP/1.1 (RFC 9112). A call is a request with its final response."""
+
+from __future__ import annotations
+
+from collections import deque
+from http import HTTPStatus
+
+import h11
+
+from .base import REPLY, REQUEST, Call, Observer, Reader, UnreadableError, route
+
+_MAX_HEAD = 1 << 20
+_NO_DATA = (204, 304, 404)
+
+
+class _Message:
+    """One request or response. h11 has no passive mode, so each gets a connection of its own."""
+
+    def __init__(self, role: type[h11.CLIENT | h11.SERVER]) -> None:
+        self.parser = h11.Connection(role, _MAX_HEAD)
+        self.head: h11.Request | h11.Response | None = None
+        self.complete = False
+        self._fed = 0
+
+    def read(self, unread: bytearray) -> int:
+        """Return how many of the bytes are parsed. The caller must remove those. A part of a head does not count."""
+        if new := bytes(unread[self._fed :]):
+            self.parser.receive_data(new)
+        while not self.complete and (event := self.parser.next_event()) is not h11.NEED_DATA:
+            self.complete = isinstance(event, h11.EndOfMessage)
+            if isinstance(event, h11.Request | h11.Response):
+                self.head = event
+            elif isinstance(event, h11.InformationalResponse):
+                break
+        self._fed = len(self.parser.trailing_data[0])
+        return len(unread) - self._fed
+
+    def header(self, name: bytes) -> bytes:
+        return b",".join(
+            value for key, value in (self.head.headers if self.head else ()) if key == name
+        ).lower()
+
+    @property
+    def closes(self) -> bool:
+        assert self.head is not None
+        options = self.header(b"connection")
+        return b"close" in options or self.head.http_version < b"1.1"
+
+
+class Http1(Reader):
+    name = "HTTP"
+
+    def __init__(self, observer: Observer) -> None:
+        super().__init__(observer)
+        self._request = _Message(h11.SERVER)
+        self._call: Call | None = None
+        self._awaited: deque[tuple[Call, _Message]] = deque()
+
+    def _read_request(self, unread: bytearray) -> bool:
+        request = self._request
+        if not (length := request.read(unread)) or not isinstance(request.head, h11.Request):
+            return False
+        call = self._call = self._call or self._begin(request.head, bytes(unread[:length]))
+        if call.fails_at == REQUEST:
+            self._replace(REQUEST, length)
+        else:
+            self._pass(REQUEST, length, call)
+        if request.complete:
+            self._request, self._call = _Message(h11.SERVER), None
+        if request.complete and call.fails_at == REQUEST:
+            self._fail(call, closes=request.closes)
+        return True
+
+    def _begin(self, head: h11.Request, text: bytes) -> Call:
+        if head.method == b"CONNECT":
+            raise UnreadableError("a tunnel")
+        # An answer must neither overtake another one, nor wait for a body that the client holds back.
+        waits = self._awaited or self._request.header(b"expect")
+        call = Call(route(head.method, head.target), text, failable=(REPLY,) if waits else (REQUEST, REPLY))
+        self._observer.began(call)
+        if call.fails_at != REQUEST:
+            response = _Message(h11.CLIENT)
+            response.parser.send(h11.Request(method=head.method, target="/", headers=[("Host", "")]))
+            self._awaited.append((call, response))
+        return call
+
+    def _read_reply(self, unread: bytearray) -> bool:
+        call, response = self._awaited[0]
+        if not (length := response.read(unread)):
+            return False
+        if not isinstance(response.head, h11.Response):  # 100 Continue
+            self._pass(REPLY, length)
+            return True
+        if call.fails_at == REPLY:
+            self._replace(REPLY, length)
+            if not call.done:
+                delimited = response.header(b"content-length") or response.header(b"transfer-encoding")
+                self._fail(call, closes=response.closes or not (delimited or response.complete))
+        else:
+            call.status, call.empty = str(response.head.status_code), response.head.status_code in _NO_DATA
+            self._pass(REPLY, length, call)
+        if response.complete:
+            self._end(self._awaited.popleft()[0])
+        return True
+
+    def _fail(self, call: Call, *, closes: bool) -> None:
+        status = HTTPStatus(call.error_status)
+        lines = [f"HTTP/1.1 {status.value} {status.phrase}", "Content-Type: text/plain"]
+        lines += [f"Content-Length: {len(status.phrase)}", *["Connection: close"] * closes]
+        body = "" if call.name.startswith("HEAD ") else status.phrase
+        self._observer.forward(REPLY, "\r\n".join([*lines, "", body]).encode(), call)
+        self._end(call, str(status.value))
+        for side in (REPLY, REQUEST) if closes else ():
+            self._observer.forward(side, b"", None)
+
+
+READER = Http1

@@ -1,0 +1,152 @@
+"""Redis's protocol, RESP2 and RESP3. A call is a command, or a whole transaction from MULTI to EXEC.
+
+A command that is to fail is replaced by one without effect, so that the replies of a pipeline keep their order. Redis
+has no error that comes after a command has taken effect.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections import deque
+
+from .base import REPLY, REQUEST, Call, Observer, Reader, UnreadableError, template
+
+_SETUP = {
+    "AUTH",
+    "HELLO",
+    "CLIENT",
+    "SELECT",
+    "PING",
+    "QUIT",
+    "RESET",
+    "COMMAND",
+    "INFO",
+    "READONLY",
+    "MULTI",
+}
+_UNPAIRED = {"SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE", "MONITOR", "SYNC", "PSYNC", "REPLCONF"}
+"""After these, replies no longer correspond to commands."""
+_WITHOUT_KEY = {"ACL", "CONFIG", "ECHO", "FUNCTION", "MIGRATE", "SCRIPT", "XREAD", "XREADGROUP"}
+_READS = re.compile(
+    r"[HM]?GET(ALL|RANGE|BIT)?|[HSZ]?SCAN|[HLX]LEN|[SZ]CARD|[LXZ](REV)?RANGE\w*|H?EXISTS|S\w*MEMBERS?|P?TTL|XREAD"
+    r"|Z(SCORE|COUNT|RANK)|H(MGET|KEYS|VALS)|LINDEX|STRLEN|TYPE|KEYS|TIME|\w+_RO"
+)
+_NOT_FAILABLE = {"WATCH", "UNWATCH", "DISCARD", "PUBLISH", *_WITHOUT_KEY} - {"XREAD", "XREADGROUP"}
+_READONLY = b"READONLY You can't write against a read only replica.\r\n"
+_LOADING = b"-LOADING Redis is loading the dataset in memory\r\n"
+_EXECABORT = b"-EXECABORT Transaction discarded because of: " + _READONLY
+_PING, _DISCARD = b"*1\r\n$4\r\nPING\r\n", b"*1\r\n$7\r\nDISCARD\r\n"
+_NOTHING = (b"", b"0", b"f")
+
+
+def _parse(unread: bytearray, at: int) -> tuple[list[bytes], int] | None:
+    """Return the strings and numbers of the value at an offset, flattened, and its end. None if it is incomplete."""
+    items, left = [], 1
+    while left:
+        if (line_end := unread.find(b"\r\n", at)) < 0:
+            return None
+        kind, line, at, left = unread[at : at + 1], bytes(unread[at + 1 : line_end]), line_end + 2, left - 1
+        if kind in b"*~>%|":
+            left += max(0, int(line)) * (2 if kind in b"%|" else 1) + (kind == b"|")
+        elif kind in b"$!=" and (size := int(line)) >= 0:
+            if len(unread) < at + size + 2:
+                return None
+            items.append(bytes(unread[at : at + size]))
+            at += size + 2
+        elif kind in b"+-:,(#":
+            items.append(line)
+        elif kind not in b"$_":
+            raise UnreadableError("not a value")
+    return items, at
+
+
+def command_name(words: list[bytes]) -> str:
+    """Name a command by its verb and its key, and a script also by its hash and by the action that it is given."""
+    verb = words[0].decode("ascii").upper()
+    if verb.startswith(("EVAL", "FCALL")):
+        script = words[1].decode("latin-1")
+        if not verb.startswith("FCALL"):
+            script = (script if "SHA" in verb else hashlib.sha1(words[1], usedforsecurity=False).hexdigest())[
+                :6
+            ]
+        action = [
+            one.decode() for one in words[3 + int(words[2]) :][:1] if re.fullmatch(rb"[a-z_]{3,20}", one)
+        ]
+        key = [template(words[3].decode("latin-1"))] if int(words[2]) else []
+        return " ".join([verb, script, *key, *action])
+    return (
+        verb if verb in _WITHOUT_KEY or len(words) < 2 else f"{verb} {template(words[1].decode('latin-1'))}"
+    )
+
+
+class Redis(Reader):
+    name = "Redis"
+
+    def __init__(self, observer: Observer) -> None:
+        super().__init__(observer)
+        self._awaited: deque[Call | None] = deque()
+        self._queued: list[str] | None = None
+        """The commands of the open transaction."""
+
+    def _read_request(self, unread: bytearray) -> bool:
+        """The commands of a transaction that arrive together are one message, so that a fault hits all of them."""
+        start = end = 0
+        call = None
+        while not end or self._queued is not None:
+            if len(unread) > end and not unread.startswith(b"*", end):
+                raise UnreadableError("an inline command")
+            if (parsed := _parse(unread, end)) is None:
+                break
+            start, (words, end) = end, parsed
+            call = self._call_of(words)
+            self._awaited.append(call)
+        if call is not None:
+            call.text = bytes(unread[:end])
+            self._observer.began(call)
+        if call is not None and call.fails_at:
+            substitute = _DISCARD if call.name.startswith("MULTI") else _PING
+            self._replace(REQUEST, end, bytes(unread[:start]) + substitute)
+        else:
+            self._pass(REQUEST, end, call)
+        return bool(end)
+
+    def _call_of(self, words: list[bytes]) -> Call | None:
+        verb, queued = words[0].decode("ascii").upper(), self._queued
+        if verb in _UNPAIRED or (verb == "CLIENT" and words[1].upper() == b"REPLY"):
+            raise UnreadableError(verb)
+        if verb in ("MULTI", "EXEC", "DISCARD"):
+            self._queued = [] if verb == "MULTI" else None
+        if queued is not None and verb == "EXEC":
+            verbs = list(dict.fromkeys(name.partition(" ")[0] for name in queued))
+            writes = not all(map(_READS.fullmatch, verbs))
+            return Call(" ".join(["MULTI", *queued[:1], *verbs[1:6]]), failable=(REQUEST,) * writes)
+        if queued is not None and verb not in _SETUP:
+            queued.append(command_name(words))
+        if queued is not None or verb in _SETUP:
+            return None
+        return Call(command_name(words), failable=(REQUEST,) * (verb not in _NOT_FAILABLE))
+
+    def _read_reply(self, unread: bytearray) -> bool:
+        if (parsed := _parse(unread, 0)) is None:
+            return False
+        items, length = parsed
+        call = None if unread[:1] == b">" else self._awaited.popleft()
+        if call is None:
+            self._pass(REPLY, length)
+        elif call.fails_at:
+            verb = call.name.partition(" ")[0]
+            error = (
+                _EXECABORT if verb == "MULTI" else _LOADING if _READS.fullmatch(verb) else b"-" + _READONLY
+            )
+            self._replace(REPLY, length, error, call)
+            self._end(call, error[1:].split()[0].decode())
+        else:
+            call.empty = all(item in _NOTHING for item in items)
+            error = items[0].partition(b" ")[0] if unread[:1] in b"-!" else b""
+            self._pass(REPLY, length, call)
+            self._end(call, template(error.decode("latin-1")) or ("nothing" if call.empty else "ok"))
+        return True
+
+
+READER = Redis

@@ -1,0 +1,116 @@
+// The failures of a campaign, each with a sequence diagram of the broken operation beside one that went well.
+"use strict";
+
+(function () {
+  const ROW = 34,
+    TOP = 58,
+    WIDTH = 540,
+    MARGIN = 46,
+    CHARACTER = 6.7;
+
+  failures.forEach((failure, index) => {
+    const title = (failure.accepted ? "Known: " : "") + failure.headline,
+      card = el("details", {class: "card why failure"}, el("summary", {}, title), ...explain(failure));
+    card.open = index === 0 && !failure.accepted;
+    $("failures").append(card);
+  });
+
+  function explain(failure) {
+    const {broken = [], healthy = [], faults = []} = failure.diagram,
+      calls = [...broken, ...healthy],
+      lanes = [...new Set([...calls.flatMap((call) => [call.source, call.target]), ...faults.flatMap((one) => one.nodes)])];
+    const facts = [
+      ["Accepted", failure.accepted],
+      ...failure.logs.map((log) => [
+        `Log of ${log.node}`,
+        log.lines.length ? el("pre", {}, log.lines.join("\n")) : "nothing after the fault",
+      ]),
+      ["Exits", failure.exits],
+      ["Replays", failure.replays && `${failure.failed_replays} of ${failure.replays} failed again`],
+      ["Note", failure.remark],
+      ["Also with", failure.other_schedules.length && el("pre", {}, failure.other_schedules.join("\n"))],
+      ["Repeat", el("code", {}, failure.command)],
+      ["Trial", el("a", {href: failure.report}, "its own report")],
+    ].filter(([, content]) => content);
+    return [
+      el("p", {}, failure.violation),
+      el(
+        "div",
+        {class: "diagrams"},
+        figure("With the fault", broken, faults, lanes),
+        figure("A similar operation without faults", healthy, [], lanes),
+      ),
+      el("dl", {}, ...facts.flatMap(([name, content]) => [el("dt", {}, name), el("dd", {}, content)])),
+    ];
+  }
+
+  function shape(tag, attributes, ...children) {
+    const node = document.createElementNS("http://www.w3.org/2000/svg", tag);
+    for (const [key, value] of Object.entries(attributes)) node.setAttribute(key, value);
+    node.append(...children);
+    return node;
+  }
+
+  // A reply follows its request even if the two have the same time.
+  function messages(calls) {
+    return calls.flatMap((call) => {
+      const effect = (side) => (call.side === side ? call.effect : ""),
+        found = [];
+      if (call.start !== null)
+        found.push({at: call.start, from: call.source, to: call.target, text: call.label, effect: effect("request")});
+      if (call.end !== null) {
+        const text = call.start === null ? call.label : call.status || "reply";
+        found.push({at: call.end, from: call.target, to: call.source, text, effect: effect("reply"), reply: true});
+      }
+      return found;
+    });
+  }
+
+  function figure(title, calls, faults, lanes) {
+    if (!calls.length) return null;
+    const rows = [...messages(calls), ...faults].sort((a, b) => a.at - b.at),
+      height = TOP + ROW * rows.length,
+      x = (name) => MARGIN + ((WIDTH - 2 * MARGIN - 40) * lanes.indexOf(name)) / Math.max(1, lanes.length - 1) + 40;
+    const picture = shape("svg", {viewBox: `0 0 ${WIDTH} ${height}`, role: "img", "aria-label": title});
+    for (const name of lanes)
+      picture.append(
+        shape("line", {x1: x(name), x2: x(name), y1: 24, y2: height - 12, class: "lifeline"}),
+        shape("text", {x: x(name), y: 16, class: "lane"}, name),
+      );
+    rows.forEach((row, index) => {
+      const y = TOP + ROW * index;
+      picture.append(
+        shape("text", {x: 0, y: y + 4, class: "at"}, `${row.at.toFixed(3)} s`),
+        row.nodes ? outage(row, x, y) : arrow(row, x, y),
+      );
+    });
+    return el("figure", {}, el("figcaption", {}, title), picture);
+  }
+
+  function label(text, middle, y) {
+    const fits = Math.floor((WIDTH - 60) / CHARACTER),
+      shown = text.length > fits ? `${text.slice(0, fits - 1)}…` : text,
+      half = (shown.length * CHARACTER) / 2;
+    return shape("text", {x: Math.min(WIDTH - half, Math.max(60 + half, middle)), y}, shown, shape("title", {}, text));
+  }
+
+  function arrow(row, x, y) {
+    const from = x(row.from),
+      stops = /^(dropped|held|cut)/.test(row.effect),
+      to = stops ? from + 0.7 * (x(row.to) - from) : x(row.to),
+      back = to - 7 * Math.sign(to - from),
+      head = stops ? `M${to - 5} ${y - 5}l10 10m0 -10l-10 10` : `M${back} ${y - 4}L${to} ${y}L${back} ${y + 4}`;
+    return shape(
+      "g",
+      {class: `message ${row.reply ? "reply" : ""} ${row.effect ? "broken" : ""}`},
+      shape("line", {x1: from, x2: to, y1: y, y2: y}),
+      shape("path", {d: head}),
+      label(row.effect ? `${row.text}: ${row.effect}` : row.text, (from + x(row.to)) / 2, y - 8),
+    );
+  }
+
+  function outage(row, x, y) {
+    const marks = row.nodes.map((name) => shape("rect", {x: x(name) - 14, y: y - 4, width: 28, height: 8, rx: 4}));
+    return shape("g", {class: "message broken"}, ...marks, label(row.text, x(row.nodes[0]), y - 9));
+  }
+})();

@@ -1,0 +1,72 @@
+"""The order of a campaign's faults, and how later campaigns and other jobs share them."""
+
+import random
+from pathlib import Path
+
+import pytest
+
+from laila.errors import BadConfig, LabError
+from laila.lab.campaign.agenda import Agenda
+from laila.lab.campaign.candidates import DOWN_AT_START, Candidate, Candidates
+from laila.lab.campaign.points import InjectionPoint
+from laila.lab.campaign.search import CampaignOptions
+from laila.lab.faults.schedule import schedule
+from laila.lab.run.lab import LabController
+from laila.lab.run.plan import RunOptions
+from tests.support.tiny_labs import tiny
+
+KILLS = [Candidate(schedule(f"kill@n{number}")[0], "kill", f"n{number}") for number in range(9)]
+
+
+def begun(out: Path, shard: tuple[int, int] = (1, 1)) -> Agenda:
+    agenda = Agenda(out, "app", shard)
+    agenda.begin(KILLS)
+    return agenda
+
+
+def test_the_next_campaign_continues_and_a_complete_one_leaves_nothing(tmp_path: Path) -> None:
+    first, second_fault = begun(tmp_path), Candidate(schedule("pause@a+kill@b")[0], "pause again", "a")
+    first.add([second_fault])
+    for has_passed in (True, False, True):
+        first.finish(first.take(), passed=has_passed)
+    following = begun(tmp_path)
+    rest = list(iter(following.take, None))
+    assert (following.inherited, rest) == (2, [KILLS[1], *KILLS[3:], second_fault])
+    for one in rest:
+        following.finish(one, passed=True)
+    assert begun(tmp_path).left == KILLS
+
+
+def test_shards_have_each_fault_once(tmp_path: Path) -> None:
+    parts = [begun(tmp_path, (number, 3)).left for number in (1, 2, 3)]
+    assert all(parts)
+    assert sorted((one for part in parts for one in part), key=str) == KILLS
+
+
+@pytest.mark.parametrize("shard", ["0/2", "3/2", "half"])
+def test_an_invalid_shard_is_refused(shard: str) -> None:
+    with pytest.raises(BadConfig, match="K/N"):
+        CampaignOptions(shard=shard)
+
+
+def test_damaged_progress_is_refused_untouched(tmp_path: Path) -> None:
+    path = Agenda(tmp_path, "app").path
+    path.parent.mkdir()
+    path.write_text("[]")
+    with pytest.raises(LabError, match="remove it to begin again"):
+        begun(tmp_path)
+    assert path.read_text() == "[]"
+
+
+@pytest.mark.real
+def test_every_kind_comes_early_and_an_unread_link_costs_nothing() -> None:
+    sides = frozenset({"request", "reply"})
+    points = [InjectionPoint("node1", "node2", (("call", f"c{n}"),), failable=sides) for n in range(40)]
+    unread = InjectionPoint("node2", "node1", encrypted=True)
+    with LabController(tiny(), RunOptions(driver="process")) as lab:
+        lab.start()
+        candidates = Candidates(lab.driver, [*points, unread], random.Random(1))  # noqa: S311
+    kinds = [one.kind for one in candidates.systematic]
+    assert set(kinds[:45]) == set(kinds) >= {"pause", "isolate", "restart", "fail-reply", DOWN_AT_START}
+    assert str(unread) not in {one.place for one in candidates.systematic}
+    assert "[tls.node1]" in candidates.left_out["the calls on node2→node1"]

@@ -1,0 +1,445 @@
+"""The relay reads each protocol between real clients and servers, and answers with errors that they understand."""
+
+from __future__ import annotations
+
+import http.client
+import http.server
+import socket
+import ssl
+import subprocess
+import threading
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import h2.config
+import h2.connection
+import h2.events
+import psycopg
+import pytest
+import redis
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from pamqp import body, commands, frame, header
+
+from laila.lab.remote import protocols
+from laila.lab.remote.protocols.base import REPLY, REQUEST, Call, UnreadableError, is_named
+from laila.lab.remote.protocols.postgres import statement_name
+from laila.lab.remote.protocols.redis import command_name
+from tests.lab.remote.proxy import Proxy
+from tests.locks.servers import PostgresServer, RedisServer, running
+from tests.support.effort import amount
+
+# -- HTTP/1.1
+
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+
+    def do_POST(self) -> None:
+        self.server.handled.append(self.rfile.read(int(self.headers["Content-Length"])))
+        self.wfile.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\ndone\r\n0\r\n\r\n")
+
+    def log_message(self, *arguments: object) -> None: ...
+
+
+@pytest.fixture
+def web() -> Iterator[Any]:
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.handled, server.handle_error = [], lambda *_: None
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        yield server
+        server.shutdown()
+        thread.join()
+
+
+def post(client: http.client.HTTPConnection, path: str, content: bytes = b"x") -> int:
+    client.request("POST", path, content)
+    with client.getresponse() as response:
+        response.read()
+        return response.status
+
+
+@pytest.mark.parametrize(("side", "status", "handled"), [(REQUEST, 429, 2), (REPLY, 503, 3)])
+def test_an_http_route_gets_an_error_on_a_connection_that_goes_on(
+    proxy: Proxy, web: Any, side: str, status: int, handled: int
+) -> None:
+    proxy.arm("fail", side, call="POST_/charge/*", status=status)
+    with closing(
+        http.client.HTTPConnection("127.0.0.1", proxy.before(web.server_port), timeout=30)
+    ) as client:
+        paths = "/charge/7/refund", "/charge/7?token=sesame", "/charge/8"
+        assert [post(client, path, bytes(300_000)) for path in paths] == [200, status, 200]
+    assert web.handled == [bytes(300_000)] * handled
+    assert proxy.recorded("name", "status") == [
+        ("POST /charge/*/refund", "200"),
+        ("POST /charge/*", str(status)),
+        ("POST /charge/*", "200"),
+    ]
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+def test_tls_is_read_with_the_servers_key(
+    proxy: Proxy, web: Any, tmp_path: Path, version: ssl.TLSVersion
+) -> None:
+    command = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=localhost -keyout key -out certificate"
+    subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)
+    files = tmp_path / "certificate", tmp_path / "key"
+    serving, dialing = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.create_default_context(cafile=files[0])
+    serving.load_cert_chain(*files)
+    serving.maximum_version = dialing.maximum_version = version
+    serving.set_alpn_protocols(["http/1.1"])
+    dialing.set_alpn_protocols(["h2", "http/1.1"])
+    accept = web.get_request
+    web.get_request = lambda: (serving.wrap_socket(accept()[0], server_side=True), ("", 0))
+    proxy.call("identity", pem="".join(file.read_text() for file in files))
+    proxy.arm("drop", REPLY, call="POST_/charge")
+    port = proxy.before(web.server_port)
+    with closing(http.client.HTTPSConnection("localhost", port, timeout=30, context=dialing)) as client:
+        assert post(client, "/quote", bytes(300_000)) == 200
+        assert client.sock.selected_alpn_protocol() == "http/1.1"
+        with pytest.raises(OSError):  # noqa: PT011  it depends on the version of OpenSSL
+            post(client, "/charge")
+    assert web.handled == [bytes(300_000), b"x"]
+
+
+# -- HTTP/2
+
+
+class Peer:
+    """One end of HTTP/2. h2 raises an error for any frame that breaks the protocol or the header compression."""
+
+    def __init__(self, link: socket.socket, *, is_client: bool) -> None:
+        self.link = link
+        self.h2 = h2.connection.H2Connection(h2.config.H2Configuration(is_client, header_encoding="ascii"))
+        self.h2.initiate_connection()
+        self.flush()
+
+    def flush(self) -> None:
+        self.link.sendall(self.h2.data_to_send())
+
+    def until(self, kind: type) -> list[Any]:
+        events: list[Any] = []
+        while not any(isinstance(event, kind) for event in events):
+            data = self.link.recv(1 << 16)
+            assert data
+            events += self.h2.receive_data(data)
+            self.flush()
+        return events
+
+    def call(self, method: str) -> int:
+        stream = self.h2.get_next_available_stream_id()
+        headers = {":method": "POST", ":scheme": "http", ":authority": "db", ":path": f"/pay.Ledger/{method}"}
+        self.h2.send_headers(
+            stream, (headers | {"content-type": "application/grpc", "x-call": method}).items()
+        )
+        self.h2.send_data(stream, bytes(1000), end_stream=True)
+        self.flush()
+        return stream
+
+    def answer(self) -> str:
+        """Answer the next call, and return its method."""
+        (request,) = (
+            one for one in self.until(h2.events.StreamEnded) if isinstance(one, h2.events.RequestReceived)
+        )
+        method = dict(request.headers)["x-call"]
+        self.h2.send_headers(request.stream_id, [(":status", "200"), ("x-answer", method)])
+        self.h2.send_data(request.stream_id, b"done")
+        self.h2.send_headers(request.stream_id, [("grpc-status", "0"), ("x-answer", method)], end_stream=True)
+        self.flush()
+        return method
+
+    def outcome(self) -> tuple[str, str | None]:
+        headers = dict(
+            [one for one in self.until(h2.events.StreamEnded) if hasattr(one, "headers")][-1].headers
+        )
+        return headers["grpc-status"], headers.get("x-answer")
+
+
+def peers(proxy: Proxy) -> tuple[Peer, Peer]:
+    near, far = proxy.connect()
+    return Peer(near, is_client=True), Peer(far, is_client=False)
+
+
+@pytest.mark.parametrize("side", [REQUEST, REPLY])
+def test_a_grpc_method_is_unavailable_once_and_the_channel_stays_in_step(proxy: Proxy, side: str) -> None:
+    proxy.arm("fail", side, call="*/Charge")
+    client, server = peers(proxy)
+    for method, fails in (("Quote", False), ("Charge", True), ("Charge", False), ("Quote", False)):
+        client.call(method)
+        if not (fails and side == REQUEST):
+            assert server.answer() == method
+        assert client.outcome() == (("14", None) if fails else ("0", method))
+    assert client.h2.outbound_flow_control_window == server.h2.inbound_flow_control_window
+    assert proxy.recorded("status") == ["OK", "UNAVAILABLE", "OK", "OK"]
+
+
+def test_only_the_reply_of_a_grpc_call_counts_as_one(proxy: Proxy) -> None:
+    proxy.arm("drop", REPLY, fragments=[b"Charge".hex()])
+    client, server = peers(proxy)
+    stream = client.call("Charge")
+    server.until(h2.events.StreamEnded)
+    server.h2.send_headers(stream, [(":status", "200")])
+    server.h2.ping(bytes(8))
+    server.flush()
+    client.until(h2.events.PingReceived)
+    assert proxy.status()["hits"] == {}
+    server.h2.send_data(stream, b"charged")
+    server.flush()
+    with pytest.raises(ConnectionResetError):
+        client.until(h2.events.DataReceived)
+    assert proxy.status()["evidence"].startswith("pay.Ledger/Charge from api to db: it was delivered")
+
+
+# -- PostgreSQL
+
+
+@pytest.fixture(scope="module")
+def postgres() -> Iterator[PostgresServer]:
+    yield from running(PostgresServer)
+
+
+@pytest.fixture
+def database(proxy: Proxy, postgres: PostgresServer) -> Iterator[psycopg.Connection]:
+    with psycopg.connect(postgres.url, autocommit=True) as direct:
+        direct.execute("drop table if exists a, b; create table a (n int); create table b (n int)")
+    with closing(
+        psycopg.connect(postgres.url, port=proxy.before(postgres.port), prepare_threshold=0)
+    ) as relayed:
+        yield relayed
+
+
+def rows(postgres: PostgresServer) -> list[int]:
+    with psycopg.connect(postgres.url) as direct:
+        return [n for (n,) in direct.execute("select n from a union all select n from b order by 1")]
+
+
+@pytest.mark.real
+def test_prepared_statements_and_their_commits_are_told_apart(
+    proxy: Proxy, database: psycopg.Connection
+) -> None:
+    for table in "abab":
+        database.execute(f"insert into {table} values (%s)", [7])  # noqa: S608
+        database.commit()
+    a, b = (statement_name(f"insert into {table} values (1)") for table in "ab")  # noqa: S608
+    transactions = [("BEGIN", ""), (a, ""), ("COMMIT", a), ("BEGIN", ""), (b, ""), ("COMMIT", b)]
+    assert proxy.recorded("name", "context") == transactions * 2
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("selector", [{"call": "INSERT_b*"}, {"call": "COMMIT", "after": "INSERT_b*"}])
+def test_a_transaction_with_a_serialization_failure_is_aborted(
+    proxy: Proxy, postgres: PostgresServer, database: psycopg.Connection, selector: dict[str, str]
+) -> None:
+    def insert(number: int) -> None:
+        with database.transaction():
+            for table in "ab":
+                database.execute(f"insert into {table} values (%s)", [number])  # noqa: S608
+
+    proxy.arm("fail", REQUEST, call="SELECT*")
+    database.execute("select pg_try_advisory_lock(1)")  # no server could report a conflict for this
+    database.commit()
+    proxy.arm("fail", REQUEST, **selector)
+    with pytest.raises(psycopg.errors.SerializationFailure):
+        insert(1)
+    insert(2)
+    assert rows(postgres) == [2, 2]
+
+
+@pytest.mark.real
+def test_a_commit_that_took_effect_can_only_end_in_a_shutdown(
+    proxy: Proxy, postgres: PostgresServer, database: psycopg.Connection
+) -> None:
+    proxy.arm("fail", REPLY, call="COMMIT")
+    database.execute("insert into a values (1)")
+    with pytest.raises(psycopg.errors.AdminShutdown):
+        database.commit()
+    assert rows(postgres) == [1]
+
+
+def test_a_statement_is_named_without_its_literals() -> None:
+    statements = (
+        "SELECT * FROM t WHERE k IN (1, 2) AND p = 'sesame' -- x",
+        "select * from t where k in ($1) and p = $2",
+    )
+    assert len(set(map(statement_name, statements))) == 1
+    assert statement_name(statements[0]).startswith("SELECT t ")
+    assert statement_name("select a from t") != statement_name("select b from t")
+
+
+# -- Redis
+
+
+@pytest.fixture(scope="module")
+def redis_server() -> Iterator[RedisServer]:
+    yield from running(RedisServer)
+
+
+@pytest.fixture(params=[2, 3])
+def cache(proxy: Proxy, redis_server: RedisServer, request: pytest.FixtureRequest) -> Iterator[redis.Redis]:
+    url = redis_server.url.replace(str(redis_server.port), str(proxy.before(redis_server.port)))
+    with redis.Redis.from_url(url, protocol=request.param, retry=None) as client:
+        client.flushall()
+        proxy.recorded("name")
+        yield client
+
+
+@pytest.mark.real
+def test_one_command_of_a_pipeline_is_refused(proxy: Proxy, cache: redis.Redis) -> None:
+    proxy.arm("fail", REQUEST, call="SET_b")
+    results = cache.pipeline(False).set("a", 1).set("b", 1).mget("a", "b").execute(raise_on_error=False)
+    assert (results[0], type(results[1]), results[2]) == (True, redis.ReadOnlyError, [b"1", None])
+
+
+@pytest.mark.real
+def test_a_refused_transaction_is_discarded(proxy: Proxy, cache: redis.Redis) -> None:
+    proxy.arm("fail", REQUEST, call="MULTI*")
+    with pytest.raises(redis.exceptions.ExecAbortError):
+        cache.pipeline().set("job:17", 1).lpush("queue", 17).execute()
+    assert cache.exists("job:17", "queue") == 0
+    assert proxy.recorded("name", "status")[0] == ("MULTI SET job:* LPUSH", "EXECABORT")
+
+
+@pytest.mark.real
+def test_a_poll_is_hit_when_it_carries_work(proxy: Proxy, cache: redis.Redis) -> None:
+    proxy.arm("drop", REPLY, call="RPOP*", empty=False)
+    assert cache.rpop("queue") is None
+    cache.lpush("queue", "job")
+    with pytest.raises(redis.ConnectionError):
+        cache.rpop("queue")
+    assert cache.llen("queue") == 0
+
+
+@pytest.mark.real
+def test_a_subscription_is_forwarded(cache: redis.Redis) -> None:
+    with cache.pubsub() as subscription:
+        subscription.subscribe("news")
+        assert subscription.get_message(timeout=30)["type"] == "subscribe"
+        cache.publish("news", "hello")
+        assert subscription.get_message(timeout=30)["data"] == b"hello"
+
+
+def test_scripts_are_told_apart_by_their_hashes_and_actions() -> None:
+    calls = [
+        [b"EVALSHA", sha * 40, b"1", b"app", action] for sha in (b"a", b"b") for action in (b"fetch", b"ack")
+    ]
+    assert len(set(map(command_name, calls))) == 4
+
+
+# -- readers without sockets
+
+
+class Wire:
+    """Observes a reader, and lets the calls with a name fail."""
+
+    def __init__(self, failing: str = "", side: str = "") -> None:
+        self.sent = {REQUEST: b"", REPLY: b""}
+        self.calls: list[Call] = []
+        self._failing, self._side = failing, side
+
+    def began(self, call: Call) -> None:
+        self.calls.append(call)
+        call.fails_at = self._side if call.name == self._failing else ""
+
+    def forward(self, side: str, data: bytes, call: Call | None) -> None:
+        self.sent[side] += data
+
+    def ended(self, call: Call) -> None: ...
+
+
+def amqp(*frames: Any) -> bytes:
+    return b"".join(frame.marshal(one, 1) for one in frames)
+
+
+def publish(queue: str) -> bytes:
+    return amqp(
+        commands.Basic.Publish(routing_key=queue), header.ContentHeader(0, 3), body.ContentBody(b"job")
+    )
+
+
+AMQP_OPENING = b"AMQP\0\0\x09\x01" + amqp(commands.Confirm.Select())
+
+
+@pytest.mark.parametrize(("side", "routed"), [(REQUEST, "laila-lab.refused"), (REPLY, "b")])
+def test_one_of_several_publishes_gets_a_negative_confirmation(side: str, routed: str) -> None:
+    reader = protocols.reader_for(AMQP_OPENING, wire := Wire("basic.publish b", side))
+    reader.feed(REQUEST, AMQP_OPENING + publish("a") + publish("b") + publish("c"))
+    reader.feed(REPLY, amqp(commands.Basic.Ack(3, multiple=True)))
+    assert wire.sent[REQUEST] == AMQP_OPENING + publish("a") + publish(routed) + publish("c")
+    assert wire.sent[REPLY] == amqp(commands.Basic.Ack(1), commands.Basic.Nack(2), commands.Basic.Ack(3))
+
+
+def h2_conversation() -> tuple[bytes, bytes]:
+    client, server = (h2.connection.H2Connection(h2.config.H2Configuration(side)) for side in (True, False))
+    for end in (client, server):
+        end.initiate_connection()
+    client.send_headers(
+        1, [(":method", "GET"), (":scheme", "http"), (":authority", "a"), (":path", "/a/1")], True
+    )
+    server.receive_data(request := client.data_to_send())
+    server.send_headers(1, [(":status", "200")], end_stream=True)
+    return request, server.data_to_send()
+
+
+CONVERSATIONS = {
+    "PUT /a/*": (
+        b"PUT /a/1 HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n0\r\n\r\n",
+        b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok",
+    ),
+    "GET /a/*": h2_conversation(),
+    "COMMIT": (
+        b"\0\0\0\x1b\0\x03\0\0user\0application\0\0\0Q\0\0\0\x0bCOMMIT\0",
+        b"Z\0\0\0\x05IC\0\0\0\x0bCOMMIT\0Z\0\0\0\x05I",
+    ),
+    "GET a:*": (
+        b"*2\r\n$4\r\nAUTH\r\n$6\r\nsesame\r\n*2\r\n$3\r\nGET\r\n$3\r\na:1\r\n",
+        b"+OK\r\n$2\r\nok\r\n",
+    ),
+    "basic.publish a": (AMQP_OPENING + publish("a"), amqp(commands.Basic.Ack(1))),
+}
+
+
+@pytest.mark.parametrize("name", CONVERSATIONS)
+@pytest.mark.parametrize("size", [1, 7, 1000])
+def test_bytes_pass_unchanged_however_they_are_split(name: str, size: int) -> None:
+    reader = protocols.reader_for(CONVERSATIONS[name][0], wire := Wire())
+    for side, data in zip(wire.sent, CONVERSATIONS[name], strict=True):
+        for at in range(0, len(data), size):
+            reader.feed(side, data[at : at + size])
+    assert tuple(wire.sent.values()) == CONVERSATIONS[name]
+    assert [(call.name, call.done) for call in wire.calls] == [(name, True)]
+
+
+@settings(max_examples=amount(150, 20_000))
+@given(st.sampled_from(list(CONVERSATIONS)), st.booleans(), st.integers(0, 120), st.binary(max_size=6))
+def test_damaged_bytes_are_neither_lost_nor_changed(
+    name: str, in_reply: bool, at: int, damage: bytes
+) -> None:
+    streams = list(CONVERSATIONS[name])
+    reader = protocols.reader_for(streams[0], wire := Wire())
+    streams[in_reply] = streams[in_reply][:at] + damage + streams[in_reply][at + 1 :]
+    for side, data in zip(wire.sent, streams, strict=True):
+        try:
+            reader.feed(side, data)
+        except UnreadableError:
+            assert wire.sent[side] + reader.unread[side] == data
+            return
+        assert wire.sent[side] + reader.unread[side] == data
+
+
+def test_a_connection_goes_on_after_a_malformed_message(proxy: Proxy) -> None:
+    client, server = proxy.connect()
+    for data in (b"*1\r\n$4\r\nPING\r\n", b"?what\r\n", b"*1\r\n$4\r\nPI"):
+        client.sendall(data)
+        assert server.recv(100) == data
+
+
+def test_a_star_stays_within_a_segment_of_a_route() -> None:
+    assert [is_named("GET /a/*/b", pattern) for pattern in ("GET_/a/*", "get_/a/*/b", "GET*")] == [
+        False,
+        True,
+        True,
+    ]
