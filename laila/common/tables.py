@@ -53,7 +53,7 @@ def _value(wanted: Any, value: Any, where: str, others: bool, defaults: bool) ->
         return None if value is None else _value(inner[0], value, where, others, defaults)
     if origin is tuple and isinstance(value, list | tuple):
         return tuple(_value(inner[0], one, where, others, defaults) for one in value)
-    if origin is Mapping and inner[1] is not Any and isinstance(value, Mapping):
+    if origin is Mapping and isinstance(value, Mapping) and _is_one_type(inner[1]):
         return {key: _value(inner[1], one, where, others, defaults) for key, one in value.items()}
     if isinstance(wanted, type) and dataclasses.is_dataclass(wanted):
         return build(wanted, value, where, others=others, defaults=defaults)
@@ -61,6 +61,10 @@ def _value(wanted: Any, value: Any, where: str, others: bool, defaults: bool) ->
     if not fits or (isinstance(value, bool) and wanted is not bool):
         raise BadValue(f"{where} is {getattr(wanted, '__name__', wanted)}, not {value!r:.200}")
     return value
+
+
+def _is_one_type(wanted: Any) -> bool:
+    return wanted is not Any and get_origin(wanted) is not UnionType
 
 
 def parse_toml(text: str, source: str) -> dict[str, Any]:

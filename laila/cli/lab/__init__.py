@@ -185,7 +185,8 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
         ),
         option("--shard K/N", "try only the Kth of N parts of the faults, for one of N jobs in CI"),
         option(
-            "--copies N", "run trials on this many copies of the system (default: the cores plus one, up to 6)"
+            "--copies N",
+            "run trials on this many copies of the system (default: the cores plus one, up to 6)",
         ),
         option("--settle SECONDS", "how long clients keep working after each fault (default: 0)"),
         option("--shrink SECONDS", "how long to shrink and replay the failing schedules (default: 120)"),

@@ -20,6 +20,8 @@ _MAX_REPEATS = 3
 """An id belongs to no single operation if more calls of one name have it, or several of the test's."""
 _NEIGHBOURS, _MAX_GAP = 2, 0.1
 """How many calls before and after a broken one on its connection are shown, and within how many seconds."""
+_CANDIDATES = 20
+"""How many operations without faults are compared with the broken one."""
 _EFFECTS = {
     "drop": "dropped",
     "hold": "held while a node was stopped",
@@ -43,19 +45,13 @@ def diagrams(attempt: Attempt, undisturbed: Sequence[ObservedCall]) -> dict[str,
         seeds = [call for call in attempt.calls if call.source not in nodes and call.start > began][:1]
     if not seeds:
         return {}
-    alike = [
-        call
-        for call in undisturbed
-        if (call.link, call.label) in {(seed.link, seed.label) for seed in seeds} and not call.empty
-    ]
-    alike = [call for call in alike if call.link == alike[0].link and call.label == alike[0].label]
-    broken = _related(attempt.calls, seeds, nodes)
+    broken = _Relations(attempt.calls, nodes).around(seeds)
     outages = [
         {"at": result.started + one["from"] - broken[0].start, "nodes": one["nodes"], "text": one["spec"]}
         for one in result.faults
         if not one["what"].endswith(("-request", "-reply"))
     ]
-    healthy = _related(undisturbed, [alike[len(alike) // 2]], nodes) if alike else []
+    healthy = most_similar(broken, seeds, undisturbed, nodes)
     return {"broken": _rows(broken), "healthy": _rows(healthy), "faults": outages}
 
 
@@ -65,7 +61,8 @@ def as_text(diagram: dict[str, Any]) -> str:
     marked = [index for index, row in enumerate(rows) if row["effect"]] or [len(rows) - 1]
     parts = []
     for row in (row for index, row in enumerate(rows) if index in (0, *marked[:2], marked[-1] + 1)):
-        outcome = f"✘ {row['side']} {row['effect']}" if row["effect"] else row["status"]
+        status = "" if row["status"] == row["label"] else row["status"]
+        outcome = f"✘ {row['side']} {row['effect']}" if row["effect"] else status
         parts.append(f"{row['source']}→{row['target']} {row['label']} {outcome}".rstrip())
     return "; ".join(parts)
 
@@ -75,23 +72,52 @@ def _first_arguments(attempt: Attempt) -> list[str]:
     return [json.dumps(one.why.operations[0].value, default=str) for one in attempt.judgements if one.why]
 
 
-def _related(
-    calls: Sequence[ObservedCall], seeds: Sequence[ObservedCall], nodes: Collection[str]
+def most_similar(
+    broken: Sequence[ObservedCall],
+    seeds: Sequence[ObservedCall],
+    undisturbed: Sequence[ObservedCall],
+    nodes: Collection[str],
 ) -> list[ObservedCall]:
-    """Return the calls that belong to the seeds, the most closely related ones if there are too many, in order."""
-    groups = list(_by_id(calls, nodes)) + list(_by_nesting(calls))
-    for seed in seeds:
-        groups.append([seed, *(call for call in calls if _is_neighbour(call, seed))])
-    found = dict.fromkeys(seeds)
-    while len(found) < MAX_CALLS:
-        more = {
-            call for group in groups if not found.keys().isdisjoint(group) for call in group
-        } - found.keys()
-        if not more:
-            break
-        nearest = sorted(more, key=lambda call: abs(call.start - seeds[0].start))
-        found |= dict.fromkeys(nearest[: MAX_CALLS - len(found)])
-    return sorted(found, key=lambda call: call.start)
+    """Return the undisturbed operation that has the most calls in common with the broken one.
+
+    An arbitrary one may lack calls, because it overlapped with another or because a link's recording was full.
+    """
+    wanted, relations = _kinds(broken), _Relations(undisturbed, nodes)
+    operations = []
+    for kind in _kinds(seeds):
+        alike = [call for call in undisturbed if (call.link, call.label) == kind and not call.empty]
+        operations += [relations.around([call]) for call in alike[:_CANDIDATES]]
+    return max(
+        operations,
+        key=lambda calls: (len(wanted & _kinds(calls)), len(_kinds(calls)), -len(calls)),
+        default=[],
+    )
+
+
+def _kinds(calls: Iterable[ObservedCall]) -> set[tuple[str, str]]:
+    return {(call.link, call.label) for call in calls}
+
+
+class _Relations:
+    """Which calls of a trial belong together."""
+
+    def __init__(self, calls: Sequence[ObservedCall], nodes: Collection[str]) -> None:
+        self._calls = calls
+        self._groups = [*_by_id(calls, nodes), *_by_nesting(calls)]
+
+    def around(self, seeds: Sequence[ObservedCall]) -> list[ObservedCall]:
+        """Return the calls that belong to the seeds, in order; the most closely related ones if there are too many."""
+        neighbours = [[seed, *(call for call in self._calls if _is_neighbour(call, seed))] for seed in seeds]
+        groups, found = self._groups + neighbours, dict.fromkeys(seeds)
+        while len(found) < MAX_CALLS:
+            more = {
+                call for group in groups if not found.keys().isdisjoint(group) for call in group
+            } - found.keys()
+            if not more:
+                break
+            nearest = sorted(more, key=lambda call: abs(call.start - seeds[0].start))
+            found |= dict.fromkeys(nearest[: MAX_CALLS - len(found)])
+        return sorted(found, key=lambda call: call.start)
 
 
 def _by_id(calls: Sequence[ObservedCall], nodes: Collection[str]) -> Iterable[list[ObservedCall]]:

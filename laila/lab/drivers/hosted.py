@@ -15,7 +15,6 @@ from laila.common.host_port import format_address
 from laila.common.line_channel import LineChannel, Output, Program
 from laila.errors import LabError
 from laila.lab.drivers import launch
-from laila.lab.drivers.address_cache import AddressCache
 from laila.lab.drivers.base import (
     ALIVE,
     DOWN,
@@ -29,6 +28,7 @@ from laila.lab.drivers.base import (
 from laila.lab.drivers.capabilities import MAX_SDK_OUTPUT, Clients, Clocks, Pausing, SdkOutput
 from laila.lab.drivers.clients import ClientLauncher, LocalPrograms, ProgramClients, read_files
 from laila.lab.drivers.linux import clock_shift
+from laila.lab.drivers.node_cache import NodeCache
 from laila.lab.drivers.supervised import Request, SupervisedFiles, SupervisedNodes, read_chunks, with_marks
 from laila.lab.run_registry import Run
 from laila.lab.topology import BESIDE, Topology, VolumeSpec
@@ -43,7 +43,7 @@ class HostedDriver(Driver):
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
         self._nodes = SupervisedNodes(self, self._request, self._spawn)
-        self._addresses = AddressCache()
+        self._addresses = NodeCache[str]()
         self._local_clients = LocalPrograms(run.run_id)
         self._capabilities = {
             Clients: ProgramClients(
@@ -121,7 +121,7 @@ class HostedDriver(Driver):
         return read_chunks(self._request, name, "log") if "ports" in self.run.facts else b""
 
     def reach(self, name: str, port: int) -> str:
-        return self._addresses.get(name, port, self._resolve, self._local_pid)
+        return self._addresses.get(name, port, lambda: (self._local_pid(name), self._resolve(name, port)))
 
     def _resolve(self, name: str, port: int) -> str:
         require_state(self, name, ALIVE, "reach")

@@ -18,7 +18,7 @@ import pytest
 
 from laila.errors import LabError
 from laila.lab import drivers, faults, run_registry
-from laila.lab.drivers import address_cache
+from laila.lab.drivers import node_cache
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.compose import health
 from laila.lab.drivers.compose import project as compose_project
@@ -345,8 +345,8 @@ def test_an_address_is_cached_while_the_process_lives(start: Start, monkeypatch:
     fake = start()
     facts = add_container(fake)
     processes = {os.getpid(): ("S", "1234")}
-    monkeypatch.setattr(address_cache, "MAX_AGE", 0)
-    monkeypatch.setattr(address_cache, "stat_of", processes.get)
+    monkeypatch.setattr(node_cache, "REMOTE_AGE", 0)
+    monkeypatch.setattr(node_cache, "stat_of", processes.get)
     monkeypatch.setattr(containers, "local_pid", lambda _: os.getpid())
     with new_driver() as driver:
         assert driver.reach("node1", 5432) == "10.89.0.2:5432"
@@ -362,25 +362,25 @@ def test_an_address_expires_where_the_process_is_not_visible(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     facts = add_container(start())
-    monkeypatch.setattr(address_cache, "MAX_AGE", 3600)
+    monkeypatch.setattr(node_cache, "REMOTE_AGE", 3600)
     with new_driver() as driver:
         before = driver.reach("node1", 5432)
         facts["NetworkSettings"]["Networks"]["own"]["IPAddress"] = ""
         assert driver.reach("node1", 5432) == before
-        monkeypatch.setattr(address_cache, "MAX_AGE", 0)
+        monkeypatch.setattr(node_cache, "REMOTE_AGE", 0)
         with pytest.raises(LabError, match="db has no address"):
             driver.reach("node1", 5432)
 
 
 def test_an_address_from_before_a_kill_is_not_cached() -> None:
-    cache = address_cache.AddressCache()
+    cache = node_cache.NodeCache[str]()
 
-    def overtaken(node: str, port: int) -> str:
-        cache.drop(node)
-        return "old"
+    def overtaken() -> tuple[int, str]:
+        cache.drop("db")
+        return 0, "old"
 
-    assert cache.get("db", 1, overtaken, lambda _: 0) == "old"
-    assert cache.get("db", 1, lambda *_: "new", lambda _: 0) == "new"
+    assert cache.get("db", 1, overtaken) == "old"
+    assert cache.get("db", 1, lambda: (0, "new")) == "new"
 
 
 @pytest.mark.parametrize(

@@ -7,16 +7,14 @@ from __future__ import annotations
 
 import re
 import tarfile
-import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from laila.common.concurrency import wait_until
 from laila.common.host_port import format_address
 from laila.common.line_channel import Output, Program, run_to_end
 from laila.errors import LabError
-from laila.lab.drivers.address_cache import AddressCache
 from laila.lab.drivers.base import (
     ALIVE,
     Driver,
@@ -31,7 +29,7 @@ from laila.lab.drivers.capabilities import Disks, StateDisks
 from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.engine import archive
 from laila.lab.drivers.docker.run_engine import RunEngine
-from laila.lab.process_id import ProcessId
+from laila.lab.drivers.node_cache import NodeCache
 
 _STATES = {
     "running": NodeState.RUNNING,
@@ -45,12 +43,6 @@ _NOT_STARTED = re.compile(rb"OCI runtime exec failed.*|Error: .*: OCI .*")
 
 _MAX_AGE = 2.0
 """Seconds for which a container counts as running while its process lives. Only a pause by somebody else ends that."""
-
-
-class _Running(NamedTuple):
-    container: Any
-    process: ProcessId
-    until: float
 
 
 class NodeContainers:
@@ -74,8 +66,8 @@ class NodeContainers:
         self.engine = engine
         self.find = find
         self._on_start = on_start
-        self._addresses = AddressCache()
-        self._running: dict[str, list[_Running]] = {}
+        self._addresses = NodeCache[str]()
+        self._containers = NodeCache[Any](max_age=_MAX_AGE, remote_age=0.0)
 
     def get(self, name: str) -> Any:
         """Return the container of a node. Raises LabError if there is none."""
@@ -88,16 +80,13 @@ class NodeContainers:
 
         The watches of a trial ask so often that this took half of a campaign's processor time.
         """
-        known = self._running.setdefault(name, [])  # a concurrent change of the node discards this list
-        for container, process, until in known[-1:]:
-            if time.monotonic() < until and process.alive:
-                return container
-        container = self.find(name)
-        pid = (
-            containers.local_pid(container) if container is not None and container.status == "running" else 0
-        )
-        known[:] = [_Running(container, ProcessId.of(pid), time.monotonic() + _MAX_AGE)] if pid else []
-        return container
+
+        def look_up() -> tuple[int, Any]:
+            container = self.find(name)
+            is_running = container is not None and container.status == "running"
+            return containers.local_pid(container) if is_running else 0, container
+
+        return self._containers.get(name, None, look_up)
 
     def state(self, name: str) -> NodeState:
         container = self.recent(name)
@@ -163,7 +152,7 @@ class NodeContainers:
             raise LabError(f"cannot pause {name}: one of its programs is blocked on the volume")
         # The freezer of cgroup v1 sometimes needs another attempt.
         self.engine.request(f"pause {name}", container.pause, attempts=5)
-        self._running.pop(name, None)
+        self._containers.drop(name)
 
     def resume(self, name: str) -> None:
         require_state(self.driver, name, NodeState.PAUSED, "resume")
@@ -180,7 +169,7 @@ class NodeContainers:
 
     def reach(self, name: str, port: int) -> str:
         """Use the container's own address if the engine is local or runs the lab too, or else a published port."""
-        return self._addresses.get(name, port, self._resolve, self._local_pid)
+        return self._addresses.get(name, port, lambda: (self._local_pid(name), self._resolve(name, port)))
 
     def _resolve(self, name: str, port: int) -> str:
         require_state(self.driver, name, ALIVE, "reach")

@@ -1,0 +1,24 @@
+"""Which calls a report draws."""
+
+from __future__ import annotations
+
+from laila.lab.campaign.calls import ObservedCall
+from laila.lab.campaign.diagram import most_similar
+
+
+def order(at: float, *statements: str) -> list[ObservedCall]:
+    calls = [ObservedCall("test", "api", name="POST /orders", start=at, end=at + 0.5)]
+    for number, name in enumerate(statements, 1):
+        calls.append(ObservedCall("api", "db", name=name, start=at + number / 10, end=at + number / 9))
+    return calls
+
+
+def test_the_healthy_operation_is_one_that_was_recorded_completely() -> None:
+    broken, complete = order(9, "BEGIN", "INSERT", "COMMIT"), order(1, "BEGIN", "INSERT", "COMMIT")
+    undisturbed = [*order(0, "COMMIT"), *complete, *order(2, "BEGIN"), *order(3), *order(4)]
+    assert most_similar(broken, broken[:1], undisturbed, ["api", "db"]) == complete
+
+
+def test_a_call_that_only_follows_a_fault_has_no_healthy_operation() -> None:
+    broken = order(9, "ROLLBACK")
+    assert most_similar(broken, broken[1:], order(0, "COMMIT"), ["api", "db"]) == []
