@@ -9,12 +9,12 @@ APP = Path(__file__).parents[1] / "applications/ledger/app.py"
 PORT = 9000
 
 
-def write_topology(directory: Path, *, dedupe: bool, fragile: bool = False, more: str = "") -> str:
-    """Write `ledger.toml`, and return its path."""
+def write_topology(directory: Path, *, dedupe: bool, gateway: str = "", more: str = "") -> str:
+    """Write `ledger.toml`, and return its path. `gateway` is one more argument for that node."""
     text = f'workloads = ["{__file__}:Ledger"]\nkeep_alive = ["store"]\nduration = 0.2\n{more}\n'
     for name, options in (
         ("store", ["dedupe"] * dedupe),
-        ("gateway", ["{address:store}"] + ["fragile"] * fragile),
+        ("gateway", ["{address:store}", *gateway.split()]),
     ):
         command = ["{python}", "-IS", "{files}/app.py", "{host}", "{port}", name, *options]
         text += (

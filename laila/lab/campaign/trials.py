@@ -6,6 +6,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+from laila.errors import LabError
 from laila.lab.campaign.attempt import Attempt
 from laila.lab.campaign.calls import ObservedCall
 from laila.lab.drivers.base import unsupported_reason
@@ -60,7 +61,10 @@ class Trials:
         impatient = tuple(tuple(map(_with_short_timeout, turn)) for turn in schedule)
         attempt = self._run(schedule, replace(self._plan, faults=impatient, brief=True))
         if attempt.error and not attempt.violated:
-            self.lab.restore()
+            try:
+                self.lab.restore()
+            except LabError:  # new nodes may still work, and the rest of the search needs them
+                self._is_spoiled = True
         elif not attempt.violated:
             self.survived += schedule
         return attempt

@@ -336,6 +336,8 @@ class _Turn:
             record.prove_again()
             record.count_traffic()
         if errors := self.undo(records):
+            if all(isinstance(error, Unrecovered) for error in errors):
+                raise errors[0]
             raise LabError(f"could not undo a fault: {errors[0]}") from errors[0]
         for record in () if self.active_faults else reversed(self.records):
             record.proof_of_healing = record.proof_of_healing or record.fault.prove_healed()
@@ -363,10 +365,16 @@ class _Turn:
         return errors
 
     def _wait_ready(self, node: str) -> None:
-        """Wait for a node to be ready.
+        """Wait for a node to be ready. Raises Unrecovered if it exits although no fault affects it any more."""
+        try:
+            self._wait_or_start_again(node)
+        except LailaError as error:
+            if node in self._affected or self.context.driver.state(node) is not NodeState.EXITED:
+                raise
+            raise Unrecovered(f"{node} does not start again: {error}") from error
 
-        A node that was restarted under its own fault may die of it just after healing, so it is started once more.
-        """
+    def _wait_or_start_again(self, node: str) -> None:
+        """A node that was restarted under its own fault may die of it just after healing, so it is started again."""
         try:
             self.context.wait_ready(node)
         except LailaError:

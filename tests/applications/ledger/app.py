@@ -1,7 +1,7 @@
 """A ledger behind a gateway that retries: `app.py HOST PORT store [dedupe]`, or `app.py HOST PORT gateway ADDRESS`.
 
 Requests and replies are lines. Without `dedupe`, a retried entry is booked twice. It needs no container.
-With `fragile` after its address, the gateway exits instead of retrying.
+With `fragile` after its address, the gateway exits instead of retrying. With a path there, it cannot start twice.
 """
 
 import os
@@ -49,4 +49,6 @@ class Server(socketserver.ThreadingTCPServer):
     request_queue_size = 64
 
 
+for lock_file in filter(os.path.isabs, options):
+    os.close(os.open(lock_file, os.O_CREAT | os.O_EXCL))
 Server((host, int(port)), Handler).serve_forever()

@@ -211,10 +211,25 @@ def test_state_that_leaks_between_trials_is_not_blamed_on_a_fault(tmp_path: Path
 
 
 def test_a_fault_that_the_system_does_not_recover_from_is_a_violation(tmp_path: Path) -> None:
-    with Lab.start(write_topology(tmp_path, dedupe=True, fragile=True, more=ONLY_DROPS), out=tmp_path) as lab:
+    with Lab.start(
+        write_topology(tmp_path, dedupe=True, gateway="fragile", more=ONLY_DROPS), out=tmp_path
+    ) as lab:
         result = lab.campaign(Ledger, time=600, shrink=0)
     assert result.verdict == "illegal"
     assert "violates the system recovers" in str(result)
+
+
+def test_a_node_that_does_not_start_again_is_a_violation_and_the_search_goes_on(tmp_path: Path) -> None:
+    stops = ("kill", "restart")
+    excluded = "".join(f'{kind} = "too slow"\n' for kind in (*SYSTEMATIC, *RANDOM_ONLY) if kind not in stops)
+    topology = write_topology(
+        tmp_path, dedupe=True, gateway="{state}/lock", more=f"[excluded_faults]\n{excluded}"
+    )
+    with Lab.start(topology, out=tmp_path) as lab:
+        result = lab.campaign(Ledger, shrink=0)
+    assert result.verdict == "illegal"
+    assert "gateway does not start again" in result.error
+    assert "2 of the 2 systematic faults were tried" in str(result)
 
 
 def test_the_pytest_option_turns_a_run_into_a_campaign(tmp_path: Path) -> None:
