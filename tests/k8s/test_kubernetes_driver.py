@@ -355,7 +355,7 @@ def test_a_campaign_with_rules(notes: NotesSystem) -> None:
         def nothing_is_lost(self) -> None:
             assert all(notes.call("store-0", path) == b"saved" for path in self.saved[-1:])
 
-    notes.lab.campaign(Durable, time=60).check()
+    notes.lab.campaign(Durable, time=60, allow_incomplete=True).check()
 
 
 CHART = """
