@@ -50,6 +50,8 @@ _JUST_IN_TIME = 0.8
 """The fraction of a client's timeout for which a reply is delayed so that the client still acts on it."""
 _SECOND_FAULT_MARGIN = 4
 """Seconds that a second fault waits longer than its call took to appear."""
+_OTHER_CAUSES = 2
+"""With how many other first faults a second fault is tried if its call does not come again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +96,8 @@ class Candidates:
             one.link: (one.source, one.target) for one in observed if one.source in self._topology.names
         }
         self.left_out = {f"stopping {name}": "it is in keep_alive" for name in self._topology.keep_alive}
+        self._causes: dict[InjectionPoint, list[tuple[float, FaultSpec]]] = {}
+        """For each point that was discovered, the faults after which it appeared, and after how many seconds."""
         self._kinds = [kind for kind in (*SYSTEMATIC, *RANDOM_ONLY) if self._allows(kind)]
         by_kind = {kind: list(self._of_kind(kind)) for kind in self._kinds}
         self._all = [one for candidates in by_kind.values() for one in candidates]
@@ -111,14 +115,31 @@ class Candidates:
         if len(first.turn) > 1:
             return []
         (spec,) = first.turn
-        calls = [one for one in attempt.calls if one.source in self._topology.names]
-        found = [self._on_retry(spec, first.place, attempt)]
         began = attempt.result.started + min((one["from"] for one in attempt.result.faults), default=math.inf)
-        for point in points.discover(self.points, [one for one in calls if one.start >= began]):
-            self.points.append(point)
-            appeared = max((one.start for one in calls if point.selects(one)), default=began) - began
-            found += self._after(spec, point, math.ceil(appeared) + _SECOND_FAULT_MARGIN)
+        calls = [one for one in attempt.calls if one.source in self._topology.names and one.start >= began]
+        new = points.discover(self.points, calls)
+        self.points += new
+        self._causes |= {point: [] for point in new}
+        found = [self._on_retry(spec, first.place, attempt)]
+        for point, causes in self._causes.items():
+            if starts := [one.start for one in calls if point.selects(one)]:
+                causes.append((max(starts) - began, spec))
+                found += self._after(point, *causes[-1]) if point in new else ()
         return [one for one in found if one is not None]
+
+    def with_other_causes(self, missed: Candidate) -> list[Candidate]:
+        """Return a second fault again, behind other first faults. Those that were waited for longest come first.
+
+        A call that appears in a short trial may be the late effect of the trial before it, such as a sweep.
+        """
+        others = [
+            one
+            for point, causes in self._causes.items()
+            for cause in sorted(causes, key=lambda cause: -cause[0])
+            for one in self._after(point, *cause)
+            if str(one) == str(missed) and one.turn[1:] != missed.turn[1:]
+        ]
+        return others[:_OTHER_CAUSES]
 
     def _on_retry(self, spec: FaultSpec, place: str, attempt: Attempt) -> Candidate | None:
         point = next((one for one in self.points if str(one) == place), None)
@@ -129,7 +150,8 @@ class Candidates:
             return None
         return _single(replace(spec, options={**spec.options, "count": "2"}), place, " with its retry")
 
-    def _after(self, first: FaultSpec, point: InjectionPoint, timeout: float) -> Iterator[Candidate]:
+    def _after(self, point: InjectionPoint, appeared: float, first: FaultSpec) -> Iterator[Candidate]:
+        timeout = math.ceil(appeared) + _SECOND_FAULT_MARGIN
         if first.kind.startswith("kill-on-"):  # its node must be back before the second fault ends
             first = replace(first, timing=replace(first.timing, lasts=_MOMENT))
         specs = [spec for kind in _SECOND if kind in self._kinds and (spec := self._at(point, kind))]

@@ -83,7 +83,10 @@ class CampaignReport:
 
     def _describe(self, failure: Failure, directory: Path) -> dict[str, Any]:
         attempt, result = failure.attempt, failure.attempt.result
-        schedule = format_schedule(attempt.schedule)
+        schedule, remarks = format_schedule(attempt.schedule), failure.remarks.copy()
+        if failure.earlier and not failure.replays:
+            earlier = quantity(len(failure.earlier), "earlier fault")
+            remarks.append(f"it was not replayed, so the cause may lie in {earlier} on the same nodes")
         return {
             "headline": failure.headline,
             "rule": failure.rule,
@@ -94,7 +97,7 @@ class CampaignReport:
             "violation": attempt.describe(failure.rule),
             "replays": len(failure.replays),
             "failed_replays": sum(failure.replays),
-            "remark": "; ".join(dict.fromkeys(failure.remarks)),
+            "remark": "; ".join(dict.fromkeys(remarks)),
             "command": self._test_line(attempt),
             "report": os.path.relpath(result.directory / run_folder.REPORT, directory),
             "diagram": diagram.diagrams(attempt, self.undisturbed),

@@ -284,6 +284,11 @@ class Campaign:
         try:
             attempt = self._try(context, trials, (one.turn,), one)
             with self._lock:
+                others = candidates.with_other_causes(one) if attempt.missed else []
+            for other in others:
+                if attempt.missed and not attempt.violated:
+                    attempt = self._try(context, trials, (other.turn,), other)
+            with self._lock:
                 if not (attempt.violated or attempt.error):
                     self._agenda.add(candidates.second_faults(one, attempt))
                 if attempt.client_timeout and not attempt.violated and "ms" not in one.turn[0].options:

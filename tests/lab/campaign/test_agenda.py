@@ -2,11 +2,14 @@
 
 import random
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 from laila.errors import BadConfig, LabError
 from laila.lab.campaign.agenda import Agenda
+from laila.lab.campaign.calls import ObservedCall
 from laila.lab.campaign.candidates import DOWN_AT_START, Candidate, Candidates
 from laila.lab.campaign.points import InjectionPoint
 from laila.lab.campaign.search import CampaignOptions
@@ -70,3 +73,24 @@ def test_every_kind_comes_early_and_an_unread_link_costs_nothing() -> None:
     assert set(kinds[:45]) == set(kinds) >= {"pause", "isolate", "restart", "fail-reply", DOWN_AT_START}
     assert str(unread) not in {one.place for one in candidates.systematic}
     assert "[tls.node1]" in candidates.left_out["the calls on node2→node1"]
+
+
+@pytest.mark.real
+def test_a_second_fault_whose_call_stays_away_gets_another_first_fault() -> None:
+    def sweep_after(fault: str, seconds: float) -> list[Candidate]:
+        attempt: Any = SimpleNamespace(
+            result=SimpleNamespace(started=0.0, faults=[{"from": 0.0}]),
+            calls=[ObservedCall("node1", "node2", name="SWEEP", start=seconds)],
+        )
+        return candidates.second_faults(Candidate(schedule(fault)[0], fault, ""), attempt)
+
+    with LabController(tiny(), RunOptions(driver="process")) as lab:
+        lab.start()
+        candidates = Candidates(lab.driver, [], random.Random(1))  # noqa: S311
+    by_chance = sweep_after("pause@node2", 0.5)[0]
+    assert sweep_after("isolate@node2", 1.0) == sweep_after("kill@node1", 8.0) == []
+    others = candidates.with_other_causes(by_chance)
+    assert [(one.turn[1].kind, one.turn[0].timing.timeout) for one in others] == [
+        ("kill", 12),
+        ("isolate", 5),
+    ]
