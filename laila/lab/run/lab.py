@@ -11,6 +11,7 @@ import secrets
 import shutil
 import tempfile
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, closing
 from dataclasses import replace
 from functools import partial
@@ -278,7 +279,9 @@ class LabController:
     def recreate(self, progress: ProgressDisplay | None = None) -> None:
         """Replace the nodes with new ones that have no data. Raises LabError if they do not start."""
         topology = replace(self.topology, relayed=self.interception.in_use)
-        self.close()
+        # In the main thread, closing would ignore an interrupt, and the caller would go on with new nodes.
+        with ThreadPoolExecutor(1, "laila-close") as thread:
+            thread.submit(self.close).result()
         self._register(topology, self.driver.run.mode)
         self._prepared = self._started = self._closed = False
         self.start(progress)

@@ -22,7 +22,7 @@ def retried(function, *args, **options):
     while True:
         try:
             return function(*args, **options)
-        except (redis.ConnectionError, redis.TimeoutError) as error:
+        except (redis.ConnectionError, redis.TimeoutError, redis.ReadOnlyError) as error:
             print(repr(error), flush=True)
             time.sleep(0.1)
 

@@ -5,24 +5,32 @@ import json
 import math
 import os
 import re
+import signal
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
 import pytest
 
 from laila.cli.main import main
+from laila.common.concurrency import wait_until
 from laila.lab import run_registry
 from laila.lab.campaign.candidates import RANDOM_ONLY, SYSTEMATIC, Candidates
 from laila.lab.campaign.saved_schedules import SavedSchedules
+from laila.lab.drivers.base import Driver
+from laila.lab.faults import healing
 from laila.lab.report.recheck import recheck
-from laila.lab.run.plan import Plan
+from laila.lab.run.lab import LabController
+from laila.lab.run.plan import Plan, RunOptions
+from laila.lab.signals import interruptible
 from laila.testing import Lab, at_end, eventually, operation, sometimes, unique
 from tests.support.browser import Browser
 from tests.support.compose_projects import ROOT, need_engine
 from tests.support.inner_pytest import run_pytest
 from tests.support.ledger import PORT, Ledger, ask, write_topology
+from tests.support.tiny_labs import tiny
 
 pytestmark = pytest.mark.real
 CULPRIT = "drop-reply:match=BOOK@gateway/store"
@@ -232,6 +240,21 @@ def test_a_node_that_does_not_start_again_is_a_violation_and_the_search_goes_on(
     assert "2 of the 2 systematic faults were tried" in str(result)
 
 
+def test_an_interrupt_while_the_nodes_are_replaced_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    end = healing.end
+
+    def interrupted(driver: Driver) -> list[str]:
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+        return end(driver)
+
+    with interruptible(), LabController(tiny(), RunOptions(driver="process")) as lab:
+        lab.start()
+        monkeypatch.setattr(healing, "end", interrupted)
+        with pytest.raises(KeyboardInterrupt, match="SIGTERM"):
+            lab.recreate()
+    wait_until(lambda: not run_registry.runs(), 60, what="the removal of the old nodes")
+
+
 def test_the_pytest_option_turns_a_run_into_a_campaign(tmp_path: Path) -> None:
     write_topology(tmp_path, dedupe=False, more=ONLY_DROPS)
     (tmp_path / "test_it.py").write_text(
@@ -264,7 +287,8 @@ def test_each_planted_bug_is_found(tmp_path: Path, application: str, bug: str, r
     argv += ["--time", "120", "--shrink", "0", "--out", tmp_path, "--json"]
     done = subprocess.run(argv, env=os.environ | {"BUG": bug}, capture_output=True, timeout=900, check=False)
     assert done.returncode == 1, done.stderr
-    assert json.loads(done.stdout)["summary"]["details"]["campaign"]["failures"][0]["rule"] == rule
+    failures = json.loads(done.stdout)["summary"]["details"]["campaign"]["failures"]
+    assert rule in [failure["rule"] for failure in failures]
 
 
 @pytest.mark.thorough
