@@ -292,6 +292,16 @@ def test_each_planted_bug_is_found(tmp_path: Path, application: str, bug: str, r
 
 
 @pytest.mark.thorough
+@pytest.mark.container
+def test_a_second_fault_may_kill_the_node_that_the_first_one_restarts(tmp_path: Path) -> None:
+    need_engine()
+    subprocess.run([ROOT / "tools/image", "shop"], check=True, timeout=600)
+    faults = "kill-on-request:call=XGROUP_CREATE:node=worker@worker/broker+restart:grace=5@worker:for=0.1"
+    options = ["--time", "0", "--settle", "0", "--faults", faults, "--out", str(tmp_path)]
+    assert main(["lab", "check", str(ROOT / "tests/applications/mailer/app.toml"), *options]) == 0
+
+
+@pytest.mark.thorough
 def test_a_campaign_is_never_greener_than_its_plain_test(tmp_path: Path) -> None:
     with Lab.start(write_topology(tmp_path, dedupe=False), out=tmp_path) as lab:
         lab.begin_test(defaults=Plan(faults="drop-reply:match=typo@store:timeout=0.1"))

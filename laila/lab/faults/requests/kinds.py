@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, ClassVar
 
 from laila.errors import BadConfig, LailaError
-from laila.lab.drivers.base import ALIVE, Driver, NodeState
+from laila.lab.drivers.base import ALIVE, Driver
 from laila.lab.faults.base import FaultContext, Option
 from laila.lab.faults.probes import exit_message
 from laila.lab.faults.process_faults import NodeProcesses, restart_exited
@@ -176,8 +176,9 @@ class _KillOnMessage(RequestFault):
         self._killer.join()
         if self._error is not None:
             raise self._error
-        self._processes.prove_state(NodeState.EXITED, self._victim)
-        return f"it hit {status.evidence} during the kill; {exit_message(self.driver, self._victim)}"
+        # The driver has seen the exit. Since then, another fault's healing may have started the node again.
+        outcome = exit_message(self.driver, self._victim) or self._processes.prove_replaced(self._victim)
+        return f"it hit {status.evidence} during the kill; {outcome}"
 
     def heal(self) -> None:
         self._healing.set()
