@@ -19,7 +19,7 @@ import hypothesis
 import pytest
 
 from laila.peering.policy import policies
-from tests.support import workers
+from tests.support import forked, workers
 from tests.support.effort import THOROUGH, slow_clients
 from tests.support.memory_disk import memory_directory
 
@@ -136,6 +136,8 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     gc.freeze()  # else every full collection visits all tests and modules
     if "not real" in session.config.option.markexpr:
         subprocess.Popen.__init__ = _refuse  # type: ignore[method-assign]
+    else:
+        forked.fork_helpers()
 
 
 def _refuse(program: subprocess.Popen[bytes], words: object, *more: object, **options: object) -> None:

@@ -10,10 +10,10 @@ import sys
 
 descriptor, *words = sys.argv[1:]
 imports = ["laila.cli.lab.check", "laila.cli.lab.persistent"] if words[0] == "lab" else []
-request = [["-m", "laila.cli.main", *words], os.getcwd(), dict(os.environ), imports]  # noqa: PTH109
+request = [["-m", "laila.cli.main", *words], os.getcwd(), dict(os.environ), False, imports]  # noqa: PTH109
 report, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
 with socket.socket(fileno=int(descriptor)) as server, theirs:
-    socket.send_fds(server, [json.dumps(request).encode()], [0, 1, 2, theirs.fileno()])
+    socket.send_fds(server, [json.dumps(request).encode()], [0, 1, 2, theirs.fileno(), server.fileno()])
 with report:
     report.recv(32)  # its pid
     sys.exit(os.waitstatus_to_exitcode(int(report.recv(32))))

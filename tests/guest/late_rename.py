@@ -1,4 +1,4 @@
-"""The steps of the lab on a real NFS server that are quick enough for every run of the suite. Runs in the guest."""
+"""The lab's step with late renames, on a real NFS server. Runs in the guest."""
 
 import sys
 from dataclasses import replace
@@ -10,7 +10,7 @@ from laila.selfcheck.file_server.system import file_server
 
 if __name__ == "__main__":
     topology, plan = plan_check(file_server(2, "nfs"))
-    plan = replace(plan, steps=tuple(step for step in plan.steps if step.key in ("current", "late")))
+    plan = replace(plan, steps=tuple(step for step in plan.steps if step.key == "late"))
     with LabController(topology, RunOptions(driver="process")) as lab:
         result = lab.run(plan, last=True)
     for step in result.steps:

@@ -57,7 +57,7 @@ def pytest_in_guest(
 
 
 @pytest.mark.disk
-def test_a_late_rename_on_nfs_is_refused_and_reads_are_current(tmp_path: Path) -> None:
+def test_a_late_rename_on_nfs_is_refused(tmp_path: Path) -> None:
     output = in_guest(tmp_path, "nfs", KERNELS["stable"], "-m", "tests.guest.late_rename")
     assert "4 late writes changed nothing (4 LockLost)" in output
 

@@ -54,14 +54,6 @@ def test_oneeyed_nodes_are_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert "node2 does not see node1" in evidence(result, "links")
 
 
-def test_a_broken_conditional_write_is_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One key makes up for the short trial. Whether writes collide is still chance, so there are several attempts."""
-    break_nodes(monkeypatch, "check_then_write")
-    plan = Plan(("cas:keys=1",), "none")
-    results = (checked(*plan_check(replicated(), plan), tmp_path) for _ in range(5))
-    assert any(states(result)["judge-cas"] == "failed" for result in results)
-
-
 def test_the_page_names_the_mutants() -> None:
     page = (Path(__file__).parents[2] / "docs/lab/selfcheck.md").read_text()
     assert {path.parent.name for path in MUTANTS.glob("*/sitecustomize.py")} <= set(

@@ -30,7 +30,7 @@ def test_the_main_job_catches_a_mutant_of_each_promise(
     assert done.returncode == 1, done.stdout
     (report,) = tmp_path.glob("*/report.html")
     for output in (done.stdout, lab("recheck", str(report.parent)).stdout):
-        assert f"\nsymmetric peering    FAILED  {peering.ONE_SIDED}" in output
+        assert f"\nsymmetric peering    FAILED  {peering.ONE_SIDED}" in output, output
         assert f"\nfile locking         FAILED  {locks.NOT_INCREASING}" in output
         assert "\nreplica consistency  FAILED  " in output
         assert "\nlinearizable register register-" in output

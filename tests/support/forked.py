@@ -2,19 +2,21 @@
 
 A new interpreter needs 0.4 s of processor time for its imports, which a fork saves. The program is a real process
 with its own arguments, environment, directory and streams. Use `subprocess` where the start itself matters: imports,
-resident memory, the command line in /proc, variables that Python or the loader read. The same goes for the end: a
-forked program joins its threads and runs its exit handlers, but does not finalize the objects that are left.
+resident memory, variables that Python or the loader read. The same goes for the end: a forked program joins its threads
+and runs its exit handlers, but does not finalize the objects that are left.
 """
 
 from __future__ import annotations
 
 import atexit
 import contextlib
+import ctypes
 import functools
 import gc
 import importlib
 import json
 import os
+import re
 import runpy
 import select
 import socket
@@ -23,7 +25,11 @@ import sys
 import threading
 import warnings
 from collections.abc import Sequence
+from pathlib import Path
+from types import CodeType, ModuleType
 from typing import Any
+
+from tests.support.effort import THOROUGH
 
 MODULES = (
     "encodings.idna",
@@ -46,7 +52,25 @@ MODULES = (
     "laila.stores.shared",
     "laila.common.system.volume_verdict",
 )
+HELPERS = {
+    r"-m laila\.cli\.main lab client ": (
+        "laila.cli.lab.client",
+        "numpy",
+        *(f"laila.selfcheck.clients.{name}" for name in ("files", "node", "replicas", "volume")),
+    ),
+    r"-m laila\.cli\.main volume probe |\S+/broken_agent\.py ": (
+        "laila.cli.volume",
+        "laila.volumecheck.service",
+    ),
+    r"-m laila\.lab\.drivers\.process\.proxy ": ("laila.lab.remote.exchanges", "laila.lab.drivers.registry"),
+    r"-BIS \S+/supervisor\.py keep ": (),
+    r"-I \S+/fault_agent\.py --(?:pid|measure-only)": ("laila.lab.remote.exchanges",),
+}
+"""The arguments of the programs that a lab starts around its nodes, and the modules that they need."""
+_ROOM = " " * 16384
+"""Reserves space in the server's arguments and environment, which its children overwrite with their own."""
 _starting = threading.Lock()
+_inherited: list[socket.socket] = []
 
 
 class Forked(subprocess.Popen):
@@ -55,20 +79,28 @@ class Forked(subprocess.Popen):
     `imports` are further modules that the server imports before it forks.
     """
 
+    _report: socket.socket | None = None
+
     def __init__(self, args: Sequence[Any], *, imports: Sequence[str] = (), **options: Any) -> None:
         assert options.keys() <= {"stdin", "stdout", "stderr", "cwd", "env", "text"}
         assert args[0] == sys.executable
         self._imports = imports
         super().__init__(args, **options)
 
+    def __del__(self) -> None:
+        super().__del__()
+        if self._report is not None:
+            self._report.close()
+
     def _execute_child(self, args: Sequence[Any], *more: Any) -> None:
-        cwd, env, pipes = more[4], more[5], more[9:15]
+        cwd, env, pipes, new_session = more[4], more[5], more[9:15], more[20]
         streams = [own if given == -1 else given for own, given in enumerate((pipes[0], pipes[3], pipes[5]))]
-        words = [str(word) for word in args[1:]]
-        request = [words, str(cwd or os.getcwd()), dict(os.environ if env is None else env), self._imports]  # noqa: PTH109
+        words, environment = [str(word) for word in args[1:]], dict(os.environ if env is None else env)
+        request = [words, str(cwd or Path.cwd()), environment, new_session, self._imports]
         self._report, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs, _starting:
-            socket.send_fds(_server(), [json.dumps(request).encode()], [*streams, theirs.fileno()])
+            descriptors = [*streams, theirs.fileno(), _server().fileno()]
+            socket.send_fds(_server(), [json.dumps(request).encode()], descriptors)
         self.pid = int(self._report.recv(32))
         self._child_created = True
         self._close_pipe_fds(*pipes)
@@ -86,6 +118,32 @@ class Forked(subprocess.Popen):
             return self.wait(0)
         except subprocess.TimeoutExpired:
             return None
+
+
+class _Helper(Forked):
+    __init__ = subprocess.Popen.__init__
+
+
+def fork_helpers() -> None:
+    """From now on, fork the HELPERS that this process starts. Nodes always get a new interpreter.
+
+    A lab of three nodes has up to twenty helpers, whose starts were half of the processor time of its test. They start
+    as new interpreters in containers, over ssh, in the guest, and everywhere with `--thorough`.
+    """
+    if THOROUGH or os.uname().sysname != "Linux":
+        return
+
+    def new(cls: type[subprocess.Popen], args: Any = (), *more: Any, **options: Any) -> subprocess.Popen:
+        is_python = cls is subprocess.Popen and isinstance(args, list | tuple) and args[0] == sys.executable
+        if is_python and "LD_PRELOAD" not in (options.get("env") or ()):
+            for pattern, imports in HELPERS.items():
+                if re.match(pattern, "".join(f"{word} " for word in args[1:])):
+                    helper = object.__new__(_Helper)
+                    helper._imports = imports
+                    return helper
+        return object.__new__(cls)
+
+    subprocess.Popen.__new__ = new
 
 
 if os.uname().sysname != "Linux":  # the server needs pidfd and SOCK_SEQPACKET: start a new interpreter
@@ -107,10 +165,19 @@ def run(
 
 @functools.cache
 def _server() -> socket.socket:
+    if _inherited:
+        return _inherited[0]
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    root = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))  # noqa: PTH120
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"} | {
+        "ROOM": _ROOM
+    }
     with theirs:
-        process = subprocess.Popen([sys.executable, "-m", __name__], stdin=theirs, cwd=root)
+        process = subprocess.Popen(
+            [sys.executable, "-m", __name__, _ROOM],
+            stdin=theirs,
+            cwd=Path(__file__).parents[2],
+            env=environment,
+        )
 
     def end() -> None:
         ours.close()
@@ -121,8 +188,8 @@ def _server() -> socket.socket:
     return ours
 
 
-def _serve() -> list[Any]:
-    """Fork for each request, and report pid and exit status. Returns in the children, with their request."""
+def _serve() -> list[str]:
+    """Fork for each request, and report pid and exit status. Returns in the children, with their arguments."""
     requests = socket.socket(fileno=os.dup(0))
     children: dict[int, tuple[int, int]] = {}
     while True:
@@ -130,46 +197,85 @@ def _serve() -> list[Any]:
             if ready is not requests:
                 pid, report = children.pop(ready)
                 status = os.waitpid(pid, 0)[1]
-                with socket.socket(fileno=report) as connection:
+                with socket.socket(fileno=report) as connection, contextlib.suppress(ConnectionError):
                     connection.sendmsg([b"%d" % status], [], socket.MSG_NOSIGNAL)
                 os.close(ready)
                 continue
-            data, descriptors, _, _ = socket.recv_fds(requests, 1 << 18, 4)
+            data, descriptors, _, _ = socket.recv_fds(requests, 1 << 18, 5)
             if not data:
                 sys.exit()
             *request, imports = json.loads(data)
             for name in (*MODULES, *imports):
                 importlib.import_module(name)
+            for script in (word for word in request[0][:2] if word.endswith(".py")):
+                _compiled(Path(request[1], script))
             gc.freeze()
-            *streams, report = descriptors
+            *streams, report, server = descriptors
             if not (pid := os.fork()):
                 for own, given in enumerate(streams):
                     os.dup2(given, own)
+                _adopt(*request)
+                os.write(report, b"%d" % os.getpid())
                 requests.close()
+                _share(server)
                 for other in (*descriptors, *children, *(one for _, one in children.values())):
                     os.close(other)
-                return request
-            os.write(report, b"%d" % pid)
+                return request[0]
             children[_pidfd(pid)] = pid, report
-            for given in streams:
+            for given in (*streams, server):
                 os.close(given)
+
+
+def _share(server: int) -> None:
+    """Let a forked controller fork its own helpers."""
+    _inherited.append(socket.socket(fileno=os.dup(server)))
+    fork_helpers()
 
 
 def _pidfd(pid: int) -> int:
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
-    import ctypes  # conda-forge's Python lacks the function; the system call has one number on all processors
-
+    # conda-forge's Python lacks the function. The system call has one number on all processors.
     return int(ctypes.CDLL(None).syscall(434, pid, 0))
 
 
-def _become(words: list[str], cwd: str, env: dict[str, str]) -> None:
+_scripts: dict[bytes, CodeType] = {}
+
+
+def _compiled(script: Path) -> CodeType:
+    """Each lab has its own copy of the same script."""
+    if (source := script.read_bytes()) not in _scripts:
+        _scripts[source] = compile(source, script, "exec", dont_inherit=True)
+    return _scripts[source]
+
+
+def _adopt(words: list[str], cwd: str, env: dict[str, str], new_session: bool) -> None:
+    """Take the program's place, also in /proc, where a lab finds its processes by their environment."""
+    if new_session:
+        os.setsid()
     os.chdir(cwd)
     os.environ.clear()
     os.environ.update(env)
+    sys.orig_argv = [sys.executable, *words]
+    bounds = map(int, Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:49])
+    for items in (sys.orig_argv, map("=".join, env.items())):
+        start, length = (first := next(bounds)), next(bounds) - first
+        ctypes.memmove(start, os.fsencode("\0".join(items))[: length - 1].ljust(length, b"\0"), length)
+
+
+def _become(words: list[str]) -> None:
     for number, name in enumerate(("stdin", "stdout", "stderr")):  # the old ones know the server's files
         mode, errors = "w" if number else "r", "backslashreplace" if number == 2 else None
         setattr(sys, name, open(number, mode, 1 if number == 2 else -1, "utf-8", errors, closefd=False))  # noqa: SIM115
+    if words[0] in ("-I", "-BIS"):
+        del words[0]
+    elif paths := os.environ.get("PYTHONPATH"):  # it may have the mutants of a node
+        sys.path[1:1] = paths.split(os.pathsep)
+        sys.modules.pop("sitecustomize", None)
+        with contextlib.suppress(ModuleNotFoundError):
+            importlib.import_module("sitecustomize")
+    if os.environ.get("PYTHONUNBUFFERED"):
+        sys.stdout.reconfigure(line_buffering=True)
     if words[0] == "-W":
         warnings.simplefilter(words[1])
         del words[:2]
@@ -183,7 +289,9 @@ def _become(words: list[str], cwd: str, env: dict[str, str]) -> None:
     else:
         sys.argv = words
         sys.path.insert(0, os.path.dirname(words[0]))  # noqa: PTH120
-        runpy.run_path(words[0], run_name="__main__")
+        main = sys.modules["__main__"] = ModuleType("__main__")
+        main.__file__ = words[0]
+        exec(_compiled(Path(words[0])), vars(main))  # noqa: S102
 
 
 def _exit(code: int) -> None:
@@ -198,7 +306,7 @@ def _exit(code: int) -> None:
 
 if __name__ == "__main__":
     try:
-        _become(*_serve())
+        _become(_serve())
     except SystemExit as end:
         if not isinstance(end.code, int):
             raise

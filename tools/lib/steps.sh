@@ -87,6 +87,15 @@ install_python() {
   "${pip[@]}" --python "$python" install "$@"
 }
 
+# scratch_directory : creates a temporary directory, in memory if programs can run there and 2 GiB are free.
+# Unpacking Debian packages on a disk took more than twice the processor time.
+scratch_directory() {
+  local parent=${TMPDIR:-/tmp} free
+  free=$(findmnt --noheadings --bytes --output AVAIL --options nonoexec /dev/shm 2>/dev/null | tail -n 1) || true
+  ((${free:-0} < 2 << 30)) || parent=/dev/shm
+  mktemp --directory --tmpdir="$parent"
+}
+
 # private_apt DIRECTORY SUITE : sets up an apt for a release of Debian; use it with APT_CONFIG=DIRECTORY/apt.conf.
 # It considers no package installed, and has only the proxy and validity settings of this machine.
 private_apt() {

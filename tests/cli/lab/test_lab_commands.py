@@ -311,7 +311,7 @@ def ran(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
         patch.setattr(
             faults, "KINDS", {kind: faults.KINDS[kind] for kind in ("reset", "loss", "kill-holder")}
         )
-        slow_clients(patch.setattr)
+        slow_clients(patch.setattr, 0.25)
         done = lab("check", *PROCESS, *words, "--keep", "--seed", "7", "--json", "--out", out)
     run_id = told(done)["run_id"]
     try:

@@ -9,7 +9,10 @@ def when_imported(name):
     """Decorates a function that takes the module."""
 
     def register(change):
-        sys.meta_path.insert(0, _Finder(name, change))
+        if name in sys.modules:  # in a forked program
+            change(sys.modules[name])
+        else:
+            sys.meta_path.insert(0, _Finder(name, change))
         return change
 
     return register
