@@ -395,7 +395,7 @@ class Topology:
     clocks: bool = False
     """Whether nodes are started so that their wall clocks can be shifted."""
     eager_health_checks: bool = False
-    """Whether a starting service's health check runs several times a second, whatever its `interval`."""
+    """Whether a service's health check runs twice a second until it passes, and rarely after that."""
     relayed: bool = False
     """Whether each node has its relay from its start on. One that begins later has to reset the open connections."""
     tls: Mapping[str, TlsIdentity] = field(default_factory=dict, hash=False)

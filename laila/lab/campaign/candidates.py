@@ -52,6 +52,9 @@ _SECOND_FAULT_MARGIN = 4
 """Seconds that a second fault waits longer than its call took to appear."""
 _OTHER_CAUSES = 2
 """With how many other first faults a second fault is tried if its call does not come again."""
+_MAX_CAUSES = 8
+"""Behind how many lost messages a call with an id is dropped. Each of them may leave it something else to repair."""
+SECOND_FAULT = " as a second fault"
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +79,15 @@ class Candidate:
         return Candidate((replace(spec, options=options),), f"{self.kind} until just in time", self.place)
 
 
+@dataclass(frozen=True, slots=True)
+class _Cause:
+    """A fault after which a call has appeared, and after how many seconds."""
+
+    fault: Candidate
+    seconds: float
+    has_ids: bool
+
+
 def _single(spec: FaultSpec, place: str, remark: str = "") -> Candidate:
     return Candidate((spec,), spec.kind + remark, place)
 
@@ -96,8 +108,11 @@ class Candidates:
             one.link: (one.source, one.target) for one in observed if one.source in self._topology.names
         }
         self.left_out = {f"stopping {name}": "it is in keep_alive" for name in self._topology.keep_alive}
-        self._causes: dict[InjectionPoint, list[tuple[float, FaultSpec]]] = {}
-        """For each point that was discovered, the faults after which it appeared, and after how many seconds."""
+        self._causes: dict[InjectionPoint, list[_Cause]] = {
+            point: [] for point in self.points if point.selector
+        }
+        self._conditional: dict[InjectionPoint, int] = {}
+        """The points whose calls come only after a fault, and how many of their causes have been planned for."""
         self._kinds = [kind for kind in (*SYSTEMATIC, *RANDOM_ONLY) if self._allows(kind)]
         by_kind = {kind: list(self._of_kind(kind)) for kind in self._kinds}
         self._all = [one for candidates in by_kind.values() for one in candidates]
@@ -114,18 +129,37 @@ class Candidates:
         """Return the faults for the calls that a trial with one fault has caused: retries, and calls of a new kind."""
         if len(first.turn) > 1:
             return []
-        (spec,) = first.turn
         began = attempt.result.started + min((one["from"] for one in attempt.result.faults), default=math.inf)
-        calls = [one for one in attempt.calls if one.source in self._topology.names and one.start >= began]
-        new = points.discover(self.points, calls)
-        self.points += new
-        self._causes |= {point: [] for point in new}
-        found = [self._on_retry(spec, first.place, attempt)]
+        calls = [
+            call for call in attempt.calls if call.source in self._topology.names and call.start >= began
+        ]
+        for point in points.discover(self.points, calls):
+            self.points.append(point)
+            self._causes[point], self._conditional[point] = [], 0
         for point, causes in self._causes.items():
-            if starts := [one.start for one in calls if point.selects(one)]:
-                causes.append((max(starts) - began, spec))
-                found += self._after(point, *causes[-1]) if point in new else ()
-        return [one for one in found if one is not None]
+            if selected := [call for call in calls if point.selects(call)]:
+                causes.append(_Cause(first, selected[-1].start - began, any(call.ids for call in selected)))
+        retry = self._on_retry(first.turn[0], first.place, attempt)
+        return [*filter(None, [retry]), *self._behind_new_causes()]
+
+    def after_miss(self, missed: Candidate) -> list[Candidate]:
+        """Return second faults for a call that does not come by itself: a timeout may have caused the observed one."""
+        for point in self._causes:
+            if str(point) == missed.place and len(missed.turn) == 1 and missed.kind == "drop-request":
+                self._conditional.setdefault(point, 0)
+        return list(self._behind_new_causes())
+
+    def _behind_new_causes(self) -> Iterator[Candidate]:
+        """Yield every kind of second fault behind the first cause of a call, and a drop behind some others."""
+        for point, planned in self._conditional.items():
+            causes = self._causes[point]
+            if causes and not planned:
+                yield from self._after(point, causes[0])
+            drops = [cause for cause in causes[1:] if cause.has_ids and cause.fault.kind in _SECOND[:2]]
+            for cause in drops[: _MAX_CAUSES - 1]:
+                if cause in causes[planned:] and (drop := next(self._after(point, cause), None)):
+                    yield replace(drop, place=f"{point} behind {cause.fault}")
+            self._conditional[point] = len(causes)
 
     def with_other_causes(self, missed: Candidate) -> list[Candidate]:
         """Return a second fault again, behind other first faults. Those that were waited for longest come first.
@@ -133,11 +167,11 @@ class Candidates:
         A call that appears in a short trial may be the late effect of the trial before it, such as a sweep.
         """
         others = [
-            one
-            for point, causes in self._causes.items()
-            for cause in sorted(causes, key=lambda cause: -cause[0])
-            for one in self._after(point, *cause)
-            if str(one) == str(missed) and one.turn[1:] != missed.turn[1:]
+            candidate
+            for point in self._conditional
+            for cause in sorted(self._causes[point], key=lambda cause: -cause.seconds)
+            for candidate in self._after(point, cause)
+            if str(candidate) == str(missed) and candidate.turn[1:] != missed.turn[1:]
         ]
         return others[:_OTHER_CAUSES]
 
@@ -150,8 +184,8 @@ class Candidates:
             return None
         return _single(replace(spec, options={**spec.options, "count": "2"}), place, " with its retry")
 
-    def _after(self, point: InjectionPoint, appeared: float, first: FaultSpec) -> Iterator[Candidate]:
-        timeout = math.ceil(appeared) + _SECOND_FAULT_MARGIN
+    def _after(self, point: InjectionPoint, cause: _Cause) -> Iterator[Candidate]:
+        (first,), timeout = cause.fault.turn, math.ceil(cause.seconds) + _SECOND_FAULT_MARGIN
         if first.kind.startswith("kill-on-"):  # its node must be back before the second fault ends
             first = replace(first, timing=replace(first.timing, lasts=_MOMENT))
         specs = [spec for kind in _SECOND if kind in self._kinds and (spec := self._at(point, kind))]
@@ -163,7 +197,7 @@ class Candidates:
             ]
         for spec, remark in variants:
             turn = replace(spec, timing=Timing(timeout=timeout)), first
-            yield Candidate(turn, f"{spec.kind}{remark} as a second fault", str(point))
+            yield Candidate(turn, spec.kind + remark + SECOND_FAULT, str(point))
 
     def random_turns(self) -> Iterator[Candidate]:
         """Yield single faults and pairs, at random moments."""

@@ -16,7 +16,7 @@ from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan
 from laila.lab.signals import uninterruptible
 
-_MAX_DEFAULT = 6
+_MAX_DEFAULT = 8
 
 
 def default_count(lab: LabController) -> int:
@@ -26,7 +26,7 @@ def default_count(lab: LabController) -> int:
         return 1
     if topology.compose and _shares_state(compose_file.read(topology.compose, topology.profiles)):
         return 1
-    return min(_MAX_DEFAULT, (os.cpu_count() or 1) + 1)
+    return min(_MAX_DEFAULT, 2 * (os.cpu_count() or 1) + 1)
 
 
 def _shares_state(project: compose_file.Table) -> bool:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from laila.lab.campaign.agenda import Agenda
 from laila.lab.campaign.attempt import NO_TRAFFIC, Attempt, rule_name
-from laila.lab.campaign.candidates import Candidate
+from laila.lab.campaign.candidates import SECOND_FAULT, Candidate
 from laila.lab.checkers.verdict import SOMETIMES, Verdict
 from laila.lab.faults.schedule import format_schedule
 from laila.lab.report.result import Record
@@ -78,7 +78,10 @@ class Coverage:
     def skips(self, candidate: Candidate) -> bool:
         """Whether the calls of a point have stopped coming, as when their size has changed. That is noted as a gap."""
         misses = [
-            kind for (kind, place), why in self._gaps.items() if (place, why) == (candidate.place, NO_TRAFFIC)
+            kind
+            for (kind, place), why in self._gaps.items()
+            if (place, why) == (candidate.place, NO_TRAFFIC)
+            and kind.endswith(SECOND_FAULT) == candidate.kind.endswith(SECOND_FAULT)
         ]
         is_silent = len(misses) > 1 and all(place != candidate.place for _, place in self._covered)
         if is_silent:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from laila.lab.campaign.attempt import Attempt
@@ -20,6 +20,7 @@ _MAX_REPEATS = 3
 """An id belongs to no single operation if more calls of one name have it, or several of the test's."""
 _NEIGHBOURS, _MAX_GAP = 2, 0.1
 """How many calls before and after a broken one on its connection are shown, and within how many seconds."""
+_AFTER_MESSAGE = 0.001
 _CANDIDATES = 20
 """How many operations without faults are compared with the broken one."""
 _EFFECTS = {
@@ -47,12 +48,29 @@ def diagrams(attempt: Attempt, undisturbed: Sequence[ObservedCall]) -> dict[str,
         return {}
     broken = _Relations(attempt.calls, nodes).around(seeds)
     outages = [
-        {"at": result.started + one["from"] - broken[0].start, "nodes": one["nodes"], "text": one["spec"]}
-        for one in result.faults
-        if not one["what"].endswith(("-request", "-reply"))
+        {"at": began - broken[0].start, "nodes": fault["nodes"], "text": text}
+        for fault in result.faults
+        for began, text in _outage(fault, result.started, hits)
     ]
     healthy = most_similar(broken, seeds, undisturbed, nodes)
     return {"broken": _rows(broken), "healthy": _rows(healthy), "faults": outages}
+
+
+def _outage(
+    fault: Mapping[str, Any], started: float, hits: Sequence[ObservedCall]
+) -> list[tuple[float, str]]:
+    """Return when a fault has affected whole nodes, and its description; nothing if it has hit only a message."""
+    if fault["what"].startswith(
+        "kill-on-"
+    ):  # the node dies at the message, not when the fault begins to wait
+        signal = "SIGTERM" if "grace=" in fault["spec"] else "SIGKILL"
+        held = [call for call in hits if call.effect.startswith("hold")][:1]
+        return [
+            (max(call.start, call.end) + _AFTER_MESSAGE, f"{signal} to {fault['nodes'][0]}") for call in held
+        ]
+    if fault["what"].endswith(("-request", "-reply")):
+        return []
+    return [(started + fault["from"], fault["spec"])]
 
 
 def as_text(diagram: dict[str, Any]) -> str:

@@ -55,7 +55,7 @@ class CampaignOptions:
     """How long a campaign runs, and how its work is divided. A trial that has begun is always finished.
 
     Args:
-        seconds: The time for the search. What the systematic faults leave of it goes to random ones. By default the
+        seconds: The time for the search. Random faults get any of it that the systematic ones leave. By default the
             search ends with the last systematic fault.
         shrink: The seconds for shrinking all failures.
         allow_incomplete: Whether a campaign may pass although it has not tried every systematic fault.
@@ -291,6 +291,8 @@ class Campaign:
             with self._lock:
                 if not (attempt.violated or attempt.error):
                     self._agenda.add(candidates.second_faults(one, attempt))
+                elif attempt.missed:
+                    self._agenda.add(candidates.after_miss(one))
                 if attempt.client_timeout and not attempt.violated and "ms" not in one.turn[0].options:
                     self._agenda.add([one.just_in_time(attempt.client_timeout)])
                 is_decided = not attempt.error or bool(attempt.missed)

@@ -175,6 +175,10 @@ class Driver(abc.ABC):
     def main_pid(self, name: str) -> int:
         """Return the pid of a running node's main process, as programs on the node see it; 0 if unknown."""
 
+    def local_pid(self, name: str) -> int:
+        """Return the pid of a node's main process if this process can see it in /proc, and otherwise 0."""
+        return 0
+
     @abc.abstractmethod
     def logs(self, name: str, *, timestamps: bool = False) -> bytes:
         """Return the node's output across all restarts.

@@ -80,10 +80,6 @@ class HostedDriver(Driver):
     def _python(self, name: str) -> str:
         """The Python interpreter on a node's machine."""
 
-    def _local_pid(self, name: str) -> int:
-        """The pid of a node's main process if it runs on this machine, else 0."""
-        return 0
-
     # -- nodes
 
     def start(self, name: str) -> None:
@@ -121,7 +117,7 @@ class HostedDriver(Driver):
         return read_chunks(self._request, name, "log") if "ports" in self.run.facts else b""
 
     def reach(self, name: str, port: int) -> str:
-        return self._addresses.get(name, port, lambda: (self._local_pid(name), self._resolve(name, port)))
+        return self._addresses.get(name, port, lambda: (self.local_pid(name), self._resolve(name, port)))
 
     def _resolve(self, name: str, port: int) -> str:
         require_state(self, name, ALIVE, "reach")

@@ -113,6 +113,8 @@ class FaultContext:
     """The client programs with a write in flight."""
     set_full_speed: Callable[[bool], None] = lambda on: None
     """Turns the clients' pauses off (True) or back on (False)."""
+    keep_pace: Callable[[], None] = lambda: None
+    """Keeps the clients of a brief trial from slowing down, while a fault waits for one of their requests."""
     wait_ready_now: Callable[[str], None] | None = None
     """Set by a turn, which defers `wait_ready` to its end: for nodes that come back while their fault goes on."""
     expected_exits: list[Callable[[str], bool]] = field(default_factory=list)

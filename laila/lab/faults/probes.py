@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
+from pathlib import Path
 
 from laila.common.host_port import format_address, split_address
 from laila.common.line_channel import Output
@@ -127,13 +128,16 @@ def process_tree(driver: Driver, name: str) -> list[ProcessInfo]:
 def incarnation(driver: Driver, name: str) -> str:
     """The main process of a running node as `pid/start time`; empty when it cannot be read.
 
-    For a pod it is the container, because the image need not have a shell.
+    For a pod it is the container, because the image need not have a shell. On this machine the kernel is asked
+    directly, because running a program in a container takes 0.1 s of processor time.
     """
     try:
         if driver.topology.kubernetes.used:
             return driver.require(Restarts).started_at(name)
+        if pid := driver.local_pid(name):
+            return str(ProcessInfo.parse(Path(f"/proc/{pid}/stat").read_bytes()) or "")
         return str(process_tree(driver, name)[0])
-    except LabError:
+    except (LabError, OSError):
         return ""
 
 

@@ -79,7 +79,8 @@ def environment_of(pid: int) -> set[bytes]:
 
 def stat_fields(pid: int) -> list[str]:
     """The fields of /proc/PID/stat after the name, beginning with the state. Raises OSError."""
-    return (PROC / str(pid) / "stat").read_text(errors="replace").rpartition(")")[2].split()
+    with open(f"{PROC}/{pid}/stat", "rb", buffering=0) as file:  # noqa: PTH123  asked before every operation
+        return file.read(4096).rpartition(b")")[2].decode().split()
 
 
 def boot() -> str:

@@ -28,6 +28,7 @@ from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
 from laila.lab.client_connection import BAD_ANSWER, DEAD, MARGIN, Outcome, RemoteClient
 from laila.lab.history.client_errors import in_code
 from laila.lab.run.defects import Defects
+from laila.lab.run.pace import Pace
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
 
@@ -374,6 +375,7 @@ class ClientProcess:
     began: float
     timeout: float
     over: threading.Event
+    pace: Pace
     holding: str = ""
     """The key of the lock that it holds exclusively, if any."""
     writing: bool = False
@@ -451,7 +453,10 @@ class ClientProcess:
             invocation, refused = next(script), False
             held = ""
             while rng is None or not self.over.is_set():
+                paused_at = time.monotonic()
                 self._pause(invocation.pause, refused)
+                if not self.workload.full_speed and (invocation.pause or not client_id.observer):
+                    self.pace.wait(paused_at)
                 while self.workload.paused and not (client_id.observer or self.over.wait(REFUSAL_DELAY)):
                     pass
                 op = yield from self._perform(invocation, client_id)

@@ -86,8 +86,8 @@ class Plan:
         hooks: Functions that perform an operator's action on the named node. They override the topology's hooks.
         during: Called once while the clients work, before the first scheduled fault.
         client: Creates a client for the named node, in place of the system's own clients.
-        brief: Whether the trial is one of many, as in a campaign. It then has no warm-up, needs fewer operations, and
-            accepts network faults that hit no traffic.
+        brief: Whether the trial is one of many, as in a campaign. It then has no warm-up, needs fewer operations,
+            slows its clients down while it waits, and accepts network faults that hit no traffic.
         trial: Whether to run the trial. If false, only the steps run.
         steps: Steps to run before the trial.
         final_steps: Steps to run after the trial.

@@ -32,6 +32,7 @@ from laila.lab.history.record import History
 from laila.lab.run.client import Client, ClientFailure, ClientProcess
 from laila.lab.run.defects import Defects
 from laila.lab.run.exits import ExitWatch
+from laila.lab.run.pace import Pace
 from laila.lab.run.plan import Plan
 from laila.lab.run.steps import CheckFailed
 from laila.lab.threads import PollingLock, in_threads
@@ -105,6 +106,10 @@ class Trial:
     _over: threading.Event = field(default_factory=threading.Event)
     _aborted: NotServed | CheckFailed | None = None
     """Why the trial ended early."""
+    pace: Pace = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.pace = Pace(slows_down=self.plan.brief and bool(self.turns))
 
     def run(self) -> None:
         """Run the trial and judge its operations. Afterwards, raises an error if the trial proves nothing."""
@@ -116,7 +121,10 @@ class Trial:
                 self._set_up()
                 began = time.monotonic()
                 with in_threads({one.client_id.name: one.run for one in self._clients}, self._over):
-                    self._inject_faults(began)
+                    try:
+                        self._inject_faults(began)
+                    finally:
+                        self.pace.end()
                     for record in self.active_faults:  # manual faults that outlast the trial
                         record.prove_again()
                 self._final_reads()
@@ -144,6 +152,7 @@ class Trial:
     def fault_injected(self, record: FaultRecord) -> None:
         """Record a fault, scheduled or manual. Clients need not be served until its `healed` is set."""
         self.records.append(record)
+        self.pace.restart()
         self._event("fault", record.spec, record, record.injecting)
 
     @property
@@ -179,6 +188,7 @@ class Trial:
         """Make all clients skip their pauses, or observe them again."""
         for workload in self.workloads:
             workload.full_speed = on
+        self.pace.restart()
 
     # -- clients
 
@@ -195,6 +205,7 @@ class Trial:
                     self.client_failures,
                     self.invalid_answers,
                     *common,
+                    self.pace,
                 )
 
     def _sink(self, workload: Workload, client_id: ClientId, op: Op) -> None:
@@ -336,6 +347,7 @@ class Trial:
         try:
             for workload in self.workloads:
                 workload.paused = True
+            self.pace.restart()
             for workload in self.workloads:
                 workload.check_without_load()
         finally:
@@ -385,6 +397,7 @@ class Trial:
         must have completed one.
         """
         deadline = time.monotonic() + self.progress_timeout
+        self.pace.restart()
         if not self.active_faults:
             self._all_served(phase, since)
             self._every_kind_served(since)

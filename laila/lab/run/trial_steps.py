@@ -183,6 +183,7 @@ def _make_trial(context: StepContext, plan: Plan, key_suffix: str) -> Trial:
     )
     fault_context.holders, fault_context.writers = trial.holders, trial.writers
     fault_context.idle, fault_context.set_full_speed = trial.idle, trial.set_full_speed
+    fault_context.keep_pace = trial.pace.restart
     return trial
 
 

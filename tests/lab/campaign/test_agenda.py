@@ -11,7 +11,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.campaign.agenda import Agenda
 from laila.lab.campaign.calls import ObservedCall
 from laila.lab.campaign.candidates import DOWN_AT_START, Candidate, Candidates
-from laila.lab.campaign.points import InjectionPoint
+from laila.lab.campaign.points import InjectionPoint, learn
 from laila.lab.campaign.search import CampaignOptions
 from laila.lab.faults.schedule import schedule
 from laila.lab.run.lab import LabController
@@ -94,3 +94,36 @@ def test_a_second_fault_whose_call_stays_away_gets_another_first_fault() -> None
         ("kill", 12),
         ("isolate", 5),
     ]
+
+
+def calls_after(candidates: Candidates, kind: str, place: str, *calls: ObservedCall) -> list[str]:
+    attempt: Any = SimpleNamespace(result=SimpleNamespace(started=0.0, faults=[{"from": 0.0}]), calls=calls)
+    first = Candidate(schedule(f"{kind}:call={place}@node1/node2")[0], kind, place)
+    return [str(candidate) for candidate in candidates.second_faults(first, attempt)]
+
+
+@pytest.mark.real
+def test_a_repair_is_dropped_behind_each_message_whose_loss_causes_it() -> None:
+    """A refund after a lost payment has nothing to give back, unlike one after a lost reservation."""
+    refund = ObservedCall("node1", "node2", name="REFUND", ids=[7])
+    login = ObservedCall("node1", "node2", name="LOGIN")
+    with LabController(tiny(), RunOptions(driver="process")) as lab:
+        lab.start()
+        candidates = Candidates(lab.driver, [], random.Random(1))  # noqa: S311
+    assert "drop-request as a second fault at node1→node2 REFUND" in calls_after(
+        candidates, "drop-request", "PAY", refund, login
+    )
+    assert calls_after(candidates, "drop-request", "SEAT", refund, login) == [
+        "drop-request as a second fault at node1→node2 REFUND behind drop-request at SEAT"
+    ]
+
+
+@pytest.mark.real
+def test_a_repair_that_a_timeout_has_caused_during_the_observation_gets_second_faults() -> None:
+    refund = ObservedCall("node1", "node2", name="REFUND")
+    with LabController(tiny(), RunOptions(driver="process")) as lab:
+        lab.start()
+        candidates = Candidates(lab.driver, learn([[refund]]), random.Random(1))  # noqa: S311
+    assert calls_after(candidates, "drop-reply", "SEAT", refund) == []
+    (missed,) = (candidate for candidate in candidates.systematic if candidate.kind == "drop-request")
+    assert [spec.kind for spec in candidates.after_miss(missed)[0].turn] == ["drop-request", "drop-reply"]

@@ -11,6 +11,7 @@ import pytest
 
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers
+from laila.lab.drivers.compose import health
 from laila.lab.drivers.compose.file import (
     BY_COMPOSE,
     COMPLETED,
@@ -334,3 +335,19 @@ class TestPrograms:
         (tmp_path / "mine.toml").write_text('compose = "compose.yaml"')
         with pytest.raises(LabError, match="the program `docker` was not found: install"):
             load(str(tmp_path / "mine.toml"))
+
+
+@pytest.mark.parametrize(
+    ("command", "volumes", "expected"),
+    [
+        ("pg_isready", [], ("30s", 3, "130.000s")),
+        ("pg_isready || kill 1", [], ("2s", 20, "90.000s")),
+        ("pg_isready", [{"source": "/var/run/docker.sock"}], ("2s", 20, "90.000s")),
+    ],
+)
+def test_a_campaign_spaces_health_checks_unless_the_system_acts_on_them(
+    command: str, volumes: list[dict[str, str]], expected: tuple[str, int, str]
+) -> None:
+    check = {"test": ["CMD-SHELL", command], "interval": "2s", "retries": 20, "start_period": "1m30s"}
+    health.concentrate_at_start([{"healthcheck": check}, {"volumes": volumes}])
+    assert (check["interval"], check["retries"], check["start_period"]) == expected

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import time
+from collections.abc import Collection
 from typing import Any
 
 from laila.errors import LabError
-from laila.lab.drivers.compose.file import COMPLETED, HEALTHY, STARTED, last_lines
+from laila.lab.drivers.compose.file import COMPLETED, HEALTHY, STARTED, Table, last_lines
 from laila.lab.drivers.docker import podman
 from laila.lab.drivers.docker.containers import output_of
 
@@ -16,6 +18,8 @@ POLL_INTERVAL = 0.2
 """Seconds between two inspections of the containers."""
 _RECHECK_DELAY = 1.0
 """Seconds to wait after a failed health check that the lab has asked podman to run."""
+_DEFAULT_INTERVAL, _DEFAULT_RETRIES = 30.0, 3
+_UNITS = {"h": 3600, "m": 60, "s": 1, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9}
 _LOG_LINES = 5
 _NOT_HEALTHY = ("starting", "unhealthy", "reset")  # podman 5.8.2 reports `reset` after a change of limits
 _ONE_SHOT_HINT = "; if it is a one-shot service, list only the other services in [[nodes]]"
@@ -56,12 +60,36 @@ def health_check_timeout(container: Any) -> float:
     check. The defaults are those of the Dockerfile reference: 3 retries, and 30 s for the interval and the timeout.
     """
     check, health = container.attrs["Config"].get("Healthcheck") or {}, _health(container)
-    retries = check.get("Retries") or 3
+    retries = check.get("Retries") or _DEFAULT_RETRIES
     undecided = health.get("Status") in _NOT_HEALTHY and health.get("FailingStreak", 0) < retries
     if not undecided or container.attrs["State"]["Status"] != "running":
         return 0.0
     attempt = (check.get("Interval") or 30e9) + (check.get("Timeout") or 30e9)  # nanoseconds
     return float(check.get("StartPeriod", 0) + (retries + 1) * attempt) / 1e9
+
+
+def concentrate_at_start(services: Collection[Table]) -> None:
+    """Check services often until they are healthy, and then only at the engine's default interval.
+
+    Only `depends_on` and the lab look at the results, and only after a start. Checks every 4 s took a third of a
+    campaign's processor time. The interval stays if a check may kill its service, or if a service can ask the engine
+    for the results, as Traefik and autoheal do.
+    """
+    is_watched = any(".sock" in str(service.get("volumes")) for service in services)
+    for check in (service["healthcheck"] for service in services if service.get("healthcheck")):
+        start_period = _seconds(
+            check.get("start_period", "30s")
+        )  # the engine uses start_interval only within it
+        interval = _seconds(check.get("interval", "")) or _DEFAULT_INTERVAL
+        if interval < _DEFAULT_INTERVAL and not (is_watched or "kill" in str(check.get("test"))):
+            start_period += interval * (check.get("retries") or _DEFAULT_RETRIES)
+            check |= {"interval": f"{_DEFAULT_INTERVAL:g}s", "retries": _DEFAULT_RETRIES}
+        check |= {"start_period": f"{start_period:.3f}s", "start_interval": "500ms"}
+
+
+def _seconds(duration: str) -> float:
+    """Parse a duration as compose prints it, such as 1m30s."""
+    return sum(float(number) * _UNITS[unit] for number, unit in re.findall(r"([\d.]+)([^\d.]+)", duration))
 
 
 def run_health_check(container: Any) -> None:

@@ -19,6 +19,7 @@ from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.capabilities import DataDirectory
 from laila.lab.drivers.compose import disks as compose_disks
 from laila.lab.drivers.compose import file as compose_file
+from laila.lab.drivers.compose import health
 from laila.lab.drivers.compose import ports as compose_ports
 from laila.lab.drivers.compose.file import PROJECT_LABEL, SERVICE_LABEL, Table
 from laila.lab.drivers.compose.nodes import NodeServices, compose_files
@@ -182,10 +183,8 @@ class ComposeProject:
         self._add_disks(adapted, names)
         self._add_clocks(adapted, names)
         self._add_sdk_volume(adapted)
-        if topology.eager_health_checks:
-            for check in _health_checks(adapted):
-                check.setdefault("start_period", "30s")  # the engine uses start_interval only within it
-                check["start_interval"] = "250ms"
+        if topology.eager_health_checks and has_start_interval(engine.client):
+            health.concentrate_at_start(adapted["services"].values())
         adapt_to_engine(adapted, engine.client)
         self._share_files(adapted)
         return adapted

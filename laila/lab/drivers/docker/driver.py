@@ -124,6 +124,9 @@ class DockerDriver(Driver):
     def main_pid(self, name: str) -> int:
         return 1  # each container has its own pid namespace
 
+    def local_pid(self, name: str) -> int:
+        return self._nodes.local_pid(name)
+
     def logs(self, name: str, *, timestamps: bool = False) -> bytes:
         return self._nodes.logs(name, timestamps=timestamps)
 

@@ -41,7 +41,7 @@ _NOT_STARTED = re.compile(rb"OCI runtime exec failed.*|Error: .*: OCI .*")
 """What Docker and podman print when a program could not be started."""
 
 
-_MAX_AGE = 2.0
+_MAX_AGE = 10.0
 """Seconds for which a container counts as running while its process lives. Only a pause by somebody else ends that."""
 
 
@@ -169,7 +169,7 @@ class NodeContainers:
 
     def reach(self, name: str, port: int) -> str:
         """Use the container's own address if the engine is local or runs the lab too, or else a published port."""
-        return self._addresses.get(name, port, lambda: (self._local_pid(name), self._resolve(name, port)))
+        return self._addresses.get(name, port, lambda: (self.local_pid(name), self._resolve(name, port)))
 
     def _resolve(self, name: str, port: int) -> str:
         require_state(self.driver, name, ALIVE, "reach")
@@ -192,7 +192,7 @@ class NodeContainers:
         connect = partial(job.address_of, self.get(name))
         return self.engine.request(f"connect the lab's own container to {name}", connect)
 
-    def _local_pid(self, name: str) -> int:
+    def local_pid(self, name: str) -> int:
         return 0 if (container := self.find(name)) is None else containers.local_pid(container)
 
     def host_pid(self, name: str) -> int:

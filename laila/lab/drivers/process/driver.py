@@ -215,7 +215,7 @@ class ProcessDriver(HostedDriver):
     def _python(self, name: str) -> str:
         return sys.executable
 
-    def _local_pid(self, name: str) -> int:
+    def local_pid(self, name: str) -> int:
         return self._supervisor.pid(self.topology.node(name).name) or 0
 
     def _environment(self, name: str) -> dict[str, str]:

@@ -31,7 +31,7 @@ MISSED = "it hit no request"
 
 @dataclass(frozen=True, slots=True)
 class RuleStatus:
-    """What a rule of the proxy has done. See `remote.exchanges.RequestRule`."""
+    """The counts of one rule of the proxy. See `remote.exchanges.RequestRule`."""
 
     seen: int = 0
     encrypted: int = 0
@@ -131,6 +131,8 @@ class RequestFault(Fault):
             self._status = dataclasses.replace(
                 status, hits=hits, evidence=self._earlier.evidence or status.evidence
             )
+        if self._status.total < (self.count or 1):
+            self.context.keep_pace()
         return self._status
 
     def prove(self) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import abc
+import functools
 import re
 import zlib
 from dataclasses import dataclass
@@ -139,6 +140,7 @@ def as_pattern(name: str) -> str:
     return re.sub(r"[^A-Za-z0-9*/.-]", "_", name)
 
 
+@functools.lru_cache(4096)
 def is_named(name: str, pattern: str) -> bool:
     """Whether a whole name matches a pattern, in any case. In a pattern with a slash, `*` is within one segment."""
     parts = as_pattern(pattern).lower().split("/")

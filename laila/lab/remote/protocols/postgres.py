@@ -6,6 +6,7 @@ is reported as aborted is aborted. After a statement has taken effect, a server 
 
 from __future__ import annotations
 
+import functools
 import re
 import struct
 from collections import deque
@@ -42,6 +43,7 @@ _CONFLICT = _error(b"ERROR", b"40001", b"could not serialize access due to concu
 _SHUTDOWN = _error(b"FATAL", b"57P01", b"terminating connection due to administrator command")
 
 
+@functools.lru_cache(256)
 def statement_name(sql: str) -> str:
     """Name a statement by its verb, its table and a fingerprint of its text without literals.
 
@@ -49,7 +51,7 @@ def statement_name(sql: str) -> str:
         >>> statement_name("insert into users values (7, 'a')") == statement_name("INSERT INTO users VALUES ($1, $2)")
         True
     """
-    plain = _LITERAL.sub(lambda found: " " if found[0][0] in "-/" else "?", sql[:_MAX_STATEMENT])
+    plain = _LITERAL.sub(lambda found: " " if found[0][0] in "-/" else "?", sql)
     plain = " ".join(_LIST.sub("()", plain).lower().split()).rstrip(" ;")
     verb = next(iter(re.findall(r"[a-z]+", plain)), "").upper()
     if not verb or (
@@ -135,14 +137,14 @@ class Postgres(Reader):
         first, _, rest = body.partition(b"\0")
         second = rest.partition(b"\0")[0]
         if kind == b"P":
-            self._statements[first] = statement_name(second.decode(errors="replace")), second
+            self._statements[first] = statement_name(second[:_MAX_STATEMENT].decode(errors="replace")), second
         elif kind == b"B":  # SQL's PREPARE creates statements too
             self._portals[first] = self._statements.get(second, (f"EXECUTE {template(second.decode())}", b""))
         elif kind == b"C":
             (self._statements if first[:1] == b"S" else self._portals).pop(first[1:], None)
         elif kind == b"E" and first in self._portals:
             return [self._portals.pop(first)] if self._portals[first][0] else []
-        elif kind == b"Q" and (name := statement_name(first.decode(errors="replace"))):
+        elif kind == b"Q" and (name := statement_name(first[:_MAX_STATEMENT].decode(errors="replace"))):
             return [(name, b"")]
         return []
 
