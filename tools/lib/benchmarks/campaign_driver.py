@@ -8,8 +8,10 @@ import json
 import re
 import sys
 from typing import Any
+from unittest import mock
 
 from laila.cli.main import main
+from laila.lab.campaign.candidates import Candidates
 
 from .campaign_group import BUGS, RATE
 from .driver import say
@@ -21,6 +23,10 @@ SHRINK_SECONDS = "60"
 def measure(work: str, topology: str, seconds: str, out: str) -> dict[str, Any]:
     """Only the bar of `early-ack` is about shrinking, so the other workloads skip it."""
     shrink = SHRINK_SECONDS if work == "early-ack" else "0"
+    if (
+        work == RATE
+    ):  # end with the last systematic fault: the cheap ones come first, and would flatter a short run
+        mock.patch.object(Candidates, "random_turns", lambda _: iter(())).start()
     with contextlib.redirect_stdout(io.StringIO()) as output:
         main(["lab", "campaign", topology, "--time", seconds, "--shrink", shrink, "--out", out, "--json"])
     result = json.loads(output.getvalue())

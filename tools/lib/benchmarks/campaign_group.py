@@ -18,6 +18,7 @@ from .older_build import NAME
 
 SECONDS = 120
 """The time of a campaign."""
+_UNTIL_COMPLETE = 900
 APPLICATIONS = {
     "shop": CHECKOUT / "docs/examples/shop",
     **{
@@ -54,7 +55,7 @@ def _table(heading: str, work: str, columns: tuple[tuple[str, str, str], ...]) -
 TABLES = {
     **{bug: _table(f"{name} with the bug {bug}", bug, _FOUND) for bug, name in BUGS.items()},
     **{name: _table(f"{name} without a bug", name, _CORRECT) for name in APPLICATIONS},
-    RATE: _table("systematic faults covered on the shop", RATE, (("faults", "per minute", ".1f"),)),
+    RATE: _table("all systematic faults of the shop", RATE, (("faults", "per minute", ".1f"),)),
 }
 
 
@@ -66,7 +67,7 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
         arguments = (
             work,
             APPLICATIONS[application] / "app.toml",
-            SECONDS // 2 if work == RATE else SECONDS,
+            _UNTIL_COMPLETE if work == RATE else SECONDS,
             out,
         )
         try:
