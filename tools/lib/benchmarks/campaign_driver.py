@@ -26,7 +26,7 @@ def measure(work: str, topology: str, seconds: str, out: str) -> dict[str, Any]:
     if (
         work == RATE
     ):  # end with the last systematic fault: the cheap ones come first, and would flatter a short run
-        mock.patch.object(Candidates, "random_turns", lambda _: iter(())).start()
+        mock.patch.object(Candidates, "random_turns", return_value=iter(())).start()
     with contextlib.redirect_stdout(io.StringIO()) as output:
         main(["lab", "campaign", topology, "--time", seconds, "--shrink", shrink, "--out", out, "--json"])
     result = json.loads(output.getvalue())

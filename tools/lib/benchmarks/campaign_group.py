@@ -18,7 +18,7 @@ from .older_build import NAME
 
 SECONDS = 120
 """The time of a campaign."""
-_UNTIL_COMPLETE = 900
+_UNTIL_COMPLETE = 540
 APPLICATIONS = {
     "shop": CHECKOUT / "docs/examples/shop",
     **{
