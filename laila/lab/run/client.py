@@ -453,10 +453,7 @@ class ClientProcess:
             invocation, refused = next(script), False
             held = ""
             while rng is None or not self.over.is_set():
-                paused_at = time.monotonic()
                 self._pause(invocation.pause, refused)
-                if not self.workload.full_speed and (invocation.pause or not client_id.observer):
-                    self.pace.wait(paused_at)
                 while self.workload.paused and not (client_id.observer or self.over.wait(REFUSAL_DELAY)):
                     pass
                 op = yield from self._perform(invocation, client_id)
@@ -470,6 +467,9 @@ class ClientProcess:
                         return False
                     time.sleep(RETRY_DELAY)
                     continue
+                # Before the script goes on, because it takes an operation that starts late for one that is held up.
+                if not self.workload.full_speed and (invocation.pause or not client_id.observer):
+                    self.pace.wait(time.monotonic())
                 invocation = script.send(op)
             if held:  # otherwise the trial would not end until the other clients have given up waiting
                 yield from self._perform(Invocation("release", held), client_id)

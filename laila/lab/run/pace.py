@@ -10,8 +10,8 @@ import math
 import threading
 import time
 
-_FRACTION, _LONGEST = 0.5, 0.6
-"""A pause is extended to this fraction of the time since the latest event, up to this many seconds."""
+_FRACTION, _LONGEST = 0.4, 0.6
+"""After each operation, a client waits for this fraction of the time since the latest event, up to these seconds."""
 
 
 class Pace:
@@ -35,9 +35,9 @@ class Pace:
             self._slows_down, self._event_at = False, math.inf
             self._changed.notify_all()
 
-    def wait(self, paused_at: float) -> None:
-        """Extend a client's pause, which has begun at this time on the monotonic clock."""
-        if (event_at := self._event_at) < paused_at:
-            ends_at = paused_at + min(_LONGEST, (paused_at - event_at) * _FRACTION)
+    def wait(self, now: float) -> None:
+        """Hold a client back after an operation, but not beyond the next event. `now` is on the monotonic clock."""
+        if (event_at := self._event_at) < now:
             with self._changed:
-                self._changed.wait_for(lambda: self._event_at != event_at, ends_at - time.monotonic())
+                seconds = min(_LONGEST, (now - event_at) * _FRACTION)
+                self._changed.wait_for(lambda: self._event_at != event_at, seconds)
