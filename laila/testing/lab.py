@@ -455,7 +455,8 @@ class Lab:
         served = any("ok" in outcomes for outcomes in result.trial_operations.values())
         if not served and (ports := sorted(self.ports.copy())):
             error += f"; the clients asked for {', '.join(f'port {port} of {node}' for node, port in ports)}"
-        return TrialResult(result, self.controller.judgements, error=error)
+        unrecovered = Verdict.ILLEGAL if failed.state == "failed" else None
+        return TrialResult(result, self.controller.judgements, error=error, step_verdict=unrecovered)
 
 
 def _verdict_of(result: RunResult) -> Verdict:

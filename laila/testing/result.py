@@ -29,7 +29,7 @@ class TrialResult:
         judgements: The checkers' results, one for each check and key.
         summary: A sentence that describes the trial; empty if it ended with an error.
         error: Why the trial proves nothing, or that the system did not recover; otherwise empty.
-        step_verdict: The verdict of `Lab.run_steps` or of a campaign; None for a single trial.
+        step_verdict: The verdict of `Lab.run_steps`, a campaign, or a trial that did not recover; otherwise None.
     """
 
     result: RunResult = field(repr=False)

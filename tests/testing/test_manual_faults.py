@@ -146,6 +146,7 @@ def test_a_failover_that_does_not_come_is_no_pass(lab: Lab) -> None:
     ran = lab.run("register", faults="pause@first:until=new-first:timeout=0.5")
     assert not ran.ok
     assert "no other node took the role first within 0.5 s (node1: paused; node2: no)" in ran.error
+    assert ran.verdict == "illegal", "as in a campaign, and on the command line"
     assert [one["spec"] for one in ran.faults] == ["pause@first:until=new-first:timeout=0.5"]
     assert [node.state for node in lab.nodes.values()] == ["running", "running"]
 

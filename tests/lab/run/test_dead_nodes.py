@@ -172,3 +172,4 @@ def test_nodes_that_die_of_their_recovery_seconds_after_a_partition_are_no_pass(
         ran = lab.run("register", client=lambda node: store, faults="partition:for=3", settle=15)
     assert not ran.ok
     assert "exited by itself with code 3 (recovery failed)" in ran.error
+    assert ran.verdict == "illegal"
