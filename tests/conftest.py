@@ -80,6 +80,15 @@ def tmp_path(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.fixture(scope="module", autouse=True)
+def rare_polls_for_assertions(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Every lab looks for the SDK's output 20 times a second, but only the modules with `USES_SDK` produce any."""
+    with pytest.MonkeyPatch.context() as patch:
+        if not getattr(request.module, "USES_SDK", False):
+            patch.setattr("laila.lab.run.assertions.LOCAL_INTERVAL", 2.0)
+        yield
+
+
+@pytest.fixture(scope="module", autouse=True)
 def no_policy_outlives_its_module() -> Iterator[None]:
     """Many calls create a default policy. The stores of whichever module runs next would dial through it."""
     yield

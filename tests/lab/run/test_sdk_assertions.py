@@ -32,6 +32,7 @@ from tests.support.ssh_machines import machines
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
+USES_SDK = True
 
 CHARGED, RETRIED = "always charged once", "sometimes a retry happened"
 NODE = """
