@@ -175,6 +175,9 @@ class Driver(abc.ABC):
     def main_pid(self, name: str) -> int:
         """Return the pid of a running node's main process, as programs on the node see it; 0 if unknown."""
 
+    def refresh(self, name: str) -> None:  # noqa: B027  most drivers cache no state
+        """Forget the cached state of a node, which another process may have changed."""
+
     def local_pid(self, name: str) -> int:
         """Return the pid of a node's main process if this process can see it in /proc, and otherwise 0."""
         return 0

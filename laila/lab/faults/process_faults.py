@@ -235,6 +235,7 @@ class Pause(NodeFault, kind="pause"):
         """
         for attempt in (1, 2, 3):
             for name in facts.get("nodes", ()):
+                driver.refresh(name)  # another controller may have paused it
                 if driver.state(name) is NodeState.PAUSED:
                     try:
                         driver.require(Pausing).resume(name)

@@ -267,6 +267,7 @@ class LabController:
         if left := healing.heal_all(self.driver):
             raise LabError(f"could not undo {'; '.join(left)}")
         for name in self.topology.names:
+            self.driver.refresh(name)
             state = self.driver.state(name)
             if state is NodeState.PAUSED:
                 self.driver.require(Pausing).resume(name)

@@ -134,6 +134,9 @@ class ComposeDriver(Driver):
         mode = str(attrs["HostConfig"].get("PidMode")).partition(":")[0]
         return {"host": int(attrs["State"]["Pid"]), "container": 0}.get(mode, 1)
 
+    def refresh(self, name: str) -> None:
+        self._nodes.refresh(name)
+
     def local_pid(self, name: str) -> int:
         return self._nodes.local_pid(name)
 

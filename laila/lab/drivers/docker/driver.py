@@ -124,6 +124,9 @@ class DockerDriver(Driver):
     def main_pid(self, name: str) -> int:
         return 1  # each container has its own pid namespace
 
+    def refresh(self, name: str) -> None:
+        self._nodes.refresh(name)
+
     def local_pid(self, name: str) -> int:
         return self._nodes.local_pid(name)
 

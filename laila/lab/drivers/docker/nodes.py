@@ -88,6 +88,9 @@ class NodeContainers:
 
         return self._containers.get(name, None, look_up)
 
+    def refresh(self, name: str) -> None:
+        self._containers.drop(name)
+
     def state(self, name: str) -> NodeState:
         container = self.recent(name)
         return NodeState.ABSENT if container is None else _STATES.get(container.status, NodeState.EXITED)
@@ -125,6 +128,7 @@ class NodeContainers:
 
     def stop(self, name: str, grace: float, stop_with: Callable[[int], None] | None = None) -> int:
         """Stop a node. `stop_with` replaces the engine's own call, and gets the grace period in whole seconds."""
+        self.refresh(name)
         if self.state(name) is NodeState.PAUSED:
             self.resume(name)
         require_state(self.driver, name, NodeState.RUNNING, "stop")
@@ -155,6 +159,7 @@ class NodeContainers:
         self._containers.drop(name)
 
     def resume(self, name: str) -> None:
+        self.refresh(name)
         require_state(self.driver, name, NodeState.PAUSED, "resume")
         self.engine.request(f"resume {name}", self.get(name).unpause, attempts=5)
         if self._has_network_volume(name):
