@@ -19,15 +19,17 @@ import os
 import re
 import runpy
 import select
+import signal
 import socket
 import subprocess
 import sys
 import threading
+import traceback
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import CodeType, ModuleType
-from typing import Any
+from typing import Any, NoReturn
 
 from tests.support.effort import THOROUGH
 
@@ -125,7 +127,7 @@ class _Helper(Forked):
 
 
 def fork_helpers() -> None:
-    """From now on, fork the HELPERS that this process starts. Nodes always get a new interpreter.
+    """From now on, fork the HELPERS that this process starts, and let the keepers fork their laila nodes.
 
     A lab of three nodes has up to twenty helpers, whose starts were half of the processor time of its test. They start
     as new interpreters in containers, over ssh, in the guest, and everywhere with `--thorough`.
@@ -263,10 +265,43 @@ def _adopt(words: list[str], cwd: str, env: dict[str, str], new_session: bool) -
         ctypes.memmove(start, os.fsencode("\0".join(items))[: length - 1].ljust(length, b"\0"), length)
 
 
+def _spawn_node(
+    spawn: Callable[..., int], program: str, argv: list[str], env: dict[str, str], **options: Any
+) -> int:
+    """Take the place of `os.posix_spawn` in a keeper, which has imported all that a node needs."""
+    if argv[:4] != [sys.executable, "-m", "laila.cli.main", "node"] or "LD_PRELOAD" in env:
+        return spawn(program, argv, env, **options)
+    if pid := os.fork():
+        return pid
+    (_, _, log, flags, mode), _ = options["file_actions"]
+    with open(os.open(log, flags, mode), "wb") as file:
+        for stream in (1, 2):
+            os.dup2(file.fileno(), stream)
+    _adopt(argv[1:], ".", env, new_session=True)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    try:
+        _run(argv[1:])
+    except BaseException:  # it must not return into the keeper's code
+        traceback.print_exc()
+        _exit(1)
+
+
+def _run(words: list[str]) -> NoReturn:
+    try:
+        _become(words)
+    except SystemExit as end:
+        if not isinstance(end.code, int):
+            raise
+        _exit(end.code)
+    _exit(0)
+
+
 def _become(words: list[str]) -> None:
     for number, name in enumerate(("stdin", "stdout", "stderr")):  # the old ones know the server's files
         mode, errors = "w" if number else "r", "backslashreplace" if number == 2 else None
         setattr(sys, name, open(number, mode, 1 if number == 2 else -1, "utf-8", errors, closefd=False))  # noqa: SIM115
+    if words[0] == "-BIS":
+        os.posix_spawn = functools.partial(_spawn_node, os.posix_spawn)
     if words[0] in ("-I", "-BIS"):
         del words[0]
     elif paths := os.environ.get("PYTHONPATH"):  # it may have the mutants of a node
@@ -294,7 +329,7 @@ def _become(words: list[str]) -> None:
         exec(_compiled(Path(words[0])), vars(main))  # noqa: S102
 
 
-def _exit(code: int) -> None:
+def _exit(code: int) -> NoReturn:
     """Exit without freeing the modules, which would copy every page that is shared with the server."""
     threading._shutdown()
     atexit._run_exitfuncs()
@@ -305,10 +340,4 @@ def _exit(code: int) -> None:
 
 
 if __name__ == "__main__":
-    try:
-        _become(_serve())
-    except SystemExit as end:
-        if not isinstance(end.code, int):
-            raise
-        _exit(end.code)
-    _exit(0)
+    _run(_serve())

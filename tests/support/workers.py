@@ -17,6 +17,7 @@ import fcntl
 import os
 import signal
 import traceback
+import zlib
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection, Pipe, wait
 from pathlib import Path
@@ -26,10 +27,16 @@ import pytest
 
 ALONE = "alone"
 CONTAINER = "container "  # how the names of such groups begin
-WAITING = ("tests/locks/", "tests/volumecheck/", "tests/testing/", "tests/codec/test_data_types.py")
-"""These tests mostly wait. They run early, while images are built; later they left the processors idle for 80 s. The
-last is one file that imports torch and JAX, and would end after all others.
-"""
+EARLY = (
+    "tests/locks/",
+    "tests/volumecheck/",
+    "tests/testing/",
+    "tests/selfcheck/",
+    "tests/docs/",
+    "tests/codec/test_data_types.py",
+    "tests/replication/test_simulation.py",
+)
+"""The first three mostly wait, so they run while images are built. The files of the others would end after all else."""
 PREPARING = Path(__file__).parents[2] / ".build" / "containers.lock"
 """Held by tools/test for as long as it prepares the containers."""
 _TEARDOWN_TIMEOUT = 120.0
@@ -60,8 +67,10 @@ def _group(item: pytest.Item) -> str:
     return CONTAINER + name if item.get_closest_marker("container") else name
 
 
-def _turn(item: pytest.Item) -> int:
-    return 0 if item.get_closest_marker("long") else 1 if item.nodeid.startswith(WAITING) else 2
+def _turn(item: pytest.Item) -> tuple[int, int]:
+    """Files are shuffled, always in the same way: neighbours tend to wait at the same time, or to compute."""
+    rank = 0 if item.get_closest_marker("long") else 1 if item.nodeid.startswith(EARLY) else 2
+    return rank, zlib.crc32(item.nodeid.partition("::")[0].encode())
 
 
 @dataclass(eq=False)
