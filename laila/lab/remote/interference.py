@@ -149,6 +149,13 @@ class _Drop(Interference):
 class _Hold(Interference):
     """Holds the message until its rule is removed."""
 
+    def _forward(self, data: bytes | None) -> None:
+        if data or self.action.deliver:
+            super()._forward(data)
+        else:
+            # The sender has died. Its container's network is about to go, and a later reset would never arrive.
+            self.end()
+
     def _release(self) -> None:
         if self.action.deliver:
             super()._release()
