@@ -209,6 +209,14 @@ def test_a_health_check_without_a_verdict_extends_the_timeout(one: Any, limit: i
         condition_met(one, HEALTHY, "db", limit + 1, 60)
 
 
+def test_a_resumed_service_does_not_wait_for_a_health_check_that_is_far_off() -> None:
+    resumed = container("running", "unhealthy")
+    resumed.attrs["State"]["Health"]["Log"] = [{"ExitCode": 0}]
+    assert not condition_met(resumed, HEALTHY, "db", 0, 60)
+    resumed.attrs["Config"]["Healthcheck"]["Interval"] = 30e9
+    assert condition_met(resumed, HEALTHY, "db", 0, 60)
+
+
 def test_a_service_that_has_ended() -> None:
     assert condition_met(container("exited", code=1), STARTED, "job", 0, 60)
     assert condition_met(container("exited"), COMPLETED, "job", 0, 60)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import time
 from collections.abc import Collection
@@ -42,7 +43,7 @@ def condition_met(
         oom = " (out of memory)" if state.get("OOMKilled") else ""
         details = _last_output(container) + ("" if code or borrowed else _ONE_SHOT_HINT)
         raise LabError(f"{name} exited with code {code}{oom} before it was ready{details}")
-    if condition == HEALTHY and status == "running" and health.get("Status", "") in ("", "none", "healthy"):
+    if condition == HEALTHY and status == "running" and _is_healthy(container):
         return True
     if waited <= max(timeout, health_check_timeout(container)):
         return False
@@ -51,6 +52,15 @@ def condition_met(
         summary += f"; its health check said: {output}"
     goal = "finish" if condition == COMPLETED else "be ready"
     raise LabError(f"waited {waited:.0f} s for {name} to {goal}: it is {summary}{_last_output(container)}")
+
+
+def _is_healthy(container: Any) -> bool:
+    """A pause marks a container as unhealthy until its next check. If that is far off, its last result counts."""
+    check, health = container.attrs["Config"].get("Healthcheck") or {}, _health(container)
+    if health.get("Status") == "unhealthy" and not health.get("FailingStreak"):
+        has_passed = (health.get("Log") or [{}])[-1].get("ExitCode") == 0
+        return has_passed and (check.get("Interval") or math.inf) >= _DEFAULT_INTERVAL * 1e9
+    return health.get("Status", "") in ("", "none", "healthy")
 
 
 def health_check_timeout(container: Any) -> float:
@@ -77,9 +87,8 @@ def concentrate_at_start(services: Collection[Table]) -> None:
     """
     is_watched = any(".sock" in str(service.get("volumes")) for service in services)
     for check in (service["healthcheck"] for service in services if service.get("healthcheck")):
-        start_period = _seconds(
-            check.get("start_period", "30s")
-        )  # the engine uses start_interval only within it
+        # The engine uses start_interval only within this period.
+        start_period = _seconds(check.get("start_period", "30s"))
         interval = _seconds(check.get("interval", "")) or _DEFAULT_INTERVAL
         if interval < _DEFAULT_INTERVAL and not (is_watched or "kill" in str(check.get("test"))):
             start_period += interval * (check.get("retries") or _DEFAULT_RETRIES)
