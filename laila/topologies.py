@@ -1,10 +1,11 @@
-"""Load a topology by name or from a TOML file, together with the system that runs on it.
+"""Load a topology by name, from a TOML file or from a compose file, together with the system that runs on it.
 
 This is the one place that chooses between systems. It is above both the lab and `laila.selfcheck`.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -13,13 +14,16 @@ from typing import Any
 from laila.errors import BadConfig
 from laila.lab import topology_file, user_code
 from laila.lab.run.system import System
-from laila.lab.topology import Topology
+from laila.lab.topology import Topology, node_name
 from laila.selfcheck import topologies as own
 from laila.selfcheck.system import LailaSystem
 
+SUFFIXES = (".toml", ".yaml", ".yml")
+"""The suffixes of the files that are topologies."""
+
 
 def load(name_or_file: str, nodes: int | None = None, *, context: str = "") -> Topology:
-    """Return a built-in topology by its name, or the topology in a `.toml` file.
+    """Return a built-in topology by its name, the topology in a `.toml` file, or the services of a compose file.
 
     Args:
         name_or_file: `promises`, `replicated`, `shared-volume`, `postgres`, `s3`, or the path of a file.
@@ -32,12 +36,17 @@ def load(name_or_file: str, nodes: int | None = None, *, context: str = "") -> T
     if name_or_file in own.SHIPPED:
         return own.SHIPPED[name_or_file](3 if nodes is None else nodes)
     path = Path(name_or_file)
-    if path.suffix == ".toml" and path.is_file():
-        if nodes is not None:
-            raise BadConfig(f"--nodes applies only to a built-in topology; {path} lists its own nodes")
+    if path.suffix not in SUFFIXES or not path.is_file():
+        raise BadConfig(
+            f"unknown topology {name_or_file!r}; there are {', '.join(own.SHIPPED)}, or give a .toml or a compose file"
+        )
+    if nodes is not None:
+        raise BadConfig(f"--nodes applies only to a built-in topology; {path} lists its own nodes")
+    if path.suffix == ".toml":
         return from_toml(topology_file.read(path), source=str(path), context=context)
-    raise BadConfig(
-        f"unknown topology {name_or_file!r}; there are {', '.join(own.SHIPPED)}, or give a .toml file"
+    name = node_name(path.resolve().parent.name)  # as compose names a project
+    return from_toml(
+        f'name = "{name}"\ncompose = {json.dumps(path.name, ensure_ascii=False)}', source=str(path)
     )
 
 

@@ -38,6 +38,17 @@ class Parser(argparse.ArgumentParser):
         options.setdefault("formatter_class", _HelpFormatter)
         super().__init__(allow_abbrev=False, **options)
 
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """With `trailing_command`, keep the words after `--` from the optional arguments before it."""
+        if self.get_default("trailing") is None or "--" not in args:
+            return super().parse_known_args(args, namespace)
+        end = args.index("--")
+        parsed, unknown = super().parse_known_args(args[:end], namespace)
+        if not (words := tuple(args[end + 1 :])):
+            self.error("a command must follow --")
+        parsed.trailing = words
+        return parsed, unknown
+
     def error(self, message: str) -> NoReturn:
         raise UsageError(f"{message}; see `{self.prog} --help`")
 
@@ -123,6 +134,12 @@ class _Timeout(argparse.Action):
                 f"--timeout {value:g} is out of range; it must be a positive number of seconds, less than one day"
             )
         namespace.timeout = value
+
+
+def trailing_command(parser: argparse.ArgumentParser) -> None:
+    """Accept `-- COMMAND` after all other arguments, as the tuple `trailing`."""
+    parser.set_defaults(trailing=())
+    parser.usage = "%(prog)s [OPTION...] [TOPOLOGY] [-- COMMAND]"
 
 
 def timeout_option(default: float | None, what: str = "time to wait for a response") -> Option:

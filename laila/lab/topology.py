@@ -398,6 +398,8 @@ class Topology:
     """Whether a service's health check runs twice a second until it passes, and rarely after that."""
     relayed: bool = False
     """Whether each node has its relay from its start on. One that begins later has to reset the open connections."""
+    for_command: bool = False
+    """Whether a compose project keeps its fixed host ports, and gets its own of everything that it could write to."""
     tls: Mapping[str, TlsIdentity] = field(default_factory=dict, hash=False)
     """The nodes whose TLS the relay reads."""
 

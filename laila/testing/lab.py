@@ -83,7 +83,7 @@ class Lab:
         """Start the nodes of a topology, and return once all of them are ready.
 
         Args:
-            topology: The path of a `.toml` file, the name of a built-in topology, or a `Topology`.
+            topology: The path of a compose or `.toml` file, the name of a built-in topology, or a `Topology`.
             driver: How to run the nodes: `auto`, `docker`, `process`, `compose`, `ssh` or `kubernetes`.
             nodes: The number of nodes of a built-in topology.
             seed: Reproduces the operations and faults of an earlier run. Random by default.

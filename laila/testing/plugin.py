@@ -104,7 +104,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers",
         "lab(topology='replicated', driver='auto', nodes=None): the topology for the `lab` fixture:\n"
-        "  a .toml file relative to the test file, or a built-in topology. Example: @pytest.mark.lab('app.toml')",
+        "  a compose or .toml file relative to the test file, or a built-in topology: @pytest.mark.lab('app.toml')",
     )
     config.addinivalue_line(
         "markers",
@@ -366,11 +366,13 @@ def _lab_marker(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
     marker = request.node.get_closest_marker("lab")
     args, options = (marker.args, dict(marker.kwargs)) if marker else ((), {})
     if len(args) > 1 or not all(isinstance(one, str | Path) for one in args):
-        _fail_setup(f"the lab marker takes one topology (a name or a .toml file), not {args!r}")
+        _fail_setup(
+            f"the lab marker takes one topology (a name, a .toml file or a compose file), not {args!r}"
+        )
     if unknown := sorted(set(options) - {"driver", "nodes"}):
         _fail_setup(f"the lab marker has no argument {', '.join(unknown)}; it accepts driver and nodes")
     topology = str(args[0]) if args else "replicated"
-    if topology.endswith(".toml"):
+    if topology.endswith((".toml", ".yaml", ".yml")):
         topology = str(request.path.parent / topology)
     if driver := request.config.getoption("--lab-driver"):
         options["driver"] = driver

@@ -274,7 +274,7 @@ def _spawn_node(
     if pid := os.fork():
         return pid
     (_, _, log, flags, mode), _ = options["file_actions"]
-    with open(os.open(log, flags, mode), "wb") as file:
+    with os.fdopen(os.open(log, flags, mode), "wb") as file:
         for stream in (1, 2):
             os.dup2(file.fileno(), stream)
     _adopt(argv[1:], ".", env, new_session=True)

@@ -9,9 +9,14 @@ x-health: &health {interval: 4s, timeout: 20s, retries: 20}
 x-http: &http {<<: *health, test: [CMD, python3, -ISc, "import _socket; _socket.socket().connect(('127.0.0.1', 8000))"]}
 
 services:
-  api: {<<: *app, command: python3 /shop.py api, healthcheck: *http, depends_on: {db: {condition: service_healthy}}}
+  api:
+    <<: *app
+    command: python3 /shop.py api
+    ports: ["127.0.0.1:8400:8000"]
+    healthcheck: *http
+    depends_on: {db: {condition: service_healthy}}
   worker: {<<: *app, command: python3 /shop.py worker, depends_on: [api, cache, psp]}
-  psp: {<<: *app, command: python3 /shop.py psp, healthcheck: *http}
+  psp: {<<: *app, command: python3 /shop.py psp, healthcheck: *http, ports: ["127.0.0.1:8401:8000"]}
   db:
     image: laila-shop:dev
     user: nobody

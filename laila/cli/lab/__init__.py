@@ -13,7 +13,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from importlib import import_module
 
-from laila.cli.command import Command, Option, Run, command, group, option
+from laila.cli.command import Command, Option, Run, command, group, option, trailing_command
 from laila.errors import LailaError
 from laila.lab import terminal
 
@@ -47,7 +47,7 @@ EXAMPLES: Mapping[str, str] = {
   laila lab check replicated --faults kill,partition --time 60
                                                   alternate two faults for a minute
   laila lab check mine.toml --keep                check your own topology and keep its nodes running
-  laila lab campaign mine.toml                    search for the faults that break your application
+  laila lab campaign compose.yaml -- pytest       search for the faults that break your application
   laila lab recheck lab-runs/RUN                  check a saved history again
   laila lab judge history.edn --as cas            check a Jepsen or Porcupine history
   laila lab doctor                                show what this machine supports
@@ -68,6 +68,7 @@ exit codes: 0 ok, 1 a check failed, 2 unknown or error
   laila lab check mine.toml --faults all --time 300 --duration 20
   laila lab check mine.toml --faults isolate@leader:until=new-leader,kill@replica:for=30
   laila lab check mine.toml --workloads transactions:isolation=snapshot-isolation,bank --clients 3
+  laila lab check compose.yaml --faults drop-reply:call=COMMIT@api/db -- pytest tests/integration
 
 Any of --faults, --duration, --settle, --time, --workloads and --clients runs a single trial instead of the
 topology's standard check.
@@ -75,11 +76,13 @@ topology's standard check.
 exit codes: 0 ok, 1 a check failed, 2 unknown or error
 """,
     "campaign": """\
+  laila lab campaign compose.yaml -- pytest tests/integration
   laila lab campaign app.toml
   laila lab campaign app.toml --time 120 --allow-incomplete
   laila lab campaign app.toml --shard 2/4 --workloads test_shop.py:Shop --out build/lab --json
   laila lab campaign replicated --driver process --time 60 --workloads register
 
+A command after -- is the workload. It reaches the services at the ports that the compose file publishes.
 Schedules that fail are saved in OUT/failing-schedules, and the next campaign tries them first.
 An incomplete campaign leaves its progress in OUT/campaign-progress, and the next one continues it.
 
@@ -123,7 +126,8 @@ _RUN = option("--run RUN", "id of the lab (default: the only persistent lab)", d
 _RUN_ARGUMENT = option("[RUN]", "id of the lab (default: the only persistent lab)", dest="run_id")
 _DIRECTORY = option("DIRECTORY", "output directory of a run, such as lab-runs/RUN")
 _TOPOLOGY = option(
-    "[TOPOLOGY]=replicated", "replicated (default), shared-volume, promises, postgres, s3, or a .toml file"
+    "[TOPOLOGY]=replicated",
+    "a compose or .toml file, replicated (default), shared-volume, promises, postgres or s3",
 )
 _NODES = (
     option(
@@ -156,7 +160,7 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
     "check": [
         option(
             "[TOPOLOGY]=promises",
-            "promises (default), replicated, shared-volume, postgres, s3, or a .toml file",
+            "a compose or .toml file, promises (default), replicated, shared-volume, postgres or s3",
         ),
         *_NODES,
         option(
@@ -175,6 +179,7 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
         *_TRIAL,
         option("--keep", "keep the nodes running afterwards; remove them with `laila lab down`"),
         option("--fail-fast", "skip the remaining steps after the first failure"),
+        trailing_command,
     ],
     "campaign": [
         _TOPOLOGY,
@@ -186,11 +191,16 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
         option("--shard K/N", "try only the Kth of N parts of the faults, for one of N jobs in CI"),
         option(
             "--copies N",
-            "run trials on this many copies of the system (default: the cores plus one, up to 6)",
+            "run trials on this many copies of the system (default: two for each core and one more, up to 8)",
         ),
-        option("--settle SECONDS", "how long clients keep working after each fault (default: 0)"),
+        option(
+            "--settle SECONDS",
+            "how long clients keep working after each fault (default: 0), or how late a "
+            "command's write may be (default: 30)",
+        ),
         option("--shrink SECONDS", "how long to shrink and replay the failing schedules (default: 120)"),
         *_TRIAL,
+        trailing_command,
     ],
     "up": [_TOPOLOGY, *_NODES],
     "status": [_RUN_ARGUMENT],
@@ -243,7 +253,7 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
         option("KIND", "node, volumes or faults"),
         option("[OPTION...]", "options for `docker build`, after --", dest="build_options"),
     ],
-    "doctor": [option("[TOPOLOGY]", "a .toml file or a built-in topology (default: replicated)")],
+    "doctor": [option("[TOPOLOGY]", "a compose or .toml file, or a built-in topology (default: replicated)")],
 }
 
 

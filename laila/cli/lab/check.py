@@ -6,6 +6,7 @@ import argparse
 import math
 import secrets
 import shlex
+import shutil
 import sys
 from collections.abc import Sequence
 from contextlib import closing
@@ -16,8 +17,17 @@ from laila.cli.lab.output import print_result
 from laila.common.display.formatting import quantity
 from laila.errors import BadConfig
 from laila.lab import drivers
+from laila.lab.campaign.command.learning import Learning
+from laila.lab.campaign.command.program import Command
+from laila.lab.campaign.command.trial import Outcome, command_plan
 from laila.lab.campaign.report import findings
-from laila.lab.campaign.search import SHRINK_SECONDS, Campaign, CampaignOptions, prepare_for_campaign
+from laila.lab.campaign.search import (
+    SHRINK_SECONDS,
+    Campaign,
+    CampaignOptions,
+    prepare_for_campaign,
+    prepare_for_command,
+)
 from laila.lab.drivers import Choice
 from laila.lab.faults.schedule import LONGEST
 from laila.lab.report import causes, job_summary, run_folder
@@ -38,9 +48,13 @@ REPEATED = (
 
 
 def check(options: argparse.Namespace) -> int:
-    topology, trial = load_topology(options), _trial(options)
+    topology, trial, command = load_topology(options), _trial(options), _user_command(options)
+    if command and not (trial and trial.schedule()):
+        raise BadConfig("a check of a command needs --faults; to search for faults, use `laila lab campaign`")
     choice = choose_driver(options, topology)
-    topology, plan = plan_check(topology, trial)
+    topology, plan = (
+        (prepare_for_command(topology), trial or Plan()) if command else plan_check(topology, trial)
+    )
     seed = secrets.randbelow(1 << 31) if options.seed is None else options.seed
     run_options = RunOptions(
         seed,
@@ -50,13 +64,18 @@ def check(options: argparse.Namespace) -> int:
         options.fail_fast,
         command=_command(options, "check", choice.name, seed),
     )
+    outcome = Outcome()
     with closing(_display(options, "check", topology, choice, f", seed {seed}")) as display:
         if missing := drivers.limitations(choice.name):
             display.print(f"note: {'; '.join(missing)}")
         with interruptible(), LabController(topology, run_options, display) as lab:
+            if command:
+                plan = command_plan(lab, Learning(lab, command), plan, outcome)
             result = lab.run(plan, last=True)
     kept = lab.driver.run.state == "persistent"
     hints = [f"the nodes keep running; remove them with `laila lab down {lab.run_id}`"] if kept else []
+    if suspicion := outcome.suspicion:
+        hints.append(f"suspicion: {suspicion.subject} {suspicion.text}, but {suspicion.doubt}")
     return _report(options, "check", result, hints)
 
 
@@ -68,20 +87,20 @@ def campaign(options: argparse.Namespace) -> int:
         options.shard or "1/1",
         options.copies,
     )
-    topology, plan = (
-        load_topology(options),
-        Plan(_workloads(options), clients=options.clients, settle=options.settle),
-    )
+    topology, command = load_topology(options), _user_command(options)
+    plan = Plan(_workloads(options), clients=options.clients, settle=options.settle, trial=command is None)
     choice = choose_driver(options, topology)
     seed = secrets.randbelow(1 << 31) if options.seed is None else options.seed
-    command = _command(options, "campaign", choice.name, seed)
-    run_options = RunOptions(seed, options.out, driver=choice, command=command)
+    run_options = RunOptions(
+        seed, options.out, driver=choice, command=_command(options, "campaign", choice.name, seed)
+    )
+    topology = prepare_for_command(topology) if command else prepare_for_campaign(topology)
     with (
         closing(_display(options, "campaign", topology, choice, f", seed {seed}")) as display,
         interruptible(),
-        LabController(prepare_for_campaign(topology), run_options, display) as lab,
+        LabController(topology, run_options, display) as lab,
     ):
-        result = Campaign(lab, plan, campaign_options).run()
+        result = Campaign(lab, plan, campaign_options, command=command, source=options.topology).run()
     return _report(options, "campaign", result, findings(result))
 
 
@@ -192,6 +211,19 @@ def _trial(options: argparse.Namespace) -> Plan | None:
     return plan
 
 
+def _user_command(options: argparse.Namespace) -> Command | None:
+    """Return the command after `--`, if there is one. Raises BadConfig."""
+    if not options.trailing:
+        return None
+    if options.workloads or options.clients or (hasattr(options, "faults") and options.time):
+        raise BadConfig("the command is the workload: leave out --workloads, --clients and a check's --time")
+    if shutil.which(options.trailing[0]) is None:
+        raise BadConfig(
+            f"cannot run {options.trailing[0]}: it is not an executable file, and not on the PATH"
+        )
+    return Command(options.trailing)
+
+
 def _workloads(options: argparse.Namespace) -> tuple[str, ...]:
     return tuple(name.strip() for name in (options.workloads or "").split(",") if name.strip())
 
@@ -205,4 +237,4 @@ def _command(options: argparse.Namespace, command: str, driver: str, seed: int) 
             argv.append(flag)
         elif value is not None and value is not False and value != "":
             argv += [flag, f"{value:g}" if isinstance(value, float) else str(value)]
-    return shlex.join([*argv, "--seed", str(seed)])
+    return shlex.join([*argv, "--seed", str(seed), *(["--", *options.trailing] if options.trailing else [])])

@@ -127,7 +127,7 @@ def _drivers(topology: Topology) -> Iterator[Diagnosis]:
             if name == "compose" and not (
                 topology.compose or topology.attach or Path(topology.compose_template).is_file()
             ):
-                remedy = "pass a topology that names your compose file: laila lab doctor app.toml"
+                remedy = "pass your compose file: laila lab doctor compose.yaml"
                 yield Diagnosis("driver", name, None, text, remedy)
                 continue
             adapted = system_of(topology).for_driver(topology, name)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from laila.lab.campaign.calls import ObservedCall
+from laila.lab.campaign.command.trial import Outcome
 from laila.lab.checkers.rules import LINEARIZABLE
 from laila.lab.checkers.verdict import SOMETIMES, Judgement, Verdict
 from laila.lab.faults.process_faults import IGNORED
@@ -30,6 +31,8 @@ class Attempt:
     result: RunResult
     judgements: tuple[Judgement, ...]
     calls: Sequence[ObservedCall] = ()
+    outcome: Outcome = field(default_factory=Outcome)
+    """What else it has shown, if its workload is a command."""
 
     @property
     def violated(self) -> list[str]:

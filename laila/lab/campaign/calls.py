@@ -6,6 +6,9 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from laila.lab.drivers.interception import Samples
+from laila.lab.topology import Topology
+
 _WORD = re.compile(r"(?<![\w-])[A-Za-z][A-Za-z_-]{2,23}(?![\w-])", re.ASCII)
 _IGNORED = re.compile(
     r"""(?isx) (?:
@@ -37,6 +40,7 @@ class ObservedCall:
         end: When the last bytes of its reply came; 0 without a reply.
         digest: A checksum of its request.
         ids: Checksums of the ids in its request, and `reply_ids` of those in its reply.
+        abandoned: Whether its client did not get the server's reply, because of a fault or because it gave up.
         effect: What a fault did to it, as the name of an interference and a side.
     """
 
@@ -56,6 +60,10 @@ class ObservedCall:
     encrypted: bool = False
     pushed: bool = False
     empty: bool = False
+    write: str = ""
+    refused: bool = False
+    uncommitted: bool = False
+    abandoned: bool = False
     digest: int = 0
     ids: Sequence[int] = ()
     reply_ids: Sequence[int] = ()
@@ -69,3 +77,12 @@ class ObservedCall:
     def label(self) -> str:
         """A description without arguments."""
         return self.name or next(iter(words_of(self.head)), f"{self.size} bytes")
+
+
+def calls_of(samples: Samples, topology: Topology) -> list[ObservedCall]:
+    """Return the recorded calls in the order in which they began."""
+    names = (*topology.names, topology.test_name)
+    calls = (
+        ObservedCall(**call | ({} if call["source"] in names else {"source": ""})) for call in samples.calls
+    )
+    return sorted(calls, key=lambda call: call.start)

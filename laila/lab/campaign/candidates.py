@@ -50,6 +50,8 @@ _JUST_IN_TIME = 0.8
 """The fraction of a client's timeout for which a reply is delayed so that the client still acts on it."""
 _SECOND_FAULT_MARGIN = 4
 """Seconds that a second fault waits longer than its call took to appear."""
+_LATE_READ_MARGIN = 0.5
+"""Seconds by which a delayed read is meant to follow a repeated write."""
 _OTHER_CAUSES = 2
 """With how many other first faults a second fault is tried if its call does not come again."""
 _MAX_CAUSES = 8
@@ -104,6 +106,8 @@ class Candidates:
     def __init__(self, driver: Driver, observed: Sequence[InjectionPoint], rng: random.Random) -> None:
         self._driver, self._topology, self._rng = driver, driver.topology, rng
         self.points = _interleaved(observed, self._topology.names, rng)
+        if self._topology.for_command:  # only writes are judged
+            self.points.sort(key=lambda point: (point.source not in self._topology.names, not point.writes))
         self._links = {
             one.link: (one.source, one.target) for one in observed if one.source in self._topology.names
         }
@@ -123,6 +127,8 @@ class Candidates:
         queues = [(SYSTEMATIC[kind], by_kind[kind]) for kind in self._kinds if kind in SYSTEMATIC]
         queues.insert(3, (3, list(self._races(by_kind.get("delay-request", ())))))
         queues.append((1, list(self._down_at_start())))
+        if self._topology.for_command:
+            queues.insert(3, (4, list(self._after_acknowledgements())))
         self.systematic = [one for one in _in_rounds(queues) if one.place not in unread]
 
     def second_faults(self, first: Candidate, attempt: Attempt) -> list[Candidate]:
@@ -273,6 +279,41 @@ class Candidates:
                 yield _single(
                     replace(spec, options={**spec.options, "ms": _RACE_WINDOW}), one.place, " for a moment"
                 )
+
+    def _after_acknowledgements(self) -> Iterator[Candidate]:
+        """Stop each node that others do not dial when a write is acknowledged: a command has no steady load to hit."""
+        workers = {source for source, _ in self._links.values()} - {point.target for point in self.points}
+        for point in self.points:
+            if point.source == self._topology.test_name and point.writes and "kill-on-reply" in self._kinds:
+                for node in filter(self._can_stop, sorted(workers)):
+                    yield _single(point.fault("kill-on-reply", node=node), str(point), f" of {node}")
+                    if "restart" in self._kinds:
+                        spec = point.fault("kill-on-reply", node=node, grace=_GRACE)
+                        yield _single(spec, str(point), f" of {node} by SIGTERM")
+
+    def with_late_read(self, first: Candidate, attempt: Attempt) -> list[Candidate]:
+        """Return a fault again that has repeated a write, with the command's reads held back until after the copy."""
+        suspicion, runs = attempt.outcome.suspicion, attempt.outcome.trace.runs
+        if suspicion is None or not suspicion.writes or len(first.turn) > 1:
+            return []
+        original, copy = suspicion.writes[0], suspicion.writes[-1]
+        own = [
+            call
+            for call in attempt.calls
+            if call.source == self._topology.test_name and call.start <= runs[0].end
+        ]
+        seen_by = next((call for call in own if original.start <= call.start <= copy.end), None)
+        if (
+            seen_by is None
+            or (point := next((one for one in self.points if one.selects(seen_by)), None)) is None
+        ):
+            return []
+        earlier = own[: own.index(seen_by) + 1]
+        polls = list(itertools.takewhile(point.selects, reversed(earlier)))  # their number varies
+        nth = sum(map(point.selects, earlier)) - len(polls) + 1
+        delay = round(1000 * (max(0.0, copy.start - polls[-1].start) + _LATE_READ_MARGIN))
+        late = point.fault("delay-request", ms=str(delay), **({"nth": str(nth)} if nth > 1 else {}))
+        return [Candidate((*first.turn, late), "a late read", suspicion.subject)]
 
     def _down_at_start(self) -> Iterator[Candidate]:
         for place, (source, target) in self._links.items():

@@ -22,7 +22,7 @@ _MAX_DEFAULT = 8
 def default_count(lab: LabController) -> int:
     """Return how many copies to run, including the first: one if they might share any state."""
     topology = lab.topology
-    if lab.driver.borrowed or lab.driver.name not in ("process", "docker", "compose"):
+    if topology.for_command or lab.driver.borrowed or lab.driver.name not in ("process", "docker", "compose"):
         return 1
     if topology.compose and _shares_state(compose_file.read(topology.compose, topology.profiles)):
         return 1
@@ -49,8 +49,8 @@ class Copies:
         stopping: Set when the work on the given lab has been interrupted.
     """
 
-    def __init__(self, lab: LabController, plan: Plan, directory: Path) -> None:
-        self.first = Trials(lab, plan, directory)
+    def __init__(self, first: Trials, plan: Plan, directory: Path) -> None:
+        self.first = first
         self.problems: list[str] = []
         self.stopping = threading.Event()
         self._plan, self._directory = plan, directory

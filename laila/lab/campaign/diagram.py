@@ -60,9 +60,8 @@ def _outage(
     fault: Mapping[str, Any], started: float, hits: Sequence[ObservedCall]
 ) -> list[tuple[float, str]]:
     """Return when a fault has affected whole nodes, and its description; nothing if it has hit only a message."""
-    if fault["what"].startswith(
-        "kill-on-"
-    ):  # the node dies at the message, not when the fault begins to wait
+    if fault["what"].startswith("kill-on-"):
+        # The node dies at the message, not when the fault begins to wait.
         signal = "SIGTERM" if "grace=" in fault["spec"] else "SIGKILL"
         held = [call for call in hits if call.effect.startswith("hold")][:1]
         return [

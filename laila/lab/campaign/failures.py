@@ -8,6 +8,7 @@ from fnmatch import fnmatchcase
 
 from laila.lab.campaign.attempt import RECOVERY, Attempt
 from laila.lab.campaign.candidates import victims
+from laila.lab.campaign.command.baseline import Anomaly
 from laila.lab.faults.schedule import Schedule, format_schedule
 
 
@@ -25,6 +26,7 @@ class Failure:
         remarks: What else the campaign has noticed about it.
         circumstance: What the lab did to a system that has failed without a scheduled fault.
         found_after: The seconds that the campaign had run.
+        suspicion: What the trials have shown instead of a violation, if that is not proven.
     """
 
     rule: str
@@ -37,6 +39,7 @@ class Failure:
     remarks: list[str] = field(default_factory=list)
     circumstance: str = ""
     found_after: float = 0.0
+    suspicion: Anomaly | None = None
 
     @property
     def reliability(self) -> float:
@@ -45,6 +48,8 @@ class Failure:
 
     @property
     def headline(self) -> str:
+        if self.suspicion:
+            return f"after {format_schedule(self.attempt.schedule)}, {self.suspicion.subject} {self.suspicion.text}"
         if self.circumstance:
             return f"{self.rule} is violated {self.circumstance}"
         return _headline(self.attempt.schedule, self.rule)
@@ -65,9 +70,14 @@ class Failures:
         self._known = known
         self._by_cause: dict[tuple[str, str, str], Failure] = {}
         self._matched: set[str] = set()
+        self._suspected: dict[str, Failure] = {}
+        self._proven: set[str] = set()
+        self.not_masked: dict[str, None] = {}
+        """The schedules that have reached a command as an error, and done nothing worse."""
 
     def add(self, attempt: Attempt, earlier: Schedule = ()) -> list[Failure]:
         """Note each rule that a trial has violated. Return the failures that are new."""
+        self._add_outcome(attempt)
         new = []
         # A system that is down violates its rules too.
         for rule in [RECOVERY] if RECOVERY in attempt.violated else attempt.violated:
@@ -80,6 +90,22 @@ class Failures:
                 new.append(self._by_cause[key])
             self._by_cause[key].schedules.append(format_schedule(attempt.schedule))
         return new
+
+    def _add_outcome(self, attempt: Attempt) -> None:
+        outcome, schedule = attempt.outcome, format_schedule(attempt.schedule)
+        self._proven.update(anomaly.subject for anomaly in outcome.anomalies if not anomaly.doubt)
+        if attempt.violated or attempt.error:
+            return
+        if suspicion := outcome.suspicion:
+            failure = Failure("", suspicion.subject, attempt, suspicion=suspicion)
+            self._suspected.setdefault(suspicion.subject, failure).schedules.append(schedule)
+        elif not outcome.is_masked:
+            self.not_masked[schedule] = None
+
+    @property
+    def suspicions(self) -> list[Failure]:
+        """One for each write that no trial has proven to be lost or repeated."""
+        return [failure for subject, failure in self._suspected.items() if subject not in self._proven]
 
     def merge(self) -> None:
         """Join the failures that have shrunk to the same schedule."""

@@ -17,6 +17,8 @@ from dataclasses import dataclass, field, replace
 from urllib.parse import quote, unquote
 
 from laila.lab.campaign.calls import ObservedCall, without_credentials, words_of
+from laila.lab.faults import fault_class
+from laila.lab.faults.requests.base import RequestFault
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.remote.protocols.base import as_pattern, is_named
 
@@ -56,6 +58,7 @@ class InjectionPoint:
     encrypted: bool = False
     pushed: bool = False
     is_work: bool = False
+    writes: bool = False
     polls: bool = False
     distinct: bool = False
     repeated: bool = False
@@ -82,6 +85,15 @@ class InjectionPoint:
 
     def __str__(self) -> str:
         return f"{self.link} {self.label or ':'.join(map('='.join, self.selector)) or 'any request'}"
+
+
+def concerns(spec: FaultSpec, call: ObservedCall) -> bool:
+    """Whether a fault may hit a call: by its selection of requests, or by the nodes at the call's ends."""
+    if not issubclass(fault_class(spec), RequestFault):
+        return any({call.source, call.target} & set(group) for group in spec.groups)
+    *sources, targets = spec.groups or ((call.target,),)
+    is_on_link = call.target in targets and all(call.source in group for group in sources)
+    return is_on_link and InjectionPoint(call.source, call.target, tuple(spec.options.items())).selects(call)
 
 
 def learn(trials: Sequence[Sequence[ObservedCall]]) -> list[InjectionPoint]:
@@ -124,6 +136,7 @@ def _point(calls: Sequence[ObservedCall], selector: Selector, label: str) -> Inj
         encrypted=all(one.encrypted for one in calls),
         pushed=all(one.pushed for one in calls),
         is_work=len(ids) >= _MIN_REPEATS or any(one.name and one.context for one in calls),
+        writes=any(call.write or call.name == "COMMIT" for call in calls),
         polls=len({one.empty for one in replies}) > 1,
         distinct=len({one.digest for one in calls}) == len(calls),
     )
@@ -154,7 +167,7 @@ def _kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kinds:
 
 
 def _named_kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kinds:
-    general = _generalized({one.name for one in calls}, stable)
+    general = generalized({one.name for one in calls}, stable)
     contexts: dict[str, set[str]] = defaultdict(set)
     for one in calls:
         contexts[general[one.name]].add(one.context)
@@ -168,7 +181,7 @@ def _named_kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> K
     return dict(kinds)
 
 
-def _generalized(names: Collection[str], stable: Collection[object]) -> dict[str, str]:
+def generalized(names: Collection[str], stable: Collection[object]) -> dict[str, str]:
     """Map each name to that of its kind. Readers mask ids, but cannot know that `alice` in /users/alice is one."""
     variants: dict[str, list[str]] = defaultdict(list)
     for name in sorted(names):

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ from laila.common.display.formatting import quantity
 from laila.lab.campaign import diagram
 from laila.lab.campaign.attempt import Attempt
 from laila.lab.campaign.calls import ObservedCall
+from laila.lab.campaign.command.program import Command
 from laila.lab.campaign.coverage import Coverage
 from laila.lab.campaign.failures import Failure, Failures
 from laila.lab.campaign.points import InjectionPoint
@@ -30,14 +32,17 @@ DETAILS = "campaign"
 
 @dataclass(frozen=True)
 class CampaignReport:
-    """Writes the directory of a campaign. `undisturbed` are the calls of a trial without faults."""
+    """Writes the directory of a campaign.
+
+    `undisturbed` are the calls of a trial without faults, and `replay_line` returns what replays a trial.
+    """
 
     lab: LabController
     coverage: Coverage
     failures: Failures
     points: Sequence[InjectionPoint]
     undisturbed: Sequence[ObservedCall]
-    client: str
+    replay_line: Callable[[Attempt], str]
 
     def write(
         self, directory: Path, history: History, steps: Sequence[StepResult], seconds: float
@@ -52,7 +57,7 @@ class CampaignReport:
             trial = first.attempt.result
             shutil.copytree(trial.directory, directory, dirs_exist_ok=True)
             steps = [*trial.steps, *(replace(step, began=trial.seconds) for step in steps)]
-            result = replace(trial, steps=tuple(steps), command=self._test_line(first.attempt))
+            result = replace(trial, steps=tuple(steps), command=self.replay_line(first.attempt))
         result = replace(result, summary=summary, directory=directory)
         run_folder.write_json(directory / run_folder.RESULT, result.to_dict())
         render.publish(run_folder.read(directory))
@@ -71,6 +76,8 @@ class CampaignReport:
             "not_covered": coverage.not_covered(),
             "left_out": coverage.left_out,
             "failures": [self._describe(one, directory) for one in self.failures],
+            "suspicions": [self._describe(one, directory) for one in self.failures.suspicions],
+            "not_masked": list(self.failures.not_masked),
             "known_but_not_seen": [] if coverage.agenda.left else self.failures.unmatched,
         }
         tiles = (Tile(f"{coverage.trials:,}", "trials"), Tile(str(len(self.points)), "kinds of call"))
@@ -84,9 +91,10 @@ class CampaignReport:
     def _describe(self, failure: Failure, directory: Path) -> dict[str, Any]:
         attempt, result = failure.attempt, failure.attempt.result
         schedule, remarks = format_schedule(attempt.schedule), failure.remarks.copy()
-        if failure.earlier and not failure.replays:
+        if failure.earlier and not any(failure.replays):
             earlier = quantity(len(failure.earlier), "earlier fault")
-            remarks.append(f"it was not replayed, so the cause may lie in {earlier} on the same nodes")
+            why = "no replay has failed" if failure.replays else "it was not replayed"
+            remarks.append(f"{why}, so the cause may lie in {earlier} on the same nodes")
         return {
             "headline": failure.headline,
             "rule": failure.rule,
@@ -94,37 +102,47 @@ class CampaignReport:
             "other_schedules": [one for one in dict.fromkeys(failure.schedules[1:]) if one != schedule],
             "accepted": failure.accepted,
             "found_after": round(failure.found_after, 1),
-            "violation": attempt.describe(failure.rule),
+            "violation": f"not proven: {failure.suspicion.doubt}"
+            if failure.suspicion
+            else attempt.describe(failure.rule),
             "replays": len(failure.replays),
             "failed_replays": sum(failure.replays),
             "remark": "; ".join(dict.fromkeys(remarks)),
-            "command": self._test_line(attempt),
+            "command": self.replay_line(attempt),
             "report": os.path.relpath(result.directory / run_folder.REPORT, directory),
             "diagram": diagram.diagrams(attempt, self.undisturbed),
             "logs": causes.logs_after(result.faults, result.started, result.directory / "logs"),
             "exits": result.exits,
         }
 
-    def _test_line(self, attempt: Attempt) -> str:
-        """Return the call that replays a trial in a test."""
-        plan, topology = attempt.plan, self.lab.topology
-        options = {
-            "client": self.client,
-            "faults": f'"{format_schedule(attempt.schedule)}"',
-            "time": plan.seconds,
-            "clients": plan.clients,
-            "clients_on": list(plan.clients_on),
-            "duration": plan.duration,
-            "settle": f"{plan.settling_time:g}",
-        }
-        arguments = [source_of(one) for one in plan.workloads or topology.workloads]
-        arguments += [f"{name}={value}" for name, value in options.items() if value]
-        waiver = "sometimes=False" if self.coverage.has_rare_conditions else ""
-        prepared = NEED_DISK | (NEED_RELAYS if self.lab.driver.name != "process" else set())
-        needs = ",".join(sorted({spec.kind for turn in attempt.schedule for spec in turn} & prepared))
-        return f"lab.run({', '.join(arguments)}).check({waiver})" + (
-            needs and f'  # with @pytest.mark.faults("{needs}")'
-        )
+
+def line_for_test(attempt: Attempt, lab: LabController, coverage: Coverage, client: str) -> str:
+    """Return the call that replays a trial in a test. `client` is the name of the plan's client class."""
+    plan = attempt.plan
+    options = {
+        "client": client,
+        "faults": f'"{format_schedule(attempt.schedule)}"',
+        "time": plan.seconds,
+        "clients": plan.clients,
+        "clients_on": list(plan.clients_on),
+        "duration": plan.duration,
+        "settle": f"{plan.settling_time:g}",
+    }
+    arguments = [source_of(one) for one in plan.workloads or lab.topology.workloads]
+    arguments += [f"{name}={value}" for name, value in options.items() if value]
+    waiver = "sometimes=False" if coverage.has_rare_conditions else ""
+    prepared = NEED_DISK | (NEED_RELAYS if lab.driver.name != "process" else set())
+    needs = ",".join(sorted({spec.kind for turn in attempt.schedule for spec in turn} & prepared))
+    return f"lab.run({', '.join(arguments)}).check({waiver})" + (
+        needs and f'  # with @pytest.mark.faults("{needs}")'
+    )
+
+
+def line_for_shell(attempt: Attempt, topology: str, command: Command) -> str:
+    """Return the command line that replays a trial of a command."""
+    options = ["--faults", format_schedule(attempt.schedule)]
+    options += ["--settle", f"{attempt.plan.settle:g}"] if attempt.plan.settle else []
+    return shlex.join(["laila", "lab", "check", topology, *options, "--", *command.argv])
 
 
 def findings(result: RunResult) -> list[str]:
@@ -132,6 +150,12 @@ def findings(result: RunResult) -> list[str]:
     details, covered = result.summary.details[DETAILS], result.steps[-1]
     failures = details["failures"]
     lines = [line for one in failures for line in _lines(one)]
+    lines += [line for suspicion in details["suspicions"] for line in _lines(suspicion, "suspicion")]
+    if schedules := details["not_masked"]:
+        lines.append(
+            f"not masked: {quantity(len(schedules), 'fault')} reached the command as an error, which is no bug; "
+            "the report lists them"
+        )
     lines += [f"a known failure did not occur: {pattern}" for pattern in details["known_but_not_seen"]]
     if any("kill" in one["schedule"] and not one["accepted"] for one in failures):
         lines.append(
@@ -142,7 +166,7 @@ def findings(result: RunResult) -> list[str]:
     return [*lines, covered.detail] if details["systematic"] else lines
 
 
-def _lines(failure: Mapping[str, Any]) -> list[str]:
+def _lines(failure: Mapping[str, Any], label: str = "found") -> list[str]:
     if failure["accepted"]:
         return [f"known: {failure['headline']} ({failure['accepted']})"]
     log = next((f"{one['node']}: {one['lines'][0]}" for one in failure["logs"] if one["has_errors"]), "")
@@ -157,4 +181,4 @@ def _lines(failure: Mapping[str, Any]) -> list[str]:
         "result": "; ".join(filter(None, (*remarks, failure["remark"]))),
         "repeat": failure["command"],
     }
-    return [f"found: {failure['headline']}", *(f"  {name}: {text}" for name, text in facts.items() if text)]
+    return [f"{label}: {failure['headline']}", *(f"  {name}: {text}" for name, text in facts.items() if text)]

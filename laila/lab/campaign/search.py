@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass, replace
+from functools import partial
 
 from laila.common.display.formatting import quantity
 from laila.errors import BadConfig, LabError, LailaError
@@ -21,15 +22,18 @@ from laila.lab.campaign.agenda import Agenda, file_name
 from laila.lab.campaign.attempt import Attempt
 from laila.lab.campaign.calls import ObservedCall
 from laila.lab.campaign.candidates import Candidate, Candidates
+from laila.lab.campaign.command.program import Command
 from laila.lab.campaign.copies import Copies
 from laila.lab.campaign.coverage import Coverage
 from laila.lab.campaign.failures import Failures
-from laila.lab.campaign.report import CampaignReport
+from laila.lab.campaign.report import CampaignReport, line_for_shell, line_for_test
 from laila.lab.campaign.saved_schedules import SavedSchedules
 from laila.lab.campaign.shrink import shrink_failure
-from laila.lab.campaign.trials import Trials
+from laila.lab.campaign.trials import CommandTrials, Trials
 from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import AddressChanges, Packets
+from laila.lab.drivers.compose import file as compose_file
+from laila.lab.drivers.compose.ports import fixed_ports
 from laila.lab.faults.schedule import Schedule, format_schedule
 from laila.lab.history.record import History
 from laila.lab.report import run_folder
@@ -44,6 +48,8 @@ from laila.lab.topology import Topology
 
 SHRINK_SECONDS = 120.0
 """The default time for shrinking."""
+_MAX_RACES = 4
+"""How many trials without faults may fail, if others pass."""
 _NOT_NEEDED = "not needed"
 _STATUS_INTERVAL = 30.0
 """Seconds between two lines of progress, for logs that have no live display."""
@@ -98,6 +104,17 @@ def prepare_for_campaign(topology: Topology) -> Topology:
     return replace(topology, eager_health_checks=True, relayed=True)
 
 
+def prepare_for_command(topology: Topology) -> Topology:
+    """Return the topology of a campaign whose workload is a command. Raises BadConfig unless that can reach it."""
+    if not topology.compose:
+        raise BadConfig("a command needs a compose file, as the topology itself or as `compose` in it")
+    if not fixed_ports(compose_file.read(topology.compose, topology.profiles)):
+        raise BadConfig(
+            f'{topology.compose[0]} publishes no port that the command could use; add one, such as ports: ["8000:8000"]'
+        )
+    return replace(prepare_for_campaign(topology), for_command=True)
+
+
 class Campaign:
     """Searches for the faults that make a plan's workloads fail.
 
@@ -110,6 +127,8 @@ class Campaign:
         plan: The workloads and their clients. If it has a schedule, that is tried early on.
         options: The time limits, and the division of the work.
         client: The name of the plan's client class, for the line to paste into a test.
+        command: A command to run in the place of the plan's workloads. The plan must then have no trial.
+        source: The file of the topology, for the line that replays a trial of the command.
 
     Attributes:
         failures: The trials that have failed.
@@ -118,25 +137,45 @@ class Campaign:
         BadConfig: The plan is invalid.
     """
 
-    def __init__(self, lab: LabController, plan: Plan, options: CampaignOptions, client: str = "") -> None:
-        self._lab, self._plan, self._options, self._client = lab, plan, options, client
+    def __init__(
+        self,
+        lab: LabController,
+        plan: Plan,
+        options: CampaignOptions,
+        client: str = "",
+        *,
+        command: Command | None = None,
+        source: str = "",
+    ) -> None:
+        self._lab, self._plan, self._options, self._command = lab, plan, options, command
         self._resolved = plan.for_trial(lab.topology, lab.nodes)
-        name = file_name(lab.topology.name, list(trial_steps.client_kinds(lab.topology, self._resolved)))
+        workloads = (
+            [str(command)] if command else list(trial_steps.client_kinds(lab.topology, self._resolved))
+        )
+        name = file_name(lab.topology.name, workloads)
         lab.validate(self._resolved)
         if (options.copies or 1) > 1 and (lab.driver.borrowed or plan.client or plan.roles or plan.hooks):
             raise BadConfig(
                 "copies need nodes that the lab has started itself, and no client, role or hook from the test, since "
                 "those reach only the first copy"
             )
+        if (options.copies or 1) > 1 and command:
+            raise BadConfig("a command runs on one copy of the system, because only one can have its ports")
         self._saved = SavedSchedules(lab.options.directory, name)
         self._agenda = Agenda(lab.options.directory, name, options.part)
         self._coverage = Coverage(self._agenda)
+        self._replay_line = (
+            partial(line_for_shell, topology=source, command=command)
+            if command
+            else partial(line_for_test, lab=lab, coverage=self._coverage, client=client)
+        )
         self.failures = Failures(lab.topology.known_failures)
         self._undisturbed: list[ObservedCall] = []
         self._points: list[points.InjectionPoint] = []
         self._lock = threading.Lock()
         """Guards all of the above while copies work."""
         self._running = 0
+        self._is_observed = False
         self._searching_since = self._searched = self._reported = 0.0
         """Seconds into the campaign of the first fault, the latest trial and the latest line of progress."""
 
@@ -158,7 +197,9 @@ class Campaign:
             Step("shrink", "shrink the failing schedules", self._shrink),
             Step("covered", "coverage", self._require_coverage),
         ]
-        self._copies = Copies(lab, self._plan, directory / "trials")
+        arguments = lab, self._plan, directory / "trials"
+        first = CommandTrials(*arguments, self._command) if self._command else Trials(*arguments)
+        self._copies = Copies(first, *arguments[1:])
         with (
             History(directory / run_folder.HISTORY) as history,
             closing(open_context(lab.driver, history, lab.progress, lab.seed)) as context,
@@ -168,7 +209,7 @@ class Campaign:
             runner = StepRunner(context)
             runner.run(steps)
         report = CampaignReport(
-            lab, self._coverage, self.failures, self._points, self._undisturbed, self._client
+            lab, self._coverage, self.failures, self._points, self._undisturbed, self._replay_line
         )
         result = report.write(directory, history, runner.results, self._searched)
         if runner.interrupt is not None:
@@ -178,17 +219,25 @@ class Campaign:
     # -- observing
 
     def _observe(self, context: StepContext) -> str:
-        """Observe two trials, because what differs between them, such as keys, does not identify a call."""
+        """Observe two trials in a row, because what differs between them, such as keys, does not identify a call.
+
+        A violation may be a race, which a fault can show more reliably. So the search is given up only if they persist.
+        """
         observed: list[list[ObservedCall]] = []
-        trials = self._copies.first
-        for _ in range(2):
-            attempt, calls = trials.observe()
+        outcomes: list[bool] = []
+        for attempt, calls in self._copies.first.observations():
             self._coverage.add(attempt)
+            outcomes.append(not attempt.violated)
             if attempt.violated:
-                return self._blame_observation(attempt, is_first=not observed)
-            if attempt.error:
+                self._blame_observation(attempt)
+                if outcomes.count(False) == (_MAX_RACES if any(outcomes) else 2):
+                    return self._give_up(passes_on_new_nodes=outcomes == [True, False] * _MAX_RACES)
+            elif attempt.error:
                 raise LabError(f"{attempt.error}{attempt.result.errors}")
-            observed.append(calls)
+            observed = [] if attempt.violated else [*observed, calls]
+            if len(observed) == 2:
+                break
+        self._is_observed = True
         self._copies.start(self._options.copies or copies.default_count(self._lab))
         # What only the first trial has seen belongs to the start of a node. A restart brings it back for second faults.
         self._undisturbed = observed[-1]
@@ -200,21 +249,25 @@ class Campaign:
             else "no calls were seen"
         )
 
-    def _blame_observation(self, attempt: Attempt, *, is_first: bool) -> str:
-        failure = self.failures.add(attempt)[0]
-        if resets := self._copies.first.resets:
+    def _blame_observation(self, attempt: Attempt) -> None:
+        resets = self._copies.first.resets
+        new = self.failures.add(attempt)
+        for failure in new if resets else ():
             failure.circumstance = (
                 f"after the lab reset {quantity(resets, 'connection')} that it could not see otherwise; "
                 "nodes that are started with for_campaign=True need no reset"
             )
-        if not is_first:
-            failure.remarks.append("the first trial passed, so check that each keeps its data under self.key")
+
+    def _give_up(self, *, passes_on_new_nodes: bool) -> str:
+        failure = next(iter(self.failures))
+        if passes_on_new_nodes:
+            failure.remarks.append("a first trial passes, so check that each keeps its data under self.key")
         return failure.headline
 
     # -- searching
 
     def _search(self, context: StepContext) -> str:
-        if list(self.failures):
+        if not self._is_observed:
             return _NOT_NEEDED
         candidates = Candidates(self._lab.driver, self._points, context.rng)
         self._coverage.left_out, self._points = candidates.left_out, candidates.points
@@ -290,7 +343,9 @@ class Campaign:
                     attempt = self._try(context, trials, (other.turn,), other)
             with self._lock:
                 if not (attempt.violated or attempt.error):
-                    self._agenda.add(candidates.second_faults(one, attempt))
+                    self._agenda.add(
+                        [*candidates.with_late_read(one, attempt), *candidates.second_faults(one, attempt)]
+                    )
                 elif attempt.missed:
                     self._agenda.add(candidates.after_miss(one))
                 if attempt.client_timeout and not attempt.violated and "ms" not in one.turn[0].options:

@@ -105,9 +105,7 @@ def shrink_failure(
         failure.replays.append(replay(smallest, overtime=True))
     failure.attempt = failed.get(format_schedule(smallest), original)
     if not failure.replays:
-        failure.remarks.append("it was not replayed, for lack of time")
-    if not any(failure.replays) and failure.earlier:
-        failure.remarks.append(f"the nodes had been through {len(failure.earlier)} other faults before")
+        failure.remarks.append("no time was left for a replay")
     if trials.lab.driver.borrowed:
         failure.remarks.append("the replays had the same nodes, which the lab cannot recreate")
 

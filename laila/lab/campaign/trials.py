@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
 from laila.errors import LabError
 from laila.lab.campaign.attempt import Attempt
-from laila.lab.campaign.calls import ObservedCall
+from laila.lab.campaign.calls import ObservedCall, calls_of
+from laila.lab.campaign.command.learning import Learning
+from laila.lab.campaign.command.program import Command
+from laila.lab.campaign.command.trial import Outcome, command_plan
 from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import Relays
 from laila.lab.faults import fault_class
@@ -41,6 +45,13 @@ class Trials:
         self.survived: Schedule = ()
         self.resets = 0
         self._is_spoiled = False
+
+    def observations(self) -> Iterator[tuple[Attempt, list[ObservedCall]]]:
+        """Observe one trial without faults after another."""
+        while True:
+            if self._is_spoiled:
+                self._renew()
+            yield self.observe()
 
     def observe(self, seconds: float | None = None) -> tuple[Attempt, list[ObservedCall]]:
         """Run without faults. Return the calls from the time in which the clients work, without those of the setup."""
@@ -92,23 +103,44 @@ class Trials:
 
     def _run(self, schedule: Schedule, plan: Plan) -> Attempt:
         lab = self.lab
-
-        def is_interesting(result: RunResult) -> bool:
-            attempt = Attempt(schedule, plan, result, lab.judgements)
-            return bool(attempt.violated or (attempt.error and not attempt.missed))
-
         if not unsupported_reason(lab.driver, Relays):
             self.resets += lab.interception.begin(lab.topology.names)
         self._options = replace(self._options, seed=(self._options.seed or 0) + 1)
-        with lab.interception.recording() as samples:
-            result = lab.run(
-                plan, options=self._options, progress=ProgressDisplay(), report_if=is_interesting
-            )
-        names = (*lab.topology.names, lab.topology.test_name)
-        calls = [ObservedCall(**one | ({} if one["source"] in names else {"source": ""})) for one in samples]
-        attempt = Attempt(schedule, plan, result, lab.judgements, sorted(calls, key=lambda call: call.start))
-        self._is_spoiled = bool(attempt.violated)
+        attempt = self._attempt(schedule, plan)
+        self._is_spoiled = bool(attempt.violated) or attempt.outcome.needs_new_nodes
         return attempt
+
+    def _attempt(self, schedule: Schedule, plan: Plan) -> Attempt:
+        with self.lab.interception.recording() as samples:
+            result = self._execute(plan, Outcome())
+        return Attempt(schedule, plan, result, self.lab.judgements, calls_of(samples, self.lab.topology))
+
+    def _execute(self, plan: Plan, outcome: Outcome) -> RunResult:
+        def is_interesting(result: RunResult) -> bool:
+            attempt = Attempt((), plan, result, self.lab.judgements)
+            return bool(attempt.violated or outcome.suspicion or (attempt.error and not attempt.missed))
+
+        return self.lab.run(plan, options=self._options, progress=ProgressDisplay(), report_if=is_interesting)
+
+
+class CommandTrials(Trials):
+    """Runs a command under any schedule, in the place of a plan's workloads."""
+
+    def __init__(self, lab: LabController, plan: Plan, directory: Path, command: Command) -> None:
+        super().__init__(lab, plan, directory)
+        self._learning = Learning(lab, command)
+
+    def observations(self) -> Iterator[tuple[Attempt, list[ObservedCall]]]:
+        attempt = self._run((), replace(self._plan, faults=()))
+        if attempt.error:
+            raise LabError(attempt.error)
+        for trace in self._learning.baseline().traces[-2:]:
+            yield attempt, [*self._learning.idle, *trace.calls]
+
+    def _attempt(self, schedule: Schedule, plan: Plan) -> Attempt:
+        outcome = Outcome()
+        result = self._execute(command_plan(self.lab, self._learning, plan, outcome), outcome)
+        return Attempt(schedule, plan, result, self.lab.judgements, outcome.trace.calls, outcome)
 
 
 def _with_short_timeout(spec: FaultSpec) -> FaultSpec:

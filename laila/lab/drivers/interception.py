@@ -13,6 +13,7 @@ import threading
 import zipfile
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from importlib.util import find_spec
 from ipaddress import ip_address
 from pathlib import Path
@@ -44,6 +45,18 @@ def relay_archive() -> bytes:
     return buffer.getvalue()
 
 
+@dataclass
+class Samples:
+    """The calls that the relays have recorded, as JSON objects.
+
+    Attributes:
+        gaps: The nodes to which a call may have gone unseen, as just after a restart.
+    """
+
+    calls: list[dict[str, Any]] = field(default_factory=list)
+    gaps: set[str] = field(default_factory=set)
+
+
 class Interception:
     """The proxies of one lab. Thread-safe. Methods raise LabError on failure."""
 
@@ -53,8 +66,9 @@ class Interception:
         self._known: dict[str, dict[str, str]] = {}
         """For each node that has a proxy, the names of addresses that it was last told."""
         self._wanted: set[str] = set(driver.topology.names if driver.topology.relayed else ())
-        self._recorded: list[dict[str, Any]] | None = None
+        self._recorded: Samples | None = None
         """During a recording, the calls that were seen by relays which have been replaced since."""
+        self._caller = ""
         self.unreported = 0
         """The connections that were reset before a trial. The next request fault reports them."""
         self._lock = threading.Lock()
@@ -102,7 +116,8 @@ class Interception:
     def _intercept(self, node: str, packets: Packets, names: dict[str, str]) -> int:
         if node in self._agents and self._agents[node].stale:
             if self._recorded is not None:
-                self._recorded += self._samples(node)
+                self._collect(node, self._recorded)
+                self._recorded.gaps.add(node)
             self._agents.pop(node).close(1.0)
         if node not in self._agents:
             self._agents[node] = AgentClient(self._driver.require(Agents).open(node), node)
@@ -132,27 +147,43 @@ class Interception:
         if identity := self._driver.topology.tls.get(node):
             self.call(node, "identity", pem=identity.read())
         if self._recorded is not None:
-            self.call(node, "record")
+            self.call(node, "record", caller=self._caller)
 
     @contextmanager
-    def recording(self) -> Iterator[list[dict[str, Any]]]:
-        """Record the calls to all nodes that have a proxy. The list has them after the block."""
-        recorded = self._recorded = []
+    def recording(self, caller: str = "") -> Iterator[Samples]:
+        """Record the calls to all nodes that have a proxy. The samples are complete after the block.
+
+        Common calls are left out after a while. With a `caller`, its own never are, and neither are any writes.
+        """
+        self._caller, recorded = caller, Samples()
+        self._recorded = recorded
         try:
             for node in self._known.copy():
                 with suppress(LabError):  # it is down, and its next relay records
-                    self.call(node, "record")
+                    self.call(node, "record", caller=caller)
             yield recorded
         finally:
             self._recorded = None
         for node in self._known.copy():
-            recorded += self._samples(node)
+            self._collect(node, recorded)
 
-    def _samples(self, node: str) -> list[dict[str, Any]]:
+    def recorded_so_far(self) -> Samples:
+        """Return the samples of the recording that is in progress."""
+        with self._lock:
+            assert self._recorded is not None
+            samples = Samples(self._recorded.calls.copy(), self._recorded.gaps.copy())
+            for node in self._known:
+                self._collect(node, samples, stop=False)
+            return samples
+
+    def _collect(self, node: str, samples: Samples, *, stop: bool = True) -> None:
         try:
-            return [one | {"target": node} for one in self.call(node, "samples").get("samples", ())]
+            answer = self.call(node, "samples", stop=stop)
         except LabError:  # the agent has ended with its node
-            return []
+            answer = {}
+        samples.calls += [sample | {"target": node} for sample in answer.get("samples", ())]
+        if not answer.get("complete"):
+            samples.gaps.add(node)
 
     def call(self, node: str, command: str, **arguments: Any) -> dict[str, Any]:
         """Run a command of `remote.exchanges.RequestRules` at a node's proxy. Does nothing if it has none."""

@@ -129,12 +129,15 @@ class RequestRules:
     def op_identity(self, target: str, pem: str) -> None:
         self.identities[target] = pem
 
-    def op_record(self, target: str) -> None:
-        self.recordings[target] = Recording()
+    def op_record(self, target: str, caller: str = "") -> None:
+        self.recordings[target] = Recording(caller)
 
-    def op_samples(self, target: str) -> dict[str, Any]:
-        """Stop recording, and return the calls."""
-        return {"samples": self.recordings.pop(target, Recording()).samples}
+    def op_samples(self, target: str, stop: bool = True) -> dict[str, Any]:
+        """Return the calls so far, and whether they are complete."""
+        recording = self.recordings.pop(target, None) if stop else self.recordings.get(target)
+        if recording is None:
+            return {"samples": [], "complete": False}
+        return {"samples": [sample.copy() for sample in recording.samples], "complete": recording.is_complete}
 
 
 class Exchanges:
@@ -164,6 +167,11 @@ class Exchanges:
         side = REQUEST if end is self._ends[REQUEST] else REPLY
         if side == REQUEST and data and self._may_begin_tls() and TlsHandshake.begins(data):
             self._begin_tls()
+        if side == REQUEST and not data and (recording := self._rules.recordings.get(self.target)):
+            for call in self._requests:
+                recording.abandoned(call)
+            if self._interference is not None and self._interference.hit_at:
+                recording.abandoned(self._interference.call, is_held=True)
         if tls := self._bridge or self._opaque:
             tls.receive(side, data)
         else:
@@ -300,6 +308,8 @@ class Exchanges:
             rule.first = rule.first or interference
             if recording := self._rules.recordings.get(self.target):
                 recording.hit(call, f"{rule.action.name} {rule.action.side}")
+                if rule.action.name in ("drop", "fail", "limit", "hold") and not rule.action.deliver:
+                    recording.abandoned(call, is_held=True)
             return True
 
         def ended() -> None:

@@ -25,18 +25,40 @@ def ids_in(text: bytes) -> list[int]:
     return [zlib.crc32(word) for word in dict.fromkeys(_ID.findall(text[:_SEARCHED]))][:_MAX_IDS]
 
 
-class Recording:
-    """The calls to one node. Each is a JSON object with the fields of `campaign.calls.ObservedCall`."""
+def _outcome(call: Call) -> dict[str, Any]:
+    return {
+        "status": call.status,
+        "empty": call.empty,
+        "refused": call.refused,
+        "uncommitted": call.uncommitted,
+    }
 
-    def __init__(self) -> None:
+
+class Recording:
+    """The calls to one node. Each is a JSON object with the fields of `campaign.calls.ObservedCall`.
+
+    If `caller` names a source, all of its calls are recorded, and all writes and ends of transactions.
+
+    Attributes:
+        is_complete: Whether none of those was left out for lack of room.
+    """
+
+    def __init__(self, caller: str = "") -> None:
         self.samples: list[dict[str, Any]] = []
+        self.is_complete = True
+        self._caller = caller
         self._open: dict[Call, dict[str, Any]] = {}
+        self._hit: dict[Call, dict[str, Any]] = {}
         self._counts = Counter[tuple[object, ...]]()
 
     def began(self, call: Call, source: str, port: int, *, is_selected: bool, **fields: Any) -> None:
         link, kind = (source, port), (source, port, call.name or call.text[:4])
-        is_common = self._counts[link] >= _PER_LINK and self._counts[kind] >= _PER_NAME
-        if (is_common and not is_selected) or len(self.samples) >= _MAX_CALLS:
+        is_needed = self._caller and call.name and (source == self._caller or call.write or call.context)
+        is_rare = self._counts[kind] < _PER_NAME
+        if not (is_needed or is_selected or is_rare or self._counts[link] < _PER_LINK):
+            return
+        if len(self.samples) >= _MAX_CALLS + _PER_LINK * is_rare:
+            self.is_complete = False
             return
         self._counts.update((link, kind))
         sample = self._open[call] = fields | {
@@ -47,6 +69,7 @@ class Recording:
             "context": call.context,
             "failable": call.failable,
             "pushed": call.pushed,
+            "write": call.write,
             "start": time.time(),
             "size": 0,
             "digest": 0,
@@ -61,16 +84,22 @@ class Recording:
         if side == REQUEST:
             sample["size"], sample["digest"] = sample["size"] + len(data), zlib.crc32(data, sample["digest"])
         else:
-            sample |= {"end": time.time(), "empty": call.empty, "status": call.status}
+            sample |= {"end": time.time(), **_outcome(call)}
         if len(ids := sample[key := "ids" if side == REQUEST else "reply_ids"]) < _MAX_IDS:
             sample[key] = list(dict.fromkeys(ids + ids_in(data)))
 
     def ended(self, call: Call) -> None:
         if (sample := self._open.pop(call, None)) is not None:
-            sample |= {"empty": call.empty, "status": call.status}
+            sample |= _outcome(call)
+
+    def abandoned(self, call: Call, *, is_held: bool = False) -> None:
+        """Note that a client will not get a reply. One that has begun counts as received, unless it is held."""
+        sample = self._open.get(call) or self._hit.get(call)
+        if sample is not None and (is_held or "end" not in sample):
+            sample["abandoned"] = True
 
     def hit(self, call: Call, effect: str) -> None:
         if (sample := self._open.get(call)) is not None:
-            sample["effect"] = effect
+            sample["effect"], self._hit[call] = effect, sample
         for link in [key for key in self._counts if len(key) == 2]:
             self._counts[link] = min(self._counts[link], _PER_LINK - _AFTER_HIT)

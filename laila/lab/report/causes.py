@@ -15,7 +15,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from laila.lab.checkers.rules import RULE_KINDS
+from laila.lab.checkers.rules import EVENTUALLY, RULE_KINDS
 from laila.lab.checkers.verdict import LOST_WRITE
 from laila.lab.topology import TEST
 from laila.lab.workloads.protocol import is_method
@@ -57,7 +57,9 @@ def grouped(judgements: Iterable[Record]) -> list[list[Record]]:
 def headline(group: Sequence[Record]) -> str:
     """Summarize a cause in one line: its kind, the time and node of its first invalid operation, and its count."""
     why, count = group[0]["why"], sum(one["violations"] for one in group)
-    text = f"{why.get('title', why['kind'])} at {_times(why)[2]:.2f} s"
+    text = str(why.get("title", why["kind"]))
+    if _offender(why)["key"] != EVENTUALLY:  # whose title has times of its own
+        text += f" at {_times(why)[2]:.2f} s"
     if _has_node(offender := _offender(why)):
         text += f" through {offender['node']}"
     names = f" on {len(group)} keys" if len(group) > 1 else ""

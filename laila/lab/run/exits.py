@@ -14,6 +14,7 @@ from laila.common.concurrency import wait_until
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Restarts, Unsupported
+from laila.lab.faults.base import Unrecovered
 from laila.lab.threads import in_threads
 
 POLL_INTERVAL = 0.5
@@ -66,6 +67,11 @@ class ExitWatch:
         if last is None or not last.final:
             return ""
         return "" if self.driver.state(node) is NodeState.RUNNING else last.text
+
+    def require_running(self) -> None:
+        """Raise Unrecovered if a node exited by itself and is still down, even if clients work without it."""
+        if exits := {text for node in self.driver.topology.names if (text := self.down(node))}:
+            raise Unrecovered(f"{'; '.join(sorted(exits))}, and nothing restarts it")
 
     def since(self, moment: float) -> list[Exit]:
         """Return the exits noticed at or after a time on the monotonic clock."""

@@ -250,7 +250,7 @@ class LabController:
         self._require_usable()
         if plan.trial and self._started:
             fault_selection.select(self.driver, plan, trial_steps.client_kinds(self.topology, plan))
-        elif plan.trial:
+        elif plan.trial or plan.faults:
             fault_selection.validate(self.driver, plan)
 
     def wait_ready(self, node: str) -> None:

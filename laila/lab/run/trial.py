@@ -22,7 +22,7 @@ from laila.common.concurrency import wait_until
 from laila.errors import LabError
 from laila.lab import idle_links
 from laila.lab.checkers.operations import FAIL, Op
-from laila.lab.checkers.verdict import Judgement, Verdict
+from laila.lab.checkers.verdict import Judgement
 from laila.lab.client_connection import MARGIN
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, FaultRecord, NotServed, Unrecovered
 from laila.lab.faults.schedule import FaultSpec, Schedule
@@ -31,6 +31,7 @@ from laila.lab.history.client_errors import in_code
 from laila.lab.history.record import History
 from laila.lab.run.client import Client, ClientFailure, ClientProcess
 from laila.lab.run.defects import Defects
+from laila.lab.run.events import note_fault, note_healing, note_violations
 from laila.lab.run.exits import ExitWatch
 from laila.lab.run.pace import Pace
 from laila.lab.run.plan import Plan
@@ -153,7 +154,7 @@ class Trial:
         """Record a fault, scheduled or manual. Clients need not be served until its `healed` is set."""
         self.records.append(record)
         self.pace.restart()
-        self._event("fault", record.spec, record, record.injecting)
+        note_fault(self.history, record)
 
     @property
     def active_faults(self) -> list[FaultRecord]:
@@ -279,7 +280,7 @@ class Trial:
             )
         if not best_effort and not self.active_faults:
             self.exits.settle(self.progress_timeout)
-            self._require_running()
+            self.exits.require_running()
 
     # -- faults
 
@@ -384,11 +385,7 @@ class Trial:
         for index, record in enumerate(self.records):
             if record.healed and index not in self._noted:
                 self._noted.add(index)
-                self._event("heal", f"{record.spec} is over", record, record.healed)
-
-    def _event(self, what: str, text: str, record: FaultRecord, at: float) -> None:
-        for node in record.nodes:
-            self.history.event(what, text, node=node, at=max(at, self.history.began))
+                note_healing(self.history, record)
 
     def _wait_for_progress(self, phase: str, since: float) -> None:
         """Wait for the clients to make progress. Raises LabError on timeout.
@@ -401,7 +398,7 @@ class Trial:
         if not self.active_faults:
             self._all_served(phase, since)
             self._every_kind_served(since)
-            self._require_running()
+            self.exits.require_running()
         for workload in self.workloads:
             while True:
                 count = self._begun(workload.name, since - self.history.began)
@@ -489,14 +486,9 @@ class Trial:
                 count += start >= since
             return count
 
-    def _require_running(self) -> None:
-        """Raise Unrecovered if a node exited by itself and is still down, even if clients work without it."""
-        if exits := {text for node in self.context.names if (text := self.exits.down(node))}:
-            raise Unrecovered(f"{'; '.join(sorted(exits))}, and nothing restarts it")
-
     def _raise_if_refused(self, clients: Sequence[ClientProcess], seconds: float) -> None:
         """Raise Unrecovered if the system refuses these clients, as opposed to the clients being broken."""
-        self._require_running()
+        self.exits.require_running()
         refusals = [(one.client_id.name, one.refusal) for one in clients if one.refusal]
         if not refusals:
             return
@@ -514,12 +506,7 @@ class Trial:
         for workload in self.workloads:
             found = workload.judge(self.ops[workload.name])
             self.judgements += [replace(one, workload=workload.name) for one in found]
-        for one in self.judgements:
-            if one.verdict is Verdict.ILLEGAL and one.why is not None:
-                why = one.why
-                at = self.history.began + min(why.offender.end, self.history.now())
-                text = f"{one.check}, {one.name}: {why.kind}: {why.text}"
-                self.history.event("bad", text, node=why.offender.node, at=at)
+        note_violations(self.history, self.judgements)
 
     def _check_clients(self) -> None:
         """Raise LabError if clients gave invalid answers, or failed while no fault was active."""

@@ -155,7 +155,7 @@ def _make_trial(context: StepContext, plan: Plan, key_suffix: str) -> Trial:
             return plan.client(client_id.node)
         return session.client(kinds[workload.name], workload, client_id)
 
-    fault_context = _fault_context(context, plan)
+    fault_context = make_fault_context(context, plan)
     selection = fault_selection.select(context.driver, plan, kinds)
     context.trial.skipped_faults = dict(selection.skipped)
     turns = list(selection.turns)
@@ -167,12 +167,7 @@ def _make_trial(context: StepContext, plan: Plan, key_suffix: str) -> Trial:
         fault_context,
         context.history,
         start_client,
-        ExitWatch(
-            context.driver,
-            partial(_stopped_by_fault, context, fault_context),
-            partial(_mark_down, context),
-            fault_context.wait_ready,
-        ),
+        make_exit_watch(context, fault_context),
         seed=context.rng.randrange(1 << 31),
         plan=plan,
         op_timeout=thresholds.op_timeout,
@@ -187,6 +182,16 @@ def _make_trial(context: StepContext, plan: Plan, key_suffix: str) -> Trial:
     return trial
 
 
+def make_exit_watch(context: StepContext, fault_context: FaultContext) -> ExitWatch:
+    """Return a watch for the exits that none of a trial's faults has caused."""
+    return ExitWatch(
+        context.driver,
+        partial(_stopped_by_fault, context, fault_context),
+        partial(_mark_down, context),
+        fault_context.wait_ready,
+    )
+
+
 def _stopped_by_fault(context: StepContext, fault_context: FaultContext, node: str) -> bool:
     return any(expects(node) for expects in fault_context.expected_exits.copy()) or node in context.down
 
@@ -195,7 +200,9 @@ def _can_run_clients(context: StepContext, node: str) -> bool:
     return node == context.topology.test_name or (node not in context.down and context.is_running(node))
 
 
-def _fault_context(context: StepContext, plan: Plan) -> FaultContext:
+def make_fault_context(context: StepContext, plan: Plan) -> FaultContext:
+    """Return the context for a trial's faults, which notes in the history when a node stops or starts."""
+
     def wait_ready(node: str) -> None:
         context.history.event("up", f"{node} started again", node=node)
         context.session.wait_ready(node)

@@ -2,4 +2,5 @@ services:
   api:
     extends: {file: ../services.yaml, service: http}
     command: python3 notes/app.py
+    ports: ["127.0.0.1:${API_PORT:-8400}:8000"]
     volumes: [/data]

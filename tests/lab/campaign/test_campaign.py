@@ -112,6 +112,23 @@ def test_conditions_and_hits_count_for_the_whole_campaign(tmp_path: Path) -> Non
         assert text in result.error
 
 
+def test_the_search_goes_on_after_one_violation_without_a_fault(tmp_path: Path) -> None:
+    trials = itertools.count()
+
+    class Racy(Ledger):
+        def setup(self):
+            self.trial = next(trials)
+
+        @at_end
+        def has_no_race(self):
+            assert self.trial
+
+    with Lab.start(write_topology(tmp_path, dedupe=True, more=ONLY_DROPS), out=tmp_path) as lab:
+        error = lab.campaign(Racy, time=0.001, shrink=0).error
+    assert "has_no_race is violated without any fault" in error
+    assert "0 of the 4 systematic faults were tried" in error
+
+
 def write_booking(directory: Path, more: str = "") -> str:
     """The application `booking` as processes, with its bug."""
     code = ROOT / "tests/applications"

@@ -183,3 +183,32 @@ def test_a_retry_does_not_overtake_a_held_request(proxy: Proxy) -> None:
     exchange(*proxy.connect("worker"))
     proxy.call("disarm", rule="r")
     assert_reset(*(server for _, server in attempts))
+
+
+def test_the_client_of_a_held_reply_learns_at_once_that_its_server_has_died(proxy: Proxy) -> None:
+    proxy.arm("hold", "reply")
+    client, server = proxy.connect()
+    carry(client, server, b"ping")
+    server.sendall(b"pong")
+    assert wait_until(lambda: proxy.status()["hits"], 30)
+    server.close()
+    assert_reset(client)
+
+
+@pytest.mark.parametrize("is_delayed", [False, True])
+def test_a_reply_that_its_client_has_not_waited_for_is_recorded_as_abandoned(
+    proxy: Proxy, is_delayed: bool
+) -> None:
+    exchange(*(answered := proxy.connect()))
+    answered[0].close()
+    assert answered[1].recv(100) == b""
+    client, server = proxy.connect()
+    if is_delayed:
+        proxy.arm("delay", "reply")
+    carry(client, server, b"ping")
+    if is_delayed:
+        server.sendall(b"pong")
+        assert wait_until(lambda: proxy.status()["hits"], 30)
+    client.close()
+    assert server.recv(100) == b""
+    assert proxy.recorded("abandoned", "size") == [(None, 4), (True, 4)]

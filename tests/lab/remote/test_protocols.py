@@ -24,7 +24,18 @@ from hypothesis import strategies as st
 from pamqp import body, commands, frame, header
 
 from laila.lab.remote import protocols
-from laila.lab.remote.protocols.base import REPLY, REQUEST, Call, UnreadableError, is_named
+from laila.lab.remote.protocols.base import (
+    ADDITIVE,
+    EXPIRING,
+    IDEMPOTENT,
+    REMOVAL,
+    REPLY,
+    REQUEST,
+    SUBMISSION,
+    Call,
+    UnreadableError,
+    is_named,
+)
 from laila.lab.remote.protocols.postgres import statement_name
 from laila.lab.remote.protocols.redis import command_name
 from tests.lab.remote.proxy import Proxy
@@ -78,6 +89,16 @@ def test_an_http_route_gets_an_error_on_a_connection_that_goes_on(
         ("POST /charge/*", str(status)),
         ("POST /charge/*", "200"),
     ]
+
+
+def test_a_post_with_an_idempotency_key_may_be_repeated(proxy: Proxy, web: Any) -> None:
+    with closing(
+        http.client.HTTPConnection("127.0.0.1", proxy.before(web.server_port), timeout=30)
+    ) as client:
+        for headers in ({}, {"Idempotency-Key": "k"}):
+            client.request("POST", "/charge", b"x", headers)
+            client.getresponse().read()
+    assert proxy.recorded("write") == [SUBMISSION, IDEMPOTENT]
 
 
 @pytest.mark.real
@@ -225,8 +246,11 @@ def test_prepared_statements_and_their_commits_are_told_apart(
         database.execute(f"insert into {table} values (%s)", [7])  # noqa: S608
         database.commit()
     a, b = (statement_name(f"insert into {table} values (1)") for table in "ab")  # noqa: S608
-    transactions = [("BEGIN", ""), (a, ""), ("COMMIT", a), ("BEGIN", ""), (b, ""), ("COMMIT", b)]
-    assert proxy.recorded("name", "context") == transactions * 2
+    assert proxy.recorded("name", "context", "write", "uncommitted") == [
+        call
+        for insert in (a, b, a, b)
+        for call in (("BEGIN", "", "", True), (insert, "", ADDITIVE, True), ("COMMIT", insert, "", False))
+    ]
 
 
 @pytest.mark.real
@@ -292,6 +316,14 @@ def test_one_command_of_a_pipeline_is_refused(proxy: Proxy, cache: redis.Redis) 
     proxy.arm("fail", REQUEST, call="SET_b")
     results = cache.pipeline(False).set("a", 1).set("b", 1).mget("a", "b").execute(raise_on_error=False)
     assert (results[0], type(results[1]), results[2]) == (True, redis.ReadOnlyError, [b"1", None])
+
+
+@pytest.mark.real
+def test_writes_are_told_apart_by_what_a_second_one_would_do(proxy: Proxy, cache: redis.Redis) -> None:
+    commands = cache.pipeline(False).set("a", "x").set("b", "ex", ex=60).incr("a").get("a").delete("a")
+    commands.execute(raise_on_error=False)
+    cache.pipeline().set("job", 1).lpush("queue", 1).execute()
+    assert proxy.recorded("write") == [IDEMPOTENT, EXPIRING, ADDITIVE, "", REMOVAL, SUBMISSION]
 
 
 @pytest.mark.real

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import tarfile
 import tempfile
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -26,6 +26,7 @@ from laila.lab.drivers.compose.file import Table
 MAX_COPIED = 1 << 30
 """The maximum number of bytes that are copied for one run."""
 _KERNEL = ("/proc", "/sys", "/dev")
+_SHARED_MEMORY = Path("/dev/shm")  # noqa: S108  it holds ordinary files
 _TARGET = "/files"
 
 
@@ -76,10 +77,20 @@ class BindSources:
                     (holder, key, path) for holder, key, path in local if not self._has(image, holder[key])
                 ]
             root = self._copy(image, {path for _, _, path in local}) if local else ""
-        for holder, key, path in local:
-            holder[key] = f"{root}{path}"
-            # Under its own directory, the engine chooses the propagation.
-            (holder.get("bind") or {}).pop("propagation", None)
+        _redirect(local, root)
+
+    def protect(self, table: Table) -> None:
+        """Replace the sources of the writable mounts with copies. Raises as `relocate` does."""
+        mounts = [
+            (mount, key, Path(mount[key]).resolve())
+            for mount, key in sources(table)
+            if key == "source" and not mount.get("read_only")
+        ]
+        if mounts := [
+            (mount, key, path) for mount, key, path in mounts if _can_be_copied(path) or not path.exists()
+        ]:
+            with self._empty_image() as image:
+                _redirect(mounts, self._copy(image, {path for _, _, path in mounts}))
 
     def _is_jobs_own(self, path: Path, project_directory: str) -> bool:
         """Whether a missing directory belongs to the job, so that the engine must not create it on its own machine."""
@@ -135,9 +146,16 @@ class BindSources:
         return str(volume.attrs["Mountpoint"])
 
 
+def _redirect(mounts: Iterable[tuple[Table, str, Path]], root: str) -> None:
+    for holder, key, path in mounts:
+        holder[key] = f"{root}{path}"
+        # Under its own directory, the engine chooses the propagation.
+        (holder.get("bind") or {}).pop("propagation", None)
+
+
 def _can_be_copied(path: Path) -> bool:
     is_kernel_path = path == path.parent or any(path.is_relative_to(root) for root in _KERNEL)
-    return not is_kernel_path and (path.is_file() or path.is_dir())
+    return (not is_kernel_path or _SHARED_MEMORY in path.parents) and (path.is_file() or path.is_dir())
 
 
 def _pack(file: Any, paths: Collection[Path]) -> None:
@@ -162,6 +180,6 @@ def _pack(file: Any, paths: Collection[Path]) -> None:
                     archive.add(path, filter=counted)
                 except OSError as error:
                     raise LabError(
-                        f"the engine does not see {path}, and it cannot be copied there ({error}); put it into the "
-                        "image, or into a directory that the engine's machine shares with this one"
+                        f"the services need a copy of {path}, and it cannot be copied ({error}); put it into the "
+                        "image, or mount it read-only from a directory that the engine's machine has"
                     ) from error

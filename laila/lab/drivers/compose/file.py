@@ -272,6 +272,16 @@ def adapt(
     return adapted
 
 
+def detach_resources(table: Table) -> None:
+    """Replace the volumes and networks that another project may use too with new ones."""
+    for name, volume in (table.get("volumes") or {}).items():
+        if volume and (volume.get("driver_opts") or {}).get("type") != "tmpfs":
+            table["volumes"][name] = {}
+    for name, network in (table.get("networks") or {}).items():
+        if network and network.get("external"):
+            table["networks"][name] = {}
+
+
 def _adapt_node(name: str, service: Table, nodes: Collection[str]) -> None:
     if (owner := network_owner(service)) in nodes:
         raise BadConfig(

@@ -125,7 +125,13 @@ class ComposeProject:
         if not (ports := compose_ports.fixed_ports(table)):
             return
         find = partial(compose_ports.conflict, self._engine.client, ports, self.name)
-        if conflict := self._engine.request("list its containers", find):
+        conflict = self._engine.request("list its containers", find)
+        if conflict and self._topology.for_command:
+            raise LabError(
+                f"{conflict}. The command reaches the lab's services at that port, so it must be free: if your own "
+                "stack is running, stop it with `docker compose stop`"
+            )
+        if conflict:
             raise LabError(
                 f"{conflict}. The lab cannot move that port, because {self._host_reference}: a node that dials the "
                 "host would work on the wrong system. Free the port, or use `attach` to test a running project; if no "
@@ -178,7 +184,9 @@ class ComposeProject:
         labels = {service: {NODE_LABEL: name} for service, name in names.items()}
         directory = compose_file.directory(compose_files(topology))
         self._host_reference = compose_ports.host_reference(table, directory, engine.client.endpoint.machine)
-        keep = bool(self._host_reference)
+        if topology.for_command:
+            compose_file.detach_resources(table)
+        keep = bool(self._host_reference) or topology.for_command
         adapted = compose_file.adapt(table, self.name, engine.labels(), labels, publish, keep_ports=keep)
         self._add_disks(adapted, names)
         self._add_clocks(adapted, names)
@@ -190,16 +198,23 @@ class ComposeProject:
         return adapted
 
     def _share_files(self, table: Table) -> None:
-        """Make bind-mounted files visible to an engine that may not see this process's file system."""
-        engine = self._engine
-        if engine.job is None and engine.client.endpoint.socket and not in_container():
+        """Make bind-mounted files visible to an engine that may not see this process's file system.
+
+        For a command, the services get copies of those that they may write to.
+        """
+        engine, protects = self._engine, self._topology.for_command
+        is_local = engine.job is None and engine.client.endpoint.socket and not in_container()
+        if is_local and not protects:
             return
         from laila.lab.drivers.compose.bind_mounts import BindSources  # it imports the SDK
 
         def relocate() -> None:
             job_mounts = None if engine.job is None else engine.job.mounts()
-            sources = BindSources(engine.client, job_mounts, engine.name("files"), engine.labels())
-            sources.relocate(table, compose_file.directory(compose_files(self._topology)))
+            if protects:
+                BindSources(engine.client, job_mounts, engine.name("copies"), engine.labels()).protect(table)
+            if not is_local:
+                sources = BindSources(engine.client, job_mounts, engine.name("files"), engine.labels())
+                sources.relocate(table, compose_file.directory(compose_files(self._topology)))
 
         engine.request("receive the files that the services mount", relocate)
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from pamqp import commands, frame
 
-from .base import REPLY, REQUEST, Call, Observer, Reader, UnreadableError, template
+from .base import REPLY, REQUEST, SUBMISSION, Call, Observer, Reader, UnreadableError, template
 
 _PREFACE = 8
 _HEADER = struct.Struct(">BHI")
@@ -92,7 +92,7 @@ class Amqp(Reader):
         if method.name.startswith(_SETUP):
             self._pass(REQUEST, length)
             return
-        call = Call(_name_of(method))
+        call = Call(_name_of(method), write=SUBMISSION if method.name == "Basic.Publish" else "")
         if method.name == "Basic.Publish" and channel.published is not None:
             channel.published += 1
             channel.unconfirmed[channel.published], call.failable = call, (REQUEST, REPLY)
@@ -137,6 +137,7 @@ class Amqp(Reader):
                 kind = commands.Basic.Nack if call.fails_at else type(method)
                 self._observer.forward(REPLY, frame.marshal(kind(tag), number), call)
         for call in calls.values():
+            call.refused = method.name == "Basic.Nack"
             self._end(call, "basic.nack" if call.fails_at else method.name.lower())
 
 

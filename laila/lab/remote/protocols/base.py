@@ -6,6 +6,7 @@ import abc
 import functools
 import re
 import zlib
+from collections.abc import Iterable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import ClassVar, Protocol
@@ -14,6 +15,11 @@ REQUEST, REPLY = "request", "reply"
 """The two directions of a connection: from the side that has dialed, and towards it."""
 CANCELLED = "cancelled"
 """The status of a call that its client has given up."""
+WRITES = "additive", "submission", "idempotent", "removal", "script", "expiring"
+ADDITIVE, SUBMISSION, IDEMPOTENT, REMOVAL, SCRIPT, EXPIRING = WRITES
+"""The kinds of write, by what a second one would do. An additive one certainly adds something again, like an INSERT.
+A submission may be recognized as a copy by its receiver, like a POST. A script may not write at all.
+"""
 MAX_MESSAGE = 16 << 20
 """The most bytes that a reader holds back while it waits for the end of a message."""
 _MAX_NAME = 100
@@ -39,6 +45,9 @@ class Call:
         status: The outcome, as the client sees it.
         pushed: Whether the server sends it without a request.
         empty: Whether the reply has no data, as when a queue is polled in vain.
+        write: One of WRITES, or empty for a read.
+        refused: Whether the reply is an error.
+        uncommitted: Whether a transaction is still open after the reply.
     """
 
     name: str
@@ -50,6 +59,9 @@ class Call:
     status: str = ""
     pushed: bool = False
     empty: bool = False
+    write: str = ""
+    refused: bool = False
+    uncommitted: bool = False
     done: bool = False
 
 
@@ -133,6 +145,13 @@ def route(method: bytes, target: bytes) -> str:
     """Name an HTTP request. Its query and its host are left out, because either may hold a credential."""
     path = re.sub(rb"^\w+://[^/]*|[?#;].*", b"", target)
     return f"{method.decode('latin-1')} {template(path.decode('latin-1'))}"
+
+
+def http_write(method: bytes, headers: Iterable[tuple[bytes, bytes]]) -> str:
+    """Return the kind of write of an HTTP request (RFC 9110, 9.2). The names of its headers are in lower case."""
+    if method in (b"POST", b"PATCH"):
+        return IDEMPOTENT if any(b"idempoten" in name for name, _ in headers) else SUBMISSION
+    return IDEMPOTENT if method in (b"PUT", b"DELETE") else ""
 
 
 def as_pattern(name: str) -> str:

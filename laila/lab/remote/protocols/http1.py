@@ -7,7 +7,7 @@ from http import HTTPStatus
 
 import h11
 
-from .base import REPLY, REQUEST, Call, Observer, Reader, UnreadableError, route
+from .base import REPLY, REQUEST, Call, Observer, Reader, UnreadableError, http_write, route
 
 _MAX_HEAD = 1 << 20
 _NO_DATA = (204, 304, 404)
@@ -77,6 +77,7 @@ class Http1(Reader):
         # An answer must neither overtake another one, nor wait for a body that the client holds back.
         waits = self._awaited or self._request.header(b"expect")
         call = Call(route(head.method, head.target), text, failable=(REPLY,) if waits else (REQUEST, REPLY))
+        call.write = http_write(head.method, head.headers)
         self._observer.began(call)
         if call.fails_at != REQUEST:
             response = _Message(h11.CLIENT)
@@ -98,6 +99,7 @@ class Http1(Reader):
                 self._fail(call, closes=response.closes or not (delimited or response.complete))
         else:
             call.status, call.empty = str(response.head.status_code), response.head.status_code in _NO_DATA
+            call.refused = response.head.status_code >= HTTPStatus.BAD_REQUEST
             self._pass(REPLY, length, call)
         if response.complete:
             self._end(self._awaited.popleft()[0])

@@ -6,13 +6,25 @@ direction are written anew, without a table. The flow-control credit of data tha
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Iterable
 from typing import NamedTuple
 
 import hpack
 
-from .base import CANCELLED, MAX_MESSAGE, REPLY, REQUEST, Call, Observer, Reader, UnreadableError, route
+from .base import (
+    CANCELLED,
+    MAX_MESSAGE,
+    REPLY,
+    REQUEST,
+    Call,
+    Observer,
+    Reader,
+    UnreadableError,
+    http_write,
+    route,
+)
 
 _PREFACE = 24
 _HEADER = struct.Struct(">BHBBI")
@@ -22,6 +34,8 @@ _NO_ERROR, _CANCEL = 0, 8
 _MAX_PAYLOAD = 16384
 _EMPTY_TABLE = b"\x20"
 _HEALTH_CHECKS = (b"/grpc.health.", b"/grpc.reflection.")
+_GRPC_READ = re.compile(r"/(Batch)?(Get|List|Search|Watch|Describe|Read|Query)\w*$")
+"""The conventional names of methods that change nothing."""
 _GRPC_STATUS = {b"0": "OK", b"1": "CANCELLED", b"4": "DEADLINE_EXCEEDED", b"14": "UNAVAILABLE"}
 _OPPOSITE = {REQUEST: REPLY, REPLY: REQUEST}
 Headers = list[tuple[bytes, bytes]]
@@ -120,6 +134,8 @@ class Http2(Reader):
         name = path[1:].decode("ascii") if is_grpc else route(fields[b":method"], path)
         text = b"\r\n".join(map(b": ".join, headers))
         call = self._calls[frame.stream] = Call(name, text, failable=(REQUEST, REPLY))
+        if not (is_grpc and _GRPC_READ.search(name)):
+            call.write = http_write(fields[b":method"], headers)
         self._grpc.update([frame.stream] * is_grpc)
         self._observer.began(call)
         if call.fails_at == REQUEST:
@@ -139,9 +155,9 @@ class Http2(Reader):
             )
             self._fail(frame.stream, call)
         elif call is not None and (code := fields.get(b"grpc-status")):
-            call.status = _GRPC_STATUS.get(code, f"status {code.decode()}")
+            call.status, call.refused = _GRPC_STATUS.get(code, f"status {code.decode()}"), code != b"0"
         elif call is not None and (code := fields.get(b":status")):
-            call.status = code.decode()
+            call.status, call.refused = code.decode(), code >= b"400"
         if call is not None and call.fails_at == REPLY and frame.kind == _HEADERS:
             self._leave_out(REPLY, frame)
         else:

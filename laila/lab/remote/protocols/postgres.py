@@ -13,7 +13,18 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from .base import REPLY, REQUEST, Call, Observer, Reader, UnreadableError, fingerprint, template
+from .base import (
+    ADDITIVE,
+    IDEMPOTENT,
+    REPLY,
+    REQUEST,
+    Call,
+    Observer,
+    Reader,
+    UnreadableError,
+    fingerprint,
+    template,
+)
 
 _LITERAL = re.compile(
     r"""(?sx) --[^\n]* | /\*.*?\*/ | \b[eE]'(?:[^'\\]|\\.|'')*' | '(?:[^']|'')*'
@@ -61,6 +72,13 @@ def statement_name(sql: str) -> str:
     found = _OBJECT.search(plain)
     subject = template((found[1] or found[2]).replace('"', "")) if found else ""
     return " ".join(filter(None, (verb, subject, fingerprint(plain))))
+
+
+def _write_of(names: list[str], text: bytes) -> str:
+    verbs = {name.partition(" ")[0] for name in names}
+    if "INSERT" in verbs and not re.search(rb"(?i)\bon\s+conflict\b", text):
+        return ADDITIVE
+    return IDEMPOTENT if verbs & {"INSERT", "UPDATE", "DELETE", "MERGE"} else ""
 
 
 def _messages(unread: bytearray) -> Iterator[tuple[bytes, bytes, int]]:
@@ -152,6 +170,7 @@ class Postgres(Reader):
         names = list(dict.fromkeys(name for name, _ in executed))
         names = [name for name in names if name not in _BEGINS] or names
         call = Call("; ".join(names[:3]), b" ".join([*(text for _, text in executed), data]))
+        call.write = _write_of(names, call.text)
         if names[0] in (*_COMMITS, *_ROLLBACKS) and self._transaction:
             others = f" in {fingerprint(str(sorted(self._transaction)))}" * (len(self._transaction) > 1)
             call.context = self._transaction[-1] + others
@@ -204,7 +223,9 @@ class Postgres(Reader):
             call.status = body[:-1].decode("ascii", "replace")
             call.empty = not cycle.has_data if cycle.rows else call.status.endswith(" 0")
         elif kind == b"E" and (code := re.search(rb"\0C(\w{5})\0", body)):
-            call.status = f"ERROR {code[1].decode()}"
+            call.status, call.refused = f"ERROR {code[1].decode()}", True
+        elif kind == b"Z":
+            call.uncommitted = body != b"I"
 
 
 READER = Postgres

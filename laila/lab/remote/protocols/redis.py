@@ -10,7 +10,22 @@ import hashlib
 import re
 from collections import deque
 
-from .base import REPLY, REQUEST, Call, Observer, Reader, UnreadableError, template
+from .base import (
+    ADDITIVE,
+    EXPIRING,
+    IDEMPOTENT,
+    REMOVAL,
+    REPLY,
+    REQUEST,
+    SCRIPT,
+    SUBMISSION,
+    WRITES,
+    Call,
+    Observer,
+    Reader,
+    UnreadableError,
+    template,
+)
 
 _SETUP = {
     "AUTH",
@@ -32,6 +47,15 @@ _READS = re.compile(
     r"[HM]?GET(ALL|RANGE|BIT)?|[HSZ]?SCAN|[HLX]LEN|[SZ]CARD|[LXZ](REV)?RANGE\w*|H?EXISTS|S\w*MEMBERS?|P?TTL|XREAD"
     r"|Z(SCORE|COUNT|RANK)|H(MGET|KEYS|VALS)|LINDEX|STRLEN|TYPE|KEYS|TIME|\w+_RO"
 )
+_WRITES = {
+    ADDITIVE: re.compile(r"[HZ]?(IN|DE)CR\w*|APPEND"),
+    SUBMISSION: re.compile(r"[LR]PUSH|XADD"),
+    IDEMPOTENT: re.compile(r"H?M?SET(NX)?|[SZ]ADD|HDEL|[SZL]REM"),
+    REMOVAL: re.compile(r"DEL|UNLINK"),
+    SCRIPT: re.compile(r"EVAL(SHA)?|FCALL"),
+    EXPIRING: re.compile(r"P?SETEX"),
+}
+"""Taking a message from a queue and acknowledging it are no writes: they are a part of its delivery."""
 _NOT_FAILABLE = {"WATCH", "UNWATCH", "DISCARD", "PUBLISH", *_WITHOUT_KEY} - {"XREAD", "XREADGROUP"}
 _READONLY = b"READONLY You can't write against a read only replica.\r\n"
 _LOADING = b"-LOADING Redis is loading the dataset in memory\r\n"
@@ -80,6 +104,13 @@ def command_name(words: list[bytes]) -> str:
     )
 
 
+def _write_of(words: list[bytes]) -> str:
+    verb = words[0].decode("ascii").upper()
+    if verb == "SET" and {word[:5].upper() for word in words[3:]} & {b"EX", b"PX", b"EXAT", b"PXAT"}:
+        return EXPIRING
+    return next((write for write, verbs in _WRITES.items() if verbs.fullmatch(verb)), "")
+
+
 class Redis(Reader):
     name = "Redis"
 
@@ -87,7 +118,8 @@ class Redis(Reader):
         super().__init__(observer)
         self._awaited: deque[Call | None] = deque()
         self._queued: list[str] | None = None
-        """The commands of the open transaction."""
+        self._queued_writes: set[str] = set()
+        """The commands of the open transaction, and their kinds of write."""
 
     def _read_request(self, unread: bytearray) -> bool:
         """The commands of a transaction that arrive together are one message, so that a fault hits all of them."""
@@ -120,12 +152,20 @@ class Redis(Reader):
         if queued is not None and verb == "EXEC":
             verbs = list(dict.fromkeys(name.partition(" ")[0] for name in queued))
             writes = not all(map(_READS.fullmatch, verbs))
-            return Call(" ".join(["MULTI", *queued[:1], *verbs[1:6]]), failable=(REQUEST,) * writes)
+            write = next((write for write in WRITES if write in self._queued_writes), "")
+            return Call(
+                " ".join(["MULTI", *queued[:1], *verbs[1:6]]), failable=(REQUEST,) * writes, write=write
+            )
+        if verb == "MULTI":
+            self._queued_writes.clear()
         if queued is not None and verb not in _SETUP:
             queued.append(command_name(words))
+            self._queued_writes.add(_write_of(words))
         if queued is not None or verb in _SETUP:
             return None
-        return Call(command_name(words), failable=(REQUEST,) * (verb not in _NOT_FAILABLE))
+        return Call(
+            command_name(words), failable=(REQUEST,) * (verb not in _NOT_FAILABLE), write=_write_of(words)
+        )
 
     def _read_reply(self, unread: bytearray) -> bool:
         if (parsed := _parse(unread, 0)) is None:
@@ -144,6 +184,7 @@ class Redis(Reader):
         else:
             call.empty = all(item in _NOTHING for item in items)
             error = items[0].partition(b" ")[0] if unread[:1] in b"-!" else b""
+            call.refused = bool(error)
             self._pass(REPLY, length, call)
             self._end(call, template(error.decode("latin-1")) or ("nothing" if call.empty else "ok"))
         return True

@@ -3,7 +3,8 @@
 
 const data = JSON.parse(document.getElementById("data").textContent),
   result = data.result,
-  failures = result.summary.details.campaign?.failures ?? [];
+  campaign = result.summary.details.campaign ?? {},
+  failures = campaign.failures ?? [];
 const $ = (id) => document.getElementById(id),
   MARK = {ok: "✔", failed: "✘", illegal: "✘", error: "!", skipped: "–", unknown: "?"};
 const formatSeconds = (t) =>

@@ -14,6 +14,15 @@
     card.open = index === 0 && !failure.accepted;
     $("failures").append(card);
   });
+  for (const suspicion of campaign.suspicions ?? []) {
+    const title = el("summary", {}, `Suspicion: ${suspicion.headline}`);
+    $("failures").append(el("details", {class: "card failure suspicion"}, title, ...explain(suspicion)));
+  }
+  if (campaign.not_masked?.length) {
+    const title = el("summary", {}, `Not masked: ${campaign.not_masked.length}`),
+      text = el("p", {}, "These faults reached the command as an error, and it passed again after them. That is no bug.");
+    $("failures").append(el("details", {class: "card failure"}, title, text, el("pre", {}, campaign.not_masked.join("\n"))));
+  }
 
   function explain(failure) {
     const {broken = [], healthy = [], faults = []} = failure.diagram,

@@ -1,0 +1,1 @@
+"""A user's own command, such as a test suite, as the workload of a campaign."""
