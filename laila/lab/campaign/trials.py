@@ -139,7 +139,8 @@ class CommandTrials(Trials):
 
     def _attempt(self, schedule: Schedule, plan: Plan) -> Attempt:
         outcome = Outcome()
-        result = self._execute(command_plan(self.lab, self._learning, plan, outcome), outcome)
+        steps = command_plan(self.lab, self._learning, plan.with_faults_of(self.lab.topology), outcome)
+        result = self._execute(steps, outcome)
         return Attempt(schedule, plan, result, self.lab.judgements, outcome.trace.calls, outcome)
 
 
