@@ -231,7 +231,7 @@ class Campaign:
             if attempt.violated:
                 self._blame_observation(attempt)
                 if outcomes.count(False) == (_MAX_RACES if any(outcomes) else 2):
-                    return self._give_up(passes_on_new_nodes=outcomes == [True, False] * _MAX_RACES)
+                    return self._give_up(has_first_passed=outcomes[0])
             elif attempt.error:
                 raise LabError(f"{attempt.error}{attempt.result.errors}")
             observed = [] if attempt.violated else [*observed, calls]
@@ -258,10 +258,10 @@ class Campaign:
                 "nodes that are started with for_campaign=True need no reset"
             )
 
-    def _give_up(self, *, passes_on_new_nodes: bool) -> str:
+    def _give_up(self, *, has_first_passed: bool) -> str:
         failure = next(iter(self.failures))
-        if passes_on_new_nodes:
-            failure.remarks.append("a first trial passes, so check that each keeps its data under self.key")
+        if has_first_passed:
+            failure.remarks.append("the first trial passed, so check that each keeps its data under self.key")
         return failure.headline
 
     # -- searching
@@ -343,9 +343,8 @@ class Campaign:
                     attempt = self._try(context, trials, (other.turn,), other)
             with self._lock:
                 if not (attempt.violated or attempt.error):
-                    self._agenda.add(
-                        [*candidates.with_late_read(one, attempt), *candidates.second_faults(one, attempt)]
-                    )
+                    self._agenda.add(candidates.with_late_read(one, attempt))
+                    self._agenda.add(candidates.second_faults(one, attempt))
                 elif attempt.missed:
                     self._agenda.add(candidates.after_miss(one))
                 if attempt.client_timeout and not attempt.violated and "ms" not in one.turn[0].options:

@@ -70,7 +70,7 @@ class ExitWatch:
 
     def require_running(self) -> None:
         """Raise Unrecovered if a node exited by itself and is still down, even if clients work without it."""
-        if exits := {text for node in self.driver.topology.names if (text := self.down(node))}:
+        if exits := {text for node in {one.node for one in self.exits} if (text := self.down(node))}:
             raise Unrecovered(f"{'; '.join(sorted(exits))}, and nothing restarts it")
 
     def since(self, moment: float) -> list[Exit]:

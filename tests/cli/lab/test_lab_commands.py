@@ -288,7 +288,7 @@ def test_doctor_asks_for_a_topology_where_laila_has_no_compose_files(
     monkeypatch.setattr("laila.selfcheck.topologies.COMPOSE_DIRECTORY", tmp_path / "none")
     monkeypatch.setattr("laila.lab.drivers.DRIVERS", {"compose": ""})
     (found,) = doctor._drivers(replicated())
-    assert (found.fine, found.remedy.endswith("laila lab doctor app.toml")) == (None, True)
+    assert (found.fine, found.remedy.endswith("laila lab doctor compose.yaml")) == (None, True)
 
 
 def test_doctor_of_a_topology_that_is_not_there() -> None:
