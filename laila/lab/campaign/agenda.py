@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import zlib
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
@@ -40,6 +40,8 @@ class Agenda:
         self._singles: deque[Candidate] = deque()
         self._suggested: deque[Candidate] = deque()
         self._taken = 0
+        self._taken_at = Counter[str]()
+        """How many of the suggested faults at each place have been taken."""
         self._tried: set[str] = set()
         self._passed: set[str] = set()
         self._discovered: list[Candidate] = []
@@ -62,8 +64,15 @@ class Agenda:
     def take(self) -> Candidate | None:
         self._taken += 1
         is_their_turn = self._taken > _FIRST_ROUND and not self._taken % (_SINGLES_PER_SECOND_FAULT + 1)
-        queue = self._suggested if is_their_turn and self._suggested else self._singles or self._suggested
-        return queue.popleft() if queue else None
+        if self._singles and not (is_their_turn and self._suggested):
+            return self._singles.popleft()
+        if not self._suggested:
+            return None
+        # The places take turns. Otherwise all copies would wait at once for a call that does not come again.
+        candidate = min(self._suggested, key=lambda candidate: self._taken_at[candidate.place])
+        self._suggested.remove(candidate)
+        self._taken_at[candidate.place] += 1
+        return candidate
 
     def finish(self, candidate: Candidate, *, passed: bool) -> None:
         """Note that a candidate was tried. Unless it has passed, the next campaign tries it again."""

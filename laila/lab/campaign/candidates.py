@@ -52,8 +52,8 @@ _SECOND_FAULT_MARGIN = 4
 """Seconds that a second fault waits longer than its call took to appear."""
 _LATE_READ_MARGIN = 0.5
 """Seconds by which a delayed read is meant to follow a repeated write."""
-_OTHER_CAUSES = 2
-"""With how many other first faults a second fault is tried if its call does not come again."""
+_MAX_VARIANTS = 3
+"""Behind how many first faults a second fault is tried if its call does not come again."""
 _MAX_CAUSES = 8
 """Behind how many lost messages a call with an id is dropped. Each of them may leave it something else to repair."""
 _BY_SIGTERM = " by SIGTERM"
@@ -118,6 +118,8 @@ class Candidates:
         }
         self._conditional: dict[InjectionPoint, int] = {}
         """The points whose calls come only after a fault, and how many of their causes have been planned for."""
+        self._repeatable: dict[str, tuple[FaultSpec, ...]] = {}
+        """For the place of a second fault, the first fault behind which its call has come again."""
         self._kinds = [kind for kind in (*SYSTEMATIC, *RANDOM_ONLY) if self._allows(kind)]
         by_kind = {kind: list(self._of_kind(kind)) for kind in self._kinds}
         self._all = [one for candidates in by_kind.values() for one in candidates]
@@ -169,19 +171,27 @@ class Candidates:
                     yield replace(drop, place=f"{point} behind {cause.fault}")
             self._conditional[point] = len(causes)
 
-    def with_other_causes(self, missed: Candidate) -> list[Candidate]:
-        """Return a second fault again, behind other first faults. Those that were waited for longest come first.
+    def variants(self, planned: Candidate) -> list[Candidate]:
+        """Return the ways to try a candidate until one hits. A second fault has several, behind different first faults.
 
-        A call that appears in a short trial may be the late effect of the trial before it, such as a sweep.
+        A call that appears in a short trial may be the late effect of the trial before it, such as a sweep. So the
+        planned first fault is followed by those that were waited for longest, unless one is known to cause the call.
         """
         others = [
             candidate
             for point in self._conditional
             for cause in sorted(self._causes[point], key=lambda cause: -cause.seconds)
             for candidate in self._after(point, cause)
-            if str(candidate) == str(missed) and candidate.turn[1:] != missed.turn[1:]
+            if str(candidate) == str(planned) and candidate.turn[1:] != planned.turn[1:]
         ]
-        return others[:_OTHER_CAUSES]
+        known = self._repeatable.get(planned.place)
+        variants = sorted([planned, *others], key=lambda variant: variant.turn[1:] != known)
+        return variants[:_MAX_VARIANTS]
+
+    def note_hit(self, variant: Candidate) -> None:
+        """Remember the first fault behind which a second one has hit."""
+        if variant.kind.endswith(SECOND_FAULT):
+            self._repeatable[variant.place] = variant.turn[1:]
 
     def _on_retry(self, spec: FaultSpec, place: str, attempt: Attempt) -> Candidate | None:
         point = next((one for one in self.points if str(one) == place), None)

@@ -332,25 +332,27 @@ class Campaign:
         return None
 
     def _try_systematic(
-        self, context: StepContext, trials: Trials, candidates: Candidates, one: Candidate
+        self, context: StepContext, trials: Trials, candidates: Candidates, planned: Candidate
     ) -> None:
         try:
-            attempt = self._try(context, trials, (one.turn,), one)
             with self._lock:
-                others = candidates.with_other_causes(one) if attempt.missed else []
-            for other in others:
-                if attempt.missed and not attempt.violated:
-                    attempt = self._try(context, trials, (other.turn,), other)
+                variants = candidates.variants(planned)
+            for variant in variants:
+                attempt = self._try(context, trials, (variant.turn,), variant)
+                if attempt.violated or not attempt.missed:
+                    break
             with self._lock:
+                if not attempt.missed:
+                    candidates.note_hit(variant)
                 if not (attempt.violated or attempt.error):
-                    self._agenda.add(candidates.with_late_read(one, attempt))
-                    self._agenda.add(candidates.second_faults(one, attempt))
+                    self._agenda.add(candidates.with_late_read(planned, attempt))
+                    self._agenda.add(candidates.second_faults(planned, attempt))
                 elif attempt.missed:
-                    self._agenda.add(candidates.after_miss(one))
-                if attempt.client_timeout and not attempt.violated and "ms" not in one.turn[0].options:
-                    self._agenda.add([one.just_in_time(attempt.client_timeout)])
+                    self._agenda.add(candidates.after_miss(planned))
+                if attempt.client_timeout and not attempt.violated and "ms" not in planned.turn[0].options:
+                    self._agenda.add([planned.just_in_time(attempt.client_timeout)])
                 is_decided = not attempt.error or bool(attempt.missed)
-                self._agenda.finish(one, passed=is_decided and not attempt.violated)
+                self._agenda.finish(planned, passed=is_decided and not attempt.violated)
         finally:
             with self._lock:
                 self._running -= 1

@@ -35,7 +35,7 @@ from laila.lab.faults.roles import NEW, POLL_INTERVAL, Roles, timeout_of
 from laila.lab.faults.schedule import ALL, HEALED, HOOK, FaultSpec
 
 _PROOF_ATTEMPTS = 3
-"""How many times the last proof of a fault is tried, if nodes exit or restart during it."""
+"""How many times a proof is tried, if nodes exit or restart during it."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -60,7 +60,7 @@ class ScheduledFault(FaultRecord):
         if self.entry is None or not self.proof or self.healing:
             return
         try:
-            measured = self._measure(self.entry)
+            measured = self.despite_restarts(partial(self._measure, self.entry))
         except LabError as error:
             if self.healing:  # another thread has just proven and healed it
                 return
@@ -71,18 +71,25 @@ class ScheduledFault(FaultRecord):
             parts = (self.follower.summary(), measured and f"at its end: {measured}")
             self.last_proof = "; ".join(filter(None, parts))
 
-    def _measure(self, entry: fault_journal.JournalEntry, attempts: int = _PROOF_ATTEMPTS) -> str:
+    def _measure(self, entry: fault_journal.JournalEntry) -> str:
+        self.watch.update()
+        if (error := self.follower.error) is not None:
+            raise LabError(f"it could not be applied again after a restart: {error}")
+        masked = fault_journal.affected(self.fault.driver.run, self.fault.masked_by, entry.id)
+        return self.fault.prove_again(masked)
+
+    def despite_restarts(self, prove: Callable[[], str]) -> str:
+        """Return a proof. It measures from the nodes, so it is tried again if one exits or restarts meanwhile."""
         driver, names = self.fault.driver, self.fault.context.names
-        starts = start_ids(driver, names)
-        try:
+        for _ in range(_PROOF_ATTEMPTS - 1):
+            starts = start_ids(driver, names)
+            try:
+                return prove()
+            except LabError:
+                if start_ids(driver, names) == starts:
+                    raise
             self.watch.update()
-            if (error := self.follower.error) is not None:
-                raise LabError(f"it could not be applied again after a restart: {error}")
-            return self.fault.prove_again(fault_journal.affected(driver.run, self.fault.masked_by, entry.id))
-        except LabError:
-            if attempts == 1 or start_ids(driver, names) == starts:
-                raise
-        return self._measure(entry, attempts - 1)
+        return prove()
 
 
 @contextmanager
@@ -263,7 +270,7 @@ class _Turn:
             end.record = self._inject_one(str(end.spec), spec, specs[place + 1 :])
         since = time.monotonic()
         for end, record in zip(ends, self.records[len(self.records) - len(ends) :], strict=True):
-            record.proof = record.fault.prove()
+            record.proof = record.despite_restarts(record.fault.prove)
             self.context.progress(f"{record.spec}: {record.proof}")
             end.since, timing = since, end.spec.timing
             if record.fault.momentary:
@@ -340,7 +347,8 @@ class _Turn:
                 raise errors[0]
             raise LabError(f"could not undo a fault: {errors[0]}") from errors[0]
         for record in () if self.active_faults else reversed(self.records):
-            record.proof_of_healing = record.proof_of_healing or record.fault.prove_healed()
+            if not record.proof_of_healing:
+                record.proof_of_healing = record.despite_restarts(record.fault.prove_healed)
 
     def undo(self, records: Sequence[ScheduledFault]) -> list[LailaError]:
         """Heal all these faults, even when some fail, and wait for the nodes that this starts. Returns the errors."""

@@ -40,6 +40,20 @@ def test_the_next_campaign_continues_and_a_complete_one_leaves_nothing(tmp_path:
     assert begun(tmp_path).left == KILLS
 
 
+def test_the_places_of_second_faults_take_turns(tmp_path: Path) -> None:
+    agenda = Agenda(tmp_path, "app")
+    agenda.add([Candidate(KILLS[0].turn, kind, place) for place in "ab" for kind in ("drop", "fail")])
+    first = agenda.take()
+    agenda.add([Candidate(KILLS[0].turn, "drop", "c")])
+    assert [str(candidate) for candidate in (first, *iter(agenda.take, None))] == [
+        "drop at a",
+        "drop at b",
+        "drop at c",
+        "fail at a",
+        "fail at b",
+    ]
+
+
 def test_shards_have_each_fault_once(tmp_path: Path) -> None:
     parts = [begun(tmp_path, (number, 3)).left for number in (1, 2, 3)]
     assert all(parts)
@@ -89,10 +103,17 @@ def test_a_second_fault_whose_call_stays_away_gets_another_first_fault() -> None
         candidates = Candidates(lab.driver, [], random.Random(1))  # noqa: S311
     by_chance = sweep_after("pause@node2", 0.5)[0]
     assert sweep_after("isolate@node2", 1.0) == sweep_after("kill@node1", 8.0) == []
-    others = candidates.with_other_causes(by_chance)
-    assert [(one.turn[1].kind, one.turn[0].timing.timeout) for one in others] == [
+    variants = candidates.variants(by_chance)
+    assert [(variant.turn[1].kind, variant.turn[0].timing.timeout) for variant in variants] == [
+        ("pause", 5),
         ("kill", 12),
         ("isolate", 5),
+    ]
+    candidates.note_hit(variants[2])
+    assert [variant.turn[1].kind for variant in candidates.variants(by_chance)] == [
+        "isolate",
+        "pause",
+        "kill",
     ]
 
 

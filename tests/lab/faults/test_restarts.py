@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from laila.errors import LabError
 from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import Links, Mounts, Packets, Restarts
 from laila.lab.drivers.docker import engine
@@ -225,6 +226,24 @@ class TestProcesses:
             restart(lab, "node1")
             assert lab.nodes["node1"].state == "paused"
         assert last_proof(lab).endswith("of a restart of node1; at its end: node1 is paused")
+
+    @pytest.mark.parametrize("proof", ["prove", "prove_healed"])
+    def test_a_proof_is_repeated_if_a_node_restarts_during_it(
+        self, lab: Lab, monkeypatch: pytest.MonkeyPatch, proof: str
+    ) -> None:
+        kind = fault_class(FaultSpec("latency"))
+        original, victims = getattr(kind, proof), ["node2"]
+
+        def interrupted(fault: object) -> str:
+            if not victims:
+                return original(fault)
+            restart(lab, victims.pop())
+            raise LabError("node2 has exited")
+
+        monkeypatch.setattr(kind, proof, interrupted)
+        with lab.fault("latency:ms=20@node1"):
+            pass
+        assert not victims
 
     def test_a_killed_node_that_the_test_starts_is_an_error(self, lab: Lab) -> None:
         error = "something started node1 before the fault was over"
