@@ -131,9 +131,8 @@ def test_the_readmes_test_passes_as_a_campaign(user: User) -> None:
     saved.add("drop-request@east/leader")
     (user.home / "lab-runs").chmod(0o777)
     saved.path.chmod(0o644)
-    result = user.run(
-        "pytest", "test_readme.py", "--lab-campaign=0.001", "--lab-allow-incomplete", "--lab-evidence=all"
-    )
+    options = "--lab-campaign=0.001", "--lab-allow-incomplete", "--lab-evidence=all"
+    result = user.run("pytest", "--assert=plain", "test_readme.py", *options)
     assert result.stderr.count(f"building the image laila-faults:{user.tag}") == 1
     (report,) = user.home.glob("lab-runs/*campaign*/result.json")
     kinds = {re.split("[:@]", fault["spec"])[0] for fault in json.loads(report.read_bytes())["faults"]}

@@ -18,7 +18,7 @@ from tests.support.waiting import wait_until
 _FLAGS = (
     "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run",
     "--disable-background-networking", "--disable-component-update", "--disable-sync",
-    "--window-size=1180,860", "--single-process", "--disable-extensions", "--disable-software-rasterizer",
+    "--window-size=1180,860", "--disable-extensions", "--disable-software-rasterizer",
     # These load pages of the browser's own interface, and start renderers that the tests do not need.
     "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,PreloadTopChromeWebUI,InitialWebUI,WebUIReloadButton,"
     "SpareRendererForSitePerProcess,RenderDocument,BackForwardCache",
