@@ -11,8 +11,7 @@ LailaError
 │   └── BadConfig                       the configuration is invalid
 ├── Corrupt                             stored or received bytes cannot be decoded
 ├── ArtifactError                       an artifact that must not be used, or cannot be written
-│   ├── NotAnArtifact                       the data is not a MAIF file
-│   ├── UnsupportedVersion                  a MAIF file of a version other than 2.1
+│   ├── NotAnArtifact                       the data is not a MAIF file of version 2.1
 │   ├── ArtifactCorrupt (also Corrupt)      damaged; says what is wrong and where
 │   ├── Unsigned                            intact, but not signed
 │   ├── UntrustedSigner                     a valid signature by a key that this reader does not trust
@@ -37,9 +36,8 @@ LailaError
 ├── LinkError (also ConnectionError)
 │   ├── Unreachable                     no answer at that address
 │   ├── PeerLost                        the link was lost; says whether the request may have run
-│   ├── ProtocolError                   the other side violated the protocol
+│   ├── ProtocolError                   the other side violated the protocol, or has another node's identity
 │   ├── VersionMismatch                 no protocol version in common
-│   ├── DuplicateNode                   another live node has the same identity
 │   └── SelfPeer                        a node was asked to peer with itself
 ├── ReplicaError                        an operation on replicas failed, or is not allowed
 │   ├── QuorumLost                          no majority answered; says why, and whether a write may have run
@@ -175,11 +173,7 @@ class ArtifactError(LailaError):
 
 
 class NotAnArtifact(ArtifactError):
-    """The data is not a MAIF file."""
-
-
-class UnsupportedVersion(ArtifactError):
-    """The MAIF file has a version other than 2.1."""
+    """The data is not a MAIF file, or has a version other than 2.1."""
 
 
 class ArtifactCorrupt(ArtifactError, Corrupt):
@@ -341,19 +335,13 @@ class PeerLost(LinkError):
 
 
 class ProtocolError(LinkError):
-    """The other side violated the protocol."""
+    """The other side violated the protocol, or has the identity of another live node."""
 
     retryable = False
 
 
 class VersionMismatch(LinkError):
     """The two nodes have no protocol version in common."""
-
-    retryable = False
-
-
-class DuplicateNode(LinkError):
-    """Another live node has the same identity."""
 
     retryable = False
 

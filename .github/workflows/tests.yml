@@ -76,7 +76,7 @@ jobs:
         run: |
           ./tools/setup --no-containers
           .venv/bin/uv pip install --python .venv/bin/python --constraint constraints.txt --group coverage
-          ./tools/test --only-tests --cov --cov-report=html
+          ./tools/test --only-tests -p pytest_cov --cov --cov-report=html
           .venv/bin/coverage report --format=markdown --skip-covered >>"$GITHUB_STEP_SUMMARY"
       - uses: actions/upload-artifact@v4
         with:

@@ -155,8 +155,7 @@ class Artifact(Versioned):
 
         Raises:
             OSError: The file cannot be opened or read.
-            NotAnArtifact: It is not a MAIF file.
-            UnsupportedVersion: It has a MAIF version other than 2.1.
+            NotAnArtifact: It is not a MAIF file of version 2.1.
             ArtifactCorrupt: It is damaged.
             Unsigned: `trust` was given and the file is not signed.
             UntrustedSigner: `trust` was given and does not contain the signer.

@@ -127,7 +127,7 @@ class Head(Versioned):
 def read_head(path: str | os.PathLike[str]) -> Head:
     """Read the head of the file at `path` without verifying it. This is fast however large the file is.
 
-    Raises OSError, NotAnArtifact, UnsupportedVersion or ArtifactCorrupt.
+    Raises OSError, NotAnArtifact or ArtifactCorrupt.
     """
     name = os.fspath(path)
     descriptor = os.open(name, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)

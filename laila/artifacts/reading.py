@@ -15,7 +15,7 @@ from laila.artifacts.canonical import MAX_ALL_METADATA, MerkleTree, load_object
 from laila.artifacts.contents import PendingBlock
 from laila.artifacts.input_buffer import InputBuffer
 from laila.artifacts.layout import BLOCK_HEADER, FILE_HEADER, FOOTER, INDEX_ENTRY, Block, FileHeader, Version
-from laila.errors import ArtifactCorrupt, ArtifactError, NotAnArtifact, UnsupportedVersion
+from laila.errors import ArtifactCorrupt, ArtifactError, NotAnArtifact
 
 MAX_SECURITY = 64 << 10
 MAX_PROVENANCE = 64 << 20
@@ -128,7 +128,7 @@ def public_key_of(security: dict[str, Any]) -> bytes | None:
 
 
 def read(source: InputBuffer) -> ParsedFile:
-    """Parse a file. Raises ArtifactError, or a subclass: NotAnArtifact, UnsupportedVersion, ArtifactCorrupt."""
+    """Parse a file. Raises ArtifactError, or a subclass: NotAnArtifact, ArtifactCorrupt."""
     raw = source.read(0, FILE_HEADER)
     header = check_header(raw, source.size, source.path)
     blocks = _blocks(source, header)
@@ -187,7 +187,7 @@ def _too_large(path: str, what: str, limit: int) -> NoReturn:
 def check_header(raw: bytes, size: int, path: str) -> FileHeader:
     """Parse the file header of a file of `size` bytes, and check that its sections fit into the file.
 
-    Raises NotAnArtifact, UnsupportedVersion, ArtifactCorrupt.
+    Raises NotAnArtifact, ArtifactCorrupt.
     """
     name = path or "the data"
     if not raw.startswith(layout.MAGIC):
@@ -196,7 +196,7 @@ def check_header(raw: bytes, size: int, path: str) -> FileHeader:
     if len(raw) < 8:
         _fail(path, "the file header", 0, f"is truncated after {size} bytes")
     if (version := struct.unpack(">HH", raw[4:8])) != (layout.MAJOR, layout.MINOR):
-        raise UnsupportedVersion(
+        raise NotAnArtifact(
             f"{name} is MAIF {version[0]}.{version[1]}, but laila reads only {layout.MAJOR}.{layout.MINOR}: "
             "convert it with the program that wrote it",
             path=path,

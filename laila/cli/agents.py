@@ -33,19 +33,12 @@ def _directory(arguments: argparse.Namespace) -> AgentDirectory:
 @command(
     "List the agents that are registered in a shared directory, and which of them are alive.\n" + _TRUST_HELP,
     "examples:\n  laila agents --store /mnt/shared/coordination\n"
-    "  laila agents --store /mnt/shared/coordination --active --capability resize --json",
+    "  laila agents --store /mnt/shared/coordination --json",
     *_COMMON,
-    option("--active", "list only agents that are alive"),
-    option("--capability NAME", "list only agents with this capability"),
 )
 def agents(arguments: argparse.Namespace) -> None:
-    found = _directory(arguments).agents()
-    if arguments.active:
-        found = [record for record in found if record["status"] == "active"]
-    if arguments.capability is not None:
-        found = [record for record in found if arguments.capability in record.get("capabilities", ())]
     head = ["AGENT", "STATUS", "SEEN", "NODE", "CAPABILITIES", "SIGNED BY", "REGISTERED"]
-    _list(arguments, "agent", found, head, _agent_row)
+    _list(arguments, "agent", _directory(arguments).agents(), head, _agent_row)
 
 
 def _agent_row(record: dict[str, Any]) -> list[str]:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from laila.common.closable import Closable
 from laila.common.display.formatting import size, span
-from laila.common.display.progress import TerminalLine, bar, on_terminal
+from laila.common.display.progress import TerminalLine, on_terminal
 from laila.errors import BadConfig, BadValue
 from laila.node.settings import ListenAddress
 
@@ -105,13 +105,11 @@ class ProgressBar(Closable):
         if not self._output or (now - self._drawn < REDRAW_INTERVAL and done != of):
             return
         self._drawn = now
-        self._output.write(self._line(done, of, moved, max(0.001, now - self._began)))
+        seconds = max(0.001, now - self._began)
+        self._output.draw(self._what, done / of if of else None, self._text(done, of, moved, seconds))
 
-    def _line(self, done: int, of: int | None, moved: int, seconds: float) -> str:
-        parts = [self._what]
-        if of:
-            parts.append(bar(done / of, 24))
-        parts.append(f"{done:,}" + (f" of {of:,} names" if of is not None else " names"))
+    def _text(self, done: int, of: int | None, moved: int, seconds: float) -> str:
+        parts = [f"{done:,}" + (f" of {of:,} names" if of is not None else " names")]
         if moved:
             parts.append(f"{size(moved)}, {size(moved / seconds)}/s")
         if of and 0 < done < of and seconds > 1:

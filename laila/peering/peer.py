@@ -20,7 +20,6 @@ from laila.common.mutex import new_mutex
 from laila.errors import (
     BadValue,
     Closed,
-    DuplicateNode,
     PeerLost,
     ProtocolError,
     SelfPeer,
@@ -479,7 +478,7 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
             old, stale = peer.link, None
             if old is not None and old.state is LinkState.OPEN and peer.instance not in ("", hello.instance):
                 if time.monotonic() - old.last_contact < silent_after:
-                    raise DuplicateNode(
+                    raise ProtocolError(
                         f"two nodes use the identity {hello.node_id} ({old.address} and {link.address}): "
                         "give each its own state directory"
                     )

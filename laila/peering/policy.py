@@ -596,7 +596,7 @@ def add_peer(
         AuthenticationFailed: The node has a different secret, or does not admit this node.
         VersionMismatch: The two nodes have no protocol version in common.
         SelfPeer: The address leads to this node.
-        DuplicateNode: Another live node has the same identity.
+        ProtocolError: Another live node has the same identity.
         DeadlineExceeded: The timeout expired.
     """
     return local().add_peer(uri, secret, timeout=timeout, failover=failover)

@@ -205,7 +205,7 @@ class Lab:
 
         Raises:
             BadConfig: The fault is invalid.
-            LabError: The fault is not supported here, had no effect (FaultHadNoEffect) or did not heal (NotHealed).
+            LabError: The fault is not supported here, had no effect (FaultHadNoEffect) or did not heal.
         """
         context = self.manual.context
         context.roles, context.hooks = self._by_name(self.roles), self._by_name(self.hooks)

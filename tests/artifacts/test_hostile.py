@@ -38,7 +38,6 @@ from laila.errors import (
     NotAnArtifact,
     StorageError,
     Unsigned,
-    UnsupportedVersion,
     UntrustedSigner,
     WeakSecret,
 )
@@ -123,7 +122,7 @@ def test_a_pipe_does_not_hang_the_reader(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("version", [(1, 0), (2, 0), (2, 2), (3, 0), (0, 0), (65535, 65535)])
 def test_another_version_is_named(raw: bytes, version: tuple[int, int]) -> None:
-    with pytest.raises(UnsupportedVersion, match=f"{version[0]}.{version[1]}"):
+    with pytest.raises(NotAnArtifact, match=f"{version[0]}.{version[1]}"):
         Artifact.from_bytes(b"MAIF" + struct.pack(">HH", *version) + raw[8:])
 
 

@@ -281,7 +281,7 @@ def test_short_commands_import_nothing_heavy(command: str, tmp_path: Path) -> No
 
 def test_lab_without_its_extra_names_the_extra() -> None:
     """`laila lab` on a plain installation says what to install."""
-    code = "import sys\nsys.modules['rich'] = None\nsys.modules['laila.cli.lab'] = None\n"
+    code = "import sys\nsys.modules['laila.cli.lab'] = None\n"
     code += "from laila.cli.main import main\nsys.exit(main(['lab', 'check', 'replicated']))"
     done = subprocess.run(
         [sys.executable, "-c", code], env=environment(), capture_output=True, check=False, timeout=60

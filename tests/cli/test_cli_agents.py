@@ -104,10 +104,6 @@ def test_agents_for_machines(shop: Shop) -> None:
     found = json.loads(shop.run("agents", "--json"))
     assert (found["store"], found["count"]) == (str(shop.path), 3)
     assert found["agents"][0]["capabilities"] == ["crop", "resize"]
-    shop.second.heartbeat()
-    active = json.loads(shop.run("agents", "--json", "--active", "--capability", "crop"))
-    assert [one["agent_id"] for one in active["agents"]] == ["worker-1"]
-    assert shop.run("agents", "--capability", "fly") == "no agents\n"
 
 
 def test_results_for_people(shop: Shop) -> None:

@@ -192,15 +192,16 @@ def test_replicas_on_nodes(tmp_path: Path) -> None:
         assert (done.returncode, b"secret_file" in done.stderr) == (2, True)
 
 
-def test_the_bar_is_for_terminals(tmp_path: Path) -> None:
+def test_the_bar_is_for_terminals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """On one it is drawn, and wiped at the end; elsewhere there is not a byte."""
+    monkeypatch.setenv("TERM", "xterm")
     master, slave = os.openpty()
     with os.fdopen(slave, "w") as terminal, redirect_stderr(terminal), ProgressBar("repairing") as bar:
         bar.update(5, 10, 1 << 20)
         drawn = os.read(master, 4096).decode()
         bar.update(10, 10)
-    assert "repairing  [############            ]  50%  5 of 10 names  1.0 MiB" in drawn
-    while not drawn.endswith("\r\x1b[K"):  # a terminal gives what it has
+    assert re.search("repairing .*━.* 50%  5 of 10 names  1.0 MiB", drawn)
+    while not drawn.endswith("\x1b[2K"):  # a terminal gives what it has
         drawn += os.read(master, 4096).decode()
     os.close(master)
     with (tmp_path / "file").open("w") as file, redirect_stderr(file), ProgressBar("repairing") as bar:

@@ -17,7 +17,7 @@ from laila.lab.drivers.base import Driver, unsupported_reason
 from laila.lab.drivers.capabilities import Disks
 from laila.lab.drivers.linux import disks
 from laila.lab.faults import fault_journal
-from laila.lab.faults.base import FaultContext, NotHealed
+from laila.lab.faults.base import FaultContext
 from laila.lab.faults.probes import written
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.process_id import ProcessId
@@ -57,7 +57,7 @@ def broken(driver: Driver, text: str) -> Iterator[str]:
         try:
             yield fault.prove()
             context.proof_timeout = 0.1
-            with pytest.raises(NotHealed):
+            with pytest.raises(LabError):
                 fault.prove_healed()
         finally:
             context.proof_timeout = 60.0

@@ -16,7 +16,7 @@ import pytest
 from laila.errors import BadConfig, LabError
 from laila.lab.campaign.candidates import Candidates
 from laila.lab.faults import fault_journal, healing
-from laila.lab.faults.base import FaultHadNoEffect, NotHealed
+from laila.lab.faults.base import FaultHadNoEffect
 from laila.lab.faults.pods.workload_changes import Rollout, Scale
 from laila.lab.faults.schedule import schedule
 from laila.lab.run import fault_selection
@@ -219,7 +219,7 @@ def test_what_a_killed_controller_leaves_is_undone(attached: LabController) -> N
     try:
         assert machine in cordoned()
         assert "data-db-2" in objects("pvc")
-        with made(attached.driver, "drain") as (fault,), pytest.raises(NotHealed):
+        with made(attached.driver, "drain") as (fault,), pytest.raises(LabError):
             fault.prove_healed()
     finally:
         assert healing.heal_all(attached.driver) == []

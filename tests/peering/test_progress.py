@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import os
+import re
 import select
 import sys
 import threading
@@ -28,7 +29,7 @@ from tests.peering.support import node
 from tests.peering.test_slow_links import QUIET, hand_moved
 from tests.support.waiting import wait_until
 
-CLEARED = "\r\x1b[K"
+CLEARED = "\r\x1b[1A\x1b[2K"
 
 
 def test_a_remember_counts_the_bytes_that_have_come() -> None:
@@ -103,7 +104,8 @@ def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(progress, name, value)
     monkeypatch.setattr(progress, "display", progress._Display())
     monkeypatch.setenv("TERM", "xterm")
-    monkeypatch.delenv("LAILA_PROGRESS", raising=False)
+    for name in ("LAILA_PROGRESS", "NO_COLOR"):
+        monkeypatch.delenv(name, raising=False)
 
 
 @contextmanager
@@ -115,7 +117,7 @@ def terminal() -> Iterator[Callable[[], str]]:
     def screen() -> str:
         while select.select([master], [], [], 0)[0]:
             written.extend(os.read(master, 65536))
-        return written.decode()
+        return re.sub(r"\x1b\[[\d;]*m", "", written.decode(errors="replace"))
 
     with os.fdopen(master), os.fdopen(slave, "w") as stream, redirect_stderr(stream):
         yield screen
@@ -146,9 +148,9 @@ async def in_tasks(futures: list[Any]) -> None:
 @pytest.mark.parametrize(
     ("wait", "line"),
     [
-        (lambda calls: calls[0].data, "remember  [######      ]  50%  1.0 MiB of 2.0 MiB"),
-        (lambda calls: FutureGroup(calls).wait(60), "calls  [######      ]  50%  2.0 MiB of 4.0 MiB"),
-        (lambda calls: anyio.run(in_tasks, calls), "remember  [######      ]  50%  2.0 MiB of 4.0 MiB"),
+        (lambda calls: calls[0].data, "remember  ━━━━━━╺━━━━━   50%  1.0 MiB of 2.0 MiB"),
+        (lambda calls: FutureGroup(calls).wait(60), "calls  ━━━━━━╺━━━━━   50%  2.0 MiB of 4.0 MiB"),
+        (lambda calls: anyio.run(in_tasks, calls), "remember  ━━━━━━╺━━━━━   50%  2.0 MiB of 4.0 MiB"),
         (lambda calls: anyio.run(in_tasks, calls, backend="trio"), "50%  2.0 MiB of 4.0 MiB"),
     ],
     ids=["data", "group", "asyncio", "trio"],
@@ -159,7 +161,7 @@ def test_a_long_wait_draws_one_line_and_clears_it(wait: Callable[[list[Future]],
         with ending_when(lambda: line in screen(), *calls):
             wait(calls)
         wait_until(lambda: screen().endswith(CLEARED))
-        assert "\n" not in screen()
+        assert screen().count("\n") == 1, "the one at the end, which is taken back"
 
 
 @pytest.mark.usefixtures("short_delays")

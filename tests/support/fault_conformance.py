@@ -30,11 +30,12 @@ from typing import ClassVar
 
 import pytest
 
+from laila.errors import LabError
 from laila.lab import drivers, faults, run_registry
 from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Pausing, Restarts
 from laila.lab.faults import fault_journal, healing
-from laila.lab.faults.base import Fault, FaultHadNoEffect, NotHealed
+from laila.lab.faults.base import Fault, FaultHadNoEffect
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology
@@ -166,7 +167,7 @@ class FaultConformance:
             proof = fault.prove()
             assert any(letter.isdigit() for letter in proof), f"no number in the proof: {proof}"
             if fault.kind not in self.momentary:
-                with short_timeout(fault), pytest.raises(NotHealed):
+                with short_timeout(fault), pytest.raises(LabError):
                     fault.prove_healed()
             healing = time.monotonic()
             fault_journal.heal(fault, entry)

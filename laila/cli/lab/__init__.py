@@ -178,7 +178,6 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
         option("--time SECONDS", "minimum duration of the trial; the faults repeat until it has passed"),
         *_TRIAL,
         option("--keep", "keep the nodes running afterwards; remove them with `laila lab down`"),
-        option("--fail-fast", "skip the remaining steps after the first failure"),
         trailing_command,
     ],
     "campaign": [

@@ -42,7 +42,7 @@ from laila.selfcheck.topologies import shared_volume
 
 REPEATED = (
     "volume", "context", "confirm_namespace", "nodes", "image", "faults", "duration", "settle", "time",
-    "workloads", "clients", "fail_fast", "shrink", "allow_incomplete", "shard", "copies",
+    "workloads", "clients", "shrink", "allow_incomplete", "shard", "copies",
 )  # fmt: skip
 """The options that the command to reproduce a check must repeat, besides topology, driver and seed."""
 
@@ -61,7 +61,6 @@ def check(options: argparse.Namespace) -> int:
         options.out,
         options.keep,
         choice,
-        options.fail_fast,
         command=_command(options, "check", choice.name, seed),
     )
     outcome = Outcome()

@@ -38,7 +38,6 @@ MODULES: Mapping[str, tuple[str, str]] = {
     "docker": ("the docker and compose drivers", "lab"),
     "paramiko": ("the ssh driver", "lab"),
     "kubernetes": ("the kubernetes driver", "kubernetes"),
-    "rich": ("live progress", "lab"),
     "pytest": ("the pytest plugin laila.testing", "test"),
 }
 """The purpose of each package, and the extra that installs it."""

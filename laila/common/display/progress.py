@@ -21,6 +21,7 @@ DELAY = 1.0
 """Seconds of a wait before its progress is shown."""
 EVERY = 0.2
 """Seconds between two updates."""
+_BAR_WIDTH = 12
 
 
 class Transfer(NamedTuple):
@@ -62,27 +63,50 @@ VISIBLE = on_terminal() or in_notebook()
 """Whether anyone could see the progress. If not, waits do not report it."""
 
 
-def bar(share: float, width: int) -> str:
-    """Format a fraction from 0 to 1: `[###   ]  50%`."""
-    share = min(1.0, share)
-    return f"[{'#' * round(share * width):{width}}] {share:4.0%}"
-
-
 class TerminalLine:
-    """One line of standard error that is rewritten in place. A background job writes nothing."""
+    """A progress bar on one line of standard error, which rich redraws in place. A background job writes nothing."""
 
-    def write(self, line: str) -> None:
-        with contextlib.suppress(OSError):  # it is not the controlling terminal of this process
-            if os.tcgetpgrp(sys.stderr.fileno()) != os.getpgrp():
-                return  # the line belongs to the shell's prompt or to another program
-        room = os.get_terminal_size(sys.stderr.fileno()).columns or 80  # 0: the width is unknown
-        print("\r" + line[: max(1, room - 1)] + "\x1b[K", end="", file=sys.stderr, flush=True)
+    def __init__(self) -> None:
+        from rich.console import Console
+        from rich.live import Live
 
-    def draw(self, label: str, share: float, text: str) -> None:
-        self.write(f"{label}  {bar(share, 12)}  {text}")
+        # The streams belong to the program, and only the thread that waits may draw.
+        self._live = Live(
+            console=Console(file=sys.stderr, force_jupyter=False),
+            auto_refresh=False,
+            transient=True,
+            redirect_stdout=False,
+            redirect_stderr=False,
+        )
+
+    def draw(self, label: str, share: float | None, text: str) -> None:
+        """Draw a bar that is filled to a fraction from 0 to 1. With None there is no bar."""
+        from rich.progress_bar import ProgressBar
+        from rich.table import Table
+        from rich.text import Text
+
+        if _in_background():
+            return
+        bar = () if share is None else (ProgressBar(1.0, share, _BAR_WIDTH), f"{share:4.0%}")
+        row = Table.grid(padding=(0, 2))
+        row.add_row(Text(label, no_wrap=True), *bar, Text(text, no_wrap=True))
+        self._live.update(row)
+        if not self._live.is_started:
+            self._live.start()
+            self._live.console.show_cursor()  # otherwise a program that is killed would leave it hidden
+        self._live.refresh()
 
     def clear(self) -> None:
-        self.write("")
+        self._live.console.quiet = _in_background()
+        self._live.stop()
+
+
+def _in_background() -> bool:
+    """Whether the terminal's line belongs to the shell's prompt or to another program."""
+    try:
+        return os.tcgetpgrp(sys.stderr.fileno()) != os.getpgrp()
+    except OSError:  # it is not the controlling terminal of this process
+        return False
 
 
 class _NotebookLine:
@@ -95,7 +119,7 @@ class _NotebookLine:
         from laila.common.display.html_view import progress_line
 
         forms = {
-            "text/plain": f"{label}  {bar(share, 12)}  {text}",
+            "text/plain": f"{label}  {share:4.0%}  {text}",
             "text/html": progress_line(label, share, text),
         }
         if self._handle is None:

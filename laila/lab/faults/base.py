@@ -34,10 +34,6 @@ class FaultHadNoEffect(LabError):
     """The fault was injected but had no measurable effect, so the nodes' behavior during it proves nothing."""
 
 
-class NotHealed(LabError):
-    """The fault was healed, but its effect persists."""
-
-
 class NotServed(LabError):
     """A client makes no progress, although no fault is active."""
 
@@ -336,7 +332,7 @@ class Fault(abc.ABC):
 
     @abc.abstractmethod
     def prove_healed(self) -> str:
-        """Measure that the effect is gone and return the evidence. Raises NotHealed."""
+        """Measure that the effect is gone and return the evidence. Raises LabError."""
 
     @classmethod
     @abc.abstractmethod
@@ -371,7 +367,7 @@ class Fault(abc.ABC):
         raise error(f"{self.spec}: waited {timeout:g} s for {what}")
 
     def wait_until_running(self, name: str) -> None:
-        self.wait_for(lambda: self.driver.state(name) is NodeState.RUNNING, NotHealed, f"{name} to run")
+        self.wait_for(lambda: self.driver.state(name) is NodeState.RUNNING, LabError, f"{name} to run")
 
 
 def named(context: FaultContext, spec: FaultSpec, *, with_test: bool = False) -> tuple[tuple[str, ...], ...]:

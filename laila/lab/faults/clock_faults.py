@@ -18,7 +18,6 @@ from laila.lab.drivers.linux import clock_shift
 from laila.lab.faults.base import (
     FaultHadNoEffect,
     NodeFault,
-    NotHealed,
     Option,
 )
 from laila.lab.faults.probes import process_tree, shell
@@ -137,7 +136,7 @@ class ClockSkew(NodeFault, kind="clock"):
         if before is not None:
             off, _, error = now.gained(before)
         if abs(off) > error + _MAX_DRIFT:
-            raise NotHealed(f"{self.spec}: the clock of {name} is still {off:+.3f} s off")
+            raise LabError(f"{self.spec}: the clock of {name} is still {off:+.3f} s off")
         return f"the wall clock of {name} is {off:+.3f} s off"
 
     @classmethod

@@ -18,10 +18,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from laila.common.concurrency import wait_until
-from laila.errors import BadConfig
+from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Pausing
-from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option, missing_shell
+from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, Option, missing_shell
 from laila.lab.faults.probes import run_script
 from laila.lab.faults.schedule import FaultSpec
 
@@ -301,7 +301,7 @@ class Damage(NodeFault):
         states = self._states(name) if self._edits[name] else []
         bad = [edit.path for edit, state in states if state == _DAMAGED]
         if bad := bad if states else _run_script(self.driver, name, _LIST_DAMAGED, f"{KEPT}/"):
-            raise NotHealed(f"{self.spec}: {', '.join(sorted(set(bad)))} of {name}: still damaged")
+            raise LabError(f"{self.spec}: {', '.join(sorted(set(bad)))} of {name}: still damaged")
         message = [
             f"{edit.path} of {name} "
             + (f"is {edit.good[:8]} again" if state == _INTACT else f"was {state} by the system")

@@ -22,7 +22,7 @@ from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import NO_RESOURCE_LIMITS, Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, DiskThrottling, Mounts, StateDisks
 from laila.lab.drivers.linux import disks, volume_mounts
-from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option, undo_by_agents
+from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, Option, undo_by_agents
 from laila.lab.faults.probes import free_kib, fsync_seconds, reason, run_script, shell, written
 from laila.lab.faults.schedule import FaultSpec
 
@@ -65,11 +65,9 @@ class _Directory:
         return written(self.fault.driver, name, self.path(name), _PROBE_KIB)
 
     def prove_writable(self, name: str) -> str:
-        """Wait until a write succeeds. Raises NotHealed."""
+        """Wait until a write succeeds. Raises LabError."""
         path = self.path(name)
-        self.fault.wait_for(
-            lambda: not self.write(name), NotHealed, f"a write to {path} on {name} to succeed"
-        )
+        self.fault.wait_for(lambda: not self.write(name), LabError, f"a write to {path} on {name} to succeed")
         return f"{name} wrote {_PROBE_KIB} KiB to {path}"
 
 
@@ -366,7 +364,7 @@ class SlowFsync(NodeFault, kind="slow-fsync"):
 
     def _prove_node_healed(self, name: str) -> str:
         what = f"an fsync of {self._amount} KiB on {name} to take less than {_QUICK:g} s"
-        now = self.wait_for(lambda: (now := self._snapshot(name)) < _QUICK and now, NotHealed, what)
+        now = self.wait_for(lambda: (now := self._snapshot(name)) < _QUICK and now, LabError, what)
         return f"on {name}, writing and syncing {self._amount} KiB takes {now:.2f} s"
 
     @classmethod

@@ -27,7 +27,6 @@ from laila.lab.faults.base import (
     FaultContext,
     FaultHadNoEffect,
     NodeFault,
-    NotHealed,
     Option,
     missing_shell,
 )
@@ -140,7 +139,7 @@ class OutOfMemory(NodeFault, kind="oom"):
         self.wait_until_running(name)
         now, was = self.driver.require(ResourceLimits).usage(name), self._baseline.get(name)
         if was is not None and 0 < now.memory_limit <= was.memory + self.mib * _MIB:
-            raise NotHealed(f"{self.spec}: {name} is still limited to {now.memory_limit / _MIB:.0f} MiB")
+            raise LabError(f"{self.spec}: {name} is still limited to {now.memory_limit / _MIB:.0f} MiB")
         most = f"{now.memory_limit / _MIB:.0f} MiB" if now.memory_limit else "all memory"
         return f"{name} runs as {incarnation(self.driver, name)} and may use {most}"
 
@@ -214,7 +213,7 @@ class NoProcesses(NodeFault, kind="pids"):
         def starts() -> bool:
             return self.driver.state(name) is NodeState.RUNNING and not self._fork(name)
 
-        self.wait_for(starts, NotHealed, f"{name} to start a process")
+        self.wait_for(starts, LabError, f"{name} to start a process")
         now = self.driver.require(ResourceLimits).usage(name)
         return f"{name} has {now.pids} processes (limit: {now.pids_limit or 'none'}) and can start more"
 
@@ -318,7 +317,7 @@ class NoFiles(NodeFault, kind="nofile"):
         now = open_files(self.driver, name)
         for one in now:
             if one.soft < was.get(one.id, 0) or one.free < min(_FREE_AFTER, one.hard):
-                raise NotHealed(
+                raise LabError(
                     f"{self.spec}: process {one.pid} of {name} is still limited to {one.soft} files"
                 )
         return f"{self._processes.prove_running(name)}, has {len(now[0].numbers)} files open (limit: {now[0].soft})"

@@ -23,7 +23,6 @@ from laila.lab.faults.base import (
     Fault,
     FaultContext,
     FaultHadNoEffect,
-    NotHealed,
     Option,
     undo_by_agents,
 )
@@ -207,7 +206,7 @@ class NetworkFault(Fault):
 
     def prove_healed(self) -> str:
         """Check that every route that worked before the fault works again. If those are unknown, check all routes."""
-        return f"{shown(self.selection.affected)}: {self._connect(self.selection.affected, NotHealed)}"
+        return f"{shown(self.selection.affected)}: {self._connect(self.selection.affected, LabError)}"
 
     # -- for proofs
 
@@ -406,7 +405,7 @@ class OneWay(NetworkFault, kind="one-way"):
 
     def prove_healed(self) -> str:
         arrived = self._delivery_rate(
-            self._sample(self.selection.affected, _MAX_MEASURED), _ALL_ARRIVE, NotHealed
+            self._sample(self.selection.affected, _MAX_MEASURED), _ALL_ARRIVE, LabError
         )
         return f"{super().prove_healed()}, messages arrive: {arrived}"
 
@@ -435,7 +434,7 @@ class Reset(NetworkFault, kind="reset"):
 
     def prove_healed(self) -> str:
         try:
-            return f"{super().prove_healed()}, {self._ping_all(ANSWERED, NotHealed)}"
+            return f"{super().prove_healed()}, {self._ping_all(ANSWERED, LabError)}"
         finally:
             self.control.end()
 
@@ -496,7 +495,7 @@ class _MeasuredFault(NetworkFault):
     def prove_healed(self) -> str:
         return (
             f"{self.what}: "
-            f"{self._measure_routes(self._sample(self.selection.affected, _MAX_MEASURED), False, NotHealed)}"
+            f"{self._measure_routes(self._sample(self.selection.affected, _MAX_MEASURED), False, LabError)}"
         )
 
 

@@ -22,7 +22,7 @@ from laila.common.system.durable_files import sync_directory
 from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Driver, NodeState, require_state
 from laila.lab.drivers.capabilities import DataDirectory, Disks, Pausing
-from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed
+from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault
 from laila.lab.faults.probes import fsync_seconds
 from laila.lab.faults.process_faults import NodeProcesses, restart_exited
 from laila.lab.faults.schedule import FaultSpec
@@ -139,13 +139,13 @@ class PowerLoss(NodeFault, kind="power-loss"):
         self.wait_until_running(name)
         for disk, one in self._disks.items():
             if one.node == name and not self.driver.require(Disks).devices.holds(disk, self._host_path(one)):
-                raise NotHealed(f"{self.spec}: {one.path} of {name} is not on its disk")
+                raise LabError(f"{self.spec}: {one.path} of {name} is not on its disk")
         if not self.driver.require(Disks).devices.device(name):
             return f"{name} runs"
         try:
             seconds = fsync_seconds(self.driver, name, self.driver.files.state_path(name), _SIZE >> 10)
         except LabError as error:
-            raise NotHealed(f"{self.spec}: {error}") from error
+            raise LabError(f"{self.spec}: {error}") from error
         return f"{name} runs on its disk, {_SIZE >> 10} KiB written and fsynced in {seconds * 1000:.0f} ms"
 
     @classmethod

@@ -21,7 +21,6 @@ from laila.lab.faults.base import (
     FaultContext,
     FaultHadNoEffect,
     NodeFault,
-    NotHealed,
     Option,
     start_exited,
 )
@@ -94,7 +93,7 @@ class NodeProcesses:
         return f"{port} answered in {port.before * 1000:.0f} ms before, {now}"
 
     def prove_running(self, name: str) -> str:
-        """Check that the node runs and answers. Raises NotHealed."""
+        """Check that the node runs and answers. Raises LabError."""
         self._fault.wait_until_running(name)
         return self._prove_answering(name, incarnation(self._driver, name))
 
@@ -103,7 +102,7 @@ class NodeProcesses:
         if name not in self.ports and not self._driver.topology.node(name).probe:
             return text
         what = f"the port of {name} to answer"
-        port = self._fault.wait_for(lambda: PeerProbe.of(self._driver, name), NotHealed, what)
+        port = self._fault.wait_for(lambda: PeerProbe.of(self._driver, name), LabError, what)
         return f"{text}, {port} answers in {port.before * 1000:.0f} ms"
 
     def prove_replaced(self, name: str) -> str:
@@ -112,7 +111,7 @@ class NodeProcesses:
         process, was = incarnation(self._driver, name), self.previous.get(name, "")
         text = self._prove_answering(name, process)
         if was and process == was:
-            raise NotHealed(f"{self._fault.spec}: {name} still runs as {was}, as before")
+            raise LabError(f"{self._fault.spec}: {name} still runs as {was}, as before")
         return f"{text} (before: {was})" if was else text
 
 

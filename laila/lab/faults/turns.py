@@ -104,8 +104,8 @@ def run_turn(
 
     `on_inject` is called for each fault as soon as its nodes are known, even if it could not be injected. `duration` is
     the length in seconds of faults without `for`. `before_heal` is called with faults before they are healed, and may
-    wait. All faults are healed, even after an error. Raises FaultHadNoEffect, NotHealed, Unrecovered when an event does
-    not occur, and LabError when a hook fails or something could not be undone.
+    wait. All faults are healed, even after an error. Raises FaultHadNoEffect, Unrecovered when an event does not
+    occur, and LabError when a hook fails or something could not be undone.
     """
     watch = RestartWatch(context.driver, context.names)
     turn = _Turn(context, on_inject, duration, before_heal, Roles(context), watch)

@@ -37,10 +37,6 @@ _LOGGED = re.compile(
 """An event in a log: `INFO  jepsen.util - 3 :ok :cas [1 2]`; process, type, function, then value and error."""
 
 
-class BadEvent(edn.EdnError):
-    """An event does not fit the history or the model."""
-
-
 @dataclass(slots=True)
 class JepsenHistory:
     """The operations of the clients, and the index and function of each event of the nemesis, which injects faults."""
@@ -69,7 +65,7 @@ def read(text: str, functions: Mapping[str, str]) -> JepsenHistory:
         try:
             history.ops.append(_operation(pair, functions, keys))
         except ValueError as error:
-            raise BadEvent(str(error), pair.position) from None
+            raise edn.EdnError(str(error), pair.position) from None
     return history
 
 
@@ -86,7 +82,7 @@ def _logged(text: str) -> Iterator[Event]:
         try:
             value = None if process == ":nemesis" else _logged_value(kind, rest)
         except edn.EdnError as error:
-            raise BadEvent(str(error), match.end()) from None
+            raise edn.EdnError(str(error), match.end()) from None
         yield match.end(), {"process": process.lstrip(":"), "type": kind, "f": function, "value": value}
 
 
@@ -119,10 +115,12 @@ def _pairs(events: Iterable[Event], fields: frozenset[str], history: JepsenHisto
     index = -1
     for position, event in events:
         if not isinstance(event, dict) or "type" not in event or "process" not in event:
-            raise BadEvent(f"an event must be a map with :type and :process, not {short(event)}", position)
+            raise edn.EdnError(
+                f"an event must be a map with :type and :process, not {short(event)}", position
+            )
         given = event.get("index")
         if type(given) is int and 0 <= given <= index:
-            raise BadEvent(f":index {given} follows {index}; sort the events by their :index", position)
+            raise edn.EdnError(f":index {given} follows {index}; sort the events by their :index", position)
         index = given if type(given) is int and index < given < 2**53 else index + 1
         # Elle's histories may leave out the function
         process, kind, function = str(event["process"]), str(event["type"]), str(event.get("f", "txn"))
@@ -130,18 +128,18 @@ def _pairs(events: Iterable[Event], fields: frozenset[str], history: JepsenHisto
         if process == "nemesis":
             history.nemesis.append((index, function))
         elif not fields.issuperset(event):
-            raise BadEvent(_unknown_field(min(event.keys() - fields)), position)
+            raise edn.EdnError(_unknown_field(min(event.keys() - fields)), position)
         elif kind == "invoke":
             if process in running:
-                raise BadEvent(
+                raise edn.EdnError(
                     f"process {shortened(process)} invokes before its last operation is complete", position
                 )
             running[process] = _Pair(position, process, function, value, index)
             yield running[process]
         elif kind not in _OUTCOMES:
-            raise BadEvent(f":type must be :invoke, :ok, :fail or :info, not {short(kind)}", position)
+            raise edn.EdnError(f":type must be :invoke, :ok, :fail or :info, not {short(kind)}", position)
         elif (pair := running.pop(process, None)) is None or (kind == "ok" and function != pair.function):
-            raise BadEvent(
+            raise edn.EdnError(
                 f"process {shortened(process)} completes an operation that it did not invoke", position
             )
         else:

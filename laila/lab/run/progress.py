@@ -129,11 +129,6 @@ class Live(ProgressDisplay):
 
 
 def for_stream(stream: IO[str], title: str) -> ProgressDisplay:
-    """Return a live display if the stream is a terminal outside CI and rich is installed, otherwise a line display."""
+    """Return a live display if the stream is a terminal outside CI, otherwise a line display."""
     terminal.write(title, stream)
-    if stream.isatty() and not os.environ.get("CI"):
-        try:
-            return Live(stream)
-        except ImportError:
-            pass  # rich is not installed: use lines
-    return LineProgress(stream)
+    return Live(stream) if stream.isatty() and not os.environ.get("CI") else LineProgress(stream)

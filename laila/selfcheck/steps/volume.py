@@ -40,7 +40,7 @@ _NAME = "damaged"
 _FILE = f"{STORE}/{_NAME}.maif"
 _BACKUPS = "lab-check/aside"
 """The directory for good, old and forged files during the check, outside the store."""
-_CORRUPT = ("ArtifactCorrupt", "NotAnArtifact", "UnsupportedVersion")
+_CORRUPT = ("ArtifactCorrupt", "NotAnArtifact")
 
 
 def _files(session: LailaSession, node: str, number: int = WRITER, volume: str = "") -> ProgramClient:

@@ -16,14 +16,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from laila.common.system.durable_files import reported, sync_directory
-from laila.errors import ArtifactCorrupt, ArtifactError, LockLost, NotAnArtifact, Unsigned, UnsupportedVersion
+from laila.errors import ArtifactCorrupt, ArtifactError, LockLost, NotAnArtifact, Unsigned
 from laila.stores.agents.records import ACTIVE, CLAIM, RESULT, Claim, Result
 from laila.stores.agents.registry import AgentRegistry
 from laila.stores.agents.results import ResultFile, Results
 from laila.stores.agents.signed_files import AgentFiles
 from laila.stores.shared.store_directory import SUFFIX, names_in
 
-_DAMAGE = (ArtifactCorrupt, NotAnArtifact, Unsigned, UnsupportedVersion)
+_DAMAGE = (ArtifactCorrupt, NotAnArtifact, Unsigned)
 """A damaged record counts as a release. An untrusted one is an error: two such agents would keep ousting each other."""
 
 

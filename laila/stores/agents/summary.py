@@ -101,7 +101,7 @@ class AgentSummary:
     def read(self, *, untrusted_ok: bool = False) -> Contents:
         """Return the current contents, which are empty if there is no summary. Listings pass `untrusted_ok`.
 
-        Raises UntrustedSigner, Unsigned, ArtifactCorrupt, NotAnArtifact, UnsupportedVersion, StorageError.
+        Raises UntrustedSigner, Unsigned, ArtifactCorrupt, NotAnArtifact, StorageError.
         """
         signed = self._files.read(self._files.summary, max_size=MAX_SUMMARY, untrusted_ok=untrusted_ok)
         if signed is None:

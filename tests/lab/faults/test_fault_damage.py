@@ -13,12 +13,12 @@ from typing import ClassVar
 
 import pytest
 
-from laila.errors import BadConfig
+from laila.errors import BadConfig, LabError
 from laila.lab import faults
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.capabilities import Pausing
 from laila.lab.faults import damage, fault_journal, healing
-from laila.lab.faults.base import Fault, FaultHadNoEffect, NotHealed
+from laila.lab.faults.base import Fault, FaultHadNoEffect
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology
 from laila.testing import Lab
@@ -113,7 +113,7 @@ class DamageFaults(FaultConformance):
         writer.join()
         assert driver.files.read("node1", ONE) == b"older"
         assert "rolled back by" in fault.prove()
-        with pytest.raises(NotHealed, match=ONE):
+        with pytest.raises(LabError, match=ONE):
             fault.prove_healed()
         fault_journal.heal(fault, entry)
         assert driver.files.read("node1", ONE) == b"the newer one"

@@ -15,7 +15,7 @@ from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Disks, Pausing
 from laila.lab.drivers.linux import disks
 from laila.lab.faults import fault_journal
-from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, NotHealed
+from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology, VolumeSpec
@@ -85,7 +85,7 @@ def goes(context: FaultContext, text: str) -> tuple[str, str]:
     one = fault(context, text)
     entry = fault_journal.inject(one)
     proof = one.prove()
-    with short_timeout(one), pytest.raises(NotHealed):
+    with short_timeout(one), pytest.raises(LabError):
         one.prove_healed()
     fault_journal.heal(one, entry)
     return proof, one.prove_healed()

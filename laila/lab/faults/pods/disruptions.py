@@ -7,9 +7,10 @@ from dataclasses import asdict
 from typing import Any
 
 from laila.common.concurrency import wait_until
+from laila.errors import LabError
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.capabilities import Pod, Pods, VolumeClaim
-from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NotHealed
+from laila.lab.faults.base import FaultContext, FaultHadNoEffect
 from laila.lab.faults.pods.base import PodFault, wait_for_cluster
 from laila.lab.faults.schedule import FaultSpec
 
@@ -91,7 +92,7 @@ class Drain(PodFault, kind="drain"):
     def prove_healed(self) -> str:
         cordoned = self._pods.cordoned()
         if left := [machine for machine in cordoned if machine in (self._machines or cordoned)]:
-            raise NotHealed(f"{self.spec}: {', '.join(left)} is still cordoned")
+            raise LabError(f"{self.spec}: {', '.join(left)} is still cordoned")
         return f"uncordoned; {super().prove_healed()}"
 
     @classmethod

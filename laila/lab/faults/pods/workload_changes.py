@@ -6,10 +6,10 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from laila.errors import BadConfig
+from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.capabilities import Pod, Pods, WorkloadStatus
-from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NotHealed, Option
+from laila.lab.faults.base import FaultContext, FaultHadNoEffect, Option
 from laila.lab.faults.pods.base import PodFault, not_ready, wait_for_cluster
 from laila.lab.faults.schedule import FaultSpec
 
@@ -188,7 +188,7 @@ class Scale(WorkloadChange, kind="scale"):
         texts = []
         for workload, before in self.facts.get("replicas", {}).items():
             if (replicas := self._pods.status(workload).replicas) != before:
-                raise NotHealed(f"{self.spec}: {workload} has {replicas} replicas, not {before}")
+                raise LabError(f"{self.spec}: {workload} has {replicas} replicas, not {before}")
             texts.append(f"{workload} has {before} replicas again")
         return "; ".join((*texts, super().prove_healed()))
 

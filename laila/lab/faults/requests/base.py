@@ -19,7 +19,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import ALIVE, Driver, require_state, unsupported_reason
 from laila.lab.drivers.capabilities import Links, Relays
 from laila.lab.drivers.interception import Interception
-from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, NotHealed, Option, named
+from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, Option, named
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.remote.interference import LONGEST_WAIT, Action
 
@@ -197,7 +197,7 @@ class RequestFault(Fault):
 
     def prove_healed(self) -> str:
         if self._call("status"):
-            raise NotHealed(f"{self.spec}: the proxy of {self.server} still has its rule")
+            raise LabError(f"{self.spec}: the proxy of {self.server} still has its rule")
         return "the proxy has removed its rule, and holds nothing back"
 
 
