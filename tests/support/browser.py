@@ -15,20 +15,22 @@ from tests.support.ports import free_port
 from tests.support.running_nodes import environment
 from tests.support.waiting import wait_until
 
+_PROGRAM = "chromium-headless-shell"
 _FLAGS = (
-    "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run",
-    "--disable-background-networking", "--disable-component-update", "--disable-sync",
-    "--window-size=1180,860", "--disable-extensions", "--disable-software-rasterizer",
-    # These load pages of the browser's own interface, and start renderers that the tests do not need.
-    "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,PreloadTopChromeWebUI,InitialWebUI,WebUIReloadButton,"
-    "SpareRendererForSitePerProcess,RenderDocument,BackForwardCache",
+    "--no-sandbox", "--disable-gpu", "--disable-quic", "--disable-background-networking", "--window-size=1180,860",
+    # These start renderers that the tests do not need.
+    "--disable-features=SpareRendererForSitePerProcess,RenderDocument,BackForwardCache",
 )  # fmt: skip
 
 
 def missing() -> str | None:
     """Why there is no browser here, or None."""
-    absent = [name for name in ("chromium", "chromedriver") if shutil.which(name) is None]
-    return f"{' and '.join(absent)} not found; install Debian's chromium-driver" if absent else None
+    absent = [name for name in (_PROGRAM, "chromedriver") if shutil.which(name) is None]
+    return (
+        f"{' and '.join(absent)} not found; install Debian's chromium-driver and {_PROGRAM}"
+        if absent
+        else None
+    )
 
 
 class Browser:
@@ -45,7 +47,10 @@ class Browser:
         )
         self._session = ""
         wait_until(self._is_up, "chromedriver")
-        options = {"args": [*_FLAGS, f"--user-data-dir={folder / 'profile'}"]}
+        options = {
+            "binary": shutil.which(_PROGRAM),
+            "args": [*_FLAGS, f"--user-data-dir={folder / 'profile'}"],
+        }
         wanted = {"capabilities": {"alwaysMatch": {"goog:chromeOptions": options}}}
         self._session = f"/session/{self._ask('POST', '/session', wanted)['sessionId']}"
 

@@ -1,14 +1,15 @@
 """Reaches the proxy in front of a node: the link proxy of the process driver, or the relay in a container's agent.
 
 A container's relay stays until the lab closes, because ending it would break the connections that run through it. When
-its node restarts, a new one begins with the node, so that no connection bypasses it.
+its node restarts, a new one begins just after the node. It would have to reset the connections that came in between,
+which is a fault that nobody has declared. So to the other nodes, the node's address stays silent until then.
 """
 
 from __future__ import annotations
 
 import json
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from ipaddress import ip_address
@@ -52,14 +53,41 @@ class Interception:
         self.unreported = 0
         """The connections that were reset before a trial. The next request fault reports them."""
         self._lock = threading.Lock()
+        self._starting = 0
+        """How many nodes are being started."""
+        self._is_postponing = False
         driver.start_hooks.append(self._around_start)
 
     @contextmanager
     def _around_start(self) -> Iterator[None]:
-        yield
-        if self._wanted and not unsupported_reason(self._driver, Relays):
-            with suppress(LabError):  # the node has exited at once; whoever needs the relay begins it again
-                self.begin(self._wanted.copy())
+        self._count_start(+1)
+        try:
+            yield
+            if self._wanted and not unsupported_reason(self._driver, Relays):
+                with suppress(
+                    LabError
+                ):  # the node has exited at once; whoever needs the relay begins it again
+                    self.begin(self._wanted.copy())
+        finally:
+            self._count_start(-1)
+
+    def _count_start(self, change: int) -> None:
+        """Postpone connections to addresses that were free when a start began, until its relay has begun."""
+
+        def postpone(node: str) -> None:
+            with suppress(LabError):  # its agent has ended with it
+                self.call(node, "postpone", subnets=subnets)
+
+        with self._lock:
+            self._starting += change
+            if not self._agents or (change > 0 and self._starting > 1):
+                return
+            subnets: Mapping[str, Sequence[str]] = {}
+            with suppress(LabError):  # the start reports an engine that fails
+                subnets = self._driver.require(Relays).subnets() if self._starting else {}
+            if subnets or self._is_postponing:
+                self._is_postponing = bool(subnets)
+                in_parallel(postpone, [node for node, agent in self._agents.items() if not agent.stale])
 
     @property
     def in_use(self) -> bool:

@@ -23,8 +23,9 @@ from typing import Any
 from .exchanges import Exchanges, RequestRules
 from .relay import Connection, Direction
 
-CHAINS = REDIRECT, REDIRECT_LOOPBACK, SOURCE_NAT, REJECT = "relayin", "relaylo", "relayout", "relayold"
+CHAINS = "relayin", "relaylo", "relayout", "relayold", "relaynew"
 """The names of the interceptor's chains, by which any agent can remove them."""
+REDIRECT, REDIRECT_LOOPBACK, SOURCE_NAT, REJECT, POSTPONE = CHAINS
 _LOOPBACK = "127.0.0.1"
 _FIRST_MARK = 0x4C410000
 _SO_ORIGINAL_DST = 80
@@ -69,7 +70,10 @@ class Interceptor:
         threading.Thread(target=self._loop.run_forever, name="relay", daemon=True).start()
 
     def execute(self, command: str, **arguments: Any) -> dict[str, Any]:
-        """Run `intercept` or a command of `RequestRules` in the relay's thread, and return its result."""
+        """Run `postpone`, `intercept` or a command of `RequestRules`, and return its result."""
+        if command == "postpone":  # here, because the relay's thread would stand still meanwhile
+            self._postpone(arguments["subnets"])
+            return {}
 
         async def call() -> dict[str, Any]:
             if command == "intercept":
@@ -77,6 +81,12 @@ class Interceptor:
             return self._rules.execute(command, **arguments)
 
         return asyncio.run_coroutine_threadsafe(call(), self._loop).result()
+
+    def _postpone(self, subnets: Mapping[str, Sequence[str]]) -> None:
+        """Let the node's new connections wait, unless they go to an address that `subnets` lists as in use."""
+        rules = [f"-d {address} -j RETURN" for in_use in subnets.values() for address in in_use]
+        rules += [f"-d {subnet} -p tcp --syn -j DROP" for subnet in subnets]
+        self._install(POSTPONE, "filter", ["OUTPUT"], rules)
 
     def _intercept(
         self,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -36,6 +37,23 @@ link.recv(1)
 print("second connection:", os.strerror(socket.socket().connect_ex(("server", 8000))), flush=True)
 time.sleep(3600)
 """
+HOLD = """
+import socket
+listener, links = socket.create_server(("", 8000)), []
+while True:
+    links.append(listener.accept()[0])
+"""
+REDIAL = """
+import socket, time
+while True:
+    try:
+        with socket.create_connection(("hold", 8000), 0.1) as link:
+            link.settimeout(None)
+            print("connected", flush=True)
+            link.recv(1)
+    except OSError:
+        time.sleep(0.02)
+"""
 
 
 @pytest.fixture(scope="module")
@@ -45,6 +63,8 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     services = {
         "server": {"image": IMAGE, "command": ["python3", "-ISc", SERVER]},
         "client": {"image": IMAGE, "command": ["python3", "-ISc", CLIENT], "depends_on": ["server"]},
+        "hold": {"image": IMAGE, "command": ["python3", "-ISc", HOLD]},
+        "redial": {"image": IMAGE, "command": ["python3", "-ISc", REDIAL], "depends_on": ["hold"]},
     }
     (directory / "compose.yaml").write_text(json.dumps({"services": services}))
     (directory / "app.toml").write_text('compose = "compose.yaml"\n')
@@ -62,6 +82,26 @@ def test_the_relay_resets_nothing_accepts_nothing_and_answers_no_keepalive(lab: 
     assert (lab.controller.interception.begin(lab.nodes), log_of(lab, "server")) == (0, "")
     with lab.fault("partition@client/server"):
         assert "TimeoutError" in wait_until(lambda: log_of(lab, "server"))
+
+
+@pytest.mark.parametrize("fault", ["kill", "new-address"])
+def test_a_restart_resets_no_connection_to_the_new_process(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    interception, resets = lab.controller.interception, []
+    begin = interception.begin
+
+    def begin_late(nodes: list[str]) -> None:
+        wait_until(lambda: ":1F40 " in lab.nodes["hold"].exec("cat", "/proc/net/tcp").stdout.decode())
+        time.sleep(0.5)  # the client dials several times
+        resets.append(begin(nodes))
+
+    connections = wait_until(lambda: log_of(lab, "redial").count("connected"))
+    monkeypatch.setattr(interception, "begin", begin_late)
+    with lab.fault(f"{fault}@hold"):
+        pass
+    wait_until(lambda: log_of(lab, "redial").count("connected") > connections)
+    assert resets == [0]
 
 
 def test_a_node_comes_back_at_another_address(lab: Lab) -> None:

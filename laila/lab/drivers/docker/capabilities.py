@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cached_property, partial
-from ipaddress import IPv4Network
+from ipaddress import IPv4Network, ip_network
 from pathlib import Path
 from typing import Any
 
@@ -186,6 +186,24 @@ class ContainerRelays(Relays):
 
     def why_unusable(self) -> str:
         return unsupported_reason(self._nodes.driver, Packets)
+
+    def subnets(self) -> Mapping[str, Sequence[str]]:
+        engine = self._nodes.engine
+        known = filter(None, map(self._nodes.recent, self._nodes.driver.topology.names))
+        names = {name for container in known for name in container.attrs["NetworkSettings"]["Networks"] or ()}
+        subnets = {}
+        for name in names:
+            network = engine.request(f"inspect {name}", partial(engine.client.api.inspect_network, name))
+            if network["Driver"] != "bridge" or not network.get("Containers"):
+                continue  # the engine may not know all of its hosts
+            for pool in network["IPAM"]["Config"] or ():
+                subnet = ip_network(pool["Subnet"])
+                endpoints = [
+                    endpoint[f"IPv{subnet.version}Address"] for endpoint in network["Containers"].values()
+                ]
+                in_use = [address.partition("/")[0] for address in endpoints if address]
+                subnets[str(subnet)] = [pool.get("Gateway") or str(subnet[1]), *in_use]
+        return subnets
 
 
 class ContainerAddressChanges(AddressChanges):
