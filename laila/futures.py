@@ -322,7 +322,7 @@ class FutureGroup(Sequence[Future], Waitable):
     @property
     def progress(self) -> Transfer | None:
         """The sum of the transfers that have begun; None if there is none. Does not wait."""
-        transfers = [one for future in self._futures if (one := future.progress)]
+        transfers = [transfer for future in self._futures if (transfer := future.progress)]
         return Transfer(*map(sum, zip(*transfers, strict=True))) if transfers else None
 
     @property

@@ -29,8 +29,8 @@ _ENCRYPTED = re.compile(_METADATA % b"([0-9a-f]{16})")
 
 def key_id_of(block: PendingBlock) -> bytes | None:
     """The id of the key that encrypted this block, 16 hex digits; None for a block that is not encrypted."""
-    found = _ENCRYPTED.fullmatch(block.metadata) if block.kind == b"BINA" else None
-    return None if found is None else found[1]
+    match = _ENCRYPTED.fullmatch(block.metadata) if block.kind == b"BINA" else None
+    return None if match is None else match[1]
 
 
 def check_bool(name: str, value: object) -> bool:

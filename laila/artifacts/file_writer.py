@@ -277,7 +277,7 @@ class FileWriter:
         jobs = [partial(self._hash, block) for block in self.blocks]
         large = [] if output is None else list(filter(_is_large, self.blocks))
         if output is not None:
-            jobs += [partial(output.write_at, one.data_at, [one.data, one.metadata]) for one in large]
+            jobs += [partial(output.write_at, block.data_at, [block.data, block.metadata]) for block in large]
         with self._trimming():
             run_jobs(jobs, cost=cost)
         self._chain()

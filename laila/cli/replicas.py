@@ -221,7 +221,8 @@ def history(arguments: argparse.Namespace) -> None:
     with _open_store(arguments) as store, _artifacts(store) as artifacts:
         versions = artifacts.history(arguments.name)
     rows = [
-        {"version": one.sequence, "at": one.at, "root": one.root, "parent": one.parent} for one in versions
+        {"version": version.sequence, "at": version.at, "root": version.root, "parent": version.parent}
+        for version in versions
     ]
     print_result(arguments, {"name": arguments.name, "versions": rows}, lambda _: version_lines(rows))
 
@@ -265,7 +266,7 @@ def _change(args: list[str]) -> Callable[[Admin], Membership]:
         case ["set", _, *_]:
             return partial(
                 Admin.set_members,
-                locations=[_location(one, "members") for one in args[1:]],
+                locations=[_location(arg, "members") for arg in args[1:]],
                 progress=_progress,
             )
         case ["add", where]:

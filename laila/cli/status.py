@@ -109,7 +109,7 @@ def _status_lines(node: dict[str, Any]) -> Iterator[str]:
     ]
     yield "\n" + table(["POOL", "KIND", "ENTRIES", "SIZE", "STATE"], rows) + "\n"
     if members := [
-        _member_row(one["store"], member) for one in node["replicas"] for member in one["members"]
+        _member_row(replica["store"], member) for replica in node["replicas"] for member in replica["members"]
     ]:
         yield table(["REPLICA", "MEMBER", "ROLE", "STATE", "LAG"], members) + "\n"
     yield from _link_lines(node)

@@ -80,8 +80,8 @@ def _is_uuid(text: str) -> bool:
 
 def split_reference(reference: str) -> tuple[str, str]:
     """Split a reference into its name and its version selector, such as "@evolution=2" ("" if it has none)."""
-    found = "@" in reference and re.search(_SELECTOR, reference)
-    return (reference[: found.start()], found[0]) if found else (reference, "")
+    match = "@" in reference and re.search(_SELECTOR, reference)
+    return (reference[: match.start()], match[0]) if match else (reference, "")
 
 
 def pin_key(key: str) -> str | None:
@@ -129,8 +129,8 @@ def is_random_id(text: str) -> bool:
 
 def resolve_ids(references: Sequence[str], *, nicknames: bool) -> Sequence[str]:
     """Return the references and the ids they may resolve to. Calls that share any of these run in order."""
-    names = [split_reference(one)[0] for one in references if "@" in one]
+    names = [split_reference(reference)[0] for reference in references if "@" in reference]
     if nicknames and len(references) <= MAX_NICKNAMES:
-        others = (split_reference(one)[0] for one in references if not _is_uuid(one))
+        others = (split_reference(reference)[0] for reference in references if not _is_uuid(reference))
         names += map(resolve_global_id, others)
     return [*references, *set(names).difference(references)] if names else references

@@ -74,8 +74,8 @@ def _problem(name: str) -> str:
         return f"it has {size} bytes; the limit is {MAX_BYTES}"
     if name[0] in ".-" or name[-1] == "." or name != name.strip():
         return "it begins with '.' or '-', or begins or ends with white space or '.'"
-    if found := _REFUSED.search(name):
-        return f"it contains {found.group()!r}; use letters, digits, '.', '_' and '-'"
+    if match := _REFUSED.search(name):
+        return f"it contains {match.group()!r}; use letters, digits, '.', '_' and '-'"
     if unicodedata.normalize("NFC", name) != name:
         return "its letters are decomposed; give it in Unicode's NFC form"
     return ""

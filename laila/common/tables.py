@@ -52,9 +52,9 @@ def _value(wanted: Any, value: Any, where: str, others: bool, defaults: bool) ->
     if origin is UnionType:  # `X | None`
         return None if value is None else _value(inner[0], value, where, others, defaults)
     if origin is tuple and isinstance(value, list | tuple):
-        return tuple(_value(inner[0], one, where, others, defaults) for one in value)
+        return tuple(_value(inner[0], element, where, others, defaults) for element in value)
     if origin is Mapping and isinstance(value, Mapping) and _is_one_type(inner[1]):
-        return {key: _value(inner[1], one, where, others, defaults) for key, one in value.items()}
+        return {key: _value(inner[1], element, where, others, defaults) for key, element in value.items()}
     if isinstance(wanted, type) and dataclasses.is_dataclass(wanted):
         return build(wanted, value, where, others=others, defaults=defaults)
     fits = isinstance(value, int | float if wanted is float else origin or wanted)
@@ -76,8 +76,8 @@ def parse_toml(text: str, source: str) -> dict[str, Any]:
     except tomllib.TOMLDecodeError as error:
         reason = str(error).lower().removesuffix(" (at end of document)")
         message = f"{source}: not valid TOML at its end: {reason}; correct the last lines"
-        if found := re.search(r"^(.*) \(at line (\d+), column (\d+)\)$", reason):
+        if match := re.search(r"^(.*) \(at line (\d+), column (\d+)\)$", reason):
             message = (
-                f"{source}:{found[2]}: not valid TOML at column {found[3]}: {found[1]}; correct that line"
+                f"{source}:{match[2]}: not valid TOML at column {match[3]}: {match[1]}; correct that line"
             )
         raise BadConfig(message) from error

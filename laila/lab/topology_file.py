@@ -81,16 +81,16 @@ def _resolve_paths(table: Table, directory: Path) -> dict[str, Any]:
     files = fields.get("compose", "")
     if isinstance(files, str):
         files = (
-            [str(one) for one in compose_file.with_override(directory.absolute() / files)] if files else []
+            [str(path) for path in compose_file.with_override(directory.absolute() / files)] if files else []
         )
     files = _strings(files, "`compose` must be a string or a list of strings")
-    fields["compose"] = [str((directory / one).resolve()) for one in files]
+    fields["compose"] = [str((directory / file).resolve()) for file in files]
     fields["profiles"] = _strings(fields.get("profiles", ()), "`profiles` must be a list of strings")
     if "workloads" in fields:
         workloads = _strings(fields["workloads"], "`workloads` must be a list of strings")
-        if wrong := [one for one in workloads if not user_code.is_reference(one)]:
+        if wrong := [workload for workload in workloads if not user_code.is_reference(workload)]:
             raise BadConfig(f"write each of `workloads` as FILE.py:CLASS, not {wrong[0]!r}")
-        fields["workloads"] = [str(directory.absolute() / one) for one in workloads]
+        fields["workloads"] = [str(directory.absolute() / workload) for workload in workloads]
     if isinstance(client := fields.get("client"), dict):
         fields["client"] = {**client, "directory": str((directory / client.get("directory", "")).resolve())}
     if isinstance(tls := fields.get("tls"), dict) and all(isinstance(one, dict) for one in tls.values()):
@@ -135,7 +135,7 @@ def _resolve_kubernetes(table: Table, source: str) -> KubernetesSpec:
 
 
 def _strings(value: object, requirement: str) -> list[str]:
-    if not isinstance(value, list | tuple) or not all(isinstance(one, str) for one in value):
+    if not isinstance(value, list | tuple) or not all(isinstance(element, str) for element in value):
         raise BadConfig(f"{requirement}, not {value!r}")
     return list(value)
 

@@ -61,11 +61,11 @@ class EtcdAddress:
     def of(cls, url: str) -> EtcdAddress:
         """Parse an address. Raises BadConfig, whose message contains no password."""
         # Debian 12's urlsplit refuses a list of hosts with an IPv6 address in it, so it gets the address without hosts.
-        found = _PARTS.fullmatch(url)
-        if found is None:
+        match = _PARTS.fullmatch(url)
+        if match is None:
             raise BadConfig(f"this is not an etcd URL; write it as {EXAMPLE}")
-        parts = urlsplit(f"{found['scheme']}://{found['rest']}")
-        login, _, hosts = found["authority"].rpartition("@")
+        parts = urlsplit(f"{match['scheme']}://{match['rest']}")
+        login, _, hosts = match["authority"].rpartition("@")
         user, _, password = login.partition(":")
         files = dict(parse_qsl(parts.query, keep_blank_values=True))
         secure = parts.scheme == "etcds"

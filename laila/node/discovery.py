@@ -84,7 +84,8 @@ class Discovery:
         names = [source for source in self._sources if source.dns and source not in self._found]
         with self._lock:
             return [
-                self._unresolved.get(one, f"{one.address.host} has not been resolved yet") for one in names
+                self._unresolved.get(source, f"{source.address.host} has not been resolved yet")
+                for source in names
             ]
 
     def dialers(self) -> list[Dialer]:

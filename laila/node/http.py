@@ -167,10 +167,10 @@ class HttpServer:
             return _text(408, "the request did not arrive in time")
         except asyncio.LimitOverrunError:
             return _text(431, f"a request may have at most {self._limits.request_bytes} bytes")
-        found = _REQUEST_LINE.fullmatch(head.partition(b"\r\n")[0])
-        if not found:
+        match = _REQUEST_LINE.fullmatch(head.partition(b"\r\n")[0])
+        if not match:
             return _text(400, "not a valid HTTP/1 request")
-        method, path = found[1].decode(), found[2].decode().partition("?")[0]
+        method, path = match[1].decode(), match[2].decode().partition("?")[0]
         client.head_only = method == "HEAD"
         route = self._routes.get(path)
         if method == "POST" and route is not None and route.post is not None:

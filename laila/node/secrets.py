@@ -102,7 +102,7 @@ class NodeSecrets:
                 "certified": len(self.trusted.secrets) == 1 or self._certified == self._changes,
                 "volume_errors": self._volume_errors,
                 "behind": [link.where() for link in _links(node) if not _follows(link, secrets)],
-                "unreachable": [one.address for one in dialers if one.state is not DialerState.UP],
+                "unreachable": [dialer.address for dialer in dialers if dialer.state is not DialerState.UP],
                 "stores": stores,
             }
 

@@ -253,10 +253,10 @@ def access(value: Any, base: Path) -> tuple[str, ...]:
 
 def size(text: str) -> int:
     """Parse a size such as `64MiB`, `10 KB` or `4096` into bytes. Raises BadConfig if it is invalid."""
-    found = _SIZE.fullmatch(text.strip())
-    if not found:
+    match = _SIZE.fullmatch(text.strip())
+    if not match:
         raise BadConfig(f"{text!r} is not a number or a size; expected one like 64MiB or 4096")
-    return int(found[1]) * _UNITS[found[2]]
+    return int(match[1]) * _UNITS[match[2]]
 
 
 def limits(value: Any, base: Path) -> Limits:

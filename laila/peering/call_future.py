@@ -293,11 +293,11 @@ def _is_valid_answer(op: Opcode, value: Any, count: int) -> bool:
     if op is FORGET:
         return type(value) is int and 0 <= value <= count
     if op is EXISTS:
-        return type(value) is list and len(value) == count and all(type(one) is bool for one in value)
+        return type(value) is list and len(value) == count and all(type(element) is bool for element in value)
     if op is INVOKE:
         return type(value) is dict
     kind = str if op is KEYS else dict
-    return type(value) is list and all(type(one) is kind for one in value)
+    return type(value) is list and all(type(element) is kind for element in value)
 
 
 def at_exit(call: Callable[[], object]) -> None:

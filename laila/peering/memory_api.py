@@ -555,15 +555,19 @@ Location = tuple[MemoryApi, Any]
 def _copy(
     ids: list[str], plural: bool, source: Location, destination: Location, persist: bool = False
 ) -> CallFuture:
-    manifests = dict.fromkeys(one.removesuffix(MEMBERS) for one in ids if one.endswith(MEMBERS))
-    ids = [one for one in ids if not one.endswith(MEMBERS)]
+    manifests = dict.fromkeys(
+        entry_id.removesuffix(MEMBERS) for entry_id in ids if entry_id.endswith(MEMBERS)
+    )
+    ids = [entry_id for entry_id in ids if not entry_id.endswith(MEMBERS)]
     future = CopyFuture(MEMORIZE, ids, plural)
     collect(future)
     try:
         entries = source[0].remember(ids, pool=source[1], persist=persist).result
         items = copies(ids, entries)
         blueprints = dict(zip(ids, entries, strict=True))
-        items |= {one + MEMBERS: list_record(_leaves(blueprints[one].data)) for one in manifests}
+        items |= {
+            manifest + MEMBERS: list_record(_leaves(blueprints[manifest].data)) for manifest in manifests
+        }
         stored = CallFuture(MEMORIZE, list(items), True)
         destination[0]._start(stored, destination[1], (stored.ids, list(items.values()))).wait()
         future.named = [entry.global_id for entry in entries]
@@ -627,14 +631,14 @@ def _leaves(tree: Any) -> list[str]:
 
 
 def _only(name: str, *aliases: Any) -> Any:
-    given = [one for one in aliases if one is not None]
+    given = [alias for alias in aliases if alias is not None]
     if len(given) > 1:
         raise BadValue(f"the {name} is named twice; give only {name}=")
     return given[0] if given else None
 
 
 def _not_an_entry(item: object, value: object, items: list[Any]) -> BadValue:
-    if isinstance(value, Mapping) and value and all(isinstance(one, Entry) for one in value.values()):
+    if isinstance(value, Mapping) and value and all(isinstance(element, Entry) for element in value.values()):
         return BadValue("memorize takes no dict; give list(entries.values()), or laila.manifest(entries)")
     if isinstance(item, Future):
         return BadValue(
@@ -699,5 +703,5 @@ def _ids(
         else:
             raise BadValue(f"{one!r} is not a valid {'id' if nickname is None else 'nickname'}; {usage}")
     if evolution is not None:
-        ids = [f"{split_reference(one)[0]}{EVOLUTION}{evolution}" for one in ids]
+        ids = [f"{split_reference(entry_id)[0]}{EVOLUTION}{evolution}" for entry_id in ids]
     return ids, plural or entry_ids is not None

@@ -187,7 +187,11 @@ class Policy(MemoryApi, Closable):
         """All futures that are still referenced in this process, by `id()`. Slow: it scans the whole heap."""
         import gc
 
-        return {id(one): one for one in gc.get_objects() if issubclass(type(one), CallFuture)}
+        return {
+            id(candidate): candidate
+            for candidate in gc.get_objects()
+            if issubclass(type(candidate), CallFuture)
+        }
 
     def listen(
         self,

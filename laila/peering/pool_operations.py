@@ -36,7 +36,9 @@ def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any
         if len(arguments) == 1:
             found = [_remember_one(pool, arguments[0])]
         else:  # a miss for each entry of a data set would triple the requests to a server
-            found = pool.get_many([_without_digest(one) if DIGEST in one else one for one in arguments])
+            found = pool.get_many(
+                [_without_digest(argument) if DIGEST in argument else argument for argument in arguments]
+            )
         if None in found:
             keys = pool.index.find(arguments, [record is not None for record in found])
             others = [key for key, record in zip(keys, found, strict=True) if key and record is None]
@@ -68,8 +70,8 @@ def _remember_one(pool: Pool, reference: str) -> Encoded | None:
 
 
 def _forget(pool: Pool, nickname: str | None, ids: list[str], missing_ok: bool) -> int:
-    manifests = {one.removesuffix(MEMBERS) for one in ids if one.endswith(MEMBERS)}
-    ids = [one for one in ids if not one.endswith(MEMBERS)]
+    manifests = {entry_id.removesuffix(MEMBERS) for entry_id in ids if entry_id.endswith(MEMBERS)}
+    ids = [entry_id for entry_id in ids if not entry_id.endswith(MEMBERS)]
     keys = pool.index.find(ids, pool.contains_many(ids), forgetting=True)
     if not missing_ok:
         require_found(ids, keys, nickname)

@@ -122,7 +122,7 @@ def remove(pool: Pool, keys: Sequence[str], manifests: Collection[str]) -> int:
         # The blueprints go last, so that a call that was interrupted can be repeated.
         _delete_batches(pool, released - needed - asked - blueprints, renew)
         count = _delete_batches(pool, asked - blueprints, renew)
-        pool.delete_many([*own, *(one + MEMBERS for one in blueprints)])
+        pool.delete_many([*own, *(blueprint + MEMBERS for blueprint in blueprints)])
         return count + _delete(pool, list(asked & blueprints))
 
 
@@ -310,7 +310,7 @@ def _delete_batches(pool: Pool, keys: Collection[str], renew: Callable[[], None]
 
 def _pointers(ids: Iterable[str]) -> dict[str, str]:
     """Map the keys that would exist if these ids were manifests to those ids."""
-    return {one + MEMBERS: one for one in ids if len(one) <= MAX_ID}
+    return {entry_id + MEMBERS: entry_id for entry_id in ids if len(entry_id) <= MAX_ID}
 
 
 def _present_lists(pool: Pool, ids: Sequence[str]) -> dict[str, list[str]]:

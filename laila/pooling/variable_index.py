@@ -283,8 +283,8 @@ class VariableIndex:
 
     def remove(self, global_ids: Sequence[str]) -> None:
         """Remove the histories of those entries that have one, in this pool only."""
-        ids = list({one for one in global_ids if len(one) <= MAX_ID})
-        indexes = zip(ids, self._pool._get_many([one + INDEX for one in ids]), strict=True)
+        ids = list({global_id for global_id in global_ids if len(global_id) <= MAX_ID})
+        indexes = zip(ids, self._pool._get_many([entry_id + INDEX for entry_id in ids]), strict=True)
         found = {one: self._parse(one, index).listed for one, index in indexes if index is not None}
         if found:
             self._pool.delete_many([key for one, ranges in found.items() for key in self._keys(one, ranges)])

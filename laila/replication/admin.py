@@ -76,8 +76,8 @@ class Admin:
         }
         by_id = {status["id"]: status for status in statuses.values() if isinstance(status, dict)}
         rows = [
-            _row(MemberInfo(*one), by_id.get(one[0]) or statuses.get(one[1]), known)
-            for one in known["members"]
+            _row(MemberInfo(*member), by_id.get(member[0]) or statuses.get(member[1]), known)
+            for member in known["members"]
         ]
         quorum = _has_quorum(statuses)
         ok = quorum and all(row["state"] == OK and not row["cannot_reach"] for row in rows)
@@ -120,7 +120,7 @@ class Admin:
             if set(current) == {MemberInfo(*pair) for pair in wanted.items()}:
                 return current
             learners = self._ask_all(
-                [one.address for one in current if not one.voter], ("status", ""), timeouts.ANSWER
+                [member.address for member in current if not member.voter], ("status", ""), timeouts.ANSWER
             )
             if (reached := (leader["membership_index"], *_catch_up(learners))) > best:
                 best, deadline = reached, time.monotonic() + self._client.timeout
@@ -145,14 +145,16 @@ class Admin:
     def add_member(self, location: Location, *, progress: Progress | None = None) -> Membership:
         """Add one replica. The result and the errors are those of `set_members`."""
         address = address_of(location)
-        others = [one.address for one in self.members() if one.address != address]
+        others = [member.address for member in self.members() if member.address != address]
         return self.set_members([*others, address], progress=progress)
 
     def remove_member(self, location: Location, *, progress: Progress | None = None) -> Membership:
         """Remove one replica, given by its location or its id. It need not answer. Otherwise like `set_members`."""
         members = self.members()
         others = [
-            one.address for one in members if location != one.id and address_of(location) != one.address
+            member.address
+            for member in members
+            if location != member.id and address_of(location) != member.address
         ]
         if len(others) == len(members):
             raise BadConfig(f"{location} is not a member; the members are {', '.join(others)}")
@@ -170,10 +172,10 @@ class Admin:
         assert result is not None
         hashes = self._ask_members("hash", result.revision)
         replicas = {
-            address: {"hash": f"{one % (1 << 64):016x}", "error": ""}
-            if isinstance(one, int)
-            else {"hash": None, "error": str(one or "it was restarted meanwhile")}
-            for address, one in hashes.items()
+            address: {"hash": f"{digest % (1 << 64):016x}", "error": ""}
+            if isinstance(digest, int)
+            else {"hash": None, "error": str(digest or "it was restarted meanwhile")}
+            for address, digest in hashes.items()
         }
         ok = len({row["hash"] for row in replicas.values()}) == 1 and not any(
             one["error"] for one in replicas.values()
@@ -244,7 +246,11 @@ class Admin:
         if _has_quorum(statuses):
             self._client.request("skip_to", revision_floor())
             return {"survivor": None, "revision": None, "rebuilt": []}
-        answered = {one["id"]: (address, one) for address, one in statuses.items() if isinstance(one, dict)}
+        answered = {
+            status["id"]: (address, status)
+            for address, status in statuses.items()
+            if isinstance(status, dict)
+        }
         holders = [pair for pair in answered.values() if pair[1]["last_index"]]
         if not holders:
             raise NotFound("no replica that answers has any data; restore a backup into a new store")
@@ -349,7 +355,7 @@ class Admin:
 
     def _latest(self, statuses: Statuses) -> dict[str, Any] | None:
         """Return the status of the leader, or else that with the latest membership."""
-        known = [one for one in statuses.values() if isinstance(one, dict) and one["store"]]
+        known = [status for status in statuses.values() if isinstance(status, dict) and status["store"]]
         store = self._transport.store or next((status["store"] for status in known), "")
         ranked = [
             ((one["epoch"], _leads(one) and one["term"], one["membership_index"]), number, one)
@@ -361,14 +367,16 @@ class Admin:
     def _introduce(self, statuses: Statuses) -> None:
         """Tell members where the others are now, since they cannot elect a leader if a majority has moved."""
         known = {
-            address: one for address, one in statuses.items() if isinstance(one, dict) and one["members"]
+            address: status
+            for address, status in statuses.items()
+            if isinstance(status, dict) and status["members"]
         }
         if known and not any(map(_leads, known.values())):
             recorded = {id: address for status in known.values() for id, address, _ in status["members"]}
             moved = {
-                one.id: one.address
-                for one in _recorded(known, recorded)
-                if recorded.get(one.id) != one.address
+                member.id: member.address
+                for member in _recorded(known, recorded)
+                if recorded.get(member.id) != member.address
             }
             if moved:
                 self._ask_all(known, ("introduce", "", moved), timeouts.ANSWER)
@@ -387,7 +395,8 @@ class Admin:
             ):
                 raise MixedReplicas(f"{address} belongs to another store; give it an empty directory first")
         wanted = {
-            one.id: one.address for one in _recorded(answered, {id: address for address, id in ids.items()})
+            member.id: member.address
+            for member in _recorded(answered, {id: address for address, id in ids.items()})
         }
         wanted |= {ids[address]: address for address in statuses if address not in answered}
         if len(wanted) < len(statuses):
@@ -475,7 +484,7 @@ def _with_current_ids(wanted: dict[str, str], current: Membership) -> dict[str, 
 def _catch_up(learners: Statuses) -> tuple[int, int]:
     """Return numbers that grow while learners catch up, from the log or from a snapshot."""
     statuses = [status for status in learners.values() if isinstance(status, dict)]
-    return sum(one["last_index"] for one in statuses), sum(one["received"] for one in statuses)
+    return sum(status["last_index"] for status in statuses), sum(status["received"] for status in statuses)
 
 
 def _next_change(current: Membership, wanted: dict[str, str]) -> tuple[str, Membership] | None:

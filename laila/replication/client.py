@@ -337,7 +337,7 @@ class Client:
                 finished,
                 seen,
                 operations,
-                tuple(one.digest for one in parts),
+                tuple(part.digest for part in parts),
             )
             values = tuple((value.digest, value.size) for value in large)
             try:

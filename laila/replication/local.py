@@ -359,10 +359,10 @@ class LocalTransport:
     def _record_moves(self, leader: Member) -> None:
         log, places = leader.raft.log, {member.raft.id: address for address, member in self._members()}
         moved = [
-            one._replace(address=places[one.id])
-            if one.id in places and not Path(one.address).exists()
-            else one
-            for one in log.membership
+            member._replace(address=places[member.id])
+            if member.id in places and not Path(member.address).exists()
+            else member
+            for member in log.membership
         ]
         if tuple(moved) != log.membership and leader.raft.leader and leader.raft.leader.may_reconfigure:
             leader.raft.leader.reconfigure(tuple(moved))
@@ -376,9 +376,9 @@ class LocalTransport:
             return True
         log, open_members = leader.raft.log, {member.raft.id: member for _, member in self._members()}
         return not leader.exchange.strangers and all(
-            one.voter and open_members[one.id].machine.table.header.applied.position == log.last
-            for one in log.membership
-            if one.id in open_members
+            member.voter and open_members[member.id].machine.table.header.applied.position == log.last
+            for member in log.membership
+            if member.id in open_members
         )
 
     def _await_change(self, revision: int, wait: bool) -> tuple[int, bool]:
@@ -460,7 +460,7 @@ class LocalTransport:
         """Warn if a listed directory is no member, since its user takes it for a replica."""
         with self.exclusive():
             members = dict(self._members())
-            ids = {one.id for one in members[self._leader() or self._elect()].raft.log.membership}
+            ids = {member.id for member in members[self._leader() or self._elect()].raft.log.membership}
         if outsiders := [one for one in self.listed if one in members and members[one].raft.id not in ids]:
             warnings.warn(
                 f"{', '.join(outsiders)} is not a member of the store, and gets no data; add it with `laila replicas "

@@ -108,8 +108,8 @@ class LailaNode:
     def __post_init__(self) -> None:
         check_name("secret", self.secret)
         for what, specs in (("pool", self.pools), ("replica", self.replicas)):
-            if len({one.name for one in specs}) != len(specs):
-                raise BadConfig(f"a node names a {what} twice: {', '.join(one.name for one in specs)}")
+            if len({spec.name for spec in specs}) != len(specs):
+                raise BadConfig(f"a node names a {what} twice: {', '.join(spec.name for spec in specs)}")
 
     def pool(self, name: str) -> PoolSpec | None:
         return next((pool for pool in self.pools if pool.name == name), None)

@@ -60,7 +60,11 @@ def _refusal_tile(damage: Findings) -> Tile:
 
 
 def _link_tiles(nodes: Sequence[str], events: Iterable[Findings]) -> Iterator[Tile]:
-    seen = {(one["node"], one["peer"]) for one in events if one["what"] == "link" and one["peer"] in nodes}
+    seen = {
+        (event["node"], event["peer"])
+        for event in events
+        if event["what"] == "link" and event["peer"] in nodes
+    }
     if seen:
         yield Tile(f"{len(seen)} / {len(nodes) * (len(nodes) - 1)}", "directed links connected")
 

@@ -162,7 +162,7 @@ class LailaSystem(System):
         ]
         known = {volume.name for volume in topology.volumes}
         return replace(
-            topology, volumes=(*topology.volumes, *(one for one in added if one.name not in known))
+            topology, volumes=(*topology.volumes, *(volume for volume in added if volume.name not in known))
         )
 
     def thresholds(self, topology: Topology) -> LailaThresholds:

@@ -163,7 +163,9 @@ def _content(value: Any) -> tuple[object, ...]:
     if isinstance(value, enum.Enum):
         return tag, value.name
     if dataclasses.is_dataclass(value):
-        return tag, *((one.name, _content(getattr(value, one.name))) for one in dataclasses.fields(value))
+        return tag, *(
+            (field.name, _content(getattr(value, field.name))) for field in dataclasses.fields(value)
+        )
     if kind in (list, tuple):
         return tag, *map(_content, value)
     if kind in (set, frozenset):

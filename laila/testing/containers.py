@@ -154,9 +154,9 @@ class LailaCluster:
             for node in self.nodes.values():
                 cleanup.enter_context(node)
             for name, node in self.nodes.items():
-                _Ready({other: one for other, one in self.nodes.items() if other != name}).wait_until_ready(
-                    node
-                )
+                _Ready(
+                    {other: container for other, container in self.nodes.items() if other != name}
+                ).wait_until_ready(node)
             self._cleanup = cleanup.pop_all()
         return self
 

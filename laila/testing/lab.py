@@ -330,9 +330,11 @@ class Lab:
         text = "\n".join(findings(result) if result.causes else [result.sentence, *findings(result)])
         summary, error = (text, "") if verdict is Verdict.OK else ("", text)
         judgements = [
-            one for failure in campaign.failures.unexpected[:1] for one in failure.attempt.judgements
+            judgement
+            for failure in campaign.failures.unexpected[:1]
+            for judgement in failure.attempt.judgements
         ]
-        violations = tuple(one for one in judgements if one.verdict is Verdict.ILLEGAL)
+        violations = tuple(judgement for judgement in judgements if judgement.verdict is Verdict.ILLEGAL)
         self.runs.append(TrialResult(result, violations, summary, error, verdict))
         return self.runs[-1]
 

@@ -346,7 +346,9 @@ def _finish_test(item: pytest.Item, lab: Lab, out: Path) -> None:
         labs.close()
         return
     if item.config.getoption("verbose") >= 0:
-        labs.messages += [f"{item.nodeid}: {one.verdict}, {one.summary or one.error}" for one in lab.runs]
+        labs.messages += [
+            f"{item.nodeid}: {result.verdict}, {result.summary or result.error}" for result in lab.runs
+        ]
     for run in lab.runs:
         note = " (the test did not fail)" if run.result.verdict.exit_code else ""
         labs.summarize(run.result, item.nodeid + note)
@@ -365,7 +367,7 @@ def _lab_marker(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
     """Read the `lab` marker. Returns the topology and further arguments for `Lab.start`."""
     marker = request.node.get_closest_marker("lab")
     args, options = (marker.args, dict(marker.kwargs)) if marker else ((), {})
-    if len(args) > 1 or not all(isinstance(one, str | Path) for one in args):
+    if len(args) > 1 or not all(isinstance(arg, str | Path) for arg in args):
         _fail_setup(
             f"the lab marker takes one topology (a name, a .toml file or a compose file), not {args!r}"
         )
@@ -394,7 +396,7 @@ def _faults_marker(request: pytest.FixtureRequest) -> tuple[Plan, dict[str, Any]
             f"the faults marker has no argument {', '.join(unknown)}; "
             "it accepts time, duration, settle, clients, roles and hooks"
         )
-    if not marker.args or not all(isinstance(one, str) for one in marker.args):
+    if not marker.args or not all(isinstance(arg, str) for arg in marker.args):
         _fail_setup(f"the faults marker takes strings, such as 'kill,partition+latency', not {marker.args!r}")
     try:
         seconds, duration = float(given.get("time", 0.0)), float(given.get("duration", 0.0))
@@ -462,7 +464,9 @@ def _remove_attempts(item: pytest.Item, out: Path) -> None:
 def _discard_evidence(item: pytest.Item, directories: list[Path], out: Path) -> None:
     """Remove the reports of a test that passed, and `out` if it is then empty; or list them if they are kept."""
     if item.config.getoption("--lab-evidence") == "all":
-        item.config.stash[_LABS].messages += [f"{item.nodeid}: {one / 'report.html'}" for one in directories]
+        item.config.stash[_LABS].messages += [
+            f"{item.nodeid}: {path / 'report.html'}" for path in directories
+        ]
         return
     for directory in directories:
         shutil.rmtree(directory, ignore_errors=True)

@@ -83,13 +83,17 @@ class TrialResult:
             AssertionError: The verdict is `illegal` or `unknown`. The message has the causes and the report's path.
         """
         __tracebackhide__ = True  # pytest shows the test's line, not this source
-        others = [one for one in self.judgements if one.check != SOMETIMES or one.verdict is Verdict.OK]
+        others = [
+            judgement
+            for judgement in self.judgements
+            if judgement.check != SOMETIMES or judgement.verdict is Verdict.OK
+        ]
         if self.ok or (not sometimes and replace(self, judgements=tuple(others)).ok):
             for text in self.result.unaffected_volumes:
                 warnings.warn(text, stacklevel=2)
             return self
-        undecided = [str(one) for one in self.judgements if one.verdict is Verdict.UNKNOWN]
+        undecided = [str(judgement) for judgement in self.judgements if judgement.verdict is Verdict.UNKNOWN]
         lines = [f"verdict: {self.verdict}", self.error, causes.as_text(self.result.causes), *undecided]
-        lines += [one.remark for one in self.judgements if one.verdict is Verdict.ILLEGAL]
+        lines += [judgement.remark for judgement in self.judgements if judgement.verdict is Verdict.ILLEGAL]
         text = "\n".join(filter(None, lines)) + client_errors.summarize(self.result.client_errors)
         raise AssertionError(f"{text}\nreport: {self.folder / REPORT}\nagain: {self.command}")

@@ -137,13 +137,15 @@ def _connect_nodes(group: Participants) -> list[Evidence]:
         seen.setdefault(replace(member.mount, device="", root="", point=""), []).append(where)
     summary = "; ".join(f"{', '.join(names)}: {mount}" for mount, names in seen.items())
     numbers = {"nodes": len(group.members), "kernels": group.kernels, "clients": group.clients}
-    found = [Evidence("nodes", OK, f"{summary} ({quantity(group.kernels, 'kernel')})", numbers)]
+    evidence = [Evidence("nodes", OK, f"{summary} ({quantity(group.kernels, 'kernel')})", numbers)]
     if known := dead_machine_note(member.mount for member in group.members):
-        found.append(Evidence("dead machine", NOTE, known))
+        evidence.append(Evidence("dead machine", NOTE, known))
     for mount, names in seen.items():
         if option := stale_option(mount):
-            found.append(Evidence(MOUNT_OPTIONS, BAD, f"{names[0]} may read old files, because of {option}"))
-    return found
+            evidence.append(
+                Evidence(MOUNT_OPTIONS, BAD, f"{names[0]} may read old files, because of {option}")
+            )
+    return evidence
 
 
 def _judge(group: Participants, evidence: list[Evidence]) -> VolumeVerdict:

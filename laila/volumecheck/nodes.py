@@ -199,13 +199,15 @@ def parse(texts: Sequence[str]) -> tuple[ParticipantSpec, ...]:
 
     A value may list several nodes separated by commas, except after `exec:`.
     """
-    found: list[ParticipantSpec] = []
+    participants: list[ParticipantSpec] = []
     for text in texts:
         if text.startswith("exec:"):
-            found.append(ParticipantSpec.parse(text))
+            participants.append(ParticipantSpec.parse(text))
         else:
-            found.extend(ParticipantSpec.parse(item.strip()) for item in text.split(",") if item.strip())
-    return tuple(found)
+            participants.extend(
+                ParticipantSpec.parse(item.strip()) for item in text.split(",") if item.strip()
+            )
+    return tuple(participants)
 
 
 class NodeLinks(ExitStack):

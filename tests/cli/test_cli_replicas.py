@@ -198,11 +198,11 @@ def test_the_bar_is_for_terminals(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     master, slave = os.openpty()
     with os.fdopen(slave, "w") as terminal, redirect_stderr(terminal), ProgressBar("repairing") as bar:
         bar.update(5, 10, 1 << 20)
-        drawn = os.read(master, 4096).decode()
         bar.update(10, 10)
-    assert re.search("repairing .*━.* 50%  5 of 10 names  1.0 MiB", drawn)
-    while not drawn.endswith("\x1b[2K"):  # a terminal gives what it has
-        drawn += os.read(master, 4096).decode()
+    drawn = b""
+    while not drawn.endswith(b"\x1b[1A\x1b[2K"):  # a terminal gives what it has
+        drawn += os.read(master, 4096)
+    assert re.search("repairing .*━.* 50%  5 of 10 names  1.0 MiB", drawn.decode())
     os.close(master)
     with (tmp_path / "file").open("w") as file, redirect_stderr(file), ProgressBar("repairing") as bar:
         bar.update(5, 10)

@@ -51,7 +51,11 @@ class Browser:
             "binary": shutil.which(_PROGRAM),
             "args": [*_FLAGS, f"--user-data-dir={folder / 'profile'}"],
         }
-        wanted = {"capabilities": {"alwaysMatch": {"goog:chromeOptions": options}}}
+        wanted = {
+            "capabilities": {
+                "alwaysMatch": {"browserName": "chrome-headless-shell", "goog:chromeOptions": options}
+            }
+        }
         self._session = f"/session/{self._ask('POST', '/session', wanted)['sessionId']}"
 
     def _is_up(self) -> bool:

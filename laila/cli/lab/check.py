@@ -133,24 +133,26 @@ def up(options: argparse.Namespace) -> None:
 
 def load_topology(options: argparse.Namespace) -> Topology:
     """Load the requested topology. Raises BadConfig."""
-    found = topologies.load(options.topology, options.nodes, context=options.context or "")
+    topology = topologies.load(options.topology, options.nodes, context=options.context or "")
     if options.volume:
         if options.topology != "shared-volume":
             raise BadConfig("--volume only applies to shared-volume; a .toml file describes its own volumes")
-        found = shared_volume(len(found.nodes), options.volume)
+        topology = shared_volume(len(topology.nodes), options.volume)
     if options.context:
-        if options.driver != "kubernetes" and not found.kubernetes.used:
+        if options.driver != "kubernetes" and not topology.kubernetes.used:
             raise BadConfig("--context requires --driver kubernetes")
-        found = replace(found, kubernetes=replace(found.kubernetes, context=options.context))
+        topology = replace(topology, kubernetes=replace(topology.kubernetes, context=options.context))
     if options.confirm_namespace:
-        if not found.kubernetes.attach:
+        if not topology.kubernetes.attach:
             raise BadConfig("--confirm-namespace applies only to a topology with `attach` in [kubernetes]")
-        found = replace(found, kubernetes=replace(found.kubernetes, confirmed=options.confirm_namespace))
+        topology = replace(
+            topology, kubernetes=replace(topology.kubernetes, confirmed=options.confirm_namespace)
+        )
     if options.image:
-        if found.kubernetes.used:
+        if topology.kubernetes.used:
             raise BadConfig("--image does not apply to a chart or manifests: they name their own images")
-        found = replace(found, image=options.image)
-    return system_of(found).for_driver(found, options.driver)
+        topology = replace(topology, image=options.image)
+    return system_of(topology).for_driver(topology, options.driver)
 
 
 def choose_driver(options: argparse.Namespace, topology: Topology) -> Choice:

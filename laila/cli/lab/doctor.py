@@ -64,10 +64,10 @@ def doctor(options: argparse.Namespace) -> int:
         topology, kubernetes=replace(topology.kubernetes, confirmed=topology.kubernetes.attach)
     )
     findings = [*_machine(), *_tools(), *_images(topology), *_drivers(topology)]
-    usable = any(one.fine for one in findings if one.about == "driver")
+    usable = any(diagnosis.fine for diagnosis in findings if diagnosis.about == "driver")
     print_result(
         options,
-        {"usable": usable, "findings": [asdict(one) for one in findings]},
+        {"usable": usable, "findings": [asdict(diagnosis) for diagnosis in findings]},
         "\n".join(_lines(findings)),
     )
     return 0 if usable else 2
@@ -149,16 +149,16 @@ GENERAL = ("machine", "program", "package", "image", "driver")
 def _lines(findings: Sequence[Diagnosis]) -> Iterator[str]:
     """The findings, then the faults as a table by driver, and the reasons below it."""
     about = ""
-    for one in (found for found in findings if found.about in GENERAL):
-        if one.about != about:
-            about = one.about
+    for diagnosis in (found for found in findings if found.about in GENERAL):
+        if diagnosis.about != about:
+            about = diagnosis.about
             yield about
-        yield f"  {_mark(one.fine)} {one.what:<12} {one.detail}"
-        if not one.fine and one.remedy:
-            yield f"    {'':<12} {one.remedy}"
+        yield f"  {_mark(diagnosis.fine)} {diagnosis.what:<12} {diagnosis.detail}"
+        if not diagnosis.fine and diagnosis.remedy:
+            yield f"    {'':<12} {diagnosis.remedy}"
     by_driver: dict[str, dict[str, Diagnosis]] = {}
-    for one in (found for found in findings if found.about not in GENERAL):
-        by_driver.setdefault(one.about, {})[one.what] = one
+    for diagnosis in (found for found in findings if found.about not in GENERAL):
+        by_driver.setdefault(diagnosis.about, {})[diagnosis.what] = diagnosis
     if by_driver:  # each of them has a finding for every kind
         rows = [[kind, *(_mark(found[kind].fine) for found in by_driver.values())] for kind in faults.KINDS]
         yield "\n" + table(["fault", *by_driver], rows)

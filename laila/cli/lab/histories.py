@@ -18,16 +18,16 @@ from laila.lab.report import run_folder
 
 
 def recheck(options: argparse.Namespace) -> int:
-    found = rechecking.recheck(options.directory, write=options.write)
-    judged = [one.to_dict() for one in found.judgements]
+    rechecked = rechecking.recheck(options.directory, write=options.write)
+    judged = [judgement.to_dict() for judgement in rechecked.judgements]
     output = {
-        "verdict": found.verdict.value,
-        "same": found.same,
+        "verdict": rechecked.verdict.value,
+        "same": rechecked.same,
         "judgements": judged,
-        "causes": found.causes,
+        "causes": rechecked.causes,
     }
-    print_result(options, output, found.text)
-    return found.verdict.exit_code
+    print_result(options, output, rechecked.text)
+    return rechecked.verdict.exit_code
 
 
 def judge(options: argparse.Namespace) -> int:
@@ -47,10 +47,10 @@ def judge(options: argparse.Namespace) -> int:
         negative_balances=options.negative_balances,
         redelivery=options.redelivery,
     )
-    found = judge_file(options.file, options.model, chosen)
-    judged = [one.to_dict() for one in found.judgements]
-    print_result(options, {"verdict": found.verdict.value, "judgements": judged}, found.text)
-    return {"ok": 0, "illegal": 1, "unknown": 2}[found.verdict.value]
+    file = judge_file(options.file, options.model, chosen)
+    judged = [judgement.to_dict() for judgement in file.judgements]
+    print_result(options, {"verdict": file.verdict.value, "judgements": judged}, file.text)
+    return {"ok": 0, "illegal": 1, "unknown": 2}[file.verdict.value]
 
 
 def report(options: argparse.Namespace) -> None:

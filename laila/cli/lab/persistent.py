@@ -41,8 +41,8 @@ def status(options: argparse.Namespace) -> None:
     with persistent_labs.attached(run) as driver:
         nodes = persistent_labs.view(driver, node_status if runs_laila else None)
     rows = [
-        [one["name"], one["state"], one["address"], ", ".join(one["peers"]) or "-", one["page"]]
-        for one in nodes
+        [node["name"], node["state"], node["address"], ", ".join(node["peers"]) or "-", node["page"]]
+        for node in nodes
     ]
     text = f"{run.run_id} ({run.driver} driver)\n{table(['node', 'state', 'address', 'sees', 'page'], rows)}"
     print_result(options, {"run_id": run.run_id, "driver": run.driver, "nodes": nodes}, text)
@@ -209,7 +209,7 @@ def heal(options: argparse.Namespace) -> None:
     time.sleep(options.after)
     run = persistent_labs.find(options.run_id)
     known = {entry.id: entry for entry in fault_journal.open_entries(run)}
-    if unknown := [one for one in options.ids if one not in known]:
+    if unknown := [entry_id for entry_id in options.ids if entry_id not in known]:
         raise BadConfig(
             f"no active fault has the id {unknown[0]!r}; active faults: {', '.join(known) or 'none'}"
         )
@@ -217,7 +217,7 @@ def heal(options: argparse.Namespace) -> None:
         left = healing.heal_all(driver, options.ids or None)
     if left:
         raise LabError(f"could not undo {'; '.join(left)}")
-    healed = [known[one].spec for one in options.ids or known]
+    healed = [known[entry_id].spec for entry_id in options.ids or known]
     print_result(
         options, {"healed": healed}, "\n".join(f"healed: {one}" for one in healed) or "no active faults"
     )
@@ -247,7 +247,10 @@ def list_faults(options: argparse.Namespace) -> None:
             )
     kinds, rows = [], []
     for name, fault in faults.KINDS.items():
-        known = {key: f"{one.text} (default {one.default}{one.unit})" for key, one in fault.options.items()}
+        known = {
+            key: f"{option.text} (default {option.default}{option.unit})"
+            for key, option in fault.options.items()
+        }
         why = reasons.get(name)
         kinds.append({"kind": name, "breaks": fault.summary, "options": known, "unsupported_reason": why})
         rows.append([name, fault.summary + (f" (options: {', '.join(known)})" if known else "")])

@@ -314,7 +314,9 @@ class KubernetesDeployment(DeployedNodes):
     def copy_of(self, node: str, files: Sequence[str]) -> SecretCopy:
         spec = self._kubectl.get("pod", node)["spec"]
         secrets = _secret_volumes(spec)
-        for mount in (mount for one in spec["containers"] for mount in one.get("volumeMounts", ())):
+        for mount in (
+            mount for container in spec["containers"] for mount in container.get("volumeMounts", ())
+        ):
             mounted = [str(PurePosixPath(mount["mountPath"], key)) for key in KubernetesSecret.KEYS]
             if (name := secrets.get(mount["name"])) and list(files[:2]) == mounted:
                 return self._secrets.setdefault(
@@ -345,4 +347,8 @@ class KubernetesDeployment(DeployedNodes):
 
 
 def _secret_volumes(spec: Mapping[str, Any]) -> dict[str, str]:
-    return {one["name"]: one["secret"]["secretName"] for one in spec.get("volumes", ()) if "secret" in one}
+    return {
+        volume["name"]: volume["secret"]["secretName"]
+        for volume in spec.get("volumes", ())
+        if "secret" in volume
+    }

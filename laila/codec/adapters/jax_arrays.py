@@ -13,7 +13,9 @@ from laila.codec.adapter import Adapter, RawBytes, require
 from laila.errors import UnsupportedType
 
 _DTYPES = {
-    one.dtype.name: one.dtype for one in vars(jax.numpy).values() if type(one) is type(jax.numpy.float32)
+    value.dtype.name: value.dtype
+    for value in vars(jax.numpy).values()
+    if type(value) is type(jax.numpy.float32)
 }
 _GENERATORS = ("threefry2x32", "rbg", "unsafe_rbg")
 

@@ -116,7 +116,9 @@ def _listed(index: Any) -> Any:
 
 
 def _require_listed(*indexes: Any) -> None:
-    fine = all(isinstance(one, pd.Index) and len(one) <= _SHORT_RANGE + 8 * one.nbytes for one in indexes)
+    fine = all(
+        isinstance(index, pd.Index) and len(index) <= _SHORT_RANGE + 8 * index.nbytes for index in indexes
+    )
     require(fine, "it has labels without bytes")
 
 
@@ -126,7 +128,9 @@ def _split_levels(index: Any) -> tuple[Any, ...]:
 
 def _join_levels(levels: list[Any], codes: list[Any], names: list[Any]) -> Any:
     _require_listed(*levels)
-    return pd.MultiIndex(levels, [writable(one, 1, "i") for one in codes], names=names, verify_integrity=True)
+    return pd.MultiIndex(
+        levels, [writable(code, 1, "i") for code in codes], names=names, verify_integrity=True
+    )
 
 
 # ---- extension arrays and scalars ----

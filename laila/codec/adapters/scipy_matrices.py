@@ -50,7 +50,7 @@ def _join(name: str, lengths: list[Any], data: Any, indices: list[Any]) -> Any:
     form, shape = _STORED_AS[name[:3]], check_shape(lengths)
     build = _CLASSES[form + name[3:]]
     data = writable(data, {"bsr": 3, "dia": 2}.get(form, 1), "biufc")
-    indices = [writable(one, 1, "i") for one in indices]
+    indices = [writable(index, 1, "i") for index in indices]
     if form == "coo":
         value = build((data, tuple(indices)), shape=shape)
     elif form == "dia":

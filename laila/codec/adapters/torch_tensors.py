@@ -20,7 +20,7 @@ def _name(constant: Any) -> str:
     return str(constant).removeprefix("torch.")
 
 
-_DTYPES = {_name(one): one for one in vars(torch).values() if type(one) is torch.dtype}
+_DTYPES = {_name(value): value for value in vars(torch).values() if type(value) is torch.dtype}
 _QUANTIZED = ("qint", "quint")
 _BY_ROWS = {"sparse_csr": torch.sparse_csr, "sparse_bsr": torch.sparse_bsr}
 _COMPRESSED = {**_BY_ROWS, "sparse_csc": torch.sparse_csc, "sparse_bsc": torch.sparse_bsc}
@@ -86,7 +86,7 @@ def _split(tensor: Any) -> tuple[Any, ...]:
     else:
         values, indices = tensor.values(), [tensor.ccol_indices(), tensor.row_indices()]
     sparse = [layout, list(tensor.shape), tensor.is_sparse and tensor.is_coalesced()]
-    sparse += [np.from_dlpack(one.cpu()) for one in indices]
+    sparse += [np.from_dlpack(index.cpu()) for index in indices]
     try:  # torch creates sparse tensors without this check, and the reader would refuse them
         _join_sparse(torch.empty((), dtype=values.dtype, device="cpu").expand(values.shape), *sparse)
     except (RuntimeError, ValueError) as error:
@@ -98,7 +98,7 @@ def _split(tensor: Any) -> tuple[Any, ...]:
 
 def _join_sparse(values: Any, layout: Any, shape: Any, coalesced: Any, *indices: Any) -> Any:
     require(type(layout) is str and type(coalesced) is bool, "it has no layout")
-    own = [torch.from_numpy(arrays.writable(one, None, "i")).contiguous() for one in indices]
+    own = [torch.from_numpy(arrays.writable(index, None, "i")).contiguous() for index in indices]
     options = {"size": arrays.check_shape(shape), "check_invariants": True, "device": "cpu"}
     if layout == "sparse_coo":
         require(own[0].numel() or own[0].shape[1] <= max(1, values.numel()), "its items have no bytes")

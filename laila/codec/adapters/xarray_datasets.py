@@ -42,11 +42,11 @@ def _split_coordinates(owner: Any) -> tuple[Any, ...]:
             raise refusal(owner, f"with a {type(index).__qualname__}: {advice}")
         labels = index.index if type(index) is PandasMultiIndex else index.index.rename(*members)
         indexes.append((index.dim, labels))
-        for name, one in members.items():
+        for name, member in members.items():
             variables[name] = (
-                (one.dtype if isinstance(one.dtype, np.dtype) else None),
-                one.attrs,
-                one.encoding,
+                (member.dtype if isinstance(member.dtype, np.dtype) else None),
+                member.attrs,
+                member.encoding,
             )
     return variables, indexes
 
@@ -55,8 +55,8 @@ def _join_coordinates(coordinates: dict[Any, Any], indexes: list[Any]) -> Any:
     require(
         all(type(one) is tuple and isinstance(one[1], pd.Index) for one in indexes), "an index has no labels"
     )
-    dtypes = {name: one[0] for name, one in coordinates.items() if type(one) is tuple}
-    require(all(isinstance(one, np.dtype | None) for one in dtypes.values()), "a coordinate has no dtype")
+    dtypes = {name: coordinate[0] for name, coordinate in coordinates.items() if type(coordinate) is tuple}
+    require(all(isinstance(dtype, np.dtype | None) for dtype in dtypes.values()), "a coordinate has no dtype")
     owners = {}
     for dim, labels in indexes:
         index: Any
@@ -68,13 +68,14 @@ def _join_coordinates(coordinates: dict[Any, Any], indexes: list[Any]) -> Any:
             require(name in dtypes and name not in owners, "its indexes do not fit its coordinates")
             _, variable.attrs, variable.encoding = coordinates[name]
             coordinates[name], owners[name] = variable, index
-    _require_variables({name: one for name, one in coordinates.items() if name not in owners})
+    _require_variables({name: coordinate for name, coordinate in coordinates.items() if name not in owners})
     return xr.Coordinates(coordinates, owners)
 
 
 def _require_variables(variables: dict[Any, Any]) -> dict[Any, Any]:
     require(
-        all(type(one) is xr.Variable for one in variables.values()), "it has a part that is not a variable"
+        all(type(variable) is xr.Variable for variable in variables.values()),
+        "it has a part that is not a variable",
     )
     return variables
 

@@ -48,7 +48,7 @@ def _login_end(rest: str) -> int:
     """
     if "@" not in rest:
         return 0
-    for end in (0, *(found.end() for found in re.finditer("@", rest))):
+    for end in (0, *(match.end() for match in re.finditer("@", rest))):
         place = _PLACE.fullmatch(rest, end)
         if place is None:
             continue

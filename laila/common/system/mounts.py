@@ -128,16 +128,16 @@ def mount_of(path: str | os.PathLike[str] | int) -> Mount:
             reason="ENOENT",
         ) from error
     line = re.search(rf"^{number} .*", table, re.MULTILINE)  # a host of containers has hundreds of lines
-    found = (line and parse(line[0]).get(number)) or _by_prefix(parse(table), str(where.resolve()))
-    if found is None:
+    mount = (line and parse(line[0]).get(number)) or _by_prefix(parse(table), str(where.resolve()))
+    if mount is None:
         raise StorageError(
             f"the mount of {path} is not in {MOUNTINFO}; does /proc belong to another namespace?",
             reason="ENOENT",
         )
-    if found.fstype.startswith("fuse"):
-        hidden = _client_options(found.point) | _translators(found)
-        found = replace(found, options=tuple(sorted({*found.options, *hidden})))
-    return found
+    if mount.fstype.startswith("fuse"):
+        hidden = _client_options(mount.point) | _translators(mount)
+        mount = replace(mount, options=tuple(sorted({*mount.options, *hidden})))
+    return mount
 
 
 def parse(table: str) -> dict[int, Mount]:
@@ -168,7 +168,7 @@ def fstab_points(file: Path) -> list[str]:
 
 def _unescape(text: str) -> str:
     """Decode a field: the kernel writes space, tab, newline, backslash and `#` as three octal digits."""
-    return _ESCAPE.sub(lambda found: chr(int(found[1], 8)), text)
+    return _ESCAPE.sub(lambda match: chr(int(match[1], 8)), text)
 
 
 def _existing(path: Path) -> Path:

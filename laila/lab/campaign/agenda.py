@@ -50,14 +50,16 @@ class Agenda:
         """Plan this shard's part of the single faults, and what earlier campaigns have left. Raises LabError."""
         self._load()
         number, count = self._shard
-        own = [one for one in systematic if zlib.crc32(str(one).encode()) % count == number - 1]
+        own = [
+            candidate for candidate in systematic if zlib.crc32(str(candidate).encode()) % count == number - 1
+        ]
         self._plan(own, self._singles)
         self._plan(self._discovered, self._suggested)
         self.inherited = len(self._tried)
 
     def add(self, candidates: Iterable[Candidate]) -> None:
         """Plan faults that a trial has suggested."""
-        new = [one for one in candidates if str(one) not in self.planned]
+        new = [candidate for candidate in candidates if str(candidate) not in self.planned]
         self._discovered += new
         self._plan(new, self._suggested)
 
@@ -88,15 +90,15 @@ class Agenda:
 
     @property
     def left(self) -> list[Candidate]:
-        return [one for name, one in self.planned.items() if name not in self._tried]
+        return [candidate for name, candidate in self.planned.items() if name not in self._tried]
 
     def _plan(self, candidates: Iterable[Candidate], queue: deque[Candidate]) -> None:
-        for one in candidates:
-            if str(one) in self._passed:
-                self._tried.add(str(one))
-            elif str(one) not in self.planned:
-                queue.append(one)
-            self.planned[str(one)] = one
+        for candidate in candidates:
+            if str(candidate) in self._passed:
+                self._tried.add(str(candidate))
+            elif str(candidate) not in self.planned:
+                queue.append(candidate)
+            self.planned[str(candidate)] = candidate
 
     def _load(self) -> None:
         try:

@@ -37,15 +37,23 @@ class Attempt:
     @property
     def violated(self) -> list[str]:
         """The names of the rules that the trial has violated. Empty if it has not failed."""
-        rules = [rule_name(one) for one in self.judgements if one.verdict is Verdict.ILLEGAL]
+        rules = [
+            rule_name(judgement) for judgement in self.judgements if judgement.verdict is Verdict.ILLEGAL
+        ]
         if any(step.state == "failed" and not step.key.startswith("judge-") for step in self.result.steps):
             rules.append(RECOVERY)
         return list(dict.fromkeys(rules))
 
     def describe(self, rule: str) -> str:
         """Say how a rule was violated."""
-        found = [one.why for one in self.judgements if one.why and rule_name(one) == rule]
-        return f"{found[0].kind}: {found[0].text}" if found else self.result.bad_steps[0].detail
+        explanations = [
+            judgement.why for judgement in self.judgements if judgement.why and rule_name(judgement) == rule
+        ]
+        return (
+            f"{explanations[0].kind}: {explanations[0].text}"
+            if explanations
+            else self.result.bad_steps[0].detail
+        )
 
     @property
     def missed(self) -> str:
@@ -63,15 +71,17 @@ class Attempt:
         """
         if self.violated or self.missed or not self.error:
             return False
-        return bool(self._step_errors) or all(one.workload in WORKLOADS for one in self._undecided)
+        return bool(self._step_errors) or all(
+            judgement.workload in WORKLOADS for judgement in self._undecided
+        )
 
     @property
     def client_timeout(self) -> float:
         """The milliseconds after which a client gave up on a delayed reply, if that was the only fault; otherwise 0."""
         if [fault["what"] for fault in self.result.faults] != ["delay-reply"]:
             return 0.0
-        found = re.search(rf"{GAVE_UP} (\d+) ms", self.result.faults[0]["proof"])
-        return float(found[1]) if found else 0.0
+        match = re.search(rf"{GAVE_UP} (\d+) ms", self.result.faults[0]["proof"])
+        return float(match[1]) if match else 0.0
 
     @property
     def error(self) -> str:
@@ -81,11 +91,15 @@ class Attempt:
     @property
     def _step_errors(self) -> list[str]:
         steps = self.result.steps
-        return [one.detail for one in steps if one.state == "error" and not one.key.startswith("judge-")]
+        return [step.detail for step in steps if step.state == "error" and not step.key.startswith("judge-")]
 
     @property
     def _undecided(self) -> list[Judgement]:
-        return [one for one in self.judgements if one.verdict is Verdict.UNKNOWN and one.check != SOMETIMES]
+        return [
+            judgement
+            for judgement in self.judgements
+            if judgement.verdict is Verdict.UNKNOWN and judgement.check != SOMETIMES
+        ]
 
 
 def rule_name(judgement: Judgement) -> str:

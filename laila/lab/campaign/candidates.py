@@ -122,7 +122,7 @@ class Candidates:
         """For the place of a second fault, the first fault behind which its call has come again."""
         self._kinds = [kind for kind in (*SYSTEMATIC, *RANDOM_ONLY) if self._allows(kind)]
         by_kind = {kind: list(self._of_kind(kind)) for kind in self._kinds}
-        self._all = [one for candidates in by_kind.values() for one in candidates]
+        self._all = [candidate for candidates in by_kind.values() for candidate in candidates]
         unread = {str(one) for one in observed if one.encrypted}
         for point in (one for one in observed if one.encrypted):
             advice = f"give the test certificate and its key in [tls.{point.target}]"
@@ -133,13 +133,15 @@ class Candidates:
         queues.append((1, list(self._down_at_start())))
         if self._topology.for_command:
             queues.insert(3, (4, list(self._after_acknowledgements())))
-        self.systematic = [one for one in _in_rounds(queues) if one.place not in unread]
+        self.systematic = [candidate for candidate in _in_rounds(queues) if candidate.place not in unread]
 
     def second_faults(self, first: Candidate, attempt: Attempt) -> list[Candidate]:
         """Return the faults for the calls that a trial with one fault has caused: retries, and calls of a new kind."""
         if len(first.turn) > 1:
             return []
-        began = attempt.result.started + min((one["from"] for one in attempt.result.faults), default=math.inf)
+        began = attempt.result.started + min(
+            (fault["from"] for fault in attempt.result.faults), default=math.inf
+        )
         calls = [
             call for call in attempt.calls if call.source in self._topology.names and call.start >= began
         ]
@@ -197,8 +199,8 @@ class Candidates:
         point = next((one for one in self.points if str(one) == place), None)
         if point is None or not point.distinct or "count" in spec.options or spec.kind not in _SECOND[:3]:
             return None
-        copies = Counter(one.digest for one in attempt.calls if point.selects(one))
-        if not any(copies[one.digest] > 1 for one in attempt.calls if one.effect):
+        copies = Counter(call.digest for call in attempt.calls if point.selects(call))
+        if not any(copies[call.digest] > 1 for call in attempt.calls if call.effect):
             return None
         return _single(replace(spec, options={**spec.options, "count": "2"}), place, " with its retry")
 
@@ -219,13 +221,17 @@ class Candidates:
 
     def random_turns(self) -> Iterator[Candidate]:
         """Yield single faults and pairs, at random moments."""
-        companions = [one for one in self._all if one.kind in ("drop-request", "drop-reply", "delay-reply")]
+        companions = [
+            candidate
+            for candidate in self._all
+            if candidate.kind in ("drop-request", "drop-reply", "delay-reply")
+        ]
         while self._all:
             first = self._rng.choice(self._all)
-            others = [one for one in companions if one.place != first.place]
+            others = [candidate for candidate in companions if candidate.place != first.place]
             paired = others and first.kind.startswith(("drop-", "delay-")) and self._rng.random() < 0.5
             chosen = (first, self._rng.choice(others)) if paired else (first,)
-            yield replace(first, turn=tuple(self._varied(one.turn[0]) for one in chosen))
+            yield replace(first, turn=tuple(self._varied(candidate.turn[0]) for candidate in chosen))
 
     def require_allowed(self, schedule: Schedule) -> None:
         """Raise BadConfig if the topology has ruled out a fault since this schedule was saved."""
@@ -285,11 +291,13 @@ class Candidates:
             yield from (_single(spec, str(point)) for point in self.points if (spec := self._at(point, kind)))
 
     def _races(self, delays: Iterable[Candidate]) -> Iterator[Candidate]:
-        for one in delays:
-            (spec,) = one.turn
-            if one.place.partition(" ")[0] in self._links:
+        for candidate in delays:
+            (spec,) = candidate.turn
+            if candidate.place.partition(" ")[0] in self._links:
                 yield _single(
-                    replace(spec, options={**spec.options, "ms": _RACE_WINDOW}), one.place, " for a moment"
+                    replace(spec, options={**spec.options, "ms": _RACE_WINDOW}),
+                    candidate.place,
+                    " for a moment",
                 )
 
     def _terminations(self) -> Iterator[Candidate]:
@@ -366,9 +374,9 @@ class Candidates:
         ]
         directories = storage(names)
         together = tuple(sorted({one.node for one in directories if one.disk}))
-        for one in directories:
-            if not one.disk and one.path != "/":
-                self.left_out[f"power-loss of {one.path} of {one.node}"] = f"it {one.why}"
+        for directory in directories:
+            if not directory.disk and directory.path != "/":
+                self.left_out[f"power-loss of {directory.path} of {directory.node}"] = f"it {directory.why}"
         return [together, *groups] if len(together) > 1 else groups
 
     def _at(self, point: InjectionPoint, kind: str) -> FaultSpec | None:

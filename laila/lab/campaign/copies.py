@@ -34,7 +34,7 @@ def _shares_state(project: compose_file.Table) -> bool:
     resources = [one or {} for kind in ("volumes", "networks") for one in project.get(kind, {}).values()]
     mounts = [mount for service in services for mount in service.get("volumes", ())]
     return (
-        any(one.get("external") for one in resources)
+        any(resource.get("external") for resource in resources)
         or any(mount["type"] == "bind" and not mount.get("read_only") for mount in mounts)
         or any(service.get("network_mode") == "host" for service in services)
     )
@@ -91,8 +91,8 @@ class Copies:
             running = [threads.submit(on_copy, one) for one in self._others]
             try:
                 work(self.first)  # in this thread, which Ctrl-C reaches
-                for one in running:
-                    one.result()
+                for future in running:
+                    future.result()
             except BaseException:
                 self.stopping.set()
                 raise

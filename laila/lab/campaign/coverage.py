@@ -52,18 +52,20 @@ class Coverage:
         result, schedule = attempt.result, format_schedule(attempt.schedule)
         self.trials += 1
         self.operations += sum(result.operations.values())
-        for one in attempt.judgements:
-            if one.check == SOMETIMES and one.verdict is not Verdict.OK and not attempt.error:
+        for judgement in attempt.judgements:
+            if judgement.check == SOMETIMES and judgement.verdict is not Verdict.OK and not attempt.error:
                 self.has_rare_conditions = True
-            if one.check == SOMETIMES and self._conditions.get(rule_name(one)) != "":
-                self._conditions[rule_name(one)] = "" if one.verdict is Verdict.OK else one.reason
+            if judgement.check == SOMETIMES and self._conditions.get(rule_name(judgement)) != "":
+                self._conditions[rule_name(judgement)] = (
+                    "" if judgement.verdict is Verdict.OK else judgement.reason
+                )
         keys = [] if candidate is None else [(candidate.kind, candidate.place)]
         why = attempt.error + ("" if attempt.missed else f" (see {result.directory})")
         if attempt.violated or not (attempt.missed or attempt.error):
             self._covered |= dict.fromkeys(keys)
             offset = result.started - self.started
             self.faults += [
-                {**one, **{key: round(one[key] + offset, 4) for key in _TIMES}} for one in result.faults
+                {**fault, **{key: round(fault[key] + offset, 4) for key in _TIMES}} for fault in result.faults
             ]
         elif attempt.missed and not (required and attempt.error):
             self._gaps |= dict.fromkeys(keys, attempt.missed)
@@ -100,9 +102,9 @@ class Coverage:
 
     def not_covered(self) -> dict[str, list[str]]:
         """For each kind of fault and reason, the planned places at which it was not covered."""
-        planned = {(one.kind, one.place) for one in self.agenda.planned.values()}
+        planned = {(candidate.kind, candidate.place) for candidate in self.agenda.planned.values()}
         gaps = {key: why for key, why in self._gaps.items() if key in planned and key not in self._covered}
-        gaps |= {(one.kind, one.place): _NOT_REACHED for one in self.agenda.left}
+        gaps |= {(candidate.kind, candidate.place): _NOT_REACHED for candidate in self.agenda.left}
         return _grouped((f"{kind} ({why})", place) for (kind, place), why in gaps.items())
 
     def sentence(self) -> str:
@@ -122,7 +124,8 @@ class Coverage:
         reasons = _grouped((reason, what) for what, reason in self.left_out.items())
         gaps = {what: places for what, places in self.not_covered().items() if _NOT_REACHED not in what}
         left = ", ".join(
-            f"{kind} ({count})" for kind, count in Counter(one.kind for one in self.agenda.left).items()
+            f"{kind} ({count})"
+            for kind, count in Counter(candidate.kind for candidate in self.agenda.left).items()
         )
         return [
             *_lines("covered", self.covered()),

@@ -42,7 +42,7 @@ def diagrams(attempt: Attempt, undisturbed: Sequence[ObservedCall]) -> dict[str,
     affected = [call for call in attempt.calls if mentioned.intersection(call.ids)][:1]
     seeds = hits + affected
     if not seeds:  # what a client tried after the fault
-        began = result.started + max((one["to"] for one in result.faults), default=0.0)
+        began = result.started + max((fault["to"] for fault in result.faults), default=0.0)
         seeds = [call for call in attempt.calls if call.source not in nodes and call.start > began][:1]
     if not seeds:
         return {}
@@ -86,7 +86,11 @@ def as_text(diagram: dict[str, Any]) -> str:
 
 def _first_arguments(attempt: Attempt) -> list[str]:
     """Return the arguments of the first operation that each violated rule mentions."""
-    return [json.dumps(one.why.operations[0].value, default=str) for one in attempt.judgements if one.why]
+    return [
+        json.dumps(judgement.why.operations[0].value, default=str)
+        for judgement in attempt.judgements
+        if judgement.why
+    ]
 
 
 def most_similar(

@@ -116,7 +116,11 @@ class Failures:
 
     def __iter__(self) -> Iterator[Failure]:
         """Iterate with those first that replay best, then in the order of discovery, and the accepted ones last."""
-        return iter(sorted(self._by_cause.values(), key=lambda one: (bool(one.accepted), -one.reliability)))
+        return iter(
+            sorted(
+                self._by_cause.values(), key=lambda failure: (bool(failure.accepted), -failure.reliability)
+            )
+        )
 
     @property
     def unexpected(self) -> list[Failure]:

@@ -118,27 +118,27 @@ def learn(trials: Sequence[Sequence[ObservedCall]]) -> list[InjectionPoint]:
 def discover(known: Sequence[InjectionPoint], calls: Sequence[ObservedCall]) -> list[InjectionPoint]:
     """Return the points of those calls that belong to none of the known ones."""
     specific = [point for point in known if point.selector or point.encrypted]
-    kinds = {(one.link, one.port, one.name, one.context, one.head): one for one in calls}
+    kinds = {(call.link, call.port, call.name, call.context, call.head): call for call in calls}
     new = [call for call in kinds.values() if not any(point.selects(call) for point in specific)]
     return [point for point in learn([new]) if dict(point.selector).keys() & {"call", "match"}]
 
 
 def _point(calls: Sequence[ObservedCall], selector: Selector, label: str) -> InjectionPoint:
-    replies = [one for one in calls if one.end]
-    ids = {id for one in calls for id in (*one.ids, *one.reply_ids)}
+    replies = [call for call in calls if call.end]
+    ids = {id for call in calls for id in (*call.ids, *call.reply_ids)}
     return InjectionPoint(
         calls[0].source,
         calls[0].target,
         selector,
         label,
         answered=bool(replies),
-        failable=frozenset(side for one in calls for side in one.failable),
-        encrypted=all(one.encrypted for one in calls),
-        pushed=all(one.pushed for one in calls),
-        is_work=len(ids) >= _MIN_REPEATS or any(one.name and one.context for one in calls),
+        failable=frozenset(side for call in calls for side in call.failable),
+        encrypted=all(call.encrypted for call in calls),
+        pushed=all(call.pushed for call in calls),
+        is_work=len(ids) >= _MIN_REPEATS or any(call.name and call.context for call in calls),
         writes=any(call.write or call.name == "COMMIT" for call in calls),
-        polls=len({one.empty for one in replies}) > 1,
-        distinct=len({one.digest for one in calls}) == len(calls),
+        polls=len({call.empty for call in replies}) > 1,
+        distinct=len({call.digest for call in calls}) == len(calls),
     )
 
 
@@ -152,8 +152,8 @@ def _is_repeated(point: InjectionPoint, counts: Mapping[InjectionPoint, int]) ->
 
 def _kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kinds:
     """Group the calls of one link."""
-    kinds = _named_kinds([one for one in calls if one.name], stable)
-    kinds |= _raw_kinds([one for one in calls if not (one.name or one.encrypted)], stable)
+    kinds = _named_kinds([call for call in calls if call.name], stable)
+    kinds |= _raw_kinds([call for call in calls if not (call.name or call.encrypted)], stable)
     kept = sorted(kinds, key=lambda key: -len(kinds[key]))[:MAX_POINTS]
     found = {key: kinds[key] for key in sorted(kept)}
     grouped = {call for group in found.values() for call in group}
@@ -169,15 +169,15 @@ def _kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kinds:
 def _named_kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kinds:
     general = generalized({one.name for one in calls}, stable)
     contexts: dict[str, set[str]] = defaultdict(set)
-    for one in calls:
-        contexts[general[one.name]].add(one.context)
+    for call in calls:
+        contexts[general[call.name]].add(call.context)
     kinds: Kinds = defaultdict(list)
-    for one in calls:
-        name = general[one.name]
+    for call in calls:
+        name = general[call.name]
         selector: Selector = (("call", as_pattern(name)),)
-        if one.context and len(contexts[name]) <= MAX_POINTS // 2:
-            name, selector = f"{name} after {one.context}", (*selector, ("after", as_pattern(one.context)))
-        kinds[name, selector].append(one)
+        if call.context and len(contexts[name]) <= MAX_POINTS // 2:
+            name, selector = f"{name} after {call.context}", (*selector, ("after", as_pattern(call.context)))
+        kinds[name, selector].append(call)
     return dict(kinds)
 
 
@@ -204,13 +204,13 @@ def _raw_kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kin
 
     short_lived = sum(one.position == 1 for one in calls) * _SHORT_CONNECTION >= len(calls)
     groups: dict[tuple[str, str], list[ObservedCall]] = defaultdict(list)
-    for one in calls:
-        if pattern := pattern_of(one.head):
-            groups["match", pattern].append(one)
+    for call in calls:
+        if pattern := pattern_of(call.head):
+            groups["match", pattern].append(call)
         elif short_lived:
-            groups["position", str(one.position)].append(one)
-        elif one.size in stable:
-            groups["size", str(one.size)].append(one)
+            groups["position", str(call.position)].append(call)
+        elif call.size in stable:
+            groups["size", str(call.size)].append(call)
     kinds: Kinds = {}
     for (option, value), group in groups.items():
         if option == "match":
@@ -230,7 +230,7 @@ def _by_context(
     One that follows itself is a poll.
     """
     known = set(contexts) - {""}
-    if len({one.head for one in calls}) > 1 or own in known or not 1 < len(known) <= _MAX_CONTEXTS:
+    if len({call.head for call in calls}) > 1 or own in known or not 1 < len(known) <= _MAX_CONTEXTS:
         yield (), calls
         return
     for context in known:
@@ -246,15 +246,15 @@ def _contains(head: str, pattern: str) -> bool:
 def _unambiguous(pattern: str, group: Sequence[ObservedCall], calls: Sequence[ObservedCall]) -> Selector:
     """Narrow a pattern that other kinds match too, as a script matches `GET`: by its first bytes, or by its size."""
     own = set(group)
-    rivals = [one for one in calls if one not in own and _contains(one.head, pattern)]
+    rivals = [call for call in calls if call not in own and _contains(call.head, pattern)]
     if not rivals:
         return (("match", pattern),)
-    texts = [without_credentials(one.head) for one in group]
+    texts = [without_credentials(call.head) for call in group]
     common = os.path.commonprefix(texts)  # noqa: RUF071  these are not paths
     first_word = pattern.partition("*")[0]
     if first_word in common:
         for length in range(common.index(first_word) + len(first_word), len(common) + 1):
-            if not any(common[:length].lower() in one.head.lower() for one in rivals):
+            if not any(common[:length].lower() in call.head.lower() for call in rivals):
                 return (("match", quote(common[:length], encoding="latin-1")),)
-    size, _ = Counter(one.size for one in group).most_common(1)[0]
+    size, _ = Counter(call.size for call in group).most_common(1)[0]
     return ("match", pattern), ("size", str(size))

@@ -64,7 +64,7 @@ class CampaignReport:
         return result
 
     def _summary(self, directory: Path, sentence: str, seconds: float) -> Summary:
-        coverage, accepted = self.coverage, sum(bool(one.accepted) for one in self.failures)
+        coverage, accepted = self.coverage, sum(bool(failure.accepted) for failure in self.failures)
         details: dict[str, Any] = {
             "seconds": round(seconds, 3),
             "trials": coverage.trials,
@@ -75,8 +75,8 @@ class CampaignReport:
             "covered": coverage.covered(),
             "not_covered": coverage.not_covered(),
             "left_out": coverage.left_out,
-            "failures": [self._describe(one, directory) for one in self.failures],
-            "suspicions": [self._describe(one, directory) for one in self.failures.suspicions],
+            "failures": [self._describe(failure, directory) for failure in self.failures],
+            "suspicions": [self._describe(failure, directory) for failure in self.failures.suspicions],
             "not_masked": list(self.failures.not_masked),
             "known_but_not_seen": [] if coverage.agenda.left else self.failures.unmatched,
         }
@@ -128,7 +128,7 @@ def line_for_test(attempt: Attempt, lab: LabController, coverage: Coverage, clie
         "duration": plan.duration,
         "settle": f"{plan.settling_time:g}",
     }
-    arguments = [source_of(one) for one in plan.workloads or lab.topology.workloads]
+    arguments = [source_of(workload) for workload in plan.workloads or lab.topology.workloads]
     arguments += [f"{name}={value}" for name, value in options.items() if value]
     waiver = "sometimes=False" if coverage.has_rare_conditions else ""
     prepared = NEED_DISK | (NEED_RELAYS if lab.driver.name != "process" else set())
@@ -149,7 +149,7 @@ def findings(result: RunResult) -> list[str]:
     """Return what a campaign adds to its verdict: its failures, and what it has covered."""
     details, covered = result.summary.details[DETAILS], result.steps[-1]
     failures = details["failures"]
-    lines = [line for one in failures for line in _lines(one)]
+    lines = [line for failure in failures for line in _lines(failure)]
     lines += [line for suspicion in details["suspicions"] for line in _lines(suspicion, "suspicion")]
     if schedules := details["not_masked"]:
         lines.append(
@@ -157,11 +157,11 @@ def findings(result: RunResult) -> list[str]:
             "the report lists them"
         )
     lines += [f"a known failure did not occur: {pattern}" for pattern in details["known_but_not_seen"]]
-    if any("kill" in one["schedule"] and not one["accepted"] for one in failures):
+    if any("kill" in failure["schedule"] and not failure["accepted"] for failure in failures):
         lines.append(
             "if a killed node is a mock that keeps its state in memory, list it in the topology's keep_alive"
         )
-    if all(one["accepted"] for one in failures):
+    if all(failure["accepted"] for failure in failures):
         return [*lines, *covered.evidence]
     return [*lines, covered.detail] if details["systematic"] else lines
 

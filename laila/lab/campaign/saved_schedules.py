@@ -29,6 +29,6 @@ class SavedSchedules:
 
     def add(self, schedule: str, replacing: str = "") -> None:
         """Put a schedule first. It stays after its bug is fixed, as a regression test."""
-        others = [one for one in self.load() if one not in (schedule, replacing)]
+        others = [saved for saved in self.load() if saved not in (schedule, replacing)]
         self.path.parent.mkdir(parents=True, exist_ok=True)
         replace_durably(self.path, "".join(f"{one}\n" for one in [schedule, *others][:MAX_SAVED]).encode())

@@ -296,7 +296,9 @@ class Campaign:
         self._copies.each(work)
         if problems := self._copies.problems:
             context.progress.print(f"only {self._copies.count} of the copies could be used: {problems[0]}")
-        return "; ".join(one.headline for one in self.failures.unexpected[:1]) or "no rule was violated"
+        return (
+            "; ".join(failure.headline for failure in self.failures.unexpected[:1]) or "no rule was violated"
+        )
 
     def _has_time(self, context: StepContext) -> bool:
         return context.history.now() < self._options.seconds and not self._copies.stopping.is_set()

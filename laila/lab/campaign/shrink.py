@@ -100,7 +100,10 @@ def shrink_failure(
     )
     smallest = shrinker.shrink(failure.earlier, original.schedule)
     failure.replays = shrinker.outcomes(smallest)
-    is_timed = any(one.check == EVENTUALLY and rule_name(one) == failure.rule for one in original.judgements)
+    is_timed = any(
+        judgement.check == EVENTUALLY and rule_name(judgement) == failure.rule
+        for judgement in original.judgements
+    )
     if is_timed and not stopping.is_set():
         failure.replays.append(replay(smallest, overtime=True))
     failure.attempt = failed.get(format_schedule(smallest), original)
@@ -120,8 +123,8 @@ def _narrowed(schedule: Schedule, attempt: Attempt) -> Iterator[Schedule]:
                     one for one in hits if one.selector and one.fault("").groups[-1] == spec.groups[-1]
                 ):
                     kept = {
-                        name: one
-                        for name, one in spec.options.items()
+                        name: value
+                        for name, value in spec.options.items()
                         if name not in ("nth", "position", "size")
                     }
                     aimed = replace(spec, options=dict(point.selector) | kept)
@@ -148,7 +151,7 @@ def _reductions(schedule: Schedule) -> Iterator[Schedule]:
         for index, spec in enumerate(turn):
             for option in sorted(spec.options.keys() & {"count", "nth"}):
                 plain = replace(
-                    spec, options={name: one for name, one in spec.options.items() if name != option}
+                    spec, options={name: value for name, value in spec.options.items() if name != option}
                 )
                 turns.append((*turn[:index], plain, *turn[index + 1 :]))
         yield from ((*schedule[:at], smaller, *schedule[at + 1 :]) for smaller in turns)

@@ -37,23 +37,23 @@ def judge_all(ops: Iterable[Op], fenced: bool = False, leased: bool = False) -> 
 
 def judge(ops: Sequence[Op], key: str, tokens: Mapping[int, Any], leased: bool) -> Judgement:
     """Judge one value. `tokens` maps the id of each operation to the token it was issued with."""
-    found = atomic.judge(ops, key)
-    why = found.why
+    judgement = atomic.judge(ops, key)
+    why = judgement.why
     if why is not None and why.kind in (atomic.LOST, atomic.STALE, atomic.BACK):
         why = replace(why, kind=LOST)
     more = [*_overtaken(ops, tokens), *(() if leased else _replaced_twice(ops))]
     violations = more if why is None else [why, *more]
-    count = found.violations + len(more)
+    count = judgement.violations + len(more)
     return conclude(
         CHECK,
         key,
-        found.operations,
+        judgement.operations,
         violations,
-        found.reason,
+        judgement.reason,
         count=count,
-        loss=found.loss,
-        excuses=found.excuses,
-        affected=found.affected,
+        loss=judgement.loss,
+        excuses=judgement.excuses,
+        affected=judgement.affected,
     )
 
 
@@ -61,7 +61,7 @@ def _overtaken(ops: Sequence[Op], tokens: Mapping[int, Any]) -> list[Explanation
     """Return a violation for each read of a write with unknown outcome, after one with a greater token had taken
     effect.
     """
-    found, writes = [], [op for op in ops if op.op == atomic.WRITE and tokens.get(id(op)) is not None]
+    explanations, writes = [], [op for op in ops if op.op == atomic.WRITE and tokens.get(id(op)) is not None]
     unknown = {hashable(op.value): op for op in writes if op.outcome == UNKNOWN}
     reads = (op for op in ops if op.op == atomic.READ and op.outcome == OK)
     seen = [(read, write) for read in reads if (write := unknown.get(hashable(read.result))) is not None]
@@ -76,13 +76,13 @@ def _overtaken(ops: Sequence[Op], tokens: Mapping[int, Any]) -> list[Explanation
                 f"{describe(read)}, which had token {old}, after {describe(last)} with token "
                 f"{tokens[id(last)]} {how}"
             )
-            found.append(Explanation.of(OVERTAKEN, text, (write, last, proof, read), read))
-    return found
+            explanations.append(Explanation.of(OVERTAKEN, text, (write, last, proof, read), read))
+    return explanations
 
 
 def _replaced_twice(ops: Sequence[Op]) -> list[Explanation]:
     """Return a violation for each acknowledged write whose client had read a value that was already replaced."""
-    found, last, replaced = [], dict[str, Op](), dict[Hashable, Op]()
+    explanations, last, replaced = [], dict[str, Op](), dict[Hashable, Op]()
     for op in ops:
         read = last.pop(op.client, None)
         if op.op == atomic.READ:
@@ -91,5 +91,5 @@ def _replaced_twice(ops: Sequence[Op]) -> list[Explanation]:
             other = replaced.setdefault(hashable(read.result), op)
             if other is not op:
                 text = f"{describe(other)} and {describe(op)} both replaced {short(read.result)}"
-                found.append(Explanation(LOST, text, (other, op), op))
-    return found
+                explanations.append(Explanation(LOST, text, (other, op), op))
+    return explanations

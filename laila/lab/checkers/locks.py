@@ -54,8 +54,8 @@ def judge(
     lock: LockHistory, key: str, lease: float = 0.0, bounds: Bounds = DEFAULT_BOUNDS, waits: int = 1
 ) -> Judgement:
     """Judge one lock. The verdict is unknown if clients had to wait for each other fewer than `waits` times."""
-    count = sum(len(one.ops) for one in lock.holds) + len(lock.strays)
-    if reason := invalid_times(one.acquired for one in lock.holds):
+    count = sum(len(interval.ops) for interval in lock.holds) + len(lock.strays)
+    if reason := invalid_times(interval.acquired for interval in lock.holds):
         return conclude(CHECK, key, count, reason=reason)
     violations = [*overlaps(lock.holds), *stale_tokens(lock.holds), *(() if lease > 0 else strays(lock))]
     if violations:
@@ -65,10 +65,10 @@ def judge(
     if ordered_by_token(lock, leased=lease > 0):
         return conclude(CHECK, key, count, reason=_why_vacuous(lock, waits))
     units = calls_of(lock, leased=lease > 0)
-    found = decide(units, bounds)
-    if found.blocked is not None:
-        violations.append(_explain(units, found.blocked))
-    return conclude(CHECK, key, count, violations, found.reason or _why_vacuous(lock, waits))
+    result = decide(units, bounds)
+    if result.blocked is not None:
+        violations.append(_explain(units, result.blocked))
+    return conclude(CHECK, key, count, violations, result.reason or _why_vacuous(lock, waits))
 
 
 # -- by times and tokens
@@ -79,18 +79,18 @@ def overlaps(held: Sequence[LockInterval]) -> list[Explanation]:
 
     Each hold is compared only with the earlier one that ends last.
     """
-    found: list[Explanation] = []
+    explanations: list[Explanation] = []
     longest: dict[bool, LockInterval] = {}  # by whether it is shared
-    for one in sorted((one for one in held if one.lasted), key=lambda one: (one.got, one.until)):
-        before = [longest[kind] for kind in longest if not (kind and one.shared)]
+    for interval in sorted((one for one in held if one.lasted), key=lambda one: (one.got, one.until)):
+        before = [longest[kind] for kind in longest if not (kind and interval.shared)]
         last = max(before, key=lambda other: other.until, default=None)
-        if last is not None and one.got < last.until:
-            both = min(one.until, last.until) - one.got
-            text = f"two clients held it{_tokens(last, one)}, for {both * 1000:.3f} ms: {last} and {one}"
-            found.append(Explanation.of(OVERLAP, text, (*last.ops, *one.ops), one.acquired))
-        if one.shared not in longest or one.until > longest[one.shared].until:
-            longest[one.shared] = one
-    return found
+        if last is not None and interval.got < last.until:
+            both = min(interval.until, last.until) - interval.got
+            text = f"two clients held it{_tokens(last, interval)}, for {both * 1000:.3f} ms: {last} and {interval}"
+            explanations.append(Explanation.of(OVERLAP, text, (*last.ops, *interval.ops), interval.acquired))
+        if interval.shared not in longest or interval.until > longest[interval.shared].until:
+            longest[interval.shared] = interval
+    return explanations
 
 
 def stale_tokens(held: Sequence[LockInterval]) -> list[Explanation]:
@@ -101,20 +101,26 @@ def stale_tokens(held: Sequence[LockInterval]) -> list[Explanation]:
     with_token = sorted((one for one in held if one.token is not None), key=lambda one: one.got)
     exclusive = [one for one in with_token if not one.shared]
     greatest: list[LockInterval] = []
-    for one in exclusive:
-        greatest.append(one if not greatest or _number(one) > _number(greatest[-1]) else greatest[-1])
+    for interval in exclusive:
+        greatest.append(
+            interval if not greatest or _number(interval) > _number(greatest[-1]) else greatest[-1]
+        )
     ends = [one.got for one in exclusive]
-    found = []
-    for one in with_token:
+    explanations = []
+    for interval in with_token:
         # a hold that lasted existed when its answer arrived; any other began some time after its request
-        index = bisect.bisect_left(ends, one.got if one.lasted else one.acquired.start)
-        if index and _number(one) < _number(before := greatest[index - 1]) + (not one.shared):
+        index = bisect.bisect_left(ends, interval.got if interval.lasted else interval.acquired.start)
+        if index and _number(interval) < _number(before := greatest[index - 1]) + (not interval.shared):
             holders = (
-                "one client held it twice" if before.client == one.client else "two clients held it in turn"
+                "one client held it twice"
+                if before.client == interval.client
+                else "two clients held it in turn"
             )
-            text = f"{holders}{_tokens(before, one)}: {before}, then {one}"
-            found.append(Explanation(NOT_INCREASING, text, (before.acquired, one.acquired), one.acquired))
-    return found
+            text = f"{holders}{_tokens(before, interval)}: {before}, then {interval}"
+            explanations.append(
+                Explanation(NOT_INCREASING, text, (before.acquired, interval.acquired), interval.acquired)
+            )
+    return explanations
 
 
 def _tokens(first: LockInterval, second: LockInterval) -> str:
@@ -130,11 +136,11 @@ def strays(lock: LockHistory) -> list[Explanation]:
     return [
         Explanation(
             STRAY,
-            f"{one.client} released {one.key or 'the lock'} ({one.end:.4f} s), and had never acquired it",
-            (one,),
-            one,
+            f"{op.client} released {op.key or 'the lock'} ({op.end:.4f} s), and had never acquired it",
+            (op,),
+            op,
         )
-        for one in lock.strays
+        for op in lock.strays
     ]
 
 
@@ -147,9 +153,9 @@ def _number(one: LockInterval) -> int:
 
 def ordered_by_token(lock: LockHistory, *, leased: bool) -> bool:
     """Return whether ordering by token, or else by response time, is valid, which makes the search unnecessary."""
-    holds = [one for one in lock.holds if not one.shared]
-    tokens = [one.token for one in holds]
-    ranks: Sequence[Any] = [one.got for one in holds] if None in tokens else tokens
+    holds = [interval for interval in lock.holds if not interval.shared]
+    tokens = [interval.token for interval in holds]
+    ranks: Sequence[Any] = [interval.got for interval in holds] if None in tokens else tokens
     free, last = -math.inf, -math.inf
     for number in sorted(range(len(holds)), key=ranks.__getitem__):
         one, token = holds[number], tokens[number]
@@ -176,9 +182,13 @@ def calls_of(lock: LockHistory, *, leased: bool) -> list[Unit]:
     later release succeeded. Releases without an acquisition are left out: `strays` reports them before any search.
     """
     units: list[Unit] = []
-    for number, one in enumerate(one for one in lock.holds if not one.shared):
-        take = ModelCall((_ACQUIRE, number, one.token), one.acquired.start, one.got, one.acquired)
-        give = ModelCall((_RELEASE, number), *_release(one, leased), one.released or one.acquired)
+    for number, interval in enumerate(one for one in lock.holds if not one.shared):
+        take = ModelCall(
+            (_ACQUIRE, number, interval.token), interval.acquired.start, interval.got, interval.acquired
+        )
+        give = ModelCall(
+            (_RELEASE, number), *_release(interval, leased), interval.released or interval.acquired
+        )
         units.append((take, give))
     indeterminate = [pair for pair in lock.indeterminate if pair[0].value != SHARED]
     for number, (asked, release) in enumerate(indeterminate, len(units)):
@@ -223,10 +233,12 @@ def count_waits(lock: LockHistory) -> int:
     """Return how many times a client acquired the lock after waiting for another client."""
     certain = sorted((one for one in lock.holds if one.got <= one.until), key=lambda one: one.got)
     starts, waited = [one.got for one in certain], 0
-    for one in lock.holds:
-        index = bisect.bisect_left(starts, one.got) - 1
+    for interval in lock.holds:
+        index = bisect.bisect_left(starts, interval.got) - 1
         waited += (
-            index >= 0 and certain[index].client != one.client and certain[index].until > one.acquired.start
+            index >= 0
+            and certain[index].client != interval.client
+            and certain[index].until > interval.acquired.start
         )
     return waited
 

@@ -104,30 +104,30 @@ class Op:
             KeyError: A field is missing.
             ValueError: A field has an invalid value.
         """
-        one, get = _new(cls), record.get
+        op, get = _new(cls), record.get
         start, end, outcome = record["start"], record["end"], record["outcome"]
         if outcome == UNKNOWN or end is None:
             end = math.inf
         try:
-            _client(one, intern(record["client"]))
-            _node(one, intern(record["node"]))
-            _op(one, intern(record["op"]))
-            _key(one, intern(record["key"]))
-            _outcome(one, intern(outcome))
+            _client(op, intern(record["client"]))
+            _node(op, intern(record["node"]))
+            _op(op, intern(record["op"]))
+            _key(op, intern(record["key"]))
+            _outcome(op, intern(outcome))
         except TypeError:
             raise ValueError("client, node, op, key and outcome must be strings") from None
-        _value(one, get("value"))
-        _result(one, get("result"))
-        _start(one, start)
-        _end(one, end)
-        _error(one, get("error", ""))
+        _value(op, get("value"))
+        _result(op, get("result"))
+        _start(op, start)
+        _end(op, end)
+        _error(op, get("error", ""))
         if outcome not in OUTCOMES:
             raise ValueError(f"the outcome must be one of {', '.join(OUTCOMES)}, not {outcome}")
         if type(start) not in _NUMBERS or type(end) not in _NUMBERS or (end == math.inf and outcome == OK):
             raise ValueError("start and end must be numbers, and a successful operation must have an end")
         if not -math.inf < start < math.inf or not -math.inf < end:
             raise ValueError("start and end must be finite")
-        return one
+        return op
 
 
 _new = object.__new__

@@ -45,7 +45,7 @@ def _during(polls: Sequence[Op], nodes: Sequence[str], grace: float) -> Judgemen
         return conclude(CHECK, "links", count, reason=reason)
     by_node = {node: [op for op in polls if op.node == node] for node in nodes}
     responses = {node: [op for op in by_node[node] if op.outcome == OK] for node in nodes}
-    found: list[Explanation] = []
+    explanations: list[Explanation] = []
     shared = dict.fromkeys(itertools.combinations(nodes, 2), 0.0)
     hidden, unproven = 0, []
     for one, other in shared:
@@ -53,7 +53,7 @@ def _during(polls: Sequence[Op], nodes: Sequence[str], grace: float) -> Judgemen
         for here, there, since, until in _overlaps(*ends):
             shared[one, other] += until - since
             if here.up != there.up and until - since > grace:
-                found.append(_one_sided(here, there, since, until, grace))
+                explanations.append(_one_sided(here, there, since, until, grace))
         spans = [
             *_overlaps(*([*_stable_spans(responses[a], b, grace)] for a, b in ((one, other), (other, one))))
         ]
@@ -67,7 +67,7 @@ def _during(polls: Sequence[Op], nodes: Sequence[str], grace: float) -> Judgemen
         if seconds <= grace
     ]
     excuses = excused(f"one-sided links of over {grace:g} s that failed requests interrupted", hidden)
-    return conclude(CHECK, "links", count, found, next(iter(few + unproven), ""), excuses=excuses)
+    return conclude(CHECK, "links", count, explanations, next(iter(few + unproven), ""), excuses=excuses)
 
 
 def _at_end(polls: Sequence[Op], nodes: Sequence[str]) -> Judgement:
@@ -77,13 +77,13 @@ def _at_end(polls: Sequence[Op], nodes: Sequence[str]) -> Judgement:
         few = f"{len(nodes)} nodes were asked for their peers, and a link has two ends"
         reason = f"{', '.join(silent)} did not report its peers at the end" if silent else few
         return conclude(CHECK_END, "links", len(last), reason=reason)
-    found = []
+    explanations = []
     for node, op in sorted(last.items()):
         if missing := [other for other in nodes if other != node and other not in op.result]:
             when = f"({op.start:.4f} to {op.end:.4f} s)"
             text = f"{node} does not list {', '.join(missing)} {when}, after everything was healed"
-            found.append(Explanation(DOWN, text, (op,), op))
-    return conclude(CHECK_END, "links", len(last), found)
+            explanations.append(Explanation(DOWN, text, (op,), op))
+    return conclude(CHECK_END, "links", len(last), explanations)
 
 
 def _stable_spans(polls: Sequence[Op], other: str, longest: float) -> Iterator[StableSpan]:

@@ -101,12 +101,12 @@ def judge_operation(name: str, ops: Sequence[Op]) -> list[Judgement]:
     calls = [op for op in ops if op.op == f"{name}()"]
     reason = f"every call failed, the last with {calls[-1].error}" if calls else "it was never called"
     succeeded = any(op.ok for op in calls)
-    found = [conclude(SOMETIMES, f"{name} succeeds", len(calls), reason="" if succeeded else reason)]
+    judgements = [conclude(SOMETIMES, f"{name} succeeds", len(calls), reason="" if succeeded else reason)]
     if failed := [op for op in calls if op.ok and op.error]:
-        found.append(_violation(ALWAYS, name, f"an assertion of {name} failed", failed, ops))
+        judgements.append(_violation(ALWAYS, name, f"an assertion of {name} failed", failed, ops))
     elif mistake := _first_mistake(calls):
-        found.append(conclude(ALWAYS, name, len(calls), reason=f"it raised {mistake}"))
-    return found
+        judgements.append(conclude(ALWAYS, name, len(calls), reason=f"it raised {mistake}"))
+    return judgements
 
 
 def _first_mistake(ops: Sequence[Op]) -> str:
@@ -200,14 +200,14 @@ def judge_model(model: type[Model], ops: Sequence[Op]) -> list[Judgement]:
         for op in ops:
             if op.outcome != FAIL:
                 partitions[instance.partition(_call(op))].append(op)
-        found = [
+        judgements = [
             _judge_partition(instance, model.__name__ + ("" if key is None else f" {key}"), part)
             for key, part in partitions.items()
         ]
     except Exception as error:  # whatever the user's model raises
         reason = f"the model does not work: {type(error).__name__}: {error}"
         return [conclude(LINEARIZABLE, model.__name__, len(ops), reason=reason)]
-    return found or [conclude(LINEARIZABLE, model.__name__, 0, reason="no operation took effect")]
+    return judgements or [conclude(LINEARIZABLE, model.__name__, 0, reason="no operation took effect")]
 
 
 def _call(op: Op) -> OperationCall:

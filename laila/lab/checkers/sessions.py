@@ -47,23 +47,23 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
     if reason := invalid_times([*written, *reads]):
         return conclude(CHECK, key, count, reason=reason)
     writes: dict[object, Op] = {op.value: op for op in written}
-    found: list[Explanation] = []
+    explanations: list[Explanation] = []
     steps: list[Step] = []
     for own in by_client(op for op in ops if op.outcome == OK):
         violations, allowed = _of_client(own, writes)
-        found += violations
+        explanations += violations
         steps += allowed
     late = {id(read) for before, read in steps if _number(read) < _number(before)}
     if late:  # otherwise the order of the numbers is a valid one
-        found += _WriteOrder(written, reads, steps).violations()
-    if found:
-        first, *rest = sorted(found, key=lambda why: why.offender.end)
+        explanations += _WriteOrder(written, reads, steps).violations()
+    if explanations:
+        first, *rest = sorted(explanations, key=lambda why: why.offender.end)
         first = lost_or_stale(first, ops) if first.kind in (BACKWARDS, OWN) else first
         old = [why for why in rest if why.kind in (BACKWARDS, OWN)]
         missed = [(why.offender, _number(why.operations[0])) for why in old]
         loss = later_loss(first, missed, old.__getitem__, ops)
         lost = lost_writes(loss or first, ops)
-        return conclude(CHECK, key, count, [first], count=len(found), loss=loss, affected=lost)
+        return conclude(CHECK, key, count, [first], count=len(explanations), loss=loss, affected=lost)
     if not steps:
         reason = "no client read it twice, or after it wrote it, so there was nothing to compare"
     elif all(id(read) in late for _, read in steps):
@@ -76,14 +76,14 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
 
 def _of_client(own: Sequence[Op], writes: dict[object, Op]) -> tuple[list[Explanation], list[Step]]:
     """Return the violations in one client's reads, and the steps that are not violations by themselves."""
-    found: list[Explanation] = []
+    explanations: list[Explanation] = []
     before: dict[str, Op] = {}
     """The last read and the last write."""
     steps: list[Step] = []
     for op in own:
         if op.op == "read":
             if (why := _without_write(op, writes)) is not None:
-                found.append(why)
+                explanations.append(why)
                 continue
             value = _number(op)
             unanswered = value != NOTHING and not writes[value].ok
@@ -92,11 +92,11 @@ def _of_client(own: Sequence[Op], writes: dict[object, Op]) -> tuple[list[Explan
                     mine = (OWN, ", by the same client, was acknowledged")
                     kind, how = mine if last.op == "write" else (BACKWARDS, " by the same client")
                     text = f"{describe(op)} began after {describe(last)}{how}"
-                    found.append(Explanation(kind, text, (last, op), op))
+                    explanations.append(Explanation(kind, text, (last, op), op))
                 else:
                     steps.append((last, op))
         before[op.op] = op
-    return found, steps
+    return explanations, steps
 
 
 class _WriteOrder:

@@ -62,14 +62,14 @@ def judge(
     count = sum(call.end < math.inf for call in calls)
     if reason := invalid_times(call.op for call in calls):
         return conclude(CHECK, key, count, reason=reason)
-    found = decide(calls, bounds)
-    if found.blocked is not None:
-        why = lost_or_stale(explain(calls, found.blocked, ops), ops)
+    result = decide(calls, bounds)
+    if result.blocked is not None:
+        why = lost_or_stale(explain(calls, result.blocked, ops), ops)
         return conclude(CHECK, key, count, [why], affected=lost_writes(why, ops))
-    if found.reason:
+    if result.reason:
         violations = _without_source(calls, ops)
         lost = [op for why in violations for op in lost_writes(why, ops)]
-        return conclude(CHECK, key, count, violations, found.reason, affected=lost)
+        return conclude(CHECK, key, count, violations, result.reason, affected=lost)
     if needs_swap and not any(op.op == "cas" and op.ok and op.result is True for op in ops):
         return conclude(CHECK, key, count, reason="no swap succeeded, so there is nothing to judge")
     reason, excuses = late_writes(ops)

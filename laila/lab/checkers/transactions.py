@@ -61,12 +61,16 @@ def judge(ops: Iterable[Op], isolation: str) -> list[Judgement]:
     if not txns:
         return [nothing(check)]
     lists = _lists(txns)
-    if reason := invalid_times(txns) or next((one.ambiguous for one in lists if one.ambiguous), ""):
+    if reason := invalid_times(txns) or next(
+        (listing.ambiguous for listing in lists if listing.ambiguous), ""
+    ):
         return [conclude(check, DURING, len(txns), reason=reason)]
     analysis = _Analysis(txns, lists)
-    found, reason = analysis.check(LEVELS[isolation])
-    if found:
-        first, *others = _by_kind(check, found, len(txns), [op for one in lists for op in one.lost_appends])
+    explanations, reason = analysis.check(LEVELS[isolation])
+    if explanations:
+        first, *others = _by_kind(
+            check, explanations, len(txns), [op for listing in lists for op in listing.lost_appends]
+        )
         return [replace(first, remark=analysis.strongest()), *others]
     excuses = excused("acknowledged appends that all later reads lack, which may be stale", analysis.missed)
     judgement = conclude(check, DURING, len(txns), reason=reason, excuses=excuses)
@@ -87,10 +91,10 @@ class _Analysis:
         committed = {number for number, op in enumerate(txns) if op.ok}
         committed.update(one.writers[element] for one in lists for element in one.places)
         self.lists, self.graph = lists, Dependencies(txns, committed)
-        for one, explanations in zip(lists, violations, strict=True):
+        for listing, explanations in zip(lists, violations, strict=True):
             # a list with a violation has no order, and would give cycles that never happened
             if not explanations:
-                self.violations += one.connect(self.graph, committed)
+                self.violations += listing.connect(self.graph, committed)
         seen, self.missed = map(sum, zip(*(one.visibility() for one in lists), (0, 0), strict=True))
         self.vacuous = _why_vacuous(txns, lists, seen, self.missed)
 
@@ -101,11 +105,13 @@ class _Analysis:
         """
         search = LevelCheck(self.graph, level)
         direct = (why for why in self.violations if level.snapshots or why.kind != LOST_UPDATE)
-        unread = ((one.key, one.unread(self.graph.committed)[:UNREAD]) for one in self.lists)
+        unread = ((listing.key, listing.unread(self.graph.committed)[:UNREAD]) for listing in self.lists)
         for anomalies in (chain(direct, search.anomalies()), search.conflicts(unread)):
-            if found := list(islice(anomalies, limit)):
-                return found, ""
-        incomplete = next((one.incomplete for one in self.lists if one.incomplete and level.snapshots), "")
+            if explanations := list(islice(anomalies, limit)):
+                return explanations, ""
+        incomplete = next(
+            (listing.incomplete for listing in self.lists if listing.incomplete and level.snapshots), ""
+        )
         return [], incomplete or search.undecided or self.vacuous
 
     def strongest(self) -> str:
@@ -114,8 +120,8 @@ class _Analysis:
         undecided: list[str] = []
         for name, level in reversed(list(LEVELS.items())):
             if not any(LEVELS[stronger].implies(level) for stronger in held):
-                found, reason = self.check(level, limit=1)
-                if not found:
+                explanations, reason = self.check(level, limit=1)
+                if not explanations:
                     (undecided if reason else held).append(name)
         if held:
             text = f"the strongest {'levels' if held[1:] else 'level'} that held: {' and '.join(held)}"
@@ -130,11 +136,11 @@ def _commits(ops: Sequence[Op], lists: Sequence[_List]) -> dict[int, float]:
     Final reads do not count, because the other final reads have not waited for what they found.
     """
     commits = {number: op.end for number, op in enumerate(ops) if op.ok}
-    for one in lists:
-        for element, place in one.places.items():
-            if ops[writer := one.writers[element]].outcome == UNKNOWN:
+    for listing in lists:
+        for element, place in listing.places.items():
+            if ops[writer := listing.writers[element]].outcome == UNKNOWN:
                 readers = (
-                    ops[reader] for reader, seen, _ in one.reads if seen[place : place + 1] == [element]
+                    ops[reader] for reader, seen, _ in listing.reads if seen[place : place + 1] == [element]
                 )
                 end = next((op.end for op in readers if op.key != CLOSING), math.inf)
                 commits[writer] = min(end, commits.get(writer, math.inf))
@@ -306,22 +312,29 @@ def _lists(ops: Sequence[Op]) -> list[_List]:
     lists: dict[Hashable, _List] = {}
     for number, op in enumerate(ops):
         for what, key, value in op.result if op.ok else op.value:
-            if (one := lists.get(name := hashable(key))) is None:
-                one = lists[name] = _List(key, ops)
+            if (listing := lists.get(name := hashable(key))) is None:
+                listing = lists[name] = _List(key, ops)
             if what == "append":
-                if (element := hashable(value)) in one.writers:
-                    one.ambiguous = f"{short(value)} was appended to {key} twice, so its reads are ambiguous"
-                mine = one.appends.setdefault(number, [])
-                one.writers[element], one.positions[element] = number, len(mine)
+                if (element := hashable(value)) in listing.writers:
+                    listing.ambiguous = (
+                        f"{short(value)} was appended to {key} twice, so its reads are ambiguous"
+                    )
+                mine = listing.appends.setdefault(number, [])
+                listing.writers[element], listing.positions[element] = number, len(mine)
                 mine.append(element)
             elif op.ok:
-                one.reads.append((number, list(map(hashable, value or ())), len(one.appends.get(number, ()))))
+                listing.reads.append(
+                    (number, list(map(hashable, value or ())), len(listing.appends.get(number, ())))
+                )
     return list(lists.values())
 
 
 def _why_vacuous(ops: Sequence[Op], lists: Sequence[_List], seen: int, missed: int) -> str:
     """Return why a correct history proves nothing, or an empty string if it does prove something."""
-    if not any(one.reads and (one.places or any(ops[writer].ok for writer in one.appends)) for one in lists):
+    if not any(
+        listing.reads and (listing.places or any(ops[writer].ok for writer in listing.appends))
+        for listing in lists
+    ):
         return "no list had both an acknowledged append and a read"
     during = [op for op in ops if op.key != CLOSING]
     if len(during) < len(ops) and not concurrent(during):  # only a run of the lab can be given more clients

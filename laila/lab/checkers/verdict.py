@@ -53,7 +53,7 @@ class Explanation:
 
     def to_dict(self) -> dict[str, Any]:
         """Convert to JSON for the report and `result.json`."""
-        rows = [{**one.to_record(), "offender": one is self.offender} for one in self.operations]
+        rows = [{**op.to_record(), "offender": op is self.offender} for op in self.operations]
         texts = {name: getattr(self, name) for name in ("kind", "anomaly", "title", "text", "evidence")}
         return {**texts, "rows": rows}
 
@@ -159,12 +159,14 @@ def count_excused(excuses: str) -> int:
 
 def format_excuses(judgements: Iterable[Judgement]) -> str:
     """Format the excuses of these judgements as a suffix for a summary; empty if there are none."""
-    return "".join(f"; {one.name}: {one.excuses}" for one in judgements if one.excuses)
+    return "".join(
+        f"; {judgement.name}: {judgement.excuses}" for judgement in judgements if judgement.excuses
+    )
 
 
 def format_remarks(judgements: Iterable[Judgement]) -> str:
     """Format the remarks of these judgements as a suffix for a summary; empty if there are none."""
-    return "".join(f"; {one.remark}" for one in judgements if one.remark)
+    return "".join(f"; {judgement.remark}" for judgement in judgements if judgement.remark)
 
 
 def judge_each(
@@ -182,9 +184,9 @@ def nothing(check: str) -> Judgement:
 
 def worst_first(judgements: Iterable[Judgement]) -> list[Judgement]:
     """Sort judgements by their verdicts: illegal, then unknown, then ok."""
-    return sorted(judgements, key=lambda one: list(Verdict).index(one.verdict))
+    return sorted(judgements, key=lambda judgement: list(Verdict).index(judgement.verdict))
 
 
 def worst(judgements: Iterable[Judgement]) -> Verdict:
     """Return the worst verdict; unknown when there are no judgements."""
-    return next((one.verdict for one in worst_first(judgements)), Verdict.UNKNOWN)
+    return next((judgement.verdict for judgement in worst_first(judgements)), Verdict.UNKNOWN)

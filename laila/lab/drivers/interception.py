@@ -135,15 +135,17 @@ class Interception:
         if self._known.get(node) == names and not loopback:
             return 0
         test, interfaces = self._driver.topology.test_name, packets.interfaces(node)
-        of_test = {str(one.gateway) for one in interfaces}
+        of_test = {str(interface.gateway) for interface in interfaces}
         with suppress(Unsupported):  # the test is beyond the gateway
             own = map(ip_address, packets.test_ips(node))
-            of_test |= {str(ip) for ip in own if any(ip in one.address.network for one in interfaces)}
+            of_test |= {
+                str(ip) for ip in own if any(ip in interface.address.network for interface in interfaces)
+            }
         answer = self.call(
             node,
             "intercept",
             names=dict.fromkeys(of_test, test) | names,
-            subnets=[str(one.address.network) for one in interfaces],
+            subnets=[str(interface.address.network) for interface in interfaces],
             outside=test,
             loopback=loopback,
             probe_ports=[PROBE_PORTS[0], PROBE_PORTS[-1]],

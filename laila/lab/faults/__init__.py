@@ -37,10 +37,10 @@ _MODULES = (
     request_faults,
 )
 KINDS: Mapping[str, type[Fault]] = {
-    one.kind: one
+    value.kind: value
     for module in _MODULES
-    for one in vars(module).values()
-    if isinstance(one, type) and issubclass(one, Fault) and "kind" in vars(one)
+    for value in vars(module).values()
+    if isinstance(value, type) and issubclass(value, Fault) and "kind" in vars(value)
 }
 """Every class of these modules that has a `kind`."""
 

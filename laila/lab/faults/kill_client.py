@@ -168,7 +168,9 @@ class KillClient(Fault, kind="kill-client"):
             raise FaultHadNoEffect(
                 f"{self.spec}: no client was killed; {len(self._targets())} are eligible now"
             )
-        names = ", ".join(f"{one.name} (pid {one.process.pid} on {one.node})" for one in self._victims)
+        names = ", ".join(
+            f"{victim.name} (pid {victim.process.pid} on {victim.node})" for victim in self._victims
+        )
         return (
             f"each was killed while it {self.activity}: {names}; "
             f"{self._attempts - len(self._victims)} others had finished in time"

@@ -267,9 +267,9 @@ class NoFiles(NodeFault, kind="nofile"):
     def _inject_into(self, name: str) -> None:
         """Lower the limits until no descriptor below them is free, even as files are being closed and opened."""
         for _ in range(5):
-            if not (with_room := [one for one in open_files(self.driver, name) if one.free > 0]):
+            if not (with_room := [files for files in open_files(self.driver, name) if files.free > 0]):
                 return
-            _limit_files(self.driver, name, [(one, one.lowest) for one in with_room])
+            _limit_files(self.driver, name, [(files, files.lowest) for files in with_room])
 
     def _reinject(self, name: str) -> bool:
         self._processes.ports.pop(name, None)  # the node may have another address now
@@ -286,7 +286,7 @@ class NoFiles(NodeFault, kind="nofile"):
     def _prove_node(self, name: str) -> str:
         """Check that no descriptor is free, and that the node's port does not answer, because an answer needs one."""
         if name not in self._baseline:
-            free = min(one.free for one in open_files(self.driver, name))
+            free = min(files.free for files in open_files(self.driver, name))
             raise FaultHadNoEffect(f"{self.spec}: {name} was not limited, and can open {free} more files")
 
         def full() -> str:
@@ -301,7 +301,7 @@ class NoFiles(NodeFault, kind="nofile"):
                     return ""
                 message = f"{port} answered before, {now}"
             main, *others = open_files(self.driver, name)
-            if any(one.free > 0 for one in (main, *others)):
+            if any(files.free > 0 for files in (main, *others)):
                 return ""
             return (
                 f"{name} has {len(main.numbers)} files open and is limited to descriptors up to "
@@ -315,10 +315,10 @@ class NoFiles(NodeFault, kind="nofile"):
         was = {one.id: one.soft for one in self._baseline.get(name, ())}
         self.wait_until_running(name)
         now = open_files(self.driver, name)
-        for one in now:
-            if one.soft < was.get(one.id, 0) or one.free < min(_FREE_AFTER, one.hard):
+        for files in now:
+            if files.soft < was.get(files.id, 0) or files.free < min(_FREE_AFTER, files.hard):
                 raise LabError(
-                    f"{self.spec}: process {one.pid} of {name} is still limited to {one.soft} files"
+                    f"{self.spec}: process {files.pid} of {name} is still limited to {files.soft} files"
                 )
         return f"{self._processes.prove_running(name)}, has {len(now[0].numbers)} files open (limit: {now[0].soft})"
 
@@ -333,8 +333,10 @@ class NoFiles(NodeFault, kind="nofile"):
         for name, was in facts.get("limits", {}).items():
             if name not in exited:
                 main = next(iter(was.values()))
-                wanted = [(one, was.get(one.id, max(one.soft, main))) for one in open_files(driver, name)]
-                _limit_files(driver, name, [(one, soft) for one, soft in wanted if soft != one.soft])
+                wanted = [
+                    (files, was.get(files.id, max(files.soft, main))) for files in open_files(driver, name)
+                ]
+                _limit_files(driver, name, [(files, soft) for files, soft in wanted if soft != files.soft])
 
 
 def open_files(driver: Driver, name: str) -> list[OpenFiles]:
@@ -342,20 +344,20 @@ def open_files(driver: Driver, name: str) -> list[OpenFiles]:
     require_state(driver, name, NodeState.RUNNING, "count the files of")
     ids = {process.pid: str(process) for process in process_tree(driver, name)}
     output = shell(driver, name, _FILES, *map(str, ids))
-    found = []
+    files = []
     for line in output.stdout.decode("ascii", "replace").splitlines():
         pid, soft, hard, *numbers = line.split()
         if numbers and soft.isdigit() and hard.isdigit():
-            found.append(
+            files.append(
                 OpenFiles(ids[int(pid)], int(pid), int(soft), int(hard), frozenset(map(int, numbers)))
             )
-    if not found:
+    if not files:
         raise LabError(f"cannot read the open files of the processes of {name}")
-    return found
+    return files
 
 
 def _limit_files(driver: Driver, name: str, limits: Iterable[tuple[OpenFiles, int]]) -> None:
     """Set soft limits. The hard limits stay. Raises LabError when none could be set."""
-    args = [str(word) for one, soft in limits for word in (one.pid, min(soft, one.hard), one.hard)]
+    args = [str(word) for files, soft in limits for word in (files.pid, min(soft, files.hard), files.hard)]
     if args:
         run_script(driver, name, "set limits (this needs prlimit or python3)", _SET_FILES, *args)

@@ -250,7 +250,7 @@ class NetworkFault(Fault):
 
     def _links_of_other_faults(self) -> set[Route]:
         others = [
-            one for one in fault_journal.open_entries(self.driver.run) if one.facts.get("id") != self.id
+            entry for entry in fault_journal.open_entries(self.driver.run) if entry.facts.get("id") != self.id
         ]
         return {tuple(link) for entry in others for link in entry.facts.get("links", ())}
 
@@ -301,7 +301,7 @@ class NetworkFault(Fault):
         found = self._until_all(
             running or [route for route in affected if route[0] in senders][:_MAX_PROBED],
             partial(self.control.dial, timeout=SILENCE_TIMEOUT),
-            lambda one: not one.ok and (not wanted or one.outcome in wanted),
+            lambda dial: not dial.ok and (not wanted or dial.outcome in wanted),
             "new connections to fail",
         )
         return _counted(found) if running else "its nodes are not running"

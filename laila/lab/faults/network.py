@@ -197,7 +197,7 @@ class PacketControl:
         """
         names, driver = self._context.names, self._context.driver
         running = {name: Addresses.of(driver, name) for name in {*ends, *self._alive(names)}}
-        taken = {ip for one in running.values() for ip in one.ips}
+        taken = {ip for addresses in running.values() for ip in addresses.ips}
         self._last_addresses |= running
         self._seen_ips |= taken
         free = sorted(self._seen_ips - taken)
@@ -219,7 +219,7 @@ class PacketControl:
 
     def hits(self) -> int:
         """How many packets or connections the fault has affected so far."""
-        return sum(int(one["packets"]) for one in self._call_all("counters").values())
+        return sum(int(answer["packets"]) for answer in self._call_all("counters").values())
 
     def traffic(self) -> Counter[Route]:
         """Count the system's own packets or connections that the fault has affected so far, by route."""

@@ -98,16 +98,16 @@ def at_node(
 
     `ends` says where direct packets are matched: where they arrive (IN), where they leave (OUT), or both.
     """
-    found = []
+    matches = []
     for route in (route for route in routes if node in route):
         end, peer = (OUT, route[1]) if node == route[0] else (IN, route[0])
         if end in ends:
-            found += [Match(route, _remote(end, ip)) for ip in addresses[peer].ips]
+            matches += [Match(route, _remote(end, ip)) for ip in addresses[peer].ips]
         else:
             option = "--dport" if end == IN else "--sport"
-            found += _on_ports(route, end, addresses[peer].ips, option, addresses[node].service_ports)
-        found += _through_host(route, end, addresses[node], addresses[peer])
-    return found
+            matches += _on_ports(route, end, addresses[peer].ips, option, addresses[node].service_ports)
+        matches += _through_host(route, end, addresses[node], addresses[peer])
+    return matches
 
 
 def behind_relay(node: str, routes: Sequence[Route], addresses: Mapping[str, Sequence[str]]) -> list[str]:
@@ -133,14 +133,14 @@ def service_exemptions(
 
     The peer cannot tell them from those through the Service, so an effect for one end would hit them twice.
     """
-    found = []
+    matches = []
     for route in (route for route in routes if node in route):
         end, peer = (OUT, addresses[route[1]]) if node == route[0] else (IN, addresses[route[0]])
         if set(ends) == {end}:
-            found += _on_ports(
+            matches += _on_ports(
                 route, end, peer.ips, "--sport" if end == IN else "--dport", peer.service_ports
             )
-    return [match.exemption() for match in found]
+    return [match.exemption() for match in matches]
 
 
 def _on_ports(
@@ -168,16 +168,16 @@ def forwarded(
     node: str, routes: Sequence[Route], loopbacks: Sequence[str], ports: Sequence[int]
 ) -> list[Match]:
     """Return the packets of these routes between a node and the test that use forwarded ports, and their probes."""
-    found = with_test(node, routes, [TEST_LOOPBACK])
+    matches = with_test(node, routes, [TEST_LOOPBACK])
     targets = [*(("tcp", str(port)) for port in ports), *((protocol, _PROBES) for protocol in _PROTOCOLS)]
     for route in routes:
         end, own, option = (OUT, "-s", "--sport") if node == route[0] else (IN, "-d", "--dport")
-        found += [
+        matches += [
             Match(route, f"{_remote(end, ip)} {own} {ip}", protocol, f"{option} {port}")
             for ip in loopbacks
             for protocol, port in targets
         ]
-    return found
+    return matches
 
 
 def test_exemptions(link: Route, test_ips: Sequence[str], addresses: Mapping[str, Addresses]) -> list[str]:
@@ -185,13 +185,13 @@ def test_exemptions(link: Route, test_ips: Sequence[str], addresses: Mapping[str
 
     These are the node's connections to the published ports of nodes, and those with `_NOT_THE_TESTS_PORTS`.
     """
-    found = []
+    matches = []
     for route, end, option in ((link, OUT, "--dports"), (link[::-1], IN, "--sports")):
         ports = f"-m multiport {option} {_NOT_THE_TESTS_PORTS}"
-        found += [replace(match, ports=ports) for match in with_test(link[0], [route], test_ips)]
+        matches += [replace(match, ports=ports) for match in with_test(link[0], [route], test_ips)]
         for peer in addresses.values():
-            found += _through_host(route, end, addresses[link[0]], peer)
-    return [match.exemption() for match in found]
+            matches += _through_host(route, end, addresses[link[0]], peer)
+    return [match.exemption() for match in matches]
 
 
 def _remote(end: str, ip: str) -> str:
@@ -240,7 +240,9 @@ def of_connection(ends: Route, port: int, remote_ip: str, remote_port: int) -> l
 def leads_to(node: Addresses, peer: Addresses, remote_ip: str, remote_port: int) -> bool:
     """Whether a TCP connection of `node` leads to `peer`: directly, or by a published port (see `_through_host`)."""
     remote = ip_address(remote_ip)
-    nearby = any(remote in one.address.network and remote != one.gateway for one in node.interfaces)
+    nearby = any(
+        remote in interface.address.network and remote != interface.gateway for interface in node.interfaces
+    )
     return remote_ip in peer.ips or any(
         remote_ip == port.address if port.address else not (nearby or remote.is_loopback)
         for port in peer.published

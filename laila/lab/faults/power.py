@@ -60,7 +60,7 @@ class PowerLoss(NodeFault, kind="power-loss"):
         for name in self.nodes:
             require_state(driver, name, ALIVE, "cut the power of")
         self._choose(driver.require(Disks).storage(self.nodes))
-        disks = {name: self._host_path(one) for name, one in self._disks.items()}
+        disks = {name: self._host_path(directory) for name, directory in self._disks.items()}
         self.save_facts(nodes=list(self.nodes), disks=list(disks))
         for place in disks.values():
             _write_test_files(place, ("over", "kept"), self._fsynced, fsync=True)
@@ -81,10 +81,14 @@ class PowerLoss(NodeFault, kind="power-loss"):
 
     def _choose(self, storage: Sequence[DataDirectory]) -> None:
         """Choose the disks, and report the other directories. Raises FaultHadNoEffect when there is no disk."""
-        for one in storage:
+        for directory in storage:
             # A node may mount only a part of a volume, and the test files must be at its top.
-            if one.disk and one.disk not in self._disks and self._host_path(one).stat().st_ino == _ROOT_INODE:
-                self._disks[one.disk] = one
+            if (
+                directory.disk
+                and directory.disk not in self._disks
+                and self._host_path(directory).stat().st_ino == _ROOT_INODE
+            ):
+                self._disks[directory.disk] = directory
         self._unaffected = [
             f"{one.path} of {one.node} {one.why or 'is only part of a volume'}"
             for one in storage
@@ -137,9 +141,11 @@ class PowerLoss(NodeFault, kind="power-loss"):
     def _prove_node_healed(self, name: str) -> str:
         """Check that the node runs on its disks, and that a write with fsync succeeds on its own one."""
         self.wait_until_running(name)
-        for disk, one in self._disks.items():
-            if one.node == name and not self.driver.require(Disks).devices.holds(disk, self._host_path(one)):
-                raise LabError(f"{self.spec}: {one.path} of {name} is not on its disk")
+        for disk, directory in self._disks.items():
+            if directory.node == name and not self.driver.require(Disks).devices.holds(
+                disk, self._host_path(directory)
+            ):
+                raise LabError(f"{self.spec}: {directory.path} of {name} is not on its disk")
         if not self.driver.require(Disks).devices.device(name):
             return f"{name} runs"
         try:

@@ -120,10 +120,10 @@ def process_tree(driver: Driver, name: str) -> list[ProcessInfo]:
     if main is None:
         stderr = output.stderr.decode("utf-8", "replace").strip()
         raise LabError(f"the main process of {name} is not visible on the node{': ' * bool(stderr)}{stderr}")
-    found = [main]
-    for process in found:  # the list grows in the loop
-        found += [one for one in seen.values() if one.parent == process.pid and one not in found]
-    return found
+    processes = [main]
+    for process in processes:  # the list grows in the loop
+        processes += [one for one in seen.values() if one.parent == process.pid and one not in processes]
+    return processes
 
 
 def incarnation(driver: Driver, name: str) -> str:

@@ -85,7 +85,10 @@ class Roles:
     def vacant(self, spec: FaultSpec) -> str:
         """Return a role targeted by the fault that no node currently has, or an empty string if there is none."""
         targets = (target.removeprefix(EVERY) for group in spec.groups for target in group)
-        return next((one for one in targets if one in self._context.role_names and not self.holders(one)), "")
+        return next(
+            (target for target in targets if target in self._context.role_names and not self.holders(target)),
+            "",
+        )
 
     def answers(self, role: str) -> str:
         """The last answer of each node, for messages."""

@@ -143,7 +143,7 @@ Schedule = tuple[tuple[FaultSpec, ...], ...]
 def schedule(text: str) -> Schedule:
     """Parse `a+b,c`. Raises BadConfig."""
     turns = [turn for turn in text.split(",") if turn.strip()]
-    return tuple(tuple(FaultSpec.parse(one) for one in turn.split("+")) for turn in turns)
+    return tuple(tuple(FaultSpec.parse(part) for part in turn.split("+")) for turn in turns)
 
 
 def format_schedule(turns: Schedule) -> str:

@@ -386,8 +386,10 @@ class _Turn:
         try:
             self.context.wait_ready(node)
         except LailaError:
-            healed = [one for one in self.records if one.healing and isinstance(one.fault, NodeFault)]
-            reinjected = any(name == node for one in healed for name, _ in one.follower.gaps)
+            healed = [
+                record for record in self.records if record.healing and isinstance(record.fault, NodeFault)
+            ]
+            reinjected = any(name == node for record in healed for name, _ in record.follower.gaps)
             if not (reinjected and start_exited(self.context.driver, [node])):
                 raise
             self.context.wait_ready(node)

@@ -130,19 +130,24 @@ def judge(records: Iterable[AssertionRecord]) -> list[Judgement]:
             judgements.append(conclude(READABLE, one.service, 0, reason=one.error))
     for (check, message), assertions in sorted(properties.items()):
         judgements += _judge_property(check, message, assertions)
-    return [replace(one, workload=WORKLOAD) for one in judgements]
+    return [replace(judgement, workload=WORKLOAD) for judgement in judgements]
 
 
 def _judge_property(check: str, message: str, assertions: Sequence[Assertion]) -> Iterator[Judgement]:
-    evaluations = [one for one in assertions if one.held is not None]
+    evaluations = [assertion for assertion in assertions if assertion.held is not None]
     reason = "" if evaluations else f"it was never reached {assertions[0].place}"
     if check == SOMETIMES:
-        if evaluations and not any(one.held for one in evaluations):
+        if evaluations and not any(assertion.held for assertion in evaluations):
             reason = f"it was never true {evaluations[0].place}"
         yield conclude(check, message, len(evaluations), reason=reason)
         return
-    yield conclude(check, message, len(evaluations), [_explain(one) for one in evaluations if not one.held])
-    if any(one.held is None and one.fields["must_hit"] for one in assertions):
+    yield conclude(
+        check,
+        message,
+        len(evaluations),
+        [_explain(assertion) for assertion in evaluations if not assertion.held],
+    )
+    if any(assertion.held is None and assertion.fields["must_hit"] for assertion in assertions):
         # A separate judgement, so that it keeps its check and name when a later run reaches the assertion.
         yield conclude(SOMETIMES, f'"{message}" is reached', 0, reason=reason)
 

@@ -60,12 +60,12 @@ class ErrorCounts:
 
         The most common error in the client's code comes first: thousands of refusals during a fault must not hide it.
         """
-        groups = sorted(self._groups.values(), key=lambda one: -one.count)
-        first = next((one for one in groups if in_code(one.text)), None)
-        groups.sort(key=lambda one: one is not first)
+        groups = sorted(self._groups.values(), key=lambda group: -group.count)
+        first = next((group for group in groups if in_code(group.text)), None)
+        groups.sort(key=lambda group: group is not first)
         return [
-            {"text": one.text, "count": one.count, "ops": sorted(one.ops), "nodes": sorted(one.nodes)}
-            for one in groups[:MAX_KEPT]
+            {"text": group.text, "count": group.count, "ops": sorted(group.ops), "nodes": sorted(group.nodes)}
+            for group in groups[:MAX_KEPT]
         ]
 
 
@@ -77,5 +77,5 @@ def line(error: Mapping[str, Any]) -> str:
 
 def summarize(errors: Sequence[Mapping[str, Any]]) -> str:
     """The most common errors of a run, as lines for the end of a verdict; empty when there were none."""
-    lines = "".join(f"\n  {line(one)}" for one in errors[:MAX_IN_VERDICT])
+    lines = "".join(f"\n  {line(error)}" for error in errors[:MAX_IN_VERDICT])
     return lines and f"\nmost common client errors:{lines}"

@@ -171,7 +171,7 @@ def _has_keys(pairs: Sequence[_Pair]) -> bool:
 def _operation(pair: _Pair, functions: Mapping[str, str], keys: dict[str, Any] | None) -> Op:
     """Convert a pair of events. `keys` collects the keys by their names, if values have keys. Raises ValueError."""
     if (name := functions.get(pair.function)) is None:
-        known = ", ".join(f":{one}" for one in functions)
+        known = ", ".join(f":{function}" for function in functions)
         raise ValueError(
             f"this model supports {known}, but not :{short(pair.function)}; choose another with --as"
         )
@@ -220,11 +220,11 @@ def _balances(value: Any) -> dict[str, int | None]:
     """Return the balances by the names of their accounts. Raises ValueError."""
     balances = dict(enumerate(value)) if type(value) is list else value
     if not isinstance(balances, dict) or any(
-        one is not None and type(one) is not int for one in balances.values()
+        balance is not None and type(balance) is not int for balance in balances.values()
     ):
         raise ValueError(f"a :read of a bank must return a map from accounts to integers, not {short(value)}")
     # the reader of EDN turns the key 1 into "<1>"
-    named = {str(name).removeprefix("<").removesuffix(">"): one for name, one in balances.items()}
+    named = {str(name).removeprefix("<").removesuffix(">"): balance for name, balance in balances.items()}
     if len(named) < len(balances):
         raise ValueError("two accounts have the same name; rename one")
     return named

@@ -59,6 +59,10 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 def _depth(value: Any) -> int:
     depth, level = 0, [value]
     while collections := [one for one in level if type(one) in (list, dict)]:
-        level = [item for one in collections for item in (one.values() if type(one) is dict else one)]
+        level = [
+            item
+            for collection in collections
+            for item in (collection.values() if type(collection) is dict else collection)
+        ]
         depth += 1
     return depth

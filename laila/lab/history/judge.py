@@ -61,22 +61,28 @@ def judge_file(path: str | Path, model: str, options: JudgeOptions | None = None
     _check_options(model, options)
     with gc_paused():
         file = _read(Path(path), MODELS[model])
-        found = MODELS[model].judge(file.ops, options, file.recorded)
+        judgements = MODELS[model].judge(file.ops, options, file.recorded)
     if file.recorded is None:
-        found = [_with_indexes(one) for one in found]
-    found.sort(key=lambda one: one.why.offender.end if one.why else 0.0)
-    counted = worst_first([one for one in found if one.reason != swaps.UNTESTED] or found)
-    untested = len(found) - len(counted)
+        judgements = [_with_indexes(judgement) for judgement in judgements]
+    judgements.sort(key=lambda judgement: judgement.why.offender.end if judgement.why else 0.0)
+    counted = worst_first(
+        [judgement for judgement in judgements if judgement.reason != swaps.UNTESTED] or judgements
+    )
+    untested = len(judgements) - len(counted)
     if file.incomplete:
-        found = saved_history.as_incomplete(found)
-        reasons = [one.reason for one in found if one.reason and one.reason != swaps.UNTESTED]
+        judgements = saved_history.as_incomplete(judgements)
+        reasons = [
+            judgement.reason
+            for judgement in judgements
+            if judgement.reason and judgement.reason != swaps.UNTESTED
+        ]
         return JudgedFile(
-            Verdict.UNKNOWN, tuple(worst_first(found)), "unknown: " + "\n".join(reasons[:MAX_LISTED])
+            Verdict.UNKNOWN, tuple(worst_first(judgements)), "unknown: " + "\n".join(reasons[:MAX_LISTED])
         )
     text = _text(counted, untested, file.nemesis, by_key=model != "append")
     if file.pending:
         text += f"\noperations without a completion, whose outcome is unknown: {file.pending:,}"
-    return JudgedFile(worst(counted), tuple(worst_first(found)), text)
+    return JudgedFile(worst(counted), tuple(worst_first(judgements)), text)
 
 
 def _check_options(model: str, options: JudgeOptions) -> None:
@@ -99,8 +105,9 @@ def _with_indexes(one: Judgement) -> Judgement:
         return _TIMES.sub(lambda at: f"index {at[3] or f'{at[1]} to {at[2]}'}", _DURATION.sub("", text))
 
     why, loss = (
-        found and replace(found, text=reword(found.text), evidence=reword(found.evidence))
-        for found in (one.why, one.loss)
+        explanation
+        and replace(explanation, text=reword(explanation.text), evidence=reword(explanation.evidence))
+        for explanation in (one.why, one.loss)
     )
     return replace(one, why=why, loss=loss, reason=reword(one.reason))
 
@@ -177,16 +184,16 @@ def _text(found: Sequence[Judgement], untested: int, nemesis: Sequence[tuple[int
     if untested:
         lines[0] += f"; {untested:,} more keys have nothing to judge"
     bad = [one for one in found if one.verdict is not Verdict.OK or one.excuses]
-    for one in bad[:MAX_LISTED]:
-        detail = one.why or one.reason or one.excuses
-        first = f" (the first of {one.violations:,} violations)" if one.violations > 1 else ""
-        lines.append(f"{f'key {one.name}: ' if by_key and one.name else ''}{detail}{first}")
-        if before := [event for event in nemesis if one.why and event[0] < one.why.offender.end]:
+    for judgement in bad[:MAX_LISTED]:
+        detail = judgement.why or judgement.reason or judgement.excuses
+        first = f" (the first of {judgement.violations:,} violations)" if judgement.violations > 1 else ""
+        lines.append(f"{f'key {judgement.name}: ' if by_key and judgement.name else ''}{detail}{first}")
+        if before := [event for event in nemesis if judgement.why and event[0] < judgement.why.offender.end]:
             lines.append(
                 f"  the last nemesis event before it: :{short(before[-1][1])} (index {before[-1][0]})"
             )
-        if one.loss:
-            lines.append(f"  later, {one.loss}")
+        if judgement.loss:
+            lines.append(f"  later, {judgement.loss}")
     if len(bad) > MAX_LISTED:
         lines.append(f"and {len(bad) - MAX_LISTED:,} more; --json lists all")
     lines += [one.remark for one in found if one.remark]

@@ -61,12 +61,12 @@ def _registers(check: str, ops: Sequence[Op], options: JudgeOptions, _: Recorded
             began = min(op.start for op in own)
             own = [Op("--initial", "", "write", key, options.initial, None, began - 2, began - 1), *own]
         # zones are exact and need no bounds, but cannot decide swaps, or values that are written twice
-        found = atomic.judge(own, key) if all(op.op != "cas" for op in own) else None
-        if found is None or found.verdict is Verdict.UNKNOWN:
-            found = swaps.judge(own, key, options.bounds, needs_swap=False)
-        if found.verdict is Verdict.OK and not tested:
-            found = replace(found, verdict=Verdict.UNKNOWN, reason=swaps.UNTESTED)
-        return replace(found, check=check)
+        judgement = atomic.judge(own, key) if all(op.op != "cas" for op in own) else None
+        if judgement is None or judgement.verdict is Verdict.UNKNOWN:
+            judgement = swaps.judge(own, key, options.bounds, needs_swap=False)
+        if judgement.verdict is Verdict.OK and not tested:
+            judgement = replace(judgement, verdict=Verdict.UNKNOWN, reason=swaps.UNTESTED)
+        return replace(judgement, check=check)
 
     return judge_each(check, ops, swaps.OPS, judge)
 

@@ -33,7 +33,7 @@ BATCH_SIZE = 200
 MAX_LISTED = 8
 """The maximum number of damaged lines that are reported individually."""
 INCOMPLETE = "operations in flight when the run ended are missing"
-_FIELDS = frozenset({"what", "workload", *(one.name for one in fields(Op))})
+_FIELDS = frozenset({"what", "workload", *(field.name for field in fields(Op))})
 _QUERIES = frozenset({"read", "list", "dequeue", "balances"})
 """Operations without an argument."""
 
@@ -57,11 +57,11 @@ def judge_history(lines: Iterable[str | bytes]) -> list[Judgement]:
     """Judge every workload, in the order in which they first appear; damaged lines come last."""
     saved = read(lines)
     judged = [(workload, _judge(workload, saved)) for workload in saved.options]
-    found = [replace(one, workload=name) for name, judgements in judged for one in judgements]
+    found = [replace(judgement, workload=name) for name, judgements in judged for judgement in judgements]
     found += assertions.judge(saved.sdk_assertions)
     if saved.damaged:
         why = f"line {saved.damaged[0][0]} cannot be read and may hold the missing operation; without it"
-        found = [*(mark_uncertain(one, why) for one in found), *_damaged_lines(saved.damaged)]
+        found = [*(mark_uncertain(judgement, why) for judgement in found), *_damaged_lines(saved.damaged)]
     if saved.incomplete:
         return as_incomplete(found)
     return found or [conclude(CHECK, "", 0, reason="it contains no workload operations")]
@@ -70,7 +70,7 @@ def judge_history(lines: Iterable[str | bytes]) -> list[Judgement]:
 def as_incomplete(found: Iterable[Judgement]) -> list[Judgement]:
     """Return a judgement that the history is incomplete, followed by the others with violations made unknown."""
     reason = f"the history is incomplete, because its run was killed or the file was truncated: {INCOMPLETE}"
-    uncertain = (mark_uncertain(one, f"{INCOMPLETE}; without them") for one in found)
+    uncertain = (mark_uncertain(judgement, f"{INCOMPLETE}; without them") for judgement in found)
     return [conclude(CHECK, "last line", 0, reason=reason), *uncertain]
 
 
@@ -165,8 +165,10 @@ def mark_uncertain(one: Judgement, because: str) -> Judgement:
 
 
 def _damaged_lines(damaged: list[tuple[int, str]]) -> list[Judgement]:
-    found = [conclude(CHECK, f"line {number}", 0, reason=reason) for number, reason in damaged[:MAX_LISTED]]
+    judgements = [
+        conclude(CHECK, f"line {number}", 0, reason=reason) for number, reason in damaged[:MAX_LISTED]
+    ]
     if (more := len(damaged) - MAX_LISTED) > 0:
         reason = f"{more} more lines cannot be read, the last of them is line {damaged[-1][0]}"
-        found.append(conclude(CHECK, "more lines", 0, reason=reason))
-    return found
+        judgements.append(conclude(CHECK, "more lines", 0, reason=reason))
+    return judgements

@@ -95,7 +95,7 @@ class RequestRule:
             "encrypted": self.encrypted,
             "matched": self.matched,
             "hits": self.hits.copy(),
-            "busy": any(one.busy for one in self.active),
+            "busy": any(interference.busy for interference in self.active),
             "evidence": "" if self.first is None else f"{self.first.subject}: {self.first.evidence()}",
         }
 
@@ -121,7 +121,7 @@ class RequestRules:
         self, rule: str, action: dict[str, Any], fragments: Sequence[str] = (), **selector: Any
     ) -> None:
         """Add a rule. `fragments` are in hexadecimal."""
-        lowered = [bytes.fromhex(one).lower() for one in fragments]
+        lowered = [bytes.fromhex(fragment).lower() for fragment in fragments]
         self.rules[rule] = RequestRule(Action(**action), fragments=lowered, **selector)
 
     def op_status(self, target: str, rule: str) -> dict[str, Any]:

@@ -101,9 +101,9 @@ def checked(name: str, value: Any) -> Any:
         )
     several = isinstance(constraint, list)
     strings, pattern = (value, constraint[0]) if several else ([value], constraint)
-    if not (isinstance(strings, list) and strings and all(isinstance(one, str) for one in strings)):
+    if not (isinstance(strings, list) and strings and all(isinstance(string, str) for string in strings)):
         raise AgentError(f"{name} must be {'a list of strings' if several else 'a string'}, not {value!r}")
-    if wrong := [one for one in strings if not re.fullmatch(pattern, one)]:
+    if wrong := [string for string in strings if not re.fullmatch(pattern, string)]:
         raise AgentError(f"{name} must match {pattern}, not {wrong[0]!r}")
     return os.path.normpath(value) if name == "path" else value
 
@@ -470,8 +470,8 @@ def mounts_at(known: IO[str], place: str) -> list[str]:
     """Return the options of each mount at a path, topmost last."""
     known.seek(0)
     fields = [line.split(" ") for line in known.read().splitlines()]
-    path = re.sub(r"[ \t\n\\]", lambda one: f"\\{ord(one.group()):03o}", place)
-    return [one[5] for one in fields if one[4] == path]
+    path = re.sub(r"[ \t\n\\]", lambda match: f"\\{ord(match.group()):03o}", place)
+    return [field[5] for field in fields if field[4] == path]
 
 
 # -- measuring between two agents
@@ -843,7 +843,7 @@ class Agent(Probes):
         if name in self.holds:
             self.holds.pop(name).end()
             found.append(True)
-        for entry in [one for one in reversed(self._mounts) if one[0] == name]:
+        for entry in [mount for mount in reversed(self._mounts) if mount[0] == name]:
             if self.alive:
                 in_mounts(self.pid, "uncover", *entry[1:])
             self._mounts.remove(entry)

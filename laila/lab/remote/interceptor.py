@@ -104,12 +104,16 @@ class Interceptor:
         connections to the ports that listen now are redirected too: that is how forwarded ports arrive in a pod.
         """
         self._target, self._names, self._outside = target, names, outside
-        self._subnets = [ipaddress.ip_network(one) for one in subnets]
+        self._subnets = [ipaddress.ip_network(subnet) for subnet in subnets]
         own_port, (low, high) = self._listener.getsockname()[1], probe_ports
         addresses = {address for address, name in names.items() if name == target} - self._addresses
         if not (addresses or loopback):
             return {"reset": 0}
-        ports = {one[1] for one in self._sockets(True) if one[1] != own_port and not low <= one[1] <= high}
+        ports = {
+            endpoints[1]
+            for endpoints in self._sockets(True)
+            if endpoints[1] != own_port and not low <= endpoints[1] <= high
+        }
         loopback_ports = ports - self._loopback_ports if loopback else set()
         self._addresses, self._loopback_ports = (
             self._addresses | addresses,
@@ -119,8 +123,8 @@ class Interceptor:
         if addresses:
             self._add_sources(list(names))
             rules = [
-                f"-d {one} -p tcp --syn {not_a_probe} -m socket --nowildcard {redirect}"
-                for one in sorted(self._addresses)
+                f"-d {address} -p tcp --syn {not_a_probe} -m socket --nowildcard {redirect}"
+                for address in sorted(self._addresses)
             ]
             self._install(REDIRECT, "nat", ["PREROUTING"], rules)
         if loopback_ports:  # the relay's own connections have a mark
@@ -131,14 +135,16 @@ class Interceptor:
             self._install(REDIRECT_LOOPBACK, "nat", ["OUTPUT"], rules)
         added = {*itertools.product(addresses, ports), *itertools.product([_LOOPBACK], loopback_ports)}
         older = [
-            one for one in self._sockets(False) if tuple(one[:2]) in added and names.get(one[2]) != target
+            endpoints
+            for endpoints in self._sockets(False)
+            if tuple(endpoints[:2]) in added and names.get(endpoints[2]) != target
         ]
         self._reset(older)
         return {"reset": len(older)}
 
     def _reset(self, connections: Sequence[Sequence[Any]]) -> None:
         """Reset connections that bypass the relay. Otherwise a pooled connection could never be hit."""
-        survivors = [one for one in connections if not _destroy(*one)]
+        survivors = [connection for connection in connections if not _destroy(*connection)]
         for _, port, peer, peer_port in survivors:  # these are reset when their client uses them next
             interface = "-i lo" if peer == _LOOPBACK else "! -i lo"
             match = f"-s {peer} {interface} -p tcp --sport {peer_port} --dport {port}"

@@ -46,7 +46,7 @@ def grouped(judgements: Iterable[Record]) -> list[list[Record]]:
 
     A judgement with a later loss is also in the group of that loss, where it counts once.
     """
-    illegal = [one for one in judgements if one.get("why")]
+    illegal = [judgement for judgement in judgements if judgement.get("why")]
     illegal += [{**one, "why": one["loss"], "violations": 1} for one in illegal if one.get("loss")]
     groups: dict[tuple[str, str], list[Record]] = {}
     for one in sorted(illegal, key=lambda one: _times(one["why"])[2]):
@@ -141,16 +141,16 @@ def logs_after(faults: Sequence[Record], started: float, logs: Path) -> list[dic
 def as_text(causes: Iterable[Record]) -> str:
     """Format the result of `find` for a terminal."""
     lines = []
-    for one in causes:
-        why = one["why"]
-        facts = {"node": one["answered"] + _writer(why), "fault": one["fault"], "log": one["log_title"]}
+    for cause in causes:
+        why = cause["why"]
+        facts = {"node": cause["answered"] + _writer(why), "fault": cause["fault"], "log": cause["log_title"]}
         lines += [
-            f"{one['check']} {one['names'][0]}: {one['headline']}",
+            f"{cause['check']} {cause['names'][0]}: {cause['headline']}",
             f"  why: {'; '.join(filter(None, (why['text'], why.get('evidence'))))}",
             *(f"  {name}: {text}" for name, text in facts.items() if text),
-            *(f"    {line}" for line in one["log"]),
+            *(f"    {line}" for line in cause["log"]),
         ]
-        for log in (log for log in one["fault_logs"] if log["lines"]):
+        for log in (log for log in cause["fault_logs"] if log["lines"]):
             lines += [f"  log of {log['node']} after the fault:", *(f"    {line}" for line in log["lines"])]
     return "\n".join(lines)
 
@@ -205,7 +205,7 @@ def _faults(faults: Sequence[Record], since: float, start: float, end: float) ->
 
     A lost write shows only after the fault that destroyed it, so the earlier faults matter too.
     """
-    begun = sorted((one for one in faults if one["from"] <= end), key=lambda one: one["healed"])
+    begun = sorted((fault for fault in faults if fault["from"] <= end), key=lambda one: one["healed"])
     if not begun:
         return "no fault had begun yet" if faults else "the run had no faults"
     active = [one for one in begun if one["healed"] >= start]
@@ -235,7 +235,7 @@ def _log(file: Path | None, started: float, since: float, until: float) -> tuple
     lines = list(_lines(file, started))
     shown = [
         _shown(at, text)
-        for at, text in [one for one in lines if one[0] is None or since <= one[0] <= until][-LOG_LINES:]
+        for at, text in [line for line in lines if line[0] is None or since <= line[0] <= until][-LOG_LINES:]
     ]
     if not shown:
         return f"{file.stem} had not logged anything yet", []
@@ -260,7 +260,7 @@ def _lines(file: Path, started: float) -> Iterator[tuple[float | None, str]]:
 
 
 def _shown(at: float | None, line: str) -> str:
-    masked = _CREDENTIAL.sub(lambda found: f"{found[1] or found[2] or found[3]}***", _COLOUR.sub("", line))
+    masked = _CREDENTIAL.sub(lambda match: f"{match[1] or match[2] or match[3]}***", _COLOUR.sub("", line))
     return ("" if at is None else f"{at:.2f} s  ") + _printable(masked)
 
 

@@ -69,7 +69,7 @@ def page_data(run: SavedRun) -> dict[str, Any]:
         {**node_row(name, names, name in result.nodes, events, end), "extra": extra.get(name, "")}
         for name in names
     ]
-    logs = [f"logs/{one['name']}.log" for one in node_rows if one["life"] or not one["extra"]]
+    logs = [f"logs/{row['name']}.log" for row in node_rows if row["life"] or not row["extra"]]
     fields = {key: value for key, value in result.to_dict().items() if key not in _DRAWN_SEPARATELY}
     return {
         "result": fields,
@@ -125,8 +125,8 @@ def finding(result: RunResult, found: Sequence[Mapping[str, Any]]) -> dict[str, 
 def checked(result: RunResult) -> list[dict[str, Any]]:
     """Return one line per check and verdict, worst first. If there are no judgements, list the steps that passed."""
     groups: dict[tuple[str, str], list[Mapping[str, Any]]] = {}
-    for one in result.judgements:
-        groups.setdefault((one["check"], one["verdict"]), []).append(one)
+    for judgement in result.judgements:
+        groups.setdefault((judgement["check"], judgement["verdict"]), []).append(judgement)
     if not groups:
         return [{"verdict": OK, "check": s.title, "detail": s.detail} for s in result.steps if s.state == OK]
     order = ("illegal", UNKNOWN, OK)
@@ -417,11 +417,23 @@ def _holds(history: HistorySummary) -> list[Invoked]:
     kept = [*history.succeeded.kept, *history.unsuccessful.kept]
     locked = {workload for workload, op in kept if op.op == ACQUIRE and history.succeeded.every == 1}
     return [
-        (workload, Op(one.client, one.acquired.node, HOLD, key, None, one.token, one.got, one.until))
+        (
+            workload,
+            Op(
+                interval.client,
+                interval.acquired.node,
+                HOLD,
+                key,
+                None,
+                interval.token,
+                interval.got,
+                interval.until,
+            ),
+        )
         for workload in locked
         for key, taken in holds_by_lock(op for name, op in kept if name == workload).items()
-        for one in taken.holds
-        if one.lasted
+        for interval in taken.holds
+        if interval.lasted
     ]
 
 
@@ -437,7 +449,7 @@ def format_value(value: Any) -> str:
         return ""
     if isinstance(value, str):
         return short(value)
-    if isinstance(value, list) and len(value) == 2 and all(isinstance(one, str) for one in value):
+    if isinstance(value, list) and len(value) == 2 and all(isinstance(element, str) for element in value):
         return f"[{short(value[0])}, {short(value[1])}]"
     return shortened(json.dumps(value, separators=(",", ":"), default=str))
 

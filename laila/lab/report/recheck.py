@@ -54,24 +54,28 @@ def recheck(directory: str | Path, *, write: bool = False) -> Rechecked:
     with run_folder.errors_as_bad_config(directory):
         run = run_folder.read(directory, history=write)
         judged = saved_history.judge_history(run_folder.lines(run.path))
-        found = tuple(one for one in judged if one.operations or one.name or one.check != saved_history.CHECK)
+        judgements = tuple(
+            judgement
+            for judgement in judged
+            if judgement.operations or judgement.name or judgement.check != saved_history.CHECK
+        )
         if run.interrupted:
             why = f"{saved_history.INCOMPLETE}; without them"
-            found = tuple(saved_history.mark_uncertain(one, why) for one in found)
-        if not found:
+            judgements = tuple(saved_history.mark_uncertain(judgement, why) for judgement in judgements)
+        if not judgements:
             text = (
                 "unknown: nothing in this history can be judged again; "
                 f"the run said {run.result.verdict.value}: {run.result.sentence}"
             )
             return Rechecked(RunVerdict.UNKNOWN, (), False, text)
-        result = _with_judgements(run, found)
-        differing = _differences(run.result, found)
+        result = _with_judgements(run, judgements)
+        differing = _differences(run.result, judgements)
         if write:
             report.publish(replace(run, result=result))
         same = not differing and not run.interrupted and result.verdict is run.result.verdict
         why_illegal = tuple(causes_of(replace(run, result=result)))
-        text = _text(run, result, found, differing, causes.as_text(why_illegal))
-        return Rechecked(result.verdict, found, same, text, why_illegal)
+        text = _text(run, result, judgements, differing, causes.as_text(why_illegal))
+        return Rechecked(result.verdict, judgements, same, text, why_illegal)
 
 
 # -- comparison with the run --------------------------------------------------------------------------------
@@ -80,8 +84,8 @@ def recheck(directory: str | Path, *, write: bool = False) -> Rechecked:
 def _with_judgements(run: run_folder.SavedRun, found: Sequence[Judgement]) -> RunResult:
     """The run's result with these judgements, and with the states of steps that follow from them."""
     by_step: dict[str, list[Judgement]] = {}
-    for one in found:
-        by_step.setdefault(_step_of(one, run.result), []).append(one)
+    for judgement in found:
+        by_step.setdefault(_step_of(judgement, run.result), []).append(judgement)
     steps = [_updated_step(step, by_step.pop(step.key, ())) for step in run.result.steps]
     if left := [one for judged in by_step.values() for one in judged]:
         state = STATES[worst(left)]
@@ -106,8 +110,8 @@ def _updated_step(step: StepResult, judged: Sequence[Judgement]) -> StepResult:
 
 def _differences(result: RunResult, found: Sequence[Judgement]) -> list[str]:
     """The judgements that differ from the run's, as text."""
-    before = {_key(one): str(one["verdict"]) for one in result.judgements}
-    now = {_key(one.to_dict()): one for one in found}
+    before = {_key(judgement): str(judgement["verdict"]) for judgement in result.judgements}
+    now = {_key(judgement.to_dict()): judgement for judgement in found}
     differing = []
     for key, one in now.items():
         was = before.get(key)
@@ -132,7 +136,7 @@ def _text(
     differing: Sequence[str],
     why: str,
 ) -> str:
-    operations = sum(one.operations for one in found)
+    operations = sum(judgement.operations for judgement in found)
     lines = [f"{result.verdict.value}: {len(found)} histories of {operations:,} operations judged again"]
     if run.interrupted:
         lines.append("the run was interrupted, so in-flight operations are missing and there is no verdict")
@@ -149,9 +153,12 @@ def _text(
         lines.append(f"Faults that were skipped: {', '.join(result.skipped_faults)}.")
     lines += [why] if why else []
     shown = worst_first(found)
-    lines += [f"  {replace(one, why=None)} ({one.operations:,} operations)" for one in shown[:MAX_LISTED]]
+    lines += [
+        f"  {replace(judgement, why=None)} ({judgement.operations:,} operations)"
+        for judgement in shown[:MAX_LISTED]
+    ]
     if len(shown) > MAX_LISTED:
-        counts = Counter(one.verdict.value for one in found)
+        counts = Counter(judgement.verdict.value for judgement in found)
         previous = ", ".join(f"{count} {verdict}" for verdict, count in counts.items())
         lines.append(f"  and {len(shown) - MAX_LISTED} more; in all {previous}")
     return "\n".join(lines)

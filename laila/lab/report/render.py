@@ -91,7 +91,8 @@ def _plain(data: Mapping[str, Any]) -> str:
     labels = {"ok": "ok", "illegal": "FAILED", "unknown": "unknown"}
     lines = [f"{labels[one['verdict']]}: {one['check']}" for one in data["checked"]]
     lines += [
-        f"{one['title']}: {one['kind']}: {one['text']}; fault: {one['fault']}" for one in data["causes"]
+        f"{cause['title']}: {cause['kind']}: {cause['text']}; fault: {cause['fault']}"
+        for cause in data["causes"]
     ]
     lines += [group["text"] for group in data["affected"]]
     lines += [f"client error: {one}" for one in data["clientErrors"]]
@@ -149,17 +150,17 @@ def _cases(result: RunResult) -> Iterator[xml.Element]:
     prefix = f"laila.lab.{result.topology}"
     for step in result.steps:
         yield _case(f"{prefix}.steps", step.title, step.state, step.detail, step.evidence, step.seconds)
-    for one in result.judgements:
-        why, judged = one.get("why"), f"{one['operations']} operations judged"
+    for judgement in result.judgements:
+        why, judged = judgement.get("why"), f"{judgement['operations']} operations judged"
         text = (
             f"{why.get('title', why['kind'])}: {why['text']}"
             if why
-            else one.get("reason") or one.get("excuses") or judged
+            else judgement.get("reason") or judgement.get("excuses") or judged
         )
-        name = " ".join(filter(None, (one["check"], str(one["name"]))))
-        group = ".".join(filter(None, (prefix, "judgements", one.get("workload"))))
-        more: tuple[str, ...] = (f"{judged}, {one['violations']} violations",) if why else ()
-        yield _case(group, name, one["verdict"], text, more, 0.0)
+        name = " ".join(filter(None, (judgement["check"], str(judgement["name"]))))
+        group = ".".join(filter(None, (prefix, "judgements", judgement.get("workload"))))
+        more: tuple[str, ...] = (f"{judged}, {judgement['violations']} violations",) if why else ()
+        yield _case(group, name, judgement["verdict"], text, more, 0.0)
     verdict = result.verdict.value
     more = (*result.errors.splitlines()[1:], result.command)
     yield _case(f"{prefix}.run", "verdict", verdict, result.sentence, more, result.seconds)

@@ -189,7 +189,9 @@ class RunResult:
 
     def causes_explain(self, step: StepResult) -> bool:
         """Whether a step failed only because of illegal judgements, which the causes describe better."""
-        prefixes = tuple(f"judge-{one.get('workload')}-" for one in self.judgements if one.get("why"))
+        prefixes = tuple(
+            f"judge-{judgement.get('workload')}-" for judgement in self.judgements if judgement.get("why")
+        )
         return step.state == "failed" and f"{step.key}-".startswith(prefixes)
 
     @property
@@ -220,12 +222,16 @@ class RunResult:
     @property
     def _trial_sentence(self) -> str:
         """The sentence for a successful run, if the system supplies none."""
-        if all(one.get("workload") == assertions.WORKLOAD for one in self.judgements):  # there was no trial
+        if all(
+            judgement.get("workload") == assertions.WORKLOAD for judgement in self.judgements
+        ):  # there was no trial
             return "Every step succeeded."
-        checks = ", ".join(dict.fromkeys(str(one["check"]) for one in self.judgements))
-        checks += "".join(f"; {one['remark']}" for one in self.judgements if one.get("remark"))
-        kinds = counted(str(one["what"]) for one in self.faults)
-        operations = sum(int(one["operations"]) for one in self.judgements)
+        checks = ", ".join(dict.fromkeys(str(judgement["check"]) for judgement in self.judgements))
+        checks += "".join(
+            f"; {judgement['remark']}" for judgement in self.judgements if judgement.get("remark")
+        )
+        kinds = counted(str(fault["what"]) for fault in self.faults)
+        operations = sum(int(judgement["operations"]) for judgement in self.judgements)
         during = f"under faults ({kinds})" if kinds else "without faults"
         nodes = quantity(len(self.nodes), "node")
         return f"{operations:,} operations through {nodes} were answered correctly {during}: {checks}."

@@ -76,16 +76,18 @@ class _OutputFile:
         """Add the assertions of a line. Returns what is wrong with the line, if anything."""
         try:
             for fields in assertions.parse(line):
-                one = Assertion(self.service, fields, self.read_at, time.monotonic())
-                self.first.setdefault((one.check, one.message, one.held), one)
+                assertion = Assertion(self.service, fields, self.read_at, time.monotonic())
+                self.first.setdefault((assertion.check, assertion.message, assertion.held), assertion)
         except ValueError as error:
             return str(error)
         return ""
 
     def records(self, origin: float) -> Iterator[AssertionRecord]:
         """Yield the records for a history that began at this time."""
-        for one in self.first.values():
-            yield replace(one, start=round(one.start - origin, 6), end=round(one.end - origin, 6))
+        for assertion in self.first.values():
+            yield replace(
+                assertion, start=round(assertion.start - origin, 6), end=round(assertion.end - origin, 6)
+            )
         if problem := self.damage or self.error:
             yield UnreadableOutput(self.service, problem)
 
@@ -123,7 +125,9 @@ class AssertionCollector:
         """Return the step that judges all assertions so far, or no step if the services have made none."""
         self._collect()
         with self._lock:
-            records = [one for file in self._files.values() for one in file.records(context.history.began)]
+            records = [
+                record for file in self._files.values() for record in file.records(context.history.began)
+            ]
         if not records:
             return []
         title = "assertions inside the services"
@@ -158,7 +162,7 @@ def _judge(records: Sequence[AssertionRecord], context: StepContext) -> str:
     history, judgements = context.history, assertions.judge(records)
     for record in records:
         history.assertion(record)
-    for why in filter(None, (one.why for one in judgements)):
+    for why in filter(None, (judgement.why for judgement in judgements)):
         history.event("bad", why.text, node=why.offender.node, at=history.began + why.offender.end)
     context.trial.judgements = [*context.trial.judgements, *judgements]
     return verdict_of(WORKLOAD, "", context)

@@ -54,18 +54,18 @@ class Programs:
         with self._guard:
             lock = self._locks.setdefault(key, threading.Lock())
         with lock:
-            found = self._open.get(key)
-            if found is None or found.gone:
-                if found is not None:
-                    found.client.close()
-                found = self._start(key, timeout)
+            client = self._open.get(key)
+            if client is None or client.gone:
+                if client is not None:
+                    client.client.close()
+                client = self._start(key, timeout)
                 with self._guard:
-                    self._open[key] = found
+                    self._open[key] = client
                     closed = self._closed
                 if closed:  # opened by a client that still works while the run ends
-                    found.client.close()
+                    client.client.close()
                     raise LabError("the trial has ended")
-        return found
+        return client
 
     def _start(self, key: ProgramKey, timeout: float) -> ProgramClient:
         client = self.launch(key)
@@ -89,5 +89,5 @@ class Programs:
 
     def _end(self, selected: Callable[[ProgramKey, ProgramClient], bool], timeout: float = 5.0) -> None:
         with self._guard:
-            ended = [self._open.pop(key) for key, one in list(self._open.items()) if selected(key, one)]
+            ended = [self._open.pop(key) for key, client in list(self._open.items()) if selected(key, client)]
         in_parallel(lambda program: program.client.close(timeout), ended)

@@ -435,7 +435,7 @@ class LabController:
             self.result_of(history, steps),
             seed=seed,
             promises=promises,
-            judgements=tuple(one.to_dict() for one in trial.judgements),
+            judgements=tuple(judgement.to_dict() for judgement in trial.judgements),
             faults=tuple(trial.faults),
             skipped_faults=trial.skipped_faults,
             idle_links=idle_links.find(trial.faults),

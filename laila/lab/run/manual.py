@@ -78,7 +78,7 @@ class ManualActions:
     @property
     def active_faults(self) -> list[FaultRecord]:
         """The faults that have not been healed."""
-        return [one for one in (*self.injected, *self._stopped.values()) if not one.healed]
+        return [record for record in (*self.injected, *self._stopped.values()) if not record.healed]
 
     def idle(self) -> set[str]:
         """Return the nodes that the test currently keeps stopped or paused."""

@@ -92,7 +92,7 @@ def collect(*, everything: bool = False) -> list[Collected]:
     """
     run_registry.sweep()
     done: list[Collected] = []
-    found = list(labelled())
+    runs = list(labelled())
     job_ended = _other_jobs()  # afterwards, so that it knows the job of each run that was found
 
     def abandoned(run: run_registry.Run) -> bool:
@@ -103,7 +103,7 @@ def collect(*, everything: bool = False) -> list[Collected]:
         gone = abandoned(run) or (everything and not (run.state == "working" and alive))
         if gone or run.state == "persistent":
             done += _collected_once(run) if gone else _collected(run, gone=False)
-    orphans = {run.run_id for run in found if abandoned(run) and (run.mode == "check" or everything)}
+    orphans = {run.run_id for run in runs if abandoned(run) and (run.mode == "check" or everything)}
     orphans -= {run.run_id for run in run_registry.runs()} | {one.run_id for one in done}
     # Listed again, because a controller may have removed its run and ended since the first time.
     for run in labelled() if orphans else ():
@@ -142,7 +142,7 @@ def _collected(run: run_registry.Run, gone: bool = True) -> list[Collected]:
         if not gone and not (orphaned := fault_journal.orphans(run)):
             return []
         with attached(run) as driver:
-            left = healing.end(driver) if gone else healing.heal_all(driver, [one.id for one in orphaned])
+            left = healing.end(driver) if gone else healing.heal_all(driver, [entry.id for entry in orphaned])
         if not gone:
             still_open = {entry.id for entry in fault_journal.open_entries(run)}
             healed = tuple(entry.spec for entry in orphaned if entry.id not in still_open)

@@ -148,7 +148,7 @@ class Trial:
 
     def proven_faults(self) -> list[dict[str, Any]]:
         """Return the faults whose effect was proven, as JSON for the report."""
-        return [one.to_dict(self.history.began) for one in self.records if one.proof]
+        return [record.to_dict(self.history.began) for record in self.records if record.proof]
 
     def fault_injected(self, record: FaultRecord) -> None:
         """Record a fault, scheduled or manual. Clients need not be served until its `healed` is set."""
@@ -172,17 +172,17 @@ class Trial:
     def holders(self) -> dict[str, tuple[str, int]]:
         """Return the node and pid of each client that currently holds an exclusive lock, by client name."""
         return {
-            one.client_id.name: (one.client_id.node, one.pid)
-            for one in self._clients
-            if one.holding and one.pid
+            client.client_id.name: (client.client_id.node, client.pid)
+            for client in self._clients
+            if client.holding and client.pid
         }
 
     def writers(self) -> dict[str, tuple[str, int]]:
         """Return the node and pid of each client that has a write in flight, by client name."""
         return {
-            one.client_id.name: (one.client_id.node, one.pid)
-            for one in self._clients
-            if one.writing and one.pid
+            client.client_id.name: (client.client_id.node, client.pid)
+            for client in self._clients
+            if client.writing and client.pid
         }
 
     def set_full_speed(self, on: bool) -> None:
@@ -228,7 +228,11 @@ class Trial:
     def _reachable_clients(self) -> list[ClientProcess]:
         """Return the clients whose nodes are not stopped or paused by a fault."""
         idle = self.idle()
-        return [one for one in self._clients if one.client_id.observer or one.client_id.node not in idle]
+        return [
+            client
+            for client in self._clients
+            if client.client_id.observer or client.client_id.node not in idle
+        ]
 
     def _set_up(self) -> None:
         """Run the setup of each workload on one client."""
@@ -276,7 +280,7 @@ class Trial:
             self._raise_if_refused(failed, within)
             raise LabError(
                 f"{len(failed)} clients could not make their final reads within {within:g} s: "
-                f"{', '.join(sorted(one.client_id.name for one in failed)[:4])}{self._last_failure()}"
+                f"{', '.join(sorted(client.client_id.name for client in failed)[:4])}{self._last_failure()}"
             )
         if not best_effort and not self.active_faults:
             self.exits.settle(self.progress_timeout)
@@ -306,7 +310,9 @@ class Trial:
             if self.plan.settling_time or self.exits.exits or not self.plan.brief:
                 self._settle()
             wait_until(
-                lambda: not any(one.needs_more(self.ops[one.name][:]) for one in self.workloads),
+                lambda: (
+                    not any(workload.needs_more(self.ops[workload.name][:]) for workload in self.workloads)
+                ),
                 self.progress_timeout,
                 interval=0.25,
             )
@@ -469,12 +475,12 @@ class Trial:
         """Return the last refusal of each kind of operation that succeeded before `since` but not after."""
         with self._lock:
             latest = dict(self._latest)
-        found = []
+        ops = []
         for (name, kind, ok), good in latest.items():
             bad = latest.get((name, kind, False)) if ok and good.start < since else None
             if bad is not None and bad.start > good.start:
-                found.append(bad)
-        return found
+                ops.append(bad)
+        return ops
 
     def _begun(self, name: str, since: float) -> int:
         """Count the operations of a workload that started after `since`."""
@@ -489,7 +495,7 @@ class Trial:
     def _raise_if_refused(self, clients: Sequence[ClientProcess], seconds: float) -> None:
         """Raise Unrecovered if the system refuses these clients, as opposed to the clients being broken."""
         self.exits.require_running()
-        refusals = [(one.client_id.name, one.refusal) for one in clients if one.refusal]
+        refusals = [(client.client_id.name, client.refusal) for client in clients if client.refusal]
         if not refusals:
             return
         name, text = refusals[0]
@@ -504,8 +510,8 @@ class Trial:
 
     def _judge(self) -> None:
         for workload in self.workloads:
-            found = workload.judge(self.ops[workload.name])
-            self.judgements += [replace(one, workload=workload.name) for one in found]
+            judgements = workload.judge(self.ops[workload.name])
+            self.judgements += [replace(judgement, workload=workload.name) for judgement in judgements]
         note_violations(self.history, self.judgements)
 
     def _check_clients(self) -> None:
@@ -514,7 +520,7 @@ class Trial:
             raise LabError(
                 f"{len(self.invalid_answers)} answers were invalid, first: {self.invalid_answers[0]}"
             )
-        if broken := [one for one in self.client_failures if not self._excused(one)]:
+        if broken := [failure for failure in self.client_failures if not self._excused(failure)]:
             raise LabError(f"{len(broken)} client failure(s) with no fault active: {broken[0].text}")
 
     def _check_traffic(self) -> None:

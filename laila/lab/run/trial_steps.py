@@ -82,7 +82,7 @@ def announce_faults(context: StepContext, plan: Plan) -> None:
 
 def client_kinds(topology: Topology, plan: Plan) -> dict[str, str]:
     """Return the names of a plan's workloads, each with the kind of client that runs it. Raises BadConfig."""
-    own = [one.name for one in plan.workloads if isinstance(one, RuleRunner)]
+    own = [workload.name for workload in plan.workloads if isinstance(workload, RuleRunner)]
     kinds: dict[str, str] = {}
     if plan.client is not None:
         if not plan.workload_names:
@@ -126,7 +126,7 @@ def _run_trial(plan: Plan, observer: Observer, key_suffix: str, context: StepCon
             trial.run()
     except (LailaError, CheckFailed) as error:
         message, exits = str(error), trial.exits.summary()
-        if exits and not any(one.text in message for one in trial.exits.exits):
+        if exits and not any(exit_.text in message for exit_ in trial.exits.exits):
             message += f"; {exits}"  # an exit is often the cause
         if isinstance(error, Unrecovered | CheckFailed):
             context.fail(message, getattr(error, "evidence", ()))
@@ -236,12 +236,12 @@ def _mark_down(context: StepContext, node: str, exited: str = "", detach: bool =
 def _summarize(trial: Trial) -> str:
     """Describe a trial that ran to its end."""
     parts = []
-    if healed := [one.kind for one in trial.records if one.healed and one.kind != HOOK]:
+    if healed := [record.kind for record in trial.records if record.healed and record.kind != HOOK]:
         parts.append(f"{counted(healed)}, each proven to take effect and to heal")
-    if active_faults := ", ".join(one.spec for one in trial.active_faults):
+    if active_faults := ", ".join(record.spec for record in trial.active_faults):
         parts.append(f"{active_faults} lasted to the end")
     parts = parts or ["no faults were injected"]
-    if hooks := [one.spec.partition("@")[0] for one in trial.records if one.kind == HOOK]:
+    if hooks := [record.spec.partition("@")[0] for record in trial.records if record.kind == HOOK]:
         parts.append(f"{counted(hooks)} ran")
     if exits := trial.exits.summary():
         parts.append(exits)
@@ -260,18 +260,19 @@ def _summarize(trial: Trial) -> str:
 
 def verdict_of(workload: str, client_kind: str, context: StepContext) -> str:
     """Turn the judgements of one workload into the outcome of a step."""
-    found = [one for one in context.trial.judgements if one.workload == workload]
-    if not found:
+    judgements = [judgement for judgement in context.trial.judgements if judgement.workload == workload]
+    if not judgements:
         if reason := context.session.skip_reason(client_kind):
             raise SkipStep(reason)
         raise LabError("nothing was judged")
-    if groups := causes.grouped(one.to_dict() for one in found):
+    if groups := causes.grouped(judgement.to_dict() for judgement in judgements):
         firsts = {(group[0]["check"], group[0]["name"]) for group in groups}
         context.fail(
-            causes.summary(groups) + format_remarks(found),
-            [str(one) for one in found if (one.check, one.name) in firsts],
+            causes.summary(groups) + format_remarks(judgements),
+            [str(judgement) for judgement in judgements if (judgement.check, judgement.name) in firsts],
         )
-    if undecided := [str(one) for one in found if one.verdict is Verdict.UNKNOWN]:
+    if undecided := [str(judgement) for judgement in judgements if judgement.verdict is Verdict.UNKNOWN]:
         raise LabError("; ".join(undecided)[:500])
-    names = ", ".join(dict.fromkeys(one.check for one in found)) + format_remarks(found)
-    return f"{sum(one.operations for one in found)} operations judged: {names}{format_excuses(found)}"
+    names = ", ".join(dict.fromkeys(judgement.check for judgement in judgements)) + format_remarks(judgements)
+    count = sum(judgement.operations for judgement in judgements)
+    return f"{count} operations judged: {names}{format_excuses(judgements)}"

@@ -40,7 +40,7 @@ CHANGES = frozenset({"write", "cas", "add", "remove", "txn", "enqueue", "dequeue
 
 
 def _all_strings(value: Any) -> bool:
-    return all(isinstance(one, str) for one in value)
+    return all(isinstance(element, str) for element in value)
 
 
 def _is_transaction(value: Any) -> bool:
@@ -98,7 +98,7 @@ _RESULTS: Mapping[str, tuple[str, Callable[[Any], bool], str]] = {
     "transfer": ("transferred", lambda value: isinstance(value, bool), "transferred must be true or false"),
     "balances": (
         "balances",
-        lambda value: isinstance(value, list) and all(type(one) is int for one in value),
+        lambda value: isinstance(value, list) and all(type(element) is int for element in value),
         "balances must be a list of integers",
     ),
 }

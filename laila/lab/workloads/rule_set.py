@@ -40,17 +40,17 @@ class RuleSet:
 
     def judge(self, ops: Sequence[Op], model: type[Model] | None = None) -> list[Judgement]:
         """Judge the workload's history. The model is loaded from its file, unless it is given."""
-        found = [rules.judge_rule(rule.name, rule.kind, rule.within, ops) for rule in self.rules]
+        judgements = [rules.judge_rule(rule.name, rule.kind, rule.within, ops) for rule in self.rules]
         for name in self.operations:
-            found += rules.judge_operation(name, ops)
+            judgements += rules.judge_operation(name, ops)
         if not self.model:
-            return found
+            return judgements
         calls = [op for op in ops if op.op.removesuffix("()") in self.operations]
         try:
-            return found + rules.judge_model(model or _load_model(self.model), calls)
+            return judgements + rules.judge_model(model or _load_model(self.model), calls)
         except BadConfig as error:
             name = self.model.rpartition(":")[2]
-            return [*found, conclude(rules.LINEARIZABLE, name, len(calls), reason=str(error))]
+            return [*judgements, conclude(rules.LINEARIZABLE, name, len(calls), reason=str(error))]
 
 
 def reference_to(model: type[Model]) -> str:
@@ -75,7 +75,11 @@ def _load_model(reference: str) -> type[Model]:
         statements = ast.parse(path.read_bytes()).body if in_project and path.is_file() else []
     except (OSError, ValueError, SyntaxError):
         statements = []
-    classes = [one for one in statements if isinstance(one, ast.ClassDef) and one.name == name]
+    classes = [
+        statement
+        for statement in statements
+        if isinstance(statement, ast.ClassDef) and statement.name == name
+    ]
     if any(
         isinstance(member, ast.FunctionDef) and member.name == "step"
         for one in classes

@@ -242,12 +242,12 @@ class Reactor:
         late = False
         for handler in list(self._patrolled):
             try:
-                found = handler.patrol()
+                patrol = handler.patrol()
             except Exception as error:  # as above
-                found = Patrol.DONE
+                patrol = Patrol.DONE
                 self._failed(error)
-            late = late or found is Patrol.LATE
-            if found is not Patrol.BUSY:
+            late = late or patrol is Patrol.LATE
+            if patrol is not Patrol.BUSY:
                 self._patrolled.discard(handler)
         self._pause = (
             _PATROL_INTERVAL if late or not self._patrolled else min(_MAX_PATROL_INTERVAL, self._pause * 2)

@@ -70,7 +70,7 @@ def _trust_anchors(secret: str, server: bool) -> str:
         for role, key in public_keys(secret).items()
         if server or role is Role.NODE
     )
-    return "".join(one.public_bytes(serialization.Encoding.PEM).decode() for one in anchors)
+    return "".join(certificate.public_bytes(serialization.Encoding.PEM).decode() for certificate in anchors)
 
 
 def issue_leaf(

@@ -227,8 +227,8 @@ def arguments_of(op: Opcode, arguments: Any, buffers: Sequence[Buffer]) -> Any:
 
 def _ids(arguments: Any) -> list[str]:
     if type(arguments) is list:
-        for one in arguments:
-            if type(one) is not str:
+        for argument in arguments:
+            if type(argument) is not str:
                 break
         else:
             return arguments

@@ -123,7 +123,9 @@ class Leadership:
         self._require_open()
         if index != self._raft.log.membership_index or not self.leader.may_reconfigure:
             raise MembershipBusy("another change of the members is in progress; try again")
-        before, after = ({one.id for one in members if one.voter} for members in (current, membership))
+        before, after = (
+            {member.id for member in members if member.voter} for members in (current, membership)
+        )
         distinct = all(
             len(set(column)) == len(membership) for column in list(zip(*membership, strict=True))[:2]
         )
@@ -138,7 +140,10 @@ class Leadership:
                 f"a store needs 1 to {MAX_MEMBERS} members, each with its own directory and address"
             )
         if not self._has_quorum(after):
-            if any(not one.heard and one.silent < ELECTION_TICKS for one in self.leader.followers.values()):
+            if any(
+                not progress.heard and progress.silent < ELECTION_TICKS
+                for progress in self.leader.followers.values()
+            ):
                 raise MembershipBusy("a new leader has not heard from all members yet; try again")
             raise QuorumLost("the members that would remain have no quorum; start those that are down first")
         if self._raft.id not in after:

@@ -242,7 +242,9 @@ class Requests:
         directory, membership = self._member.directory, membership_from_wire(members)
         identity = directory.identity
         creates = (
-            not self._raft.log.last and not identity.epoch and store == store_id(one.id for one in membership)
+            not self._raft.log.last
+            and not identity.epoch
+            and store == store_id(member.id for member in membership)
         )
         recovers = store == identity.store and epoch > identity.epoch
         if identity.store not in ("", store) or not (creates or recovers):

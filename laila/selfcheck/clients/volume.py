@@ -167,7 +167,7 @@ class AgentsClient(ClientBase):
     def list(self, request: Request, timeout: float) -> dict[str, Any]:
         reader = self._reader(string_field(request, "key"))
         done = {one["task_id"] for one in reader.results() if one["status"] == "ok"}
-        names = [one["agent_id"] for one in reader.get_active_agents()]
+        names = [agent["agent_id"] for agent in reader.get_active_agents()]
         return {"values": [decode_name(name) for name in names if name in done]}
 
     def register(self, request: Request, timeout: float) -> dict[str, Any]:
@@ -187,7 +187,9 @@ class AgentsClient(ClientBase):
         key = string_field(request, "key")
         with DistributedAgent("lab-reader", self._root / key) as new:
             readers = {"old": self._reader(key), "new": new}
-            return {age: [one["agent_id"] for one in by.get_active_agents()] for age, by in readers.items()}
+            return {
+                age: [agent["agent_id"] for agent in by.get_active_agents()] for age, by in readers.items()
+            }
 
     def _reader(self, key: str) -> DistributedAgent:
         with self._lock:

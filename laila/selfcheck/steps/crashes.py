@@ -226,10 +226,8 @@ def _judge(session: LailaSession, load: Load, victim: str, times: CrashTimes) ->
         if finding := find_violation(op, victim, times):
             findings.setdefault(finding, []).append(op)
     if findings:
-        wrong = [op for found in findings.values() for op in found]
-        lines = [
-            f"{len(found)} times {finding}; the first: {found[0]}" for finding, found in findings.items()
-        ]
+        wrong = [op for ops in findings.values() for op in ops]
+        lines = [f"{len(ops)} times {finding}; the first: {ops[0]}" for finding, ops in findings.items()]
         first = min(wrong, key=lambda op: op.end)
         session.history.event(
             "bad", f"the first: {first}", node=first.node, at=session.history.began + first.end

@@ -88,10 +88,10 @@ class _Load:
     def judge(self) -> None:
         judged = atomic.judge_all([op for op in self.done if op.key == self.key])
         judged += swaps.judge_all(op for op in self.done if op.key == self.entry)
-        wrong = [str(one) for one in judged if one.verdict is Verdict.ILLEGAL]
+        wrong = [str(judgement) for judgement in judged if judgement.verdict is Verdict.ILLEGAL]
         wrong += [str(op) for op in self.done if op.error.startswith("RolledBack")][:1]
         self.session.fail_on(wrong, "the answers to the load were not linearizable")
-        if undecided := [str(one) for one in judged if one.verdict is Verdict.UNKNOWN]:
+        if undecided := [str(judgement) for judgement in judged if judgement.verdict is Verdict.UNKNOWN]:
             raise LabError(undecided[0])
 
 

@@ -163,7 +163,7 @@ def full_loses_nothing(session: LailaSession) -> str:
     machine runs out of space.
     """
     names = session.names
-    spec = next((one for one in _mounted_by_all(session) if one.size_mib), None)
+    spec = next((volume for volume in _mounted_by_all(session) if volume.size_mib), None)
     if spec is None:
         raise SkipStep("the topology has no volume with a size limit")
     if caveat := session.driver.files.volume_caveat(spec.name):
@@ -203,7 +203,7 @@ def read_only_mount_works(session: LailaSession) -> str:
     """
     session.require_safe_volume()
     shared = session.volume.name
-    spec = next((one for one in _mounted_by_all(session) if one.read_only_of == shared), None)
+    spec = next((volume for volume in _mounted_by_all(session) if volume.read_only_of == shared), None)
     if spec is None:
         raise SkipStep("the topology has no second, read-only mount of its volume")
     artifact = _Artifact(session, "read-only")

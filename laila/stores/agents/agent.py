@@ -146,8 +146,8 @@ class AgentDirectory:
             BadName: `task_id` is not a valid name.
         """
         self._require_open()
-        found = self._results.get(check_name("task", task_id))
-        return None if found is None else found.describe()
+        result = self._results.get(check_name("task", task_id))
+        return None if result is None else result.describe()
 
     def get_results(self, task_id: str) -> list[dict[str, Any]]:
         """Return every agent's result for a task, starting with the first one published.
@@ -517,17 +517,17 @@ class DistributedAgent(AgentDirectory, Closable):
         super()._require_open()
 
     def _require_ownership(self) -> Registration:
-        found = self._registry.find(self.agent_id, expected=True)
-        if found is None or found.registration.status != ACTIVE:
+        registration = self._registry.find(self.agent_id, expected=True)
+        if registration is None or registration.registration.status != ACTIVE:
             self._registered = False
             raise ArtifactNotFound(f"agent {self.agent_id!r} is no longer registered; call register() again")
-        if found.signed.signer != self._files.own_key:
+        if registration.signed.signer != self._files.own_key:
             self._registered = False
             raise Denied(
-                f"agent {self.agent_id!r} sent no heartbeat for {self.expiry:g} s, and node {found.signed.node_id} "
-                "took over the id; register under another id"
+                f"agent {self.agent_id!r} sent no heartbeat for {self.expiry:g} s, and node "
+                f"{registration.signed.node_id} took over the id; register under another id"
             )
-        return found.registration
+        return registration.registration
 
     def _advance(self) -> int:
         self._files.make_directory(self._files.agents)

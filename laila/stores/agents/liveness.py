@@ -282,9 +282,9 @@ class Heartbeat:
                     line = os.read(file, _SIZE + 1)
             except FileNotFoundError:
                 return None
-            found = _LINE.fullmatch(line)
-            if found is None or int(found[3]) > MAX_TIME:
+            match = _LINE.fullmatch(line)
+            if match is None or int(match[3]) > MAX_TIME:
                 continue
-            if int(found[4], 16) == zlib.crc32(line[: found.start(4) - 1]):
-                return cls(found[1].decode(), int(found[2]), int(found[3]))
+            if int(match[4], 16) == zlib.crc32(line[: match.start(4) - 1]):
+                return cls(match[1].decode(), int(match[2]), int(match[3]))
         return None

@@ -58,12 +58,14 @@ class Registration:
         fields = {"registered_at": "", "status": "", "capabilities": [], **_object(text)}
         if type(fields["capabilities"]) is list:  # public MAIF programs may list values other than strings
             fields["capabilities"] = [str(value) for value in fields["capabilities"]]
-        found = build(cls, fields, "the text", others=True)
-        if found.status not in (ACTIVE, GONE):
-            raise ValueError(f"its status is {found.status!r}")
-        if not all(0 <= number < math.inf for number in (found.expiry, found.at, found.sequence)):
+        registration = build(cls, fields, "the text", others=True)
+        if registration.status not in (ACTIVE, GONE):
+            raise ValueError(f"its status is {registration.status!r}")
+        if not all(
+            0 <= number < math.inf for number in (registration.expiry, registration.at, registration.sequence)
+        ):
             raise ValueError("a number is negative or infinite")
-        return found
+        return registration
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,9 +101,9 @@ class Claim:
     @classmethod
     def parse(cls, text: str) -> Claim:
         """Parse a claim. Raises ValueError."""
-        found = build(cls, _object(text), "the text", others=True)
-        check_name("agent", found.agent_id)
-        return found
+        claim = build(cls, _object(text), "the text", others=True)
+        check_name("agent", claim.agent_id)
+        return claim
 
 
 def _object(text: str) -> dict[str, Any]:

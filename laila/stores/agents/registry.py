@@ -109,10 +109,14 @@ class AgentRegistry:
     def keys(self, agent_id: str) -> frozenset[str]:
         """The keys (hex) that may sign for an agent; none when it has no trusted registration."""
         try:
-            found = self.find(agent_id)
+            registration = self.find(agent_id)
         except (ArtifactError, BadName):  # public MAIF programs do not check names
             return frozenset()
-        return frozenset(() if found is None else (found.signed.signer, *found.registration.former_keys))
+        return frozenset(
+            ()
+            if registration is None
+            else (registration.signed.signer, *registration.registration.former_keys)
+        )
 
     def all(self) -> list[dict[str, Any]]:
         """Every agent that has a registration of its own. Raises StorageError."""

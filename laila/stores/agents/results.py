@@ -98,8 +98,8 @@ class Results:
             return first
         if _same_file(own, path):
             return first
-        found = self.read(own, first.result.task_id, first.result.agent_id)
-        return first if found is None or found.error else found
+        result = self.read(own, first.result.task_id, first.result.agent_id)
+        return first if result is None or result.error else result
 
     def of_task(self, task_id: str) -> list[ResultFile]:
         """The results of all agents for a task, starting with the first one published. Raises StorageError."""
@@ -116,8 +116,8 @@ class Results:
     def by_agent(self, task_id: str) -> list[ResultFile]:
         """The results in the task's own directory, by agent."""
         names = names_in(self._files.task(task_id), SUFFIX)
-        found = [self.read(self._files.result(task_id, name), task_id, name) for name in names]
-        return [file for file in found if file is not None]
+        results = [self.read(self._files.result(task_id, name), task_id, name) for name in names]
+        return [file for file in results if file is not None]
 
     def tasks(self) -> list[str]:
         """Every task that has a result, sorted. Raises StorageError."""
@@ -209,9 +209,9 @@ class Results:
 
     def _quarantine(self, path: Path, task_id: str, agent_id: str = "") -> None:
         with self._files.lock("a damaged result", path) as hold:
-            found = self.read(path, task_id, agent_id)
-            if found is not None and found.error:
-                hold.quarantine(path, found.error)
+            result = self.read(path, task_id, agent_id)
+            if result is not None and result.error:
+                hold.quarantine(path, result.error)
 
     def _link_as_first(self, path: Path, task_id: str) -> None:
         """Link the result to `results/<task>.maif`, if that file is missing, damaged or unsigned."""
@@ -219,8 +219,8 @@ class Results:
         for _ in range(2):
             if self._files.add_name(path, first):
                 return
-            found = self.read(first, task_id)
-            if found is None or found.status not in _BROKEN:
+            result = self.read(first, task_id)
+            if result is None or result.status not in _BROKEN:
                 return
             self._quarantine(first, task_id)
 

@@ -206,15 +206,15 @@ class AgentSummary:
     def _add_registration(self, agents: dict[str, Text], agent_id: str, min_sequence: int) -> bool:
         """Add the agent's registration. Return False when it is missing or older: its writer may publish it soon."""
         try:
-            found = self._registry.find(agent_id)
+            registration = self._registry.find(agent_id)
         except (ArtifactError, BadName):
             return True  # nothing to merge; listings show the error
-        if found is None or found.registration.sequence < min_sequence:
+        if registration is None or registration.registration.sequence < min_sequence:
             return False
-        if found.registration.status == GONE:
+        if registration.registration.status == GONE:
             agents.pop(agent_id, None)
         else:
-            agents[agent_id] = Text(f"{REGISTRATION}: {agent_id}", found.signed.texts[0].text)
+            agents[agent_id] = Text(f"{REGISTRATION}: {agent_id}", registration.signed.texts[0].text)
         return True
 
     def _markers(self) -> list[str]:

@@ -123,7 +123,9 @@ def store_directories(volume: Path, on_error: Callable[[OSError], object]) -> It
     for parent, subdirectories, _ in os.walk(volume, onerror=report):
         if METADATA_DIR in subdirectories:
             yield Path(parent)
-        subdirectories[:] = [one for one in subdirectories if one not in (METADATA_DIR, *_NOT_OURS)]
+        subdirectories[:] = [
+            subdirectory for subdirectory in subdirectories if subdirectory not in (METADATA_DIR, *_NOT_OURS)
+        ]
 
 
 def _artifacts(directory: Path) -> Iterator[Path]:
@@ -135,8 +137,8 @@ def _artifacts(directory: Path) -> Iterator[Path]:
 
     for parent, subdirectories, names in os.walk(directory, onerror=stop):
         subdirectories[:] = [
-            one
-            for one in subdirectories
-            if one not in ("quarantine", "set-aside", "incoming", "staging", *_NOT_OURS)
+            subdirectory
+            for subdirectory in subdirectories
+            if subdirectory not in ("quarantine", "set-aside", "incoming", "staging", *_NOT_OURS)
         ]
         yield from (Path(parent, name) for name in names if name.endswith(SUFFIX))

@@ -124,8 +124,8 @@ class RollbackGuard:
             return []
         except OSError as error:
             raise storage_error(f"read the versions seen of {name!r} in {self.directory}", error) from error
-        found = [_MARK.fullmatch(file) for file in files]
-        return [HighWaterMark(int(match[1]), match[2]) for match in found if match]
+        matches = [_MARK.fullmatch(file) for file in files]
+        return [HighWaterMark(int(match[1]), match[2]) for match in matches if match]
 
     def _store(self, name: str, mark: HighWaterMark, stored: list[HighWaterMark]) -> None:
         file = self._file(name, mark)

@@ -131,7 +131,9 @@ class RunningProject(AttachedContainers):
             "nodes are": "services of a compose project",
             "project": self._topology.attach,
             "file": f"attached to {self._topology.attach}",
-            **self._nodes.engine.describe(sorted({str(one.attrs["Config"]["Image"]) for one in containers})),
+            **self._nodes.engine.describe(
+                sorted({str(container.attrs["Config"]["Image"]) for container in containers})
+            ),
         }
 
     def find(self, name: str) -> Any | None:

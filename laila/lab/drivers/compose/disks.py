@@ -39,7 +39,7 @@ def name_volumes(table: Table, service: str, of_image: Iterable[str], labels: Ma
     """Name the anonymous volumes of a service, and the paths that its image declares with VOLUME, in place."""
     settings = table["services"][service]
     mounts, in_memory = settings["volumes"], settings.get("tmpfs") or ()
-    taken = {one["target"].rstrip("/") for one in mounts}
+    taken = {mount["target"].rstrip("/") for mount in mounts}
     taken |= {
         one.partition(":")[0].rstrip("/")
         for one in ([in_memory] if isinstance(in_memory, str) else in_memory)
@@ -63,7 +63,7 @@ def plan(table: Table, nodes: Mapping[str, tuple[str, str]]) -> DiskPlan:
     written = {service: _written(table, service) for service in table["services"]}
     found = DiskPlan()
     for service, (node, state) in nodes.items():
-        if state and all(one["target"] != state for one in table["services"][service]["volumes"]):
+        if state and all(volume["target"] != state for volume in table["services"][service]["volumes"]):
             raise BadConfig(
                 f"{service} mounts no volume at {state}; mount a named one there, or change `state`"
             )
@@ -99,9 +99,9 @@ def _written(table: Table, service: str) -> dict[str, str]:
         one for one in table["services"][service]["volumes"] if one["type"] == "volume" and one.get("source")
     )
     return {
-        one["target"]: one["source"]
-        for one in mounts
-        if not one.get("read_only") and plain(table["volumes"].get(one["source"]) or {})
+        mount["target"]: mount["source"]
+        for mount in mounts
+        if not mount.get("read_only") and plain(table["volumes"].get(mount["source"]) or {})
     }
 
 
@@ -115,13 +115,13 @@ def storage(
         nodes: The services that lose power, each with its node.
         disks: The disk of each volume, by the engine's name for the volume.
     """
-    found = []
+    directories = []
     for service, node in nodes.items():
         written = [
             one for one in mounts.get(service, ()) if one.get("RW") and one["Destination"] not in LAB_MOUNTS
         ]
         if not written:
-            found.append(DataDirectory(node, "/", why=_NONE))
+            directories.append(DataDirectory(node, "/", why=_NONE))
         for one in sorted(written, key=lambda one: str(one["Destination"])):
             name = one.get("Name", "")
             if name in disks:
@@ -131,11 +131,11 @@ def storage(
                     if any(mount.get("Name") == name for mount in volumes)
                 }
                 why = shared_with(users - set(nodes))
-                found.append(DataDirectory(node, one["Destination"], "" if why else disks[name], why))
+                directories.append(DataDirectory(node, one["Destination"], "" if why else disks[name], why))
             elif one["Type"] != "tmpfs":  # a tmpfs is erased with its container
-                found.append(
+                directories.append(
                     DataDirectory(
                         node, one["Destination"], why=_BIND if one["Type"] == "bind" else _UNMANAGED
                     )
                 )
-    return found
+    return directories

@@ -96,7 +96,7 @@ def last_lines(text: str, count: int = 4) -> str:
 def with_override(file: Path) -> list[Path]:
     """Return a file, followed by the override file that a plain `docker compose up` would add to it."""
     overrides = (file.parent / name.replace(".", ".override.") for name in _DEFAULT_NAMES)
-    return [file, *[one for one in overrides if file.name in _DEFAULT_NAMES and one.is_file()][:1]]
+    return [file, *[path for path in overrides if file.name in _DEFAULT_NAMES and path.is_file()][:1]]
 
 
 def directory(files: Sequence[str]) -> str:

@@ -66,7 +66,7 @@ class OwnedServices(ContainerSource):
         self._project.create()
         extra = {service_of(self._topology, node.name) for node in self._topology.extra_nodes}
         services = compose_file.in_order(self._project.services)
-        self._unstarted = [one for one in services if one not in extra]
+        self._unstarted = [service for service in services if service not in extra]
         self._never_ready = {node.name for node in self._topology.nodes if node.needs_peers}
         self._start_unblocked(set(self._unstarted) - set(self._node_names), {})
 

@@ -98,7 +98,7 @@ def conflict(client: Any, ports: Sequence[FixedPort], project: str) -> str:
     Another run of the lab holds its ports even while its nodes are down.
     """
     containers = client.containers.list(all=True, ignore_removed=True)
-    others = [one for one in containers if one.labels.get(PROJECT_LABEL) != project]
+    others = [container for container in containers if container.labels.get(PROJECT_LABEL) != project]
     for port in ports:
         holders = [f"the container {one.name}" for one in others if _publishes(one, port)]
         if not holders and client.endpoint.socket and any(_in_use(port, number) for number in port.numbers):
@@ -123,7 +123,7 @@ def _own_names(table: Table) -> set[str]:
 
 def _settings(table: Table, service: Table) -> str:
     """Everything that the compose file tells a service, as one string: environment, commands, hosts, inline configs."""
-    configs = [table["configs"][one["source"]].get("content") for one in service.get("configs") or ()]
+    configs = [table["configs"][config["source"]].get("content") for config in service.get("configs") or ()]
     settings = {key: value for key, value in service.items() if key not in _NOT_SETTINGS}
     return json.dumps([settings, configs]).replace("\\n", " ")
 
@@ -136,22 +136,22 @@ def _host_in(text: str, own: set[str], engine_host: str) -> str:
         # A machine's name may be a common word, so it counts only with a port, or as the whole value of a variable.
         patterns += [rf"{re.escape(machine)}[.\w-]*:\d+", rf'(?<=": "){re.escape(machine)}(?=")']
     for pattern in patterns:
-        if found := re.search(rf"(?<![\w.-]){pattern}", text):
-            return found[0]
+        if match := re.search(rf"(?<![\w.-]){pattern}", text):
+            return match[0]
     return next((ip for ip in dict.fromkeys(_IPV4.findall(text)) if _is_local(ip)), "")
 
 
 def _port_in(text: str, ports: set[int], own: set[str]) -> str:
     """Find an address that has one of these ports and may be the host's, such as `dev.example.com:9092`."""
-    for found in _NAME_AND_PORT.finditer(text):
-        name = found[1]
+    for match in _NAME_AND_PORT.finditer(text):
+        name = match[1]
         inside = name in own or name.startswith(("127.", "0.0.0.0")) or name.endswith(".localhost")  # noqa: S104
-        if int(found[2]) in ports and "." in name and not inside:
-            return found[0]
+        if int(match[2]) in ports and "." in name and not inside:
+            return match[0]
     # A service that advertises a loopback address sends the clients on this machine there.
-    for found in _NAME_AND_PORT.finditer(" ".join(_ADVERTISED.findall(text))):
-        if int(found[2]) in ports and found[1] in ("localhost", "127.0.0.1"):
-            return found[0]
+    for match in _NAME_AND_PORT.finditer(" ".join(_ADVERTISED.findall(text))):
+        if int(match[2]) in ports and match[1] in ("localhost", "127.0.0.1"):
+            return match[0]
     return ""
 
 
@@ -171,7 +171,7 @@ def _files(table: Table, service: Table, directory: Path, searched: set[Path]) -
 
     Mounted directories outside the project, such as `/proc` and `/var/log`, are skipped too.
     """
-    sources = [one["source"] for one in service["volumes"] if one.get("type") == "bind"]
+    sources = [volume["source"] for volume in service["volumes"] if volume.get("type") == "bind"]
     for kind in ("configs", "secrets"):
         sources += [table[kind][one["source"]].get("file") for one in service.get(kind) or ()]
     context = (service.get("build") or {}).get("context")
@@ -216,7 +216,7 @@ def _publishes(container: Any, port: FixedPort) -> bool:
 
 
 def _overlap(addresses: Sequence[str]) -> bool:
-    return len(set(addresses)) == 1 or any(one in ("", "0.0.0.0", "::") for one in addresses)  # noqa: S104
+    return len(set(addresses)) == 1 or any(address in ("", "0.0.0.0", "::") for address in addresses)  # noqa: S104
 
 
 def _in_use(port: FixedPort, number: int) -> bool:

@@ -141,7 +141,9 @@ class ComposeProject:
     def _missing_images(self, table: Table) -> list[str]:
         """The images that the engine does not have. The error of a failed pull may name only a registry."""
         missing, errors = [], self._engine.errors
-        for image in sorted({one["image"] for one in table["services"].values() if one.get("image")}):
+        for image in sorted(
+            {service["image"] for service in table["services"].values() if service.get("image")}
+        ):
             with suppress(errors.DockerException, OSError):
                 try:
                     self._engine.client.images.get(image)

@@ -169,7 +169,11 @@ class ContainerPackets(Packets):
     def subnets(self, name: str) -> frozenset[IPv4Network]:
         if not self._subnets.get(name) and (container := self._nodes.find(name)) is not None:
             networks = container.attrs["NetworkSettings"]["Networks"].values()
-            addresses = [(one["IPAddress"], one["IPPrefixLen"]) for one in networks if one.get("IPAddress")]
+            addresses = [
+                (network["IPAddress"], network["IPPrefixLen"])
+                for network in networks
+                if network.get("IPAddress")
+            ]
             self._subnets[name] = frozenset(IPv4Network(address, strict=False) for address in addresses)
         return self._subnets.get(name, frozenset())
 
@@ -219,13 +223,15 @@ class ContainerAddressChanges(AddressChanges):
 
     def obstacle(self, name: str) -> str:
         networks = self._networks(name)
-        if any((one.get("IPAMConfig") or {}).get("IPv4Address") for one in networks.values()):
+        if any((network.get("IPAMConfig") or {}).get("IPv4Address") for network in networks.values()):
             return "its address is fixed"
         return "" if self.addresses(name) else "it has no network of its own"
 
     def addresses(self, name: str) -> Mapping[str, str]:
         return {
-            network: one["IPAddress"] for network, one in self._networks(name).items() if one.get("IPAddress")
+            network: endpoint["IPAddress"]
+            for network, endpoint in self._networks(name).items()
+            if endpoint.get("IPAddress")
         }
 
     def occupy(self, addresses: Mapping[str, str]) -> None:

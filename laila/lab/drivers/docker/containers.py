@@ -152,15 +152,15 @@ def published_ports(container: Any, *, loopback: bool) -> tuple[PublishedPort, .
 
     Set `loopback` if they can reach the host's loopback address too, as with Docker Desktop or a rootless engine.
     """
-    found = []
+    ports = []
     for exposed, bindings in (container.attrs["NetworkSettings"].get("Ports") or {}).items():
         protocol = exposed.partition("/")[2]
         for binding in bindings or ():
             host = ipaddress.ip_address(binding.get("HostIp") or "0.0.0.0")  # noqa: S104  podman leaves it empty
             if protocol in ("tcp", "udp") and (loopback or not host.is_loopback):
                 address = "" if host.is_unspecified or host.is_loopback else str(host)
-                found.append(PublishedPort(protocol, int(binding["HostPort"]), address))
-    return tuple(dict.fromkeys(found))
+                ports.append(PublishedPort(protocol, int(binding["HostPort"]), address))
+    return tuple(dict.fromkeys(ports))
 
 
 def interfaces(container: Any) -> tuple[Interface, ...]:

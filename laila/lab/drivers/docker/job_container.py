@@ -94,7 +94,10 @@ class JobContainer:
             if shared or _mode(ours) == "host":
                 return _first_address(theirs, "IPAddress", "GlobalIPv6Address", among=shared)
             address = _first_address(theirs, "IPAddress", "GlobalIPv6Address")
-            self._join(ours, next(one for one in _networks(theirs).values() if address in one.values()))
+            self._join(
+                ours,
+                next(endpoint for endpoint in _networks(theirs).values() if address in endpoint.values()),
+            )
             return address
 
     def _network_owner(self, container: Any) -> Any:

@@ -62,11 +62,15 @@ class PodPackets(Packets):
 
     def service_ports(self, name: str) -> tuple[tuple[str, int], ...]:
         pod, found = self._pods.get(name), set()
-        numbers = {port.name: port.container_port for one in pod.spec.containers for port in one.ports or ()}
+        numbers = {
+            port.name: port.container_port
+            for container in pod.spec.containers
+            for port in container.ports or ()
+        }
         for service in self._services:
             if service.cluster_ip != "None" and service.selector.items() <= pod.metadata.labels.items():
                 found |= {
-                    (one.protocol, numbers.get(one.target_port, one.target_port)) for one in service.ports
+                    (port.protocol, numbers.get(port.target_port, port.target_port)) for port in service.ports
                 }
         return tuple(
             sorted(
@@ -80,7 +84,7 @@ class PodPackets(Packets):
     def _services(self) -> list[Any]:
         cluster = self._pods.cluster
         listed = cluster.request("list Services", cluster.core.list_namespaced_service, self._pods.namespace)
-        return [one.spec for one in listed.items if one.spec.selector and one.spec.ports]
+        return [item.spec for item in listed.items if item.spec.selector and item.spec.ports]
 
 
 class PodRelays(Relays):

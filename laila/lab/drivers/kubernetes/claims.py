@@ -116,9 +116,11 @@ def _mounted(pod: Any) -> dict[str, str]:
     """Return the claim of each volume of a pod that has one."""
     volumes = pod.spec.volumes or ()
     return {
-        one.name: one.persistent_volume_claim.claim_name for one in volumes if one.persistent_volume_claim
+        volume.name: volume.persistent_volume_claim.claim_name
+        for volume in volumes
+        if volume.persistent_volume_claim
     }
 
 
 def _owner(pod: Any) -> str:
-    return next((str(one.uid) for one in pod.metadata.owner_references or () if one.controller), "")
+    return next((str(owner.uid) for owner in pod.metadata.owner_references or () if owner.controller), "")

@@ -114,7 +114,7 @@ class Cluster:
 
     def close(self) -> None:
         # A thread that is inside OpenSSL when the interpreter exits can abort the process.
-        wait_until(lambda: not any(one.is_alive() for one in self._threads), _CLOSE_TIMEOUT)
+        wait_until(lambda: not any(thread.is_alive() for thread in self._threads), _CLOSE_TIMEOUT)
         self.api.close()
 
     def paths(self) -> str:
@@ -203,7 +203,7 @@ class Cluster:
             events = self.request("list events", request, namespace, field_selector="type=Warning").items
         except LabError:  # it would hide the error that the warning should explain
             return ""
-        about = [one for one in events if (one.involved_object.name or "").startswith(names)]
+        about = [event for event in events if (event.involved_object.name or "").startswith(names)]
         last = max(about, key=lambda one: one.last_timestamp or one.metadata.creation_timestamp, default=None)
         return "" if last is None else f"; last warning: {' '.join(str(last.message).split())[:400]}"
 

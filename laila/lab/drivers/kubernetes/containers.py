@@ -100,8 +100,8 @@ class PodContainers(Restarts):
         if self._driver.borrowed or status is None or status.restart_count < _QUICK_RESTARTS:
             return False
         volumes = pod.spec.volumes or ()
-        has_claim = any(one.persistent_volume_claim for one in volumes)
-        if not has_claim and any(one.empty_dir is not None or one.ephemeral for one in volumes):
+        has_claim = any(volume.persistent_volume_claim for volume in volumes)
+        if not has_claim and any(volume.empty_dir is not None or volume.ephemeral for volume in volumes):
             return False
         kind, _, owner = self._driver.topology.node(name).workload.partition("/")
         if kind == "deployment" or all(

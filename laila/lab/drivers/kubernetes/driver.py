@@ -200,7 +200,9 @@ class KubernetesDriver(Driver):
             "cluster": f"{self.cluster.where}, Kubernetes {self.cluster.version()}",
             "namespace": f"attached to {self.namespace}" if self.borrowed else self.namespace,
             "file": ", ".join(filter(None, (*spec.manifests, spec.kustomize, spec.chart, *spec.values))),
-            "image": ", ".join(sorted({one.image for pod in pods for one in pod.spec.containers})),
+            "image": ", ".join(
+                sorted({container.image for pod in pods for container in pod.spec.containers})
+            ),
         }
         return {key: value for key, value in found.items() if value}
 
@@ -302,9 +304,9 @@ class PodFiles(Files):
         if state := self._driver.topology.node(name).state:
             return state
         spec = self._pods.get(name).spec
-        claims = {one.name for one in spec.volumes or () if one.persistent_volume_claim}
+        claims = {volume.name for volume in spec.volumes or () if volume.persistent_volume_claim}
         container = next(one for one in spec.containers if one.name == self._pods.container(name))
-        paths = [str(one.mount_path) for one in container.volume_mounts or () if one.name in claims]
+        paths = [str(mount.mount_path) for mount in container.volume_mounts or () if mount.name in claims]
         if len(paths) != 1:
             mounts = ", ".join(paths) or "no claim"
             raise BadConfig(

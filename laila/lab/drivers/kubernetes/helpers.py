@@ -69,7 +69,7 @@ class HelperPods:
             "resources": {"requests": {"cpu": "100m", "memory": "32Mi"}, "limits": self._required_limits()},
         }
         nodes = filter(None, map(self._pods.find, self._driver.topology.names))
-        pull_secrets = {one.name for pod in nodes for one in pod.spec.image_pull_secrets or ()}
+        pull_secrets = {reference.name for pod in nodes for reference in pod.spec.image_pull_secrets or ()}
         return {
             "metadata": {"labels": run_labels(self._driver.run), "annotations": {_PURPOSE: purpose}},
             "spec": {
@@ -91,7 +91,9 @@ class HelperPods:
         quotas = cluster.request("list quotas", cluster.core.list_namespaced_resource_quota, namespace)
         ranges = cluster.request("list limit ranges", cluster.core.list_namespaced_limit_range, namespace)
         counted = {name for quota in quotas.items for name in quota.spec.hard or ()}
-        defaults = {name for one in ranges.items for limit in one.spec.limits for name in limit.default or ()}
+        defaults = {
+            name for item in ranges.items for limit in item.spec.limits for name in limit.default or ()
+        }
         return {name: _LIMITS[name] for name in _LIMITS.keys() - defaults if f"limits.{name}" in counted}
 
     def create(self, template: Object) -> Any:

@@ -72,7 +72,9 @@ class ClusterTools:
 
     def plain_objects(self, spec: KubernetesSpec) -> list[Object]:
         """Return the objects of `manifests` and `kustomize`."""
-        found = self._parse(*(f"--filename={one}" for one in spec.manifests)) if spec.manifests else []
+        found = (
+            self._parse(*(f"--filename={manifest}" for manifest in spec.manifests)) if spec.manifests else []
+        )
         return found + (self._parse("--kustomize", spec.kustomize) if spec.kustomize else [])
 
     def chart_objects(self, spec: KubernetesSpec, namespace: str, *options: str) -> list[Object]:
@@ -116,9 +118,9 @@ def _running_workloads(spec: KubernetesSpec) -> list[Object]:
             "Deployment": cluster.apps.list_namespaced_deployment,
         }
         return [
-            {**cluster.api.sanitize_for_serialization(one), "kind": kind}
+            {**cluster.api.sanitize_for_serialization(item), "kind": kind}
             for kind, request in requests.items()
-            for one in cluster.request(f"list each {kind} of {spec.attach}", request, spec.attach).items
+            for item in cluster.request(f"list each {kind} of {spec.attach}", request, spec.attach).items
         ]
 
 
@@ -126,7 +128,7 @@ def select_nodes(spec: KubernetesSpec, objects: Sequence[Object]) -> tuple[NodeS
     """Return a node for each pod of the StatefulSets and Deployments that the selector matches. Raises BadConfig."""
     nodes: list[NodeSpec] = []
     seen = []
-    for one in (one for one in objects if one["kind"] in ("StatefulSet", "Deployment")):
+    for one in (resource for resource in objects if resource["kind"] in ("StatefulSet", "Deployment")):
         try:
             labels = one["spec"]["template"]["metadata"]["labels"]
             seen.append(f"{one['metadata']['name']} ({','.join(f'{key}={labels[key]}' for key in labels)})")
@@ -173,14 +175,14 @@ def matches(selector: str, labels: Mapping[str, str]) -> bool:
     """Whether labels match a selector, written as for `kubectl --selector`. Raises BadConfig."""
     results = []
     for term in map(str.strip, re.split(r",(?![^(]*\))", selector) if selector else ()):
-        if found := re.fullmatch(rf"({_KEY}) *(==?|!=) *([\w.-]*)", term):
-            results.append((labels.get(found[1]) == found[3]) != (found[2] == "!="))
-        elif found := re.fullmatch(rf"({_KEY}) +(in|notin) *\((.*)\)", term):
+        if match := re.fullmatch(rf"({_KEY}) *(==?|!=) *([\w.-]*)", term):
+            results.append((labels.get(match[1]) == match[3]) != (match[2] == "!="))
+        elif match := re.fullmatch(rf"({_KEY}) +(in|notin) *\((.*)\)", term):
             results.append(
-                (labels.get(found[1]) in found[3].replace(" ", "").split(",")) == (found[2] == "in")
+                (labels.get(match[1]) in match[3].replace(" ", "").split(",")) == (match[2] == "in")
             )
-        elif found := re.fullmatch(rf"(!?)({_KEY})", term):
-            results.append((found[2] in labels) != bool(found[1]))
+        elif match := re.fullmatch(rf"(!?)({_KEY})", term):
+            results.append((match[2] in labels) != bool(match[1]))
         else:
             raise BadConfig(f"{selector!r} is not a label selector; write it as `app=etcd,tier in (a,b)`")
     return all(results)
@@ -188,7 +190,10 @@ def matches(selector: str, labels: Mapping[str, str]) -> bool:
 
 def named_namespaces(objects: Sequence[Object]) -> set[str]:
     """Return the namespaces that these objects define or belong to."""
-    names = (one["metadata"].get("name" if one["kind"] == "Namespace" else "namespace") for one in objects)
+    names = (
+        resource["metadata"].get("name" if resource["kind"] == "Namespace" else "namespace")
+        for resource in objects
+    )
     return set(filter(None, names))
 
 
@@ -203,13 +208,13 @@ def move(objects: Sequence[Object], namespace: str) -> None:
     for old in named - {namespace}:
         short = [f"{one['metadata'].get('name')}.{old}" for one in objects if one["kind"] == "Service"]
         address = "|".join([rf"(?<!kubernetes)\.{re.escape(old)}\.svc", *map(re.escape, short)])
-        for one in objects:
+        for resource in objects:
             # The nodes would dial whatever runs in that namespace, perhaps in production.
-            if re.search(rf"({address})(?![\w-])", json.dumps(one)):
+            if re.search(rf"({address})(?![\w-])", json.dumps(resource)):
                 raise BadConfig(
-                    f"the {one['kind']} {one['metadata'].get('name')} has an address in the namespace {old}: let the "
-                    f'lab create that namespace, with `namespace = "{old}"` in [kubernetes]'
+                    f"the {resource['kind']} {resource['metadata'].get('name')} has an address in the namespace {old}: "
+                    f'let the lab create that namespace, with `namespace = "{old}"` in [kubernetes]'
                 )
-            for reference in (one["metadata"], *(one.get("subjects") or ())):
+            for reference in (resource["metadata"], *(resource.get("subjects") or ())):
                 if reference.get("namespace") == old:
                     reference["namespace"] = namespace

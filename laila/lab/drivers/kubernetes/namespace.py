@@ -42,10 +42,10 @@ def run_labels(run: run_registry.Run) -> dict[str, str]:
 
 def labelled_runs(namespaces: Iterable[Mapping[str, Any]], home: str) -> Iterator[tuple[str, str, str]]:
     """Yield (run id, mode, controller) for the namespaces of this registry, given the metadata of all namespaces."""
-    for one in namespaces:
-        labels, annotations = one.get("labels", {}), one.get("annotations", {})
+    for namespace in namespaces:
+        labels, annotations = namespace.get("labels", {}), namespace.get("annotations", {})
         run_id = labels.get(RUN_LABEL, "")
-        if run_id and one["name"] == default_name(run_id) and annotations.get(HOME) == home:
+        if run_id and namespace["name"] == default_name(run_id) and annotations.get(HOME) == home:
             yield run_id, labels.get(MODE_LABEL, ""), annotations.get(CONTROLLER, "")
 
 
@@ -127,15 +127,19 @@ class RunNamespace:
         Definitions of custom resources that exist are used as they are, as Helm does. The objects of a new definition
         are deleted with it.
         """
-        scopes = self._cluster_kinds({one["apiVersion"] for one in objects})
-        references = [_reference(one) for one in objects if (one["apiVersion"], one["kind"]) in scopes]
+        scopes = self._cluster_kinds({resource["apiVersion"] for resource in objects})
+        references = [
+            _reference(resource)
+            for resource in objects
+            if (resource["apiVersion"], resource["kind"]) in scopes
+        ]
         existing = self._existing(references)
         if taken := [one for one in existing if not one.startswith(_DEFINITION.lower())]:
             raise BadConfig(
                 f"the cluster already has {', '.join(taken)}, which the lab does not take over: leave it out or "
                 "rename it, or run `laila lab gc` if an earlier run has left it"
             )
-        new = [one for one in references if one not in existing]
+        new = [reference for reference in references if reference not in existing]
         record(self._driver, cluster_objects=new)
         return new
 
@@ -145,7 +149,7 @@ class RunNamespace:
         for version in set(self._tools.run("kubectl", "api-versions").split()).intersection(versions):
             path = f"/apis/{version}" if "/" in version else f"/api/{version}"
             resources = json.loads(self._tools.run("kubectl", "get", "--raw", path))["resources"]
-            found |= {(version, one["kind"]) for one in resources if not one["namespaced"]}
+            found |= {(version, resource["kind"]) for resource in resources if not resource["namespaced"]}
         return found
 
     def _existing(self, references: Sequence[str]) -> dict[str, Object]:

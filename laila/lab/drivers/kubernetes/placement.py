@@ -105,7 +105,7 @@ class PodPlacement(Pods):
             on_delete = strategy.type == "OnDelete"
             held = (strategy.rolling_update and strategy.rolling_update.partition) or 0
             first_ordinal = (spec.ordinals and spec.ordinals.start) or 0
-            prefixes = [f"{one.metadata.name}-{name}" for one in spec.volume_claim_templates or ()]
+            prefixes = [f"{template.metadata.name}-{name}" for template in spec.volume_claim_templates or ()]
         elif spec.paused:
             held = spec.replicas
         return WorkloadStatus(
@@ -203,7 +203,7 @@ def _summarize(pod: Any) -> Pod:
         machine=pod.spec.node_name or "",
         ready=pod_status.is_ready(pod),
         terminating=terminating,
-        unschedulable=any(one.reason == "Unschedulable" for one in pod.status.conditions or ()),
+        unschedulable=any(condition.reason == "Unschedulable" for condition in pod.status.conditions or ()),
         rollout=(pod.metadata.annotations or {}).get(ROLLOUT, ""),
         progress=pod_status.progress(pod),
     )

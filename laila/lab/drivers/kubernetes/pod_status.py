@@ -25,7 +25,7 @@ def _statuses(pod: Any | None) -> list[Any]:
 
 def status_of(pod: Any | None, container: str) -> Any | None:
     """The status of a container; None while there is none."""
-    return next((one for one in _statuses(pod) if one.name == container), None)
+    return next((status for status in _statuses(pod) if status.name == container), None)
 
 
 def container_id(pod: Any | None, container: str) -> str:
@@ -49,7 +49,9 @@ def is_running(pod: Any | None, container: str) -> bool:
 def is_ready(pod: Any | None) -> bool:
     if pod is None or is_ending(pod):
         return False
-    return any(one.type == "Ready" and one.status == "True" for one in pod.status.conditions or ())
+    return any(
+        condition.type == "Ready" and condition.status == "True" for condition in pod.status.conditions or ()
+    )
 
 
 def start_failure(pod: Any | None) -> str:

@@ -51,7 +51,8 @@ class PodSdkOutput(SdkOutput):
         with contextlib.suppress(LabError):  # it has no pod at the moment
             for container in self._pods.get(name).spec.containers:
                 if any(
-                    one.name == SDK_VARIABLE and (one.value or one.value_from) for one in container.env or ()
+                    variable.name == SDK_VARIABLE and (variable.value or variable.value_from)
+                    for variable in container.env or ()
                 ):
                     is_node = container.name == self._pods.container(name)
                     self._sources[name if is_node else f"{name}/{container.name}"] = name, container.name

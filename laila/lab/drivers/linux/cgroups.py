@@ -76,7 +76,9 @@ def _controllers() -> dict[str, _Controller]:
         PIDS: _Controller("pids", _ROOT / "pids", *pids),
         IO: _Controller("blkio", _ROOT / "blkio", "blkio.throttle.write_bps_device"),
     }
-    return {name: one for name, one in found.items() if (one.root / "cgroup.procs").exists()}
+    return {
+        name: controller for name, controller in found.items() if (controller.root / "cgroup.procs").exists()
+    }
 
 
 def unavailable_reason(*controllers: str) -> str:
@@ -153,7 +155,7 @@ class Group:
     @property
     def directories(self) -> list[Path]:
         """The directories of the group that exist."""
-        roots = dict.fromkeys(one.root for one in _controllers().values())
+        roots = dict.fromkeys(controller.root for controller in _controllers().values())
         return [root / self.name for root in roots if (root / self.name).exists()]
 
     def wrap_command(self, argv: Sequence[str]) -> list[str]:
@@ -199,7 +201,7 @@ def _allow_swap(directory: Path, allowed: bool) -> None:
 
 def _limited(directory: Path) -> bool:
     """Whether a group of cgroup v2 has a limit."""
-    limits = {directory / one.limit: one.unlimited for one in _controllers().values()}
+    limits = {directory / controller.limit: controller.unlimited for controller in _controllers().values()}
     return any(
         file.exists() and file.read_text("ascii").strip() != unlimited for file, unlimited in limits.items()
     )
@@ -224,7 +226,7 @@ def throttle(pid: int, device: str, rate: int) -> None:
 
 def process_tree(pid: int) -> list[int]:
     """Return a process and all its descendants."""
-    parents = {int(one.name): _stat_number(int(one.name), _PARENT) for one in PROC.glob("[0-9]*")}
+    parents = {int(path.name): _stat_number(int(path.name), _PARENT) for path in PROC.glob("[0-9]*")}
     found = [pid]
     for one in found:  # the list grows during this loop
         found += [child for child, parent in parents.items() if parent == one and child not in found]
@@ -233,7 +235,7 @@ def process_tree(pid: int) -> list[int]:
 
 def with_prefix(prefix: str) -> list[Group]:
     """Return the groups whose names start with `prefix`."""
-    roots = {one.root for one in _controllers().values()}
+    roots = {controller.root for controller in _controllers().values()}
     return [Group(name) for name in sorted({path.name for root in roots for path in root.glob(f"{prefix}*")})]
 
 

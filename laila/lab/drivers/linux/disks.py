@@ -250,7 +250,9 @@ class LoopDisks:
         """The devices that stay attached, and those that are mounted here."""
         attached_devices = self._attached().values()
         ours = [
-            one for one in attached_devices if not _autoclears(one) or mounted(self.directory.parent, one)
+            device
+            for device in attached_devices
+            if not _autoclears(device) or mounted(self.directory.parent, device)
         ]
         return [f"loop device {device}" for device in ours]
 
@@ -309,7 +311,7 @@ def _holders(number: str) -> str:
                 "utf-8", "surrogateescape"
             ):
                 found.append(f"process {process.name} ({name}) in a mount namespace of its own")
-            elif not other_namespace and any(_number(one) == number for one in (process / "fd").iterdir()):
+            elif not other_namespace and any(_number(path) == number for path in (process / "fd").iterdir()):
                 found.append(f"process {process.name} ({name}) with files open there")
         except OSError:
             continue  # it has exited

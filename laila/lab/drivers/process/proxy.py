@@ -408,11 +408,11 @@ class ProxyProgram:
     def _apply_rules(self) -> None:
         """Apply the current rules to every direction and listener."""
         for (a, b), direction in self.directions.items():
-            found = [rule for rule in self.rules.values() if rule.concerns(a, b)]
-            direction.drop = any(rule.drop for rule in found)
-            direction.delay = sum(rule.delay_ms for rule in found) / 1000
-            direction.jitter = sum(rule.jitter_ms for rule in found) / 1000
-            slowest = min((rule.kbit for rule in found if rule.kbit), default=0)
+            rules = [rule for rule in self.rules.values() if rule.concerns(a, b)]
+            direction.drop = any(rule.drop for rule in rules)
+            direction.delay = sum(rule.delay_ms for rule in rules) / 1000
+            direction.jitter = sum(rule.jitter_ms for rule in rules) / 1000
+            slowest = min((rule.kbit for rule in rules if rule.kbit), default=0)
             direction.kbit, direction.busy_until = (
                 slowest,
                 direction.busy_until if slowest == direction.kbit else 0.0,

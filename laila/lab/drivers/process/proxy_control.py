@@ -83,7 +83,7 @@ class ProxyControlClient(Links):
     def rule(self, id: str, pairs: Sequence[Pair], *, until: float = 0.0, **effect: Any) -> None:
         self._check(pairs)
         deadline = time.monotonic() + _CONNECT_TIMEOUT
-        for source, target in {(min(one), max(one)) for one in pairs} if effect.get("drop") else ():
+        for source, target in {(min(pair), max(pair)) for pair in pairs} if effect.get("drop") else ():
             with contextlib.suppress(OSError):  # `flow` needs connections from before the rule
                 self._open_pipe(source, target, deadline, fresh=True)
         seconds = max(0.001, until - time.time()) if until else 0.0
@@ -145,13 +145,13 @@ class ProxyControlClient(Links):
     # -- pipes
 
     def _check(self, pairs: Sequence[Pair]) -> None:
-        for one in pairs:
-            if unknown := [name for name in one if name not in self._link_ports]:
+        for pair in pairs:
+            if unknown := [name for name in pair if name not in self._link_ports]:
                 raise BadConfig(
                     f"there is no node {', '.join(unknown)}; there are {', '.join(self._link_ports)}"
                 )
-            if one[0] == one[1]:
-                raise BadConfig(f"{one[0]} has no link to itself")
+            if pair[0] == pair[1]:
+                raise BadConfig(f"{pair[0]} has no link to itself")
 
     def pipe(self, source: str, target: str, deadline: float) -> SocketPipe:
         self._check([(source, target)])

@@ -356,8 +356,8 @@ class SshVolumes:
 
     def external_paths(self, host: SshHost) -> list[str]:
         """The directories of this run on a host that are outside its own directory."""
-        found = [v for v in self.topology.volumes if v.ordinary and host in self._hosts_mounting(v)]
-        return [self.path(volume, "") for volume in found]
+        volumes = [v for v in self.topology.volumes if v.ordinary and host in self._hosts_mounting(v)]
+        return [self.path(volume, "") for volume in volumes]
 
     def verify_shared(self) -> None:
         """Check that all hosts that mount a volume share its file system. Raises LabError, naming those that do not."""

@@ -107,7 +107,7 @@ class RequestFault(Fault):
             sources=self.clients,
             call=self.call,
             after=self.after,
-            fragments=[unquote_to_bytes(one).hex() for one in self.match.split("*") if one],
+            fragments=[unquote_to_bytes(part).hex() for part in self.match.split("*") if part],
             port=self._actual_port(),
             position=self.position,
             size=self.size,

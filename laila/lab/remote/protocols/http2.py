@@ -82,7 +82,9 @@ def _pack(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
 
 
 def _pack_headers(stream: int, headers: Iterable[tuple[bytes, bytes]], flags: int) -> bytes:
-    block = _EMPTY_TABLE + hpack.Encoder().encode([hpack.NeverIndexedHeaderTuple(*one) for one in headers])
+    block = _EMPTY_TABLE + hpack.Encoder().encode(
+        [hpack.NeverIndexedHeaderTuple(*header) for header in headers]
+    )
     frames, kind = [], _HEADERS
     for at in range(0, len(block), _MAX_PAYLOAD):
         flags |= _END_HEADERS * (at + _MAX_PAYLOAD >= len(block))

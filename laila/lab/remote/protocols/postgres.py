@@ -69,8 +69,8 @@ def statement_name(sql: str) -> str:
         verb in (*_BEGINS, *_COMMITS, *_ROLLBACKS) and not re.search(r";| to | prepared ", plain)
     ):
         return verb
-    found = _OBJECT.search(plain)
-    subject = template((found[1] or found[2]).replace('"', "")) if found else ""
+    match = _OBJECT.search(plain)
+    subject = template((match[1] or match[2]).replace('"', "")) if match else ""
     return " ".join(filter(None, (verb, subject, fingerprint(plain))))
 
 

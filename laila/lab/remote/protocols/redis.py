@@ -95,7 +95,7 @@ def command_name(words: list[bytes]) -> str:
                 :6
             ]
         action = [
-            one.decode() for one in words[3 + int(words[2]) :][:1] if re.fullmatch(rb"[a-z_]{3,20}", one)
+            word.decode() for word in words[3 + int(words[2]) :][:1] if re.fullmatch(rb"[a-z_]{3,20}", word)
         ]
         key = [template(words[3].decode("latin-1"))] if int(words[2]) else []
         return " ".join([verb, script, *key, *action])

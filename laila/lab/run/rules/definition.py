@@ -244,7 +244,7 @@ def declarations(workload: type[RuleBasedWorkload]) -> dict[str, Declaration]:
     found = {name: mark for name, mark in marks.items() if isinstance(mark, Declaration)}
     if reserved := sorted(found.keys() & {"nodes", *vars(RuleBasedWorkload)}):
         raise BadConfig(f"{title}.{reserved[0]} needs another name, because RuleBasedWorkload uses this one")
-    if not any(one.kind == OPERATION for one in found.values()):
+    if not any(declaration.kind == OPERATION for declaration in found.values()):
         raise BadConfig(f"{title} has no operations; mark at least one method with @operation")
     model = workload.model
     if model is not None and not (isinstance(model, type) and issubclass(model, Model)):

@@ -94,9 +94,13 @@ class RuleRunner(Workload):
         self.name = self._class.__name__  # type: ignore[misc]  # one class serves all of the user's classes
         self._test_name = test_name
         declared = declarations(self._class)
-        self._operations = {name: one for name, one in declared.items() if one.kind == OPERATION}
+        self._operations = {
+            name: declaration for name, declaration in declared.items() if declaration.kind == OPERATION
+        }
         rules = [
-            RuleSpec(name, one.kind, one.within) for name, one in declared.items() if one.kind != OPERATION
+            RuleSpec(name, declaration.kind, declaration.within)
+            for name, declaration in declared.items()
+            if declaration.kind != OPERATION
         ]
         model = self._class.model
         self._rule_set = RuleSet(tuple(self._operations), tuple(rules), reference_to(model) if model else "")
@@ -198,8 +202,8 @@ class RuleRunner(Workload):
     def _enabled(self) -> list[str]:
         return [
             name
-            for name, one in self._operations.items()
-            if one.precondition is None or one.precondition(self._instance)
+            for name, declaration in self._operations.items()
+            if declaration.precondition is None or declaration.precondition(self._instance)
         ]
 
     # -- rules

@@ -209,7 +209,7 @@ class VerifiedBackup:
         try:
             stated = json.loads(data)
             summary = BackupSummary(
-                **{one.name: stated[one.name] for one in fields(BackupSummary) if one.name in stated}
+                **{field.name: stated[field.name] for field in fields(BackupSummary) if field.name in stated}
             )
             key, certificate = raw_key(summary.signer), bytes.fromhex(summary.certificate)
         except (BadValue, ValueError, TypeError, RecursionError) as error:
