@@ -73,9 +73,9 @@ def test_a_pool_with_only_a_nickname_is_in_the_data_directory(
         (data.DuckDBPool, SqlitePool, "kept.sqlite"),
     ):
         with pytest.warns(UserWarning, match=f"{ours.__name__} does its job") as warned:
-            made = public(nickname="kept")
-        with made, ours(nickname="kept") as again:
-            made["k"] = 1
+            entry = public(nickname="kept")
+        with entry, ours(nickname="kept") as again:
+            entry["k"] = 1
             assert (again["k"], again.path, warned[0].filename) == (
                 1,
                 tmp_path / "laila/pools" / name,

@@ -30,9 +30,9 @@ def test_an_agent_of_another_did_method(tmp_path: Path) -> None:
     (item,) = artifact.get_content_list()
     assert math.isnan(item["metadata"]["score"])
     assert item["metadata"]["most"] == math.inf
-    said = " ".join(map(str, artifact.unusual))
-    assert "did:key:z6Mk" in said
-    assert "Infinity and NaN" in said
+    output = " ".join(map(str, artifact.unusual))
+    assert "did:key:z6Mk" in output
+    assert "Infinity and NaN" in output
     taken_over(artifact, "reporter", tmp_path)
 
 
@@ -91,9 +91,9 @@ def test_the_signer_cannot_be_renamed() -> None:
 
 def test_the_command_says_what_is_unusual(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["artifact", "verify", str(HERE / "did.maif")]) == 0
-    said = capsys.readouterr().out
-    assert said.startswith("GOOD")
-    assert "unusual, but readable:" in said
+    output = capsys.readouterr().out
+    assert output.startswith("GOOD")
+    assert "unusual, but readable:" in output
 
 
 @pytest.mark.parametrize(

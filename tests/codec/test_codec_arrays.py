@@ -23,9 +23,9 @@ def _arrays() -> list[np.ndarray]:
     aligned = np.dtype([("a", "i1"), ("b", "f8")], align=True)
     overlapping = np.dtype({"names": ["a", "b"], "formats": ["i4", "i2"], "offsets": [0, 2], "itemsize": 9})
     titled = np.dtype([(("a title", "a"), "i4")])
-    made = [np.arange(12).astype(name) for name in ("g", "G", "q", "Q", "m8[25s]")]
-    made += [np.zeros(3, kind) for kind in (record, aligned, overlapping, titled, np.dtype([]))]
-    made += [
+    arrays = [np.arange(12).astype(name) for name in ("g", "G", "q", "Q", "m8[25s]")]
+    arrays += [np.zeros(3, kind) for kind in (record, aligned, overlapping, titled, np.dtype([]))]
+    arrays += [
         np.zeros(3, record).view(np.dtype((np.record, record))).view(np.ndarray),
         np.array([-(2**63)]).view("M8"),  # NaT without a unit; numpy 2.5 warns when it parses one
         np.array([b"abc\0def"], "V7"),
@@ -39,7 +39,7 @@ def _arrays() -> list[np.ndarray]:
         np.zeros((1, 2000), "M8[s]")[::10, ::2],
         np.zeros((40, 40), record),
     ]
-    return made
+    return arrays
 
 
 @pytest.mark.parametrize("array", _arrays(), ids=lambda a: f"{str(a.dtype)[:20]!a}-{a.shape}")

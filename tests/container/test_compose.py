@@ -83,13 +83,13 @@ def test_up_wait_is_all_it_takes(project: Project) -> None:
 
 
 def test_a_missing_secret_is_said(tmp_path: Path) -> None:
-    made = Project("replicated", tmp_path / "nowhere.txt")
+    project = Project("replicated", tmp_path / "nowhere.txt")
     try:
-        done = made.run("up", "--wait", "--no-build", check=False)
+        done = project.run("up", "--wait", "--no-build", check=False)
         assert done.returncode != 0
         assert "nowhere.txt" in done.stderr
     finally:
-        made.run("down", "--volumes", check=False)
+        project.run("down", "--volumes", check=False)
 
 
 @pytest.mark.parametrize("name", FILES)

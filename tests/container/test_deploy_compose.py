@@ -87,8 +87,8 @@ def walked(tmp_path: Path) -> Iterator[Walk]:
 
 
 def test_from_nothing_to_a_cluster_and_back_from_a_backup(walked: Walk) -> None:
-    said = walked(*map(commands, ("First start", "Back up", "Restore")))
-    assert said.splitlines().count("42") == 2, "before the backup, and after it was restored"
+    output = walked(*map(commands, ("First start", "Back up", "Restore")))
+    assert output.splitlines().count("42") == 2, "before the backup, and after it was restored"
 
 
 def test_another_secret_and_what_was_signed_under_the_old_one(walked: Walk, tmp_path: Path) -> None:
@@ -96,7 +96,7 @@ def test_another_secret_and_what_was_signed_under_the_old_one(walked: Walk, tmp_
     before = "cp compose/secret.txt before"
     steps = [commands("First start"), commands("Connect"), before, python.format("{SAVE}")]
     app = "docker compose run --rm -T app remember --nickname seven --node node1:7400 --pool durable"
-    said = walked(*steps, commands("Rotate the secret"), python.format("{LOAD}"), app)
-    assert "content: kept" in said
-    assert "7" in said.splitlines(), "the application's credential was rotated too"
+    output = walked(*steps, commands("Rotate the secret"), python.format("{LOAD}"), app)
+    assert "content: kept" in output
+    assert "7" in output.splitlines(), "the application's credential was rotated too"
     assert (tmp_path / "before").read_text() != (tmp_path / "compose/secret.txt").read_text()

@@ -212,10 +212,10 @@ def test_its_contents_can_be_listed(engine: Any) -> None:
     assert (listed["bomFormat"], listed["specVersion"]) == ("CycloneDX", "1.6")
     assert listed["metadata"]["component"]["version"] == laila.__version__
     program = "import importlib.metadata as m, json; print(json.dumps({d.name: d.version for d in m.distributions()}))"
-    said = engine.containers.run(
+    output = engine.containers.run(
         NODE, ["-c", program], entrypoint="/opt/laila/bin/python", remove=True, network_mode="none"
     )
-    installed = json.loads(said)
+    installed = json.loads(output)
     assert installed.keys() >= {"cryptography", "msgpack", "laila-kit"}
     # Pairs, because tzdata is both a Python package and a Debian package.
     assert {(part["name"], part["version"]) for part in listed["components"]} >= installed.items()

@@ -39,8 +39,8 @@ def nodes(
     """Nodes on a volume of the kind that the test names, the same for all tests of that kind."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LAILA_LAB_HOME", str(tmp_path_factory.mktemp("volumes-home")))
-        with cluster(request.param) as made:
-            yield made
+        with cluster(request.param) as started:
+            yield started
 
 
 @pytest.fixture

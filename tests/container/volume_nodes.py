@@ -58,8 +58,8 @@ class DriverNode(NodeLink):
                 continue  # the late answer to a step that was given up
             if answer["ok"]:
                 return dict(answer["answer"])
-            said = answer["error"]
-            raise step_error(said["kind"], said["message"], said.get("reason", ""))
+            message = answer["error"]
+            raise step_error(message["kind"], message["message"], message.get("reason", ""))
 
     def close(self) -> None:
         self._channel.close()
@@ -113,9 +113,9 @@ def cluster(kind: str) -> Iterator[Cluster]:
     driver = drivers.make(run, shape)
     try:
         driver.prepare()
-        made = Cluster(driver, kind)
-        made.start(*made.names)
-        yield made
+        started = Cluster(driver, kind)
+        started.start(*started.names)
+        yield started
     finally:
         left = driver.remove()
         driver.close()

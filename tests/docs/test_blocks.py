@@ -104,8 +104,8 @@ def run(
 ) -> None:
     """Run blocks of one page in an empty folder, with the page's part of fixtures.toml."""
     page, folder, scratch = blocks[0].page, tmp_path / "reader", tmp_path / "scratch"
-    for made in (folder, scratch):
-        made.mkdir()
+    for directory in (folder, scratch):
+        directory.mkdir()
     (scratch / "pip").write_text("#!/bin/sh\necho 'this would change the environment of the tests'; exit 1\n")
     (scratch / "pip").chmod(0o755)
     inherited = [fork_commands(scratch)] if fork else []
@@ -146,8 +146,8 @@ def run(
             session.wait(timeout)
         finally:
             end(session, environ)
-    said = (scratch / "stderr").read_text()
-    assert (session.returncode, said, (scratch / "steps.done").exists()) == (0, "", True), said
+    output = (scratch / "stderr").read_text()
+    assert (session.returncode, output, (scratch / "steps.done").exists()) == (0, "", True), output
 
 
 def end(session: subprocess.Popen[bytes], environ: dict[str, str]) -> None:

@@ -49,9 +49,9 @@ def measure(prepare: Callable[[Path], Callable[[], object]], mount: Path) -> str
     before, began = calls(), time.monotonic()
     for _ in range(ADDITIONS):
         add()
-    rate, made = ADDITIONS / (time.monotonic() - began), calls() - before
-    kinds = ", ".join(f"{name} {count / ADDITIONS:.0f}" for name, count in made.most_common(6))
-    return f"{rate:4.0f} a second, {made.total() / ADDITIONS:3.0f} round trips each ({kinds})"
+    rate, call_count = ADDITIONS / (time.monotonic() - began), calls() - before
+    kinds = ", ".join(f"{name} {count / ADDITIONS:.0f}" for name, count in call_count.most_common(6))
+    return f"{rate:4.0f} a second, {call_count.total() / ADDITIONS:3.0f} round trips each ({kinds})"
 
 
 if __name__ == "__main__":

@@ -337,10 +337,10 @@ def the_network_is_closed_but_for_peers_metrics_and_dns(m: Manifests) -> None:
 @policy
 def prometheus_is_told_where_to_scrape(m: Manifests) -> None:
     annotations = m.nodes["template"]["metadata"]["annotations"]
-    said = {
+    settings = {
         key.removeprefix("prometheus.io/"): value for key, value in annotations.items() if "prometheus" in key
     }
-    assert said == {"scrape": "true", "port": str(STATUS), "path": "/metrics"}
+    assert settings == {"scrape": "true", "port": str(STATUS), "path": "/metrics"}
 
 
 @policy

@@ -43,14 +43,14 @@ def places_of(topology: Topology) -> dict[str, str]:
 
 def test_the_image_is_made_for_these_places(clusters: dict[str, Manifests]) -> None:
     """Settings of the manifests are the image's where it has them; what it makes for the node to write is mounted."""
-    m, said = clusters["replicated"], image.environment()
+    m, variables = clusters["replicated"], image.environment()
     for name in ("LAILA_LISTEN", "LAILA_STATUS", "LAILA_STATE_DIR"):
-        assert m.settings[name] == said[name]
+        assert m.settings[name] == variables[name]
     config = config_of(m)
     assert image.ports() == {config.listen.port, config.status.port}
     mounted = {*m.mounted(), *clusters["shared-volume"].mounted()}
     assert image.directories() <= mounted
-    assert said["HOME"] in mounted
+    assert variables["HOME"] in mounted
 
 
 def test_the_user_is_one_everywhere(clusters: dict[str, Manifests]) -> None:

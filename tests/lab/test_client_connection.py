@@ -33,8 +33,8 @@ def calls(made: RemoteClient, *ops: str) -> tuple[list[threading.Thread], dict[s
 
 
 def test_answers_find_their_questions_in_any_order() -> None:
-    made, end = client()
-    threads, found = calls(made, "one", "two", "three")
+    connection, end = client()
+    threads, found = calls(connection, "one", "two", "three")
     asked = [json.loads(end.sent.get(timeout=60)) for _ in threads]
     for request in reversed(asked):
         end.says.put(json.dumps({"id": request["id"], "ok": True, "result": {"op": request["op"]}}).encode())
@@ -43,12 +43,12 @@ def test_answers_find_their_questions_in_any_order() -> None:
     assert {op: outcome.result["op"] for op, outcome in found.items()} == {
         op: op for op in ("one", "two", "three")
     }
-    made.close()
+    connection.close()
 
 
 def test_an_error_keeps_its_class_and_whether_it_may_have_run() -> None:
-    made, end = client()
-    threads, found = calls(made, "memorize")
+    connection, end = client()
+    threads, found = calls(connection, "memorize")
     number = json.loads(end.sent.get(timeout=60))["id"]
     error = {"code": "PeerLost", "message": "gone", "executed": "maybe"}
     end.says.put(json.dumps({"id": number, "ok": False, "error": error}).encode())
@@ -60,30 +60,30 @@ def test_an_error_keeps_its_class_and_whether_it_may_have_run() -> None:
         "maybe",
         "PeerLost: gone",
     )
-    made.close()
+    connection.close()
 
 
 def test_silence_is_a_hang_after_the_bound_and_the_margin(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_connection, "MARGIN", 0.1)
-    made, _ = client()
-    outcome = made.call("remember", timeout=0.1)
+    connection, _ = client()
+    outcome = connection.call("remember", timeout=0.1)
     assert outcome.error == "NoAnswer"
     assert "its timeout was 0.1 s" in outcome.message
     assert outcome.ended - outcome.started >= 0.2
-    made.close()
+    connection.close()
 
 
 def test_the_end_of_the_program_ends_calls_under_way_and_later_ones() -> None:
-    made, end = client()
-    threads, found = calls(made, "one", "two")
+    connection, end = client()
+    threads, found = calls(connection, "one", "two")
     wait_until(lambda: end.sent.qsize() == 2, "two requests")
     end.says.put(None)
     for thread in threads:
         thread.join(60)
     assert {outcome.error for outcome in found.values()} == {"ClientGone"}
-    assert made.gone
-    assert made.call("three", timeout=60).error == "ClientGone"
-    made.close()
+    assert connection.gone
+    assert connection.call("three", timeout=60).error == "ClientGone"
+    connection.close()
 
 
 @pytest.mark.parametrize(
@@ -92,14 +92,14 @@ def test_the_end_of_the_program_ends_calls_under_way_and_later_ones() -> None:
     ids=["words", "list", "bytes", "number", "deep", "id"],
 )
 def test_a_program_that_prints_rubbish_is_given_up(rubbish: bytes) -> None:
-    made, end = client()
-    threads, found = calls(made, "one")
+    connection, end = client()
+    threads, found = calls(connection, "one")
     end.sent.get(timeout=60)
     end.says.put(rubbish)
     threads[0].join(60)
     assert found["one"].error == "ClientGone"
     assert "not an answer" in found["one"].message
-    made.close()
+    connection.close()
 
 
 @pytest.mark.parametrize(
@@ -113,25 +113,25 @@ def test_a_program_that_prints_rubbish_is_given_up(rubbish: bytes) -> None:
     ],
 )
 def test_an_answer_that_is_none_is_told_from_an_error(answer: dict[str, Any], error: str) -> None:
-    made, end = client()
-    threads, found = calls(made, "one")
+    connection, end = client()
+    threads, found = calls(connection, "one")
     number = json.loads(end.sent.get(timeout=60))["id"]
     end.says.put(json.dumps({"id": number, **answer}).encode())
     threads[0].join(60)
     assert found["one"].error == error
-    made.close()
+    connection.close()
 
 
 def test_must_says_where_and_why() -> None:
-    made, end = client()
+    connection, end = client()
     end.closed = True
     with pytest.raises(LabError, match=r"peers on node1: ClientGone: .* \(last words\)"):
-        made.must("peers", timeout=1)
-    made.close()
+        connection.must("peers", timeout=1)
+    connection.close()
 
 
 def test_a_program_that_is_not_wanted_any_more_is_not_waited_for() -> None:
-    made, end = client()
+    connection, end = client()
     with pytest.raises(LabError, match=r"the client did not start \(last words\)"):
-        made.handshake("the client", 600, wanted=lambda: False)
+        connection.handshake("the client", 600, wanted=lambda: False)
     assert end.closed

@@ -22,12 +22,12 @@ COMPOSE = Path(__file__).parents[2] / "compose"
 
 
 def test_replicated_is_a_full_mesh_of_three() -> None:
-    made = topologies.load("replicated")
-    assert made.names == ("node1", "node2", "node3")
-    assert peers_of(made, "node2") == ("node1", "node3")
-    assert len(made.directed_links()) == 6
-    assert laila_node(made, "stranger").secret != laila_node(made, "node1").secret
-    assert peers_of(made, "stranger") == made.names
+    topology = topologies.load("replicated")
+    assert topology.names == ("node1", "node2", "node3")
+    assert peers_of(topology, "node2") == ("node1", "node3")
+    assert len(topology.directed_links()) == 6
+    assert laila_node(topology, "stranger").secret != laila_node(topology, "node1").secret
+    assert peers_of(topology, "stranger") == topology.names
 
 
 def test_the_number_of_nodes_can_be_chosen() -> None:
@@ -47,8 +47,8 @@ def test_an_unknown_topology_is_answered_with_those_that_exist() -> None:
 
 @pytest.mark.parametrize("name", sorted(SHIPPED))
 def test_a_topology_survives_a_trip_through_json(name: str) -> None:
-    made = topologies.load(name)
-    assert topology_file.from_dict(json.loads(json.dumps(made.to_dict()))) == made
+    topology = topologies.load(name)
+    assert topology_file.from_dict(json.loads(json.dumps(topology.to_dict()))) == topology
 
 
 @pytest.mark.parametrize("kind", topology.VOLUME_KINDS)
@@ -59,9 +59,9 @@ def test_the_kind_of_the_shared_volume_can_be_chosen(kind: str) -> None:
 
 
 def test_nodes_of_a_network_volume_have_the_image_with_its_programs() -> None:
-    made = shared_volume(3, kind="glusterfs")
-    assert {made.image_of(name) for name in made.names} == {VOLUMES.name}
-    assert made.images == (VOLUMES.name, NODE.name), "the stranger's too"
+    topology = shared_volume(3, kind="glusterfs")
+    assert {topology.image_of(name) for name in topology.names} == {VOLUMES.name}
+    assert topology.images == (VOLUMES.name, NODE.name), "the stranger's too"
     assert shared_volume(3).images == (NODE.name,)
 
 
@@ -75,19 +75,21 @@ def test_the_stranger_mounts_what_a_machine_shares_and_no_network_volume() -> No
 
 
 def test_a_network_volume_of_some_nodes_is_mounted_by_those() -> None:
-    made = topologies.from_toml(
+    topology = topologies.from_toml(
         'volumes = [{name = "v", at = "/v", kind = "s3fs", nodes = ["a", "b"]}]\n'
         + "".join(f'[[nodes]]\nname = "{name}"\n' for name in "abc")
     )
-    assert [made.image_of(name) for name in made.names] == [made.volumes_image] * 2 + [made.image]
+    assert [topology.image_of(name) for name in topology.names] == [topology.volumes_image] * 2 + [
+        topology.image
+    ]
 
 
 def test_a_file_needs_little(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
     path.write_text('[[nodes]]\nname = "a"\n[[nodes]]\nname = "b"\npeers = []\n', encoding="utf-8")
-    made = topologies.load(str(path))
-    assert (made.name, made.names) == ("mine", ("a", "b"))
-    assert [peers_of(made, name) for name in made.all_names] == [("b",), (), ("a", "b")]
+    topology = topologies.load(str(path))
+    assert (topology.name, topology.names) == ("mine", ("a", "b"))
+    assert [peers_of(topology, name) for name in topology.all_names] == [("b",), (), ("a", "b")]
 
 
 def test_a_file_can_say_everything() -> None:
@@ -116,14 +118,14 @@ def test_a_file_can_say_everything() -> None:
     [resources]
     memory_mib = 256
     """
-    made = topologies.from_toml(text)
+    topology = topologies.from_toml(text)
     settings = LailaNode(
         pools=(PoolSpec("durable", "sqlite", "{state}/d.sqlite"),),
         secret="other",  # noqa: S106  a name
         access=("deny * durable",),
         replicas=(ReplicaSpec("store", "{state}/r"),),
     )
-    assert [laila_node(made, name) for name in ("a", "b")] == [settings, LailaNode()]
+    assert [laila_node(topology, name) for name in ("a", "b")] == [settings, LailaNode()]
     expected = Topology(
         name="full",
         image="mine:1",
@@ -137,7 +139,7 @@ def test_a_file_can_say_everything() -> None:
         ),
         resources=Resources(memory_mib=256),
     )
-    assert made == expected.completed() == made.completed()
+    assert topology == expected.completed() == topology.completed()
 
 
 def test_a_node_may_be_called_stranger(tmp_path: Path) -> None:
@@ -152,9 +154,9 @@ def test_a_node_may_be_called_stranger(tmp_path: Path) -> None:
 
 
 def test_a_node_of_another_system_gets_nothing_of_laila() -> None:
-    made = topologies.from_toml('[[nodes]]\nname = "a"\ncommand = ["sleep", "9"]')
-    assert made == Topology("topology", (NodeSpec("a", ("sleep", "9")),))
-    assert "laila" not in json.dumps(made.to_dict()).lower()
+    topology = topologies.from_toml('[[nodes]]\nname = "a"\ncommand = ["sleep", "9"]')
+    assert topology == Topology("topology", (NodeSpec("a", ("sleep", "9")),))
+    assert "laila" not in json.dumps(topology.to_dict()).lower()
 
 
 def test_placeholders_are_replaced_and_other_braces_stay() -> None:
@@ -171,11 +173,11 @@ def test_placeholders_are_replaced_and_other_braces_stay() -> None:
         NodeSpec("a", argv, ports={"api": 1, "admin": 2}),
         NodeSpec("b", ("{port:api}",), ports={"db": 3}),
     )
-    made = Topology("t", nodes, volumes=(VolumeSpec("v", "/v"),))
+    topology = Topology("t", nodes, volumes=(VolumeSpec("v", "/v"),))
     layout = launch.Layout("/files", "to-{}".format, state="/s", ports={"admin": 7}, host="::1")
-    assert launch.command(made, "a", layout) == ["a", "1", "::1:7", "to-b", "/s", "/v", "{x} {} ${HOME}"]
+    assert launch.command(topology, "a", layout) == ["a", "1", "::1:7", "to-b", "/s", "/v", "{x} {} ${HOME}"]
     with pytest.raises(BadConfig, match="node 'b' uses {port:api}, but its ports are: db"):
-        launch.command(made, "b", launch.Layout("/files", str))
+        launch.command(topology, "b", launch.Layout("/files", str))
 
 
 @pytest.mark.parametrize(
@@ -271,17 +273,17 @@ def test_a_pool_on_a_volume_that_is_not_there_is_refused() -> None:
 
 
 def test_every_node_of_replicated_serves_a_replica_of_one_store() -> None:
-    made = replicated()
+    topology = replicated()
     texts = {
-        node.name: [one.text({"state": "/s"}) for one in laila_node(made, node.name).replicas]
-        for node in made.nodes
+        node.name: [one.text({"state": "/s"}) for one in laila_node(topology, node.name).replicas]
+        for node in topology.nodes
     }
     assert texts == {
         "node1": ["store=/s/replica"],
         "node2": ["store=/s/replica"],
         "node3": ["store=/s/replica"],
     }
-    assert laila_node(made, "stranger").replicas == ()
+    assert laila_node(topology, "stranger").replicas == ()
     assert laila_node(shared_volume(), "node1").replica("store") is None
     with pytest.raises(BadConfig, match="replica 'r': no volume 'far'"):
         ReplicaSpec("r", "{far}/r").text({"state": "/s"})
@@ -290,23 +292,23 @@ def test_every_node_of_replicated_serves_a_replica_of_one_store() -> None:
 @pytest.mark.parametrize("name", ["replicated", "shared-volume"])
 def test_the_compose_files_say_the_same(name: str) -> None:
     """Nodes, pools, peers, image, limits and volume are the same facts in two places: they must not drift apart."""
-    made = topologies.load(name)
+    topology = topologies.load(name)
     whole = (COMPOSE / "replicated.yaml").read_text(encoding="utf-8")
     places = {"state": "/var/lib/laila"}
-    pools = ",".join(pool.text(places) for pool in laila_node(made, "node1").pools)
-    for node in made.nodes:
+    pools = ",".join(pool.text(places) for pool in laila_node(topology, "node1").pools)
+    for node in topology.nodes:
         assert re.search(rf"LAILA_NAME: {node.name}\n", whole)
-        assert f"LAILA_PEERS: {','.join(f'{peer}:7400' for peer in peers_of(made, node.name))}\n" in whole
-    assert f"memory: {made.resources.memory_mib}M" in whole
-    assert f"pids: {made.resources.pids}" in whole
-    assert f'cpus: "{made.resources.cpus}"' in whole
-    assert made.image.partition(":")[0] + ":dev" in whole
+        assert f"LAILA_PEERS: {','.join(f'{peer}:7400' for peer in peers_of(topology, node.name))}\n" in whole
+    assert f"memory: {topology.resources.memory_mib}M" in whole
+    assert f"pids: {topology.resources.pids}" in whole
+    assert f'cpus: "{topology.resources.cpus}"' in whole
+    assert topology.image.partition(":")[0] + ":dev" in whole
     own = (COMPOSE / f"{name}.yaml").read_text(encoding="utf-8")
     assert re.search(f'LAILA_POOLS: "?{re.escape(pools)}', own)
-    assert set(re.findall(r"^  (node\d+):$", own, re.MULTILINE)) == set(made.names)
-    for volume in made.volumes:
-        assert own.count(f'"{volume.name}:{volume.at}"') == len(made.nodes)
-    mounted = ",".join(volume.at for volume in made.volumes)
+    assert set(re.findall(r"^  (node\d+):$", own, re.MULTILINE)) == set(topology.names)
+    for volume in topology.volumes:
+        assert own.count(f'"{volume.name}:{volume.at}"') == len(topology.nodes)
+    mounted = ",".join(volume.at for volume in topology.volumes)
     assert (f"LAILA_VOLUMES: {mounted}" in own) == bool(mounted)
-    replicas = ",".join(replica.text(places) for replica in laila_node(made, "node1").replicas)
+    replicas = ",".join(replica.text(places) for replica in laila_node(topology, "node1").replicas)
     assert f"LAILA_REPLICAS: {replicas}" in own

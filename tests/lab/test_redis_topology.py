@@ -53,15 +53,15 @@ def lab(home: Path) -> Iterator[Driver]:
         patch.setenv("LAILA_LAB_HOME", str(home))
         shape = replace(load(str(FOREIGN / "redis.toml")), state_mib=32, clocks=True)
         assert drivers.choose("auto", shape).name == "compose"
-        made = drivers.make(new_run(shape), shape)
+        driver = drivers.make(new_run(shape), shape)
         try:
-            made.prepare()
-            made.start(REDIS)
-            yield made
+            driver.prepare()
+            driver.start(REDIS)
+            yield driver
         finally:
             patch.setenv("LAILA_LAB_HOME", str(home))
-            left = made.remove()
-            made.close()
+            left = driver.remove()
+            driver.close()
     assert left == []
 
 
@@ -114,7 +114,7 @@ def told(op: str, outcome: Outcome) -> tuple[str, object]:
 
 def test_operations_go_through(client: RemoteClient, request: pytest.FixtureRequest) -> None:
     key = request.node.name
-    said = [
+    output = [
         told(op, ask(client, op, key, value))
         for op, value in [
             ("read", None),
@@ -126,7 +126,7 @@ def test_operations_go_through(client: RemoteClient, request: pytest.FixtureRequ
             ("read", None),
         ]
     ]
-    assert said == [
+    assert output == [
         ("ok", None),
         ("ok", True),
         ("ok", False),
@@ -258,8 +258,8 @@ def test_a_program_that_is_not_there(driver: Driver) -> None:
                 other.require(Clients).open(REDIS)
         else:
             channel = other.require(Clients).open(REDIS)
-            said = b"".join(channel.lines()) + channel.stderr().encode()
-            assert b"no-such" in said
+            output = b"".join(channel.lines()) + channel.stderr().encode()
+            assert b"no-such" in output
             channel.close()
         other.close()
 

@@ -155,8 +155,8 @@ class ApiServer(KubeServer):
 
     def fresh(self) -> None:
         """Another namespace, so that one server serves many tests: it takes long to start."""
-        made = self.ask("POST", "/api/v1/namespaces", {"metadata": {"generateName": "laila-"}})
-        self.namespace = made["metadata"]["name"]
+        created = self.ask("POST", "/api/v1/namespaces", {"metadata": {"generateName": "laila-"}})
+        self.namespace = created["metadata"]["name"]
 
     def restore_access(self) -> None:
         """Whatever a test did to it."""
@@ -182,8 +182,8 @@ class Cluster:
         self._config, self._file = client.Configuration(), kubeconfig
         config.load_kube_config(config_file=kubeconfig, client_configuration=self._config)
         self._core = client.CoreV1Api(client.ApiClient(self._config))
-        made = self._core.create_namespace({"metadata": {"generateName": "laila-locks-"}})
-        self.namespace = made.metadata.name
+        created = self._core.create_namespace({"metadata": {"generateName": "laila-locks-"}})
+        self.namespace = created.metadata.name
 
     @property
     def url(self) -> str:

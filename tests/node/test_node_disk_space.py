@@ -64,9 +64,9 @@ def test_a_node_without_room_is_not_ready_and_says_so_once(nodes: Nodes, small: 
     assert node.get("/healthz").status == 200
     file.unlink()
     node.ready()
-    said = [event for event in node.events() if event["event"] in ("not ready", "ready again")]
-    assert [event["event"] for event in said] == ["not ready", "ready again"]
-    assert said[0]["reasons"] == [reason]
+    events = [event for event in node.events() if event["event"] in ("not ready", "ready again")]
+    assert [event["event"] for event in events] == ["not ready", "ready again"]
+    assert events[0]["reasons"] == [reason]
 
 
 def test_a_node_that_stops_on_a_full_disk_loses_nothing(nodes: Nodes, small: Path) -> None:

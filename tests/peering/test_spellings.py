@@ -355,20 +355,20 @@ def test_a_damaged_index_says_how_to_go_on(pair: Pair, ranges: object) -> None:
 def test_a_manifest_stores_fetches_and_removes_a_tree(place: tuple[MemoryApi, Pool]) -> None:
     called, pool = place
     step = laila.variable(1)
-    made = laila.manifest(
+    manifest = laila.manifest(
         {"layers": [laila.constant(np.zeros(100_000))], "step": step}, nickname="checkpoint"
     )
     first = step.content_reference()
     step.data = 2
-    assert made.realized["step"].data == 1
-    assert made.memorize(policy=called).data == made.global_id
+    assert manifest.realized["step"].data == 1
+    assert manifest.memorize(policy=called).data == manifest.global_id
     called.memorize(step).wait()
 
     loaded = laila.manifest(
         called.remember(laila.manifest(nickname="checkpoint").global_id).data, nickname="checkpoint"
     )
-    assert (loaded, list(loaded), len(loaded), loaded.scopes) == (made, list(made), 2, ["MANIFEST"])
-    assert dict(loaded.items()) == loaded.blueprint == {"layers": [next(iter(made))], "step": first}
+    assert (loaded, list(loaded), len(loaded), loaded.scopes) == (manifest, list(manifest), 2, ["MANIFEST"])
+    assert dict(loaded.items()) == loaded.blueprint == {"layers": [next(iter(manifest))], "step": first}
     loaded.remember(policy=called).data[0][0] = 7
     assert (loaded.realized["layers"][0].data[0], loaded.realized["step"].data) == (0, 1)
     loaded.forget(policy=called).wait()

@@ -111,8 +111,8 @@ for attempt in (pathlib.Path("/proc/meminfo").read_text, lambda: socket.create_c
 pathlib.Path.home().joinpath("a").write_text("one file")
 print(pathlib.Path.home().joinpath("A").read_text())
 """
-    said = mac.python("-c", program).stdout.splitlines()
-    assert said == ["False False PollSelector", "No such file or directory", "No route to host", "one file"]
+    output = mac.python("-c", program).stdout.splitlines()
+    assert output == ["False False PollSelector", "No such file or directory", "No route to host", "one file"]
 
 
 def test_gc_on_this_machine_leaves_the_labs_of_that_system_alone(mac: Mac) -> None:

@@ -328,15 +328,15 @@ def test_groups_are_committed_when_the_program_ends(
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[tuple[Path, Callable[[], None], Callable[[], None]]]:
     """The place of a pool on a disk of its own, and the functions that cut its power and that mount it again."""
-    made, place = disks.LoopDisks(tmp_path / "disks", 32), tmp_path / "disk"
+    loop_disks, place = disks.LoopDisks(tmp_path / "disks", 32), tmp_path / "disk"
     place.mkdir()
-    assert made.provision({"disk": place})["kind"] == disks.EXT4
+    assert loop_disks.provision({"disk": place})["kind"] == disks.EXT4
     yield (
         place / "pool",
-        lambda: made.cut("disk", place),
-        lambda: (made.unmount("disk"), made.mount("disk", place)),
+        lambda: loop_disks.cut("disk", place),
+        lambda: (loop_disks.unmount("disk"), loop_disks.mount("disk", place)),
     )
-    assert made.remove() == []
+    assert loop_disks.remove() == []
 
 
 @pytest.mark.real

@@ -25,11 +25,11 @@ pytestmark = [
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[tuple[disks.LoopDisks, Path]]:
-    made, place = disks.LoopDisks(tmp_path / "disks", 64), tmp_path / "disk"
+    loop_disks, place = disks.LoopDisks(tmp_path / "disks", 64), tmp_path / "disk"
     place.mkdir()
-    assert made.provision({"disk": place})["kind"] == disks.EXT4
-    yield made, place
-    assert made.remove() == []
+    assert loop_disks.provision({"disk": place})["kind"] == disks.EXT4
+    yield loop_disks, place
+    assert loop_disks.remove() == []
 
 
 def lose_the_end(made: disks.LoopDisks, place: Path) -> None:
@@ -41,7 +41,7 @@ def lose_the_end(made: disks.LoopDisks, place: Path) -> None:
 
 
 def test_entries_and_artifacts_on_a_disk_that_loses_blocks(disk: tuple[disks.LoopDisks, Path]) -> None:
-    made, place = disk
+    loop_disks, place = disk
     artifact = create_maif("doc")
     artifact.add_binary(os.urandom(20 * MIB))
     artifact.save(place / "doc.maif")
@@ -49,7 +49,7 @@ def test_entries_and_artifacts_on_a_disk_that_loses_blocks(disk: tuple[disks.Loo
     with FilesystemPool(place / "pool") as pool:
         pool.put("key", Encoded(b"", (os.urandom(20 * MIB),)))
     (place / "pool" / ".format").unlink()  # it may lie in the lost part too; then the pool does not open
-    lose_the_end(made, place)
+    lose_the_end(loop_disks, place)
     with FilesystemPool(place / "pool") as pool, pytest.raises(StorageError, match="EIO"):
         pool.get("key")
     with pytest.raises(StorageError, match="EIO"):

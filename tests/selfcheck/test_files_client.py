@@ -26,9 +26,9 @@ def worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FilesCli
     monkeypatch.setenv("LAILA_STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setenv("LAILA_SECRET_FILE", str(tmp_path / "secret"))
     signing._identity_at.cache_clear()
-    made = FilesClient({"directory": str(tmp_path / "volume")})
-    yield made
-    made.close()
+    client = FilesClient({"directory": str(tmp_path / "volume")})
+    yield client
+    client.close()
     signing._identity_at.cache_clear()
 
 

@@ -185,10 +185,10 @@ def test_nodes_that_do_not_accept_each_other_are_named(
     assert result.verdict is RunVerdict.FAILED
     assert states(result)["links"] == "failed"
     assert states(result)["crash"] == "skipped"
-    said = evidence(result, "links")
-    assert "4 of 6 directed links did not come up within 1 s" in said
-    assert re.search("node3 does not see node1; its log says: .* does not share this secret", said)
-    assert "node1 does not see node2" not in said
+    details = evidence(result, "links")
+    assert "4 of 6 directed links did not come up within 1 s" in details
+    assert re.search("node3 does not see node1; its log says: .* does not share this secret", details)
+    assert "node1 does not see node2" not in details
 
 
 def test_a_node_that_cannot_start_makes_it_unknown_with_the_nodes_own_words(tmp_path: Path) -> None:

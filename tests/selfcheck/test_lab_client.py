@@ -31,9 +31,9 @@ def node() -> Iterator[DefaultTCPIPProtocol]:
 
 @pytest.fixture
 def link(node: DefaultTCPIPProtocol, tmp_path: Path) -> Iterator[NodeClient]:
-    made = NodeClient(where(tmp_path, node.port))
-    yield made
-    made.close()
+    client = NodeClient(where(tmp_path, node.port))
+    yield client
+    client.close()
 
 
 def secret_file(folder: Path, text: str = SECRET) -> Path:

@@ -85,8 +85,8 @@ def write(driver: Driver) -> Acknowledged:
             entries = [
                 {"nickname": f"{pool}-{n}", "value": {"kind": "small", "seed": n}} for n in range(EACH)
             ]
-            said = client.must("memorize", **at(name), pool=pool, entries=entries, timeout=30)
-            found.entries[name, pool] = (said["ids"], said["prints"])
+            answer = client.must("memorize", **at(name), pool=pool, entries=entries, timeout=30)
+            found.entries[name, pool] = (answer["ids"], answer["prints"])
     client.close()
     worker = opened(driver)
     for kind, number in itertools.product(("", "entry:"), range(EACH)):
@@ -124,15 +124,15 @@ def lost(driver: Driver, acknowledged: Acknowledged) -> list[str]:
     missing = []
     client = connected(driver)
     for (name, pool), (ids, prints) in acknowledged.entries.items():
-        said = client.call("remember", **at(name), pool=pool, ids=ids, timeout=30)
-        if said.result.get("prints") != prints:
-            missing.append(f"{name} {pool}: {said}")
+        answer = client.call("remember", **at(name), pool=pool, ids=ids, timeout=30)
+        if answer.result.get("prints") != prints:
+            missing.append(f"{name} {pool}: {answer}")
     client.close()
     worker = opened(driver)
     for name, value in acknowledged.names.items():
-        said = worker.call("read", key=name, timeout=60)
-        if said.result.get("value") != value:
-            missing.append(f"replicas {name}: {said} {said.result}")
+        answer = worker.call("read", key=name, timeout=60)
+        if answer.result.get("value") != value:
+            missing.append(f"replicas {name}: {answer} {answer.result}")
     worker.close()
     return missing
 
@@ -169,9 +169,9 @@ def test_what_was_acknowledged_survives_a_power_failure_of_all() -> None:
         driver, words = context.driver, {"store": "store", "name": "doc", "timeout": 30}
         writer, reader = (beside(driver, name) for name in ("node1", "node2"))
         for number in range(EACH):
-            made = writer.must("create", seed=number, **words)
+            created = writer.must("create", seed=number, **words)
             read = reader.must("load", how="load_cached", **words)
-            assert read["print"] == made["print"]
+            assert read["print"] == created["print"]
         writer.close()
         reader.close()
         locks = partial(open_client, driver, "node1", client_argv(driver, "node1", "locks"))
@@ -188,7 +188,7 @@ def test_what_was_acknowledged_survives_a_power_failure_of_all() -> None:
             client = beside(driver, name)
             for how in ("load", "load_cached"):
                 read = client.must("load", how=how, **words)
-                assert (read["print"], read["sequence"]) == (made["print"], EACH)
+                assert (read["print"], read["sequence"]) == (created["print"], EACH)
             client.close()
 
 

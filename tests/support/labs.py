@@ -188,8 +188,8 @@ def lab(*words: str) -> subprocess.CompletedProcess[str]:
             code = main(["lab", *words])
         except SystemExit as end:  # --help
             code = int(end.code or 0)
-    said = [stream.buffer.getvalue().decode() for stream in (out, err)]  # type: ignore[attr-defined]  # of BytesIO
-    return _checked(words, code, *said)
+    output = [stream.buffer.getvalue().decode() for stream in (out, err)]  # type: ignore[attr-defined]  # of BytesIO
+    return _checked(words, code, *output)
 
 
 def _checked(words: Sequence[str], code: int, out: str, err: str) -> subprocess.CompletedProcess[str]:

@@ -76,9 +76,9 @@ def parse(page: str, text: str) -> list[Block]:
             found.append(Block(page, token.map[0] + 1, section, token.info, token.content, comment))
         elif token.type == "heading_open" and token.tag == "h2":
             section = following.content
-        said = " ".join(token.content.split()) if token.type == "html_block" else ""
-        comment = "".join(re.findall(r"^<!-- test: (.*) -->$", said))
-        default = "".join(re.findall(r"^<!-- shell below: (.*) -->$", said)) or default
+        printed = " ".join(token.content.split()) if token.type == "html_block" else ""
+        comment = "".join(re.findall(r"^<!-- test: (.*) -->$", printed))
+        default = "".join(re.findall(r"^<!-- shell below: (.*) -->$", printed)) or default
     return found
 
 

@@ -56,10 +56,10 @@ class Key:
 
     @classmethod
     def make(cls) -> Key:
-        made = Ed25519PrivateKey.generate()
+        key = Ed25519PrivateKey.generate()
         return cls(
-            made.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption()),
-            made.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH),
+            key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption()),
+            key.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH),
         )
 
 
@@ -113,20 +113,20 @@ def machines(folder: Path, count: int = 3, mounts: dict[str, Any] | None = None)
     network = client.networks.create(f"laila-{run_id}-network", internal=True, labels=labels)
     volume = client.volumes.create(f"laila-{run_id}-checkout", labels=labels)
     volumes = {volume.name: {"bind": CHECKOUT, "mode": "rw"}, **(mounts or {})}
-    made: list[Any] = []
+    key: list[Any] = []
     try:
         network.reload()
         found = Machines(folder, network.attrs["IPAM"]["Config"][0]["Gateway"])
         for number in range(count):
-            made.append(_create(client, f"laila-{run_id}-machine{number + 1}", network.name, volumes, labels))
-            found.each.append(Machine(made[-1], Key.make()))
-        made[0].put_archive(CHECKOUT, _package())
+            key.append(_create(client, f"laila-{run_id}-machine{number + 1}", network.name, volumes, labels))
+            found.each.append(Machine(key[-1], Key.make()))
+        key[0].put_archive(CHECKOUT, _package())
         for machine in found.each:
             _start(machine, found.key)
         _write_keys(found)
         yield found
     finally:
-        for container in made:
+        for container in key:
             container.remove(force=True, v=True)
         volume.remove(force=True)
         network.remove()

@@ -172,8 +172,8 @@ def test_images_are_for_two_processors_with_sbom_provenance_and_labels() -> None
     assert labels >= {"base.name", "base.digest"}
     dockerfile = (ROOT / "laila/images/node/Dockerfile").read_text()
     for label in ("title", "description"):
-        (said,) = re.findall(rf"image\.{label}=(.*)", metadata["with"]["labels"])
-        assert f'image.{label}="{said}"' in dockerfile
+        (output,) = re.findall(rf"image\.{label}=(.*)", metadata["with"]["labels"])
+        assert f'image.{label}="{output}"' in dockerfile
 
 
 def test_every_supported_python_is_tested() -> None:

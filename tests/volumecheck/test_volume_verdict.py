@@ -25,10 +25,10 @@ def verdict(path: Path, answer: str = "UNSAFE") -> VolumeVerdict:
 
 def test_it_comes_back_as_it_was_kept(tmp_path: Path) -> None:
     for answer in ("SAFE", "UNSAFE", "UNKNOWN"):
-        made = verdict(tmp_path, answer)
-        assert keep(tmp_path, made) == tmp_path / ".laila" / "volume.json"
-        assert find_verdict(tmp_path)[0] == made
-        assert assess(tmp_path) == made
+        saved = verdict(tmp_path, answer)
+        assert keep(tmp_path, saved) == tmp_path / ".laila" / "volume.json"
+        assert find_verdict(tmp_path)[0] == saved
+        assert assess(tmp_path) == saved
     assert [place.name for place in (tmp_path / ".laila").iterdir()] == ["volume.json"]
 
 
@@ -63,9 +63,9 @@ def test_another_mount_is_not_what_was_checked(tmp_path: Path) -> None:
 def test_any_of_the_nodes_mounts_will_do(tmp_path: Path) -> None:
     """Nodes name the same volume differently: n1 mounts n1:/vol, n2 mounts n2:/vol."""
     other = Mount("fuse.glusterfs", "n1:/vol", (), "0:52")
-    made = replace(verdict(tmp_path), mount=other, mounts=(other, mount_of(tmp_path)))
-    keep(tmp_path, made)
-    assert find_verdict(tmp_path)[0] == made
+    saved = replace(verdict(tmp_path), mount=other, mounts=(other, mount_of(tmp_path)))
+    keep(tmp_path, saved)
+    assert find_verdict(tmp_path)[0] == saved
 
 
 def test_nothing_kept_is_nothing_known(tmp_path: Path) -> None:

@@ -386,17 +386,17 @@ def test_with_a_lab_the_list_says_what_cannot_be_done_on_it() -> None:
 def test_a_fault_by_hand_lasts_until_it_is_healed() -> None:
     done = lab("fault", "inject", "pause@node2", "--json")
     assert done.returncode == 0, done.stderr
-    made = told(done)
-    assert (made["fault"], made["nodes"]) == ("pause@node2", ["node2"])
-    assert "node2 is paused" in made["proof"]
+    result = told(done)
+    assert (result["fault"], result["nodes"]) == ("pause@node2", ["node2"])
+    assert "node2 is paused" in result["proof"]
     assert state_of("node2") == "paused"
-    assert [(one["id"], one["fault"]) for one in broken()] == [(made["id"], "pause@node2")]
-    assert f"active: {made['id']} pause@node2 on node2" in lab("fault", "list").stdout
+    assert [(one["id"], one["fault"]) for one in broken()] == [(result["id"], "pause@node2")]
+    assert f"active: {result['id']} pause@node2 on node2" in lab("fault", "list").stdout
     wrong = lab("fault", "heal", "nobody")
     assert wrong.returncode == 2
-    assert f"no active fault has the id 'nobody'; active faults: {made['id']}" in wrong.stderr
+    assert f"no active fault has the id 'nobody'; active faults: {result['id']}" in wrong.stderr
     assert state_of("node2") == "paused"
-    healed = lab("fault", "heal", made["id"])
+    healed = lab("fault", "heal", result["id"])
     assert (healed.returncode, healed.stdout) == (0, "healed: pause@node2\n")
     assert state_of("node2") == "running"
     again = lab("fault", "heal")

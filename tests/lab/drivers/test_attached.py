@@ -94,8 +94,8 @@ class Client:
 
     def invoke(self, op: Invocation) -> ClientResult:
         method, body = ("PUT", json.dumps(op.value).encode()) if op.op == "write" else ("GET", None)
-        said = ask(self.node, method, op.key, body, timeout=2)
-        return ok(said if op.op == "read" else None)
+        answer = ask(self.node, method, op.key, body, timeout=2)
+        return ok(answer if op.op == "read" else None)
 
 
 def ask(node: Node, method: str, key: str, body: bytes | None = None, timeout: float = 30) -> Any:

@@ -47,9 +47,9 @@ def run(tmp_path: Path) -> Iterator[Path]:
 @pytest.fixture
 def made(run: Path) -> LoopDisks:
     """Two disks that nobody mounted yet."""
-    them = LoopDisks(run / "disks", 16)
-    assert them.create(("a", "b"), os.getuid(), os.getgid(), 0o700) == ""
-    return them
+    loop_disks = LoopDisks(run / "disks", 16)
+    assert loop_disks.create(("a", "b"), os.getuid(), os.getgid(), 0o700) == ""
+    return loop_disks
 
 
 def attached() -> str:
@@ -208,9 +208,9 @@ def test_it_is_as_large_as_was_said_and_then_full(made: LoopDisks) -> None:
 
 
 def test_it_belongs_to_whom_it_is_made_for_and_is_empty(run: Path) -> None:
-    them = LoopDisks(run / "disks", 16)
-    assert them.create(("c",), 10001, 0, 0o770) == ""
-    with them.opened("c") as place:
+    loop_disks = LoopDisks(run / "disks", 16)
+    assert loop_disks.create(("c",), 10001, 0, 0o770) == ""
+    with loop_disks.opened("c") as place:
         status = place.stat()
         assert (status.st_uid, status.st_gid, status.st_mode & 0o7777) == (10001, 0, 0o770)
         assert list(place.iterdir()) == []
@@ -218,11 +218,11 @@ def test_it_belongs_to_whom_it_is_made_for_and_is_empty(run: Path) -> None:
 
 def test_as_many_as_a_lab_has_nodes_and_a_stranger(run: Path) -> None:
     names = tuple(f"node{number}" for number in range(33))
-    them = LoopDisks(run / "disks", 16)
-    assert them.create(names, 0, 0, 0o700) == ""
-    assert len({them.attach(name) for name in names}) == 33
+    loop_disks = LoopDisks(run / "disks", 16)
+    assert loop_disks.create(names, 0, 0, 0o700) == ""
+    assert len({loop_disks.attach(name) for name in names}) == 33
     began = time.monotonic()
-    assert them.remove() == []
+    assert loop_disks.remove() == []
     assert time.monotonic() - began < 45
 
 
@@ -246,13 +246,13 @@ def test_removal_takes_what_is_mounted_and_what_another_process_made(run: Path) 
     )
     done = forked.run([sys.executable, "-c", program, run], text=True, timeout=120)
     assert done.returncode == -signal.SIGKILL, done.stderr
-    them = LoopDisks(run / "disks", 16)
-    assert len([what for what in them.leftovers() if what.startswith("loop device")]) == 3
+    loop_disks = LoopDisks(run / "disks", 16)
+    assert len([what for what in loop_disks.leftovers() if what.startswith("loop device")]) == 3
     for name in ("mounted", "cut"):
         assert supervisor.unmount(run / name) == []
-    assert them.remove() == []
-    assert them.leftovers() == []
-    assert them.remove() == [], "twice is once"
+    assert loop_disks.remove() == []
+    assert loop_disks.leftovers() == []
+    assert loop_disks.remove() == [], "twice is once"
 
 
 def test_a_file_that_is_gone_already_does_not_hide_its_device(made: LoopDisks) -> None:

@@ -84,9 +84,9 @@ def test_the_image_option_is_accepted_for_pods(nobody: str) -> None:
 
 def test_a_registry_has_one_name_for_good() -> None:
     assert run_registry.home_id() == ""
-    made = run_registry.home_id(make=True)
-    assert len(made) == 32
-    assert run_registry.home_id(make=True) == run_registry.home_id() == made
+    home_id = run_registry.home_id(make=True)
+    assert len(home_id) == 32
+    assert run_registry.home_id(make=True) == run_registry.home_id() == home_id
     assert run_registry.runs() == []
 
 
@@ -156,8 +156,8 @@ def test_a_pod_that_will_never_run_says_why_and_what_to_do() -> None:
         pod_status.progress(waiting("ContainerCreating"))
         == "its container node is waiting: ContainerCreating"
     )
-    said = pod_status.start_failure(waiting("ImagePullBackOff", "Back-off  pulling\nimage x"))
-    assert said.startswith("ImagePullBackOff (Back-off pulling image x): push the image")
+    message = pod_status.start_failure(waiting("ImagePullBackOff", "Back-off  pulling\nimage x"))
+    assert message.startswith("ImagePullBackOff (Back-off pulling image x): push the image")
     assert pod_status.progress(None) == "it has no pod yet"
     assert not pod_status.is_running(waiting("ContainerCreating"), "node")
 

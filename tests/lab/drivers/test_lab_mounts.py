@@ -119,8 +119,8 @@ def test_what_no_volume_can_be_is_refused(fields: dict[str, object], message: st
 def test_a_second_mount_is_of_a_volume_that_there_is() -> None:
     import dataclasses
 
-    made = shared_volume(2)
+    topology = shared_volume(2)
     for of in ("nothing", "again"):
         again = VolumeSpec("again", "/again", read_only_of=of)
         with pytest.raises(BadConfig, match="mounts an unknown volume"):
-            dataclasses.replace(made, volumes=(*made.volumes, again))
+            dataclasses.replace(topology, volumes=(*topology.volumes, again))

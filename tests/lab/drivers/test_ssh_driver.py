@@ -86,11 +86,11 @@ def with_host(shape: Topology, name: str, host: HostSpec) -> Topology:
 def refused(shape: Topology) -> str:
     """Why a run cannot be prepared; nothing must be left of it."""
     with on(shape) as driver:
-        with pytest.raises(LabError) as said:
+        with pytest.raises(LabError) as caught:
             driver.prepare()
         assert driver.remove() == []
         assert driver.leftovers() == []
-    return str(said.value)
+    return str(caught.value)
 
 
 @contextmanager
@@ -142,9 +142,9 @@ class TestSshDriver(DriverConformance):
                 {other.address(node).port, other.address(node).ports["status"]}
             )
         take = f"import socket; socket.socket().bind(('', {mine.port}))"
-        code, said = machine.container.exec_run(["python3", "-c", take])
+        code, output = machine.container.exec_run(["python3", "-c", take])
         assert code != 0
-        assert b"Address already in use" in said
+        assert b"Address already in use" in output
         self.healthy(driver, node)
         assert driver.address(node) == mine
 
@@ -386,9 +386,9 @@ class TestUnreachableHosts:
         known.write_text(hosts.known_hosts.read_text().replace(hosts.each[1].address, "192.0.2.7"))
         before = known.read_bytes()
         stranger = hosts.host(1, known_hosts=str(known))
-        said = refused(with_host(hosts.topology(2), "node2", stranger))
-        assert f"the host key of {stranger.address} is not in {known}" in said
-        assert f"ssh-keyscan {stranger.address} >> {known}" in said
+        message = refused(with_host(hosts.topology(2), "node2", stranger))
+        assert f"the host key of {stranger.address} is not in {known}" in message
+        assert f"ssh-keyscan {stranger.address} >> {known}" in message
         assert known.read_bytes() == before, "no key is added"
 
     @pytest.mark.parametrize("mark", ["", "@revoked"])
@@ -397,14 +397,14 @@ class TestUnreachableHosts:
         known, address = tmp_path / "known_hosts", hosts.each[0].address
         key = hosts.each[0].host_key.public.decode() if mark else Key.make().public.decode()
         known.write_text(f"{mark} {address} {key}\n{address} {key}\n".lstrip())
-        said = refused(with_host(hosts.topology(1), "node1", hosts.host(0, known_hosts=str(known))))
-        assert ("is revoked in" if mark else "has CHANGED") in said
+        message = refused(with_host(hosts.topology(1), "node1", hosts.host(0, known_hosts=str(known))))
+        assert ("is revoked in" if mark else "has CHANGED") in message
 
     def test_nobody_is_let_in_with_another_key(self, hosts: Machines, tmp_path: Path) -> None:
         key = tmp_path / "key"
         key.write_bytes(Key.make().private)
-        said = refused(with_host(hosts.topology(1), "node1", hosts.host(0, key=str(key))))
-        assert f"root@{hosts.each[0].address} refuses the key {key}" in said
+        message = refused(with_host(hosts.topology(1), "node1", hosts.host(0, key=str(key))))
+        assert f"root@{hosts.each[0].address} refuses the key {key}" in message
 
     @pytest.mark.parametrize(
         ("changes", "said"),
@@ -498,10 +498,10 @@ class TestOtherUsers:
             with on(hosts.topology(1, user="lab")) as driver:
                 driver.prepare()
                 driver.start("node1")
-                said = unsupported_reason(driver, Packets)
-                assert said.startswith(f"lab@{machine.address} is not root, and cannot use sudo (")
-                assert "`lab ALL=(ALL) NOPASSWD: ALL`" in said
-                assert unsupported_reason(driver, Mounts) == said
+                message = unsupported_reason(driver, Packets)
+                assert message.startswith(f"lab@{machine.address} is not root, and cannot use sudo (")
+                assert "`lab ALL=(ALL) NOPASSWD: ALL`" in message
+                assert unsupported_reason(driver, Mounts) == message
                 with pytest.raises(LabError, match="no fault agent for node1: lab@"):
                     driver.require(Agents).open("node1")
         finally:
@@ -572,8 +572,8 @@ class TestWhatOpenSshAccepts:
 
     def test_a_login_shell_that_runs_no_command_is_named(self, hosts: Machines) -> None:
         with appended(hosts.each[0], "/root/.bashrc", "echo This account is closed; exit 1"):
-            said = refused(hosts.topology(1))
-        assert "did not run the lab's command (This account is closed)" in said
+            message = refused(hosts.topology(1))
+        assert "did not run the lab's command (This account is closed)" in message
 
     def test_the_last_of_eight_keys_in_the_agent(
         self, hosts: Machines, ssh_agent: Callable[[bytes], None]
@@ -656,8 +656,8 @@ class TestVolumes:
             first.run("touch", f"{places['shared']}/file")
             for name, place in places.items():
                 assert "file" in second.run("ls", place), name
-            code, said = second.container.exec_run(["touch", f"{places['again']}/other"])
-            assert (code, b"Read-only file system" in said) == (1, True)
+            code, output = second.container.exec_run(["touch", f"{places['again']}/other"])
+            assert (code, b"Read-only file system" in output) == (1, True)
             assert driver.files.volume_caveat("shared") == driver.files.volume_caveat("again") == ""
             assert "does not limit their size" in driver.files.volume_caveat("small")
         assert first.run("ls", CHECKOUT).split() == ["laila"]

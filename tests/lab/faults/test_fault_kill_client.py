@@ -83,9 +83,9 @@ class KillsOfHolders(FaultConformance):
 
     @pytest.fixture
     def contenders(self, driver: Driver) -> Iterator[Contenders]:
-        made = Contenders(driver)
-        yield made
-        made.close()
+        started = Contenders(driver)
+        yield started
+        started.close()
 
     @pytest.fixture
     def context(self, driver: Driver, contenders: Contenders) -> FaultContext:
@@ -134,9 +134,9 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
 
     @pytest.fixture
     def client(self, driver: Driver) -> Iterator[tuple[RemoteClient, int]]:
-        made = open_client(driver, "node1", CLIENT)
-        yield made, made.must("hello", timeout=60)["pid"]
-        made.close()
+        started = open_client(driver, "node1", CLIENT)
+        yield started, started.must("hello", timeout=60)["pid"]
+        started.close()
 
     @pytest.mark.thorough
     def test_it_is_proven_while_another_fault_pauses_the_node(

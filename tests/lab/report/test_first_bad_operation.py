@@ -178,10 +178,10 @@ def test_an_earlier_fault_does_not_hide_a_lost_element_or_message() -> None:
 def test_a_later_loss_is_a_cause_in_recheck_and_in_the_judgement_of_a_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    made = run_folder(tmp_path / "run", [*LAGGING, *FORGOTTEN], 14.0)
+    folder = run_folder(tmp_path / "run", [*LAGGING, *FORGOTTEN], 14.0)
     for args in (
-        ["recheck", str(made.path)],
-        ["judge", str(made.path / "history.jsonl"), "--as", "register"],
+        ["recheck", str(folder.path)],
+        ["judge", str(folder.path / "history.jsonl"), "--as", "register"],
     ):
         assert main(["lab", *args]) == 1
         assert re.search("stale read.*lost write", capsys.readouterr().out, re.DOTALL)
@@ -281,18 +281,18 @@ def test_all_stale_reads_of_a_run_are_one_cause(tmp_path: Path, capsys: pytest.C
     for place, op in enumerate(ops):
         if op.op == "read" and op.node == "node3" and op.start > 6.5:
             ops[place] = replace(op, result=copies.setdefault(op.key, op.result))
-    made = run_folder(tmp_path / "run", [*ops, read("z", 9.9, 9.95, key="other")], 10.0)
-    stale = [one for one in made.judgements if one.why and one.why.anomaly]
+    folder = run_folder(tmp_path / "run", [*ops, read("z", 9.9, 9.95, key="other")], 10.0)
+    stale = [one for one in folder.judgements if one.why and one.why.anomaly]
     count, first = sum(one.violations for one in stale), min(one.why.offender.end for one in stale if one.why)
     assert (len(stale), count > 20) == (4, True)
 
-    whys = evidence_page.page_data(folders.read(made.path))["causes"]
+    whys = evidence_page.page_data(folders.read(folder.path))["causes"]
     assert [why["headline"].partition("the first of ")[2] for why in whys] == [
         f"{count:,} violations on 4 keys",
         "",
         "",
     ]
-    assert main(["lab", "recheck", str(made.path)]) == 1
+    assert main(["lab", "recheck", str(folder.path)]) == 1
     text = unwrapped(capsys.readouterr().out)
     assert text.count("stale read") == 1
     assert f"at {first:.2f} s through node3, the first of {count} violations on 4 keys\n" in text
@@ -300,17 +300,19 @@ def test_all_stale_reads_of_a_run_are_one_cause(tmp_path: Path, capsys: pytest.C
     assert re.search(r"\d; node[124] acknowledged the write at [\d.]+ s\n", text)
     assert "  fault: latency:ms=200 on node4 (6.00 to 7.00 s) was active" in text
     assert "  log: the last lines of node3 up to that point\n    0.01 s  node3 <started>\n" in text
-    assert main(["lab", "recheck", str(made.path), "--json"]) == 1
+    assert main(["lab", "recheck", str(folder.path), "--json"]) == 1
     assert json.loads(capsys.readouterr().out)["causes"][0]["count"] == count
 
 
 def test_a_fault_in_which_the_run_ended_is_named_by_its_event(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    made = run_folder(tmp_path / "run", [replace(op, start=op.start + 8, end=op.end + 8) for op in OLD], 14.0)
-    with (made.path / "history.jsonl").open("a") as file:
+    folder = run_folder(
+        tmp_path / "run", [replace(op, start=op.start + 8, end=op.end + 8) for op in OLD], 14.0
+    )
+    with (folder.path / "history.jsonl").open("a") as file:
         file.write('{"t":11.5,"what":"fault","text":"isolate@node2","node":"node2"}\n')
-    assert main(["lab", "recheck", str(made.path)]) == 1
+    assert main(["lab", "recheck", str(folder.path)]) == 1
     assert "isolate@node2 (11.50 to 14.00 s) was active" in unwrapped(capsys.readouterr().out)
 
 

@@ -80,8 +80,8 @@ def page(made: RunResult, folder: Path) -> Path:
 def test_only_steps_that_were_all_shown_are_ok(
     states: tuple[str, ...], left: tuple[str, ...], verdict: RunVerdict, code: int
 ) -> None:
-    made = result(*states, left_behind=left)
-    assert (made.verdict, made.verdict.exit_code) == (verdict, code)
+    run = result(*states, left_behind=left)
+    assert (run.verdict, run.verdict.exit_code) == (verdict, code)
 
 
 def test_a_node_lives_in_spans() -> None:
@@ -261,10 +261,8 @@ def test_what_was_not_checked_has_its_reason_once() -> None:
         "coverage", "all faults", "skipped", "; ".join(f"{k}: {v}" for k, v in faults.items()), excused=True
     )
     other = StepResult("full", "a full volume", "skipped", "no root", excused=True)
-    made = RunResult(
-        "r", "t", "process", "", ("a",), 1, "", 0.0, 1.0, (skipped, other), skipped_faults=faults
-    )
-    assert evidence_page.not_checked(made, {"not shown by this driver": ["no limits"]}) == [
+    run = RunResult("r", "t", "process", "", ("a",), 1, "", 0.0, 1.0, (skipped, other), skipped_faults=faults)
+    assert evidence_page.not_checked(run, {"not shown by this driver": ["no limits"]}) == [
         {"what": "the fault oom", "why": "no memory controller"},
         {"what": "the fault disk-full", "why": "no loop device"},
         {"what": "a full volume", "why": "no root"},
@@ -291,8 +289,8 @@ def test_operations_are_reported_in_a_few_words(fields: dict[str, Any], reported
 
 
 def test_a_page_is_made_again_from_its_folder_alone(tmp_path: Path) -> None:
-    made = run_folder(tmp_path / "run", clients_at_work(500, 5.0), 5.0)
-    again, first = report.from_folder(made.path), (made.path / "report.html").read_text(encoding="utf-8")
+    run = run_folder(tmp_path / "run", clients_at_work(500, 5.0), 5.0)
+    again, first = report.from_folder(run.path), (run.path / "report.html").read_text(encoding="utf-8")
 
     def data(page: str) -> dict[str, Any]:
         found = re.search(r'<script id="data"[^>]*>(.*?)</script>', page, re.DOTALL)
@@ -312,21 +310,21 @@ def test_a_page_is_made_again_from_its_folder_alone(tmp_path: Path) -> None:
 
 
 def test_an_interrupted_run_still_gives_a_page_that_is_unknown(tmp_path: Path) -> None:
-    made = run_folder(tmp_path / "run", clients_at_work(500, 5.0), 5.0)
-    (made.path / "result.json").unlink()
-    history = made.path / "history.jsonl"
+    run = run_folder(tmp_path / "run", clients_at_work(500, 5.0), 5.0)
+    (run.path / "result.json").unlink()
+    history = run.path / "history.jsonl"
     whole = history.read_bytes()
     history.write_bytes(whole[: len(whole) - 30])
-    found = folders.read(made.path)
+    found = folders.read(run.path)
     assert found.interrupted
     assert found.result.verdict is RunVerdict.UNKNOWN
     assert found.result.nodes == NODES
-    assert len(found.history.succeeded.kept) + len(found.history.unsuccessful.kept) == len(made.ops) - 1
-    page = report.from_folder(made.path)
+    assert len(found.history.succeeded.kept) + len(found.history.unsuccessful.kept) == len(run.ops) - 1
+    page = report.from_folder(run.path)
     assert "<h1>UNKNOWN</h1>" in page
     assert "the run was killed" in page
-    (made.path / "environment.json").unlink()
-    assert folders.read(made.path).result.nodes == NODES, "known by the events, too"
+    (run.path / "environment.json").unlink()
+    assert folders.read(run.path).result.nodes == NODES, "known by the events, too"
 
 
 def test_a_directory_without_a_run_is_an_error(tmp_path: Path) -> None:

@@ -436,7 +436,7 @@ def test_keys_go_from_one_operation_to_the_next(window: Browser, good: Made) -> 
 def test_a_check_without_a_trial_has_the_same_picture(window: Browser, tmp_path: Path) -> None:
     """Steps, nodes that were killed, operations on memory, and who saw whom."""
     step = StepResult("crash", "kill -9 under load, and heal", "failed", "a wrong value", 1.0, 8.0)
-    made = RunResult("r", "replicated", "process", "", NODES, 7, "again", 1.8e9, 10.0, (step,))
+    run = RunResult("r", "replicated", "process", "", NODES, 7, "again", 1.8e9, 10.0, (step,))
     with History(tmp_path / "history.jsonl") as history:
         began = history.began
         history.event("up", "started", node="node1", at=began + 0.1)
@@ -447,7 +447,7 @@ def test_a_check_without_a_trial_has_the_same_picture(window: Browser, tmp_path:
         for number in range(40):
             outcome = Outcome(began + 1 + number / 20, began + 1.02 + number / 20)
             history.op("remember", outcome, client="node2", at="node1", phase="before", pool="durable")
-        report.publish(SavedRun(tmp_path, made, history, {}))
+        report.publish(SavedRun(tmp_path, run, history, {}))
     window.open((tmp_path / "report.html").as_uri())
     assert window.text("#count") == "40 operations"
     assert window.text("header p") == "kill -9 under load, and heal: a wrong value"

@@ -92,7 +92,7 @@ def result(**facts: Any) -> RunResult:
 
 def test_a_step_that_cannot_be_done_here_is_named_in_the_verdict() -> None:
     judged = {"check": "set", "verdict": "ok", "name": "", "operations": 1, "violations": 0, "reason": ""}
-    made = result(volume=VERDICT, judgements=[judged])
-    assert made.verdict is RunVerdict.OK
-    assert made.sentence.startswith("2 nodes peer with each other and share one volume")
-    assert made.sentence.endswith("Not checked here: a full volume loses nothing.")
+    run = result(volume=VERDICT, judgements=[judged])
+    assert run.verdict is RunVerdict.OK
+    assert run.sentence.startswith("2 nodes peer with each other and share one volume")
+    assert run.sentence.endswith("Not checked here: a full volume loses nothing.")

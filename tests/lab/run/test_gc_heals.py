@@ -25,9 +25,9 @@ pytestmark = pytest.mark.real
 
 def up(folder: Path, driver: str, nodes: int) -> run_registry.Run:
     (folder / "tiny.toml").write_text(f'image = "{IMAGE}"\n{tiny_toml(nodes)}')
-    made = lab("up", str(folder / "tiny.toml"), "--driver", driver, "--json")
-    assert made.returncode == 0, made.stderr
-    return run_registry.load(json.loads(made.stdout)["run_id"])
+    started = lab("up", str(folder / "tiny.toml"), "--driver", driver, "--json")
+    assert started.returncode == 0, started.stderr
+    return run_registry.load(json.loads(started.stdout)["run_id"])
 
 
 @collects

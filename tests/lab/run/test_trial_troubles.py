@@ -117,9 +117,9 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
 
 
 def test_who_dies_while_things_are_broken_and_works_afterwards_is_excused(play: Any) -> None:
-    made = play(lambda answered: bool(NOW["broken"]), progress_timeout=60.0)
-    assert {one.verdict for one in made.judgements} == {Verdict.OK}
-    assert len(made.client_failures) >= 3
+    trial = play(lambda answered: bool(NOW["broken"]), progress_timeout=60.0)
+    assert {one.verdict for one in trial.judgements} == {Verdict.OK}
+    assert len(trial.client_failures) >= 3
 
 
 def test_who_dies_right_after_a_fault_before_it_answered_anything_is_excused(play: Any) -> None:
@@ -130,8 +130,8 @@ def test_who_dies_right_after_a_fault_before_it_answered_anything_is_excused(pla
         first = since.setdefault(NOW["faults"], time.monotonic())
         return bool(NOW["faults"] and (NOW["broken"] or time.monotonic() - first < LASTS + 0.15))
 
-    made = play(dies, progress_timeout=60.0)
-    assert {one.verdict for one in made.judgements} == {Verdict.OK}
+    trial = play(dies, progress_timeout=60.0)
+    assert {one.verdict for one in trial.judgements} == {Verdict.OK}
 
 
 def test_who_never_answers_again_after_a_fault_has_shown_nothing(play: Any) -> None:

@@ -132,11 +132,11 @@ def trial(
     **more: Any,
 ) -> Iterator[Trial]:
     """One without faults, which no driver is needed for."""
-    made = tuple(workloads.make(name) for name in names or ("register",))
+    running = tuple(workloads.make(name) for name in names or ("register",))
     context = FaultContext(None, NODES, random.Random(3))  # type: ignore[arg-type]  # noqa: S311
     with History(tmp_path / "history.jsonl") as history:
         yield Trial(
-            made,
+            running,
             (),
             context,
             history,
@@ -157,9 +157,9 @@ def trial(
 
 
 def play(tmp_path: Path, system: Any, *names: str, **more: Any) -> Trial:
-    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(system), *names, **more):
-        made.run()
-    return made
+    for running in trial(tmp_path, lambda workload, client_id: ObjectClient(system), *names, **more):
+        running.run()
+    return running
 
 
 def test_a_system_that_is_right_is_ok(tmp_path: Path) -> None:
@@ -183,22 +183,22 @@ def test_turns_are_repeated_until_the_time_is_over(
     monkeypatch.setattr(
         Trial, "_turn", lambda _, turn, hold, is_last: (turns.append(turn), clock.advance(10))
     )
-    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), seconds=seconds):
-        made.turns = ("a", "b")
-        made._inject_faults(clock.now())
+    for running in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), seconds=seconds):
+        running.turns = ("a", "b")
+        running._inject_faults(clock.now())
     assert "".join(turns) == expected
 
 
 def test_a_client_releases_its_lock_when_the_trial_ends(tmp_path: Path) -> None:
     def invoke(invocation: Invocation) -> ClientResult:
-        made._over.set()
+        running._over.set()
         return ok(1 if invocation.op == "acquire" else None)
 
-    for made in trial(tmp_path, lambda *_: ObjectClient(SimpleNamespace(invoke=invoke)), "lock"):
-        client = next(made._make_clients())
+    for running in trial(tmp_path, lambda *_: ObjectClient(SimpleNamespace(invoke=invoke)), "lock"):
+        client = next(running._make_clients())
         client.run()
         client.close()
-    assert [op.op for op in made.ops["lock"]] == ["acquire", "release"]
+    assert [op.op for op in running.ops["lock"]] == ["acquire", "release"]
 
 
 def test_a_system_that_does_not_settle_still_gets_its_final_reads(tmp_path: Path) -> None:
@@ -207,10 +207,10 @@ def test_a_system_that_does_not_settle_still_gets_its_final_reads(tmp_path: Path
     def settled() -> None:
         raise CheckFailed("a link is down")
 
-    for made in trial(tmp_path, lambda *_: ObjectClient(Store()), during=lambda: None, settled=settled):
+    for running in trial(tmp_path, lambda *_: ObjectClient(Store()), during=lambda: None, settled=settled):
         with pytest.raises(CheckFailed, match="a link is down"):
-            made.run()
-    assert any(":closing" in op.client for op in made.ops["register"])
+            running.run()
+    assert any(":closing" in op.client for op in running.ops["register"])
 
 
 def test_peering_is_watched_until_it_can_be_judged() -> None:
@@ -272,10 +272,10 @@ def test_without_pauses_or_in_a_hurry_a_client_waits_only_after_refusals(
     monkeypatch.setattr(
         "laila.lab.run.client.time", SimpleNamespace(monotonic=time.monotonic, sleep=waits.append)
     )
-    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(system)):
-        made.workloads = (Register(pause=pause),)
-        made.set_full_speed(hurry)
-        client = next(made._make_clients())
+    for running in trial(tmp_path, lambda workload, client_id: ObjectClient(system)):
+        running.workloads = (Register(pause=pause),)
+        running.set_full_speed(hurry)
+        client = next(running._make_clients())
         client.over = SimpleNamespace(is_set=lambda: len(system.data) == 4, wait=waits.append)  # type: ignore[assignment]
         client.run()
         client.close()
@@ -317,8 +317,8 @@ def test_a_node_that_refuses_everything_is_named(tmp_path: Path) -> None:
 
     output = r"the system does not work: 1 s with no fault active .* west/register/0 with connection refused"
     with pytest.raises(LabError, match=output):
-        for made in trial(tmp_path, start, progress_timeout=1.0):
-            made.run()
+        for running in trial(tmp_path, start, progress_timeout=1.0):
+            running.run()
 
 
 @pytest.mark.parametrize(
@@ -339,11 +339,11 @@ def test_the_time_for_refusals_counts_from_the_first_one(
         client.served = clock.now() if clock.now() >= served_at else -1.0
 
     monkeypatch.setattr(trials, "time", SimpleNamespace(monotonic=clock.now, sleep=sleep))
-    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), progress_timeout=60.0):
-        made.records.append(FaultRecord("kill", "kill", ("west",), 0.0, 0.0, 0.1, 0.1))
-        monkeypatch.setattr(made, "_clients", [client])
+    for running in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), progress_timeout=60.0):
+        running.records.append(FaultRecord("kill", "kill", ("west",), 0.0, 0.0, 0.1, 0.1))
+        monkeypatch.setattr(running, "_clients", [client])
         with pytest.raises(Unrecovered, match="west/0 with QuorumLost") if fails_at else nullcontext():
-            made._all_served("after kill", 0.0)
+            running._all_served("after kill", 0.0)
     assert round(clock.now()) == (fails_at or served_at)
 
 
@@ -361,18 +361,18 @@ def network_fault(kind: str, east_west: int, north_west: int) -> FaultRecord:
 
 
 def test_network_faults_that_met_only_probes_show_nothing(tmp_path: Path) -> None:
-    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), seconds=0.0):
-        made.records.append(network_fault("isolate", 0, 0))
+    for running in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), seconds=0.0):
+        running.records.append(network_fault("isolate", 0, 0))
         with pytest.raises(LabError, match=r"system's own traffic \(isolate on east-west, north-west\)"):
-            made.run()
+            running.run()
 
 
 def test_links_that_were_idle_in_every_fault_of_a_kind_are_listed(tmp_path: Path) -> None:
-    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), seconds=0.0):
-        made.records += [network_fault("isolate", 0, 0), network_fault("isolate", 3, 0)]
-        made.records.append(network_fault("refuse", 0, 0))
-        made.run()
-    assert idle_links.find(made.proven_faults()) == {
+    for running in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), seconds=0.0):
+        running.records += [network_fault("isolate", 0, 0), network_fault("isolate", 3, 0)]
+        running.records.append(network_fault("refuse", 0, 0))
+        running.run()
+    assert idle_links.find(running.proven_faults()) == {
         "isolate": [["north", "west"]],
         "refuse": [["east", "west"], ["north", "west"]],
     }
@@ -389,9 +389,9 @@ def test_a_short_network_fault_waits_for_a_heartbeat(tmp_path: Path, monkeypatch
 
     monkeypatch.setattr(trials, "_TRAFFIC_WAIT", 60.0)
     monkeypatch.setattr(trials, "_MIN_OPERATIONS_IN_FAULT", 0)
-    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(Store())):
-        made.records.append(record := Quiet("isolate", "isolate", ("west",)))
-        made._worked([record])
+    for running in trial(tmp_path, lambda workload, client_id: ObjectClient(Store())):
+        running.records.append(record := Quiet("isolate", "isolate", ("west",)))
+        running._worked([record])
     assert record.traffic == {("east", "west"): 1}
 
 
@@ -434,22 +434,22 @@ def test_a_trial_goes_on_until_clients_have_waited_for_a_lock_often_enough(tmp_p
         return ok()
 
     system = SimpleNamespace(invoke=invoke)
-    for made in trial(
+    for running in trial(
         tmp_path, lambda workload, client_id: ObjectClient(system), seconds=0, progress_timeout=60.0
     ):
-        made.workloads = (workloads.make("lock", waits=30, counter=False, pause=0.0),)
-        made.run()
-    assert [one.verdict for one in made.judgements] == [Verdict.OK]
+        running.workloads = (workloads.make("lock", waits=30, counter=False, pause=0.0),)
+        running.run()
+    assert [one.verdict for one in running.judgements] == [Verdict.OK]
 
 
 def test_a_node_that_stays_down_is_no_pass_though_all_clients_work(tmp_path: Path) -> None:
     """They may talk to a gateway, or to another node."""
     west = SimpleNamespace(topology=SimpleNamespace(names=()), state=lambda node: NodeState.ABSENT)
     store = Store()
-    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(store), seconds=0.2):
-        made.exits = ExitWatch(west, exits=[Exit(NODES[0], 0.0, "it exited by itself", final=True)])  # type: ignore[arg-type]
+    for running in trial(tmp_path, lambda workload, client_id: ObjectClient(store), seconds=0.2):
+        running.exits = ExitWatch(west, exits=[Exit(NODES[0], 0.0, "it exited by itself", final=True)])  # type: ignore[arg-type]
         with pytest.raises(Unrecovered, match="it exited by itself, and nothing restarts it"):
-            made.run()
+            running.run()
 
 
 def test_an_answer_that_is_none_is_unknown_and_told(tmp_path: Path) -> None:
@@ -496,13 +496,13 @@ def test_client_programs_of_all_sorts(
 
     try:
         program.must("read", key="any", timeout=60)  # on a busy machine its start uses up the timeout
-        for made in trial(tmp_path, start, progress_timeout=progress_timeout, op_timeout=0.3, seconds=0.3):
+        for running in trial(tmp_path, start, progress_timeout=progress_timeout, op_timeout=0.3, seconds=0.3):
             if output:
                 with pytest.raises(LabError, match=f"(?s){output}"):
-                    made.run()
+                    running.run()
             else:
-                made.run()
-        assert {one.verdict for one in made.judgements} <= {Verdict.OK, Verdict.UNKNOWN}
+                running.run()
+        assert {one.verdict for one in running.judgements} <= {Verdict.OK, Verdict.UNKNOWN}
     finally:
         program.close(0.1)
         programs.kill_all()

@@ -54,12 +54,12 @@ def trials(folder: Path, start: Start, name: str, **options: Any) -> Iterator[li
     deadline = time.monotonic() + SEARCH_TIMEOUT
     while time.monotonic() < deadline:
         workload = workloads.make(name, prefix=f"{time.monotonic_ns()}-", **options)
-        for made in trial(folder, start, progress_timeout=60.0, op_timeout=60.0, seconds=0.3):
-            made.workloads = (workload,)
-            made.run()
+        for started in trial(folder, start, progress_timeout=60.0, op_timeout=60.0, seconds=0.3):
+            started.workloads = (workload,)
+            started.run()
         with (folder / "history.jsonl").open() as lines:
-            assert list(map(str, judge_history(lines))) == list(map(str, made.judgements))
-        yield made.judgements
+            assert list(map(str, judge_history(lines))) == list(map(str, started.judgements))
+        yield started.judgements
     pytest.fail(f"no trial showed it in {SEARCH_TIMEOUT:g} s")
 
 

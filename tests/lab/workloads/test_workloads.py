@@ -580,9 +580,9 @@ def test_what_does_not_exist_is_refused_with_what_does() -> None:
 
 
 def test_options_are_taken_from_text_and_from_json() -> None:
-    made = workloads.make("lock", wait="2.5", keys="3", counter="false", lease=4, prefix="p-")
+    workload = workloads.make("lock", wait="2.5", keys="3", counter="false", lease=4, prefix="p-")
     reported = {"prefix": "p-", "wait": 2.5, "keys": 3, "counter": False, "lease": 4.0}
-    assert made.settings() == workloads.defaults("lock") | reported
+    assert workload.settings() == workloads.defaults("lock") | reported
     for name in workloads.WORKLOADS:
         settings = workloads.make(name).settings()
         assert settings == workloads.defaults(name)

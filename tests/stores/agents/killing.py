@@ -81,7 +81,7 @@ def judged(shared: str, said: dict[int, list[str]], killed: bool) -> dict[str, A
 
 def at_lines(shared: str, kills: int) -> Iterator[dict[str, Any]]:
     """Kills spread evenly over all lines of one agent's work. Now and then one lives, and tells how many those are."""
-    said: dict[int, list[str]] = {}
+    output: dict[int, list[str]] = {}
     lines = 0
     for number in range(kills):
         lives = number % _LIVES == 0
@@ -89,14 +89,14 @@ def at_lines(shared: str, kills: int) -> Iterator[dict[str, Any]]:
         fields, killed = ended(*started(shared, number, line))
         if lives:
             lines = int(fields.pop())
-        said[number] = fields
-        yield {"line": line, **judged(shared, said, killed)}
+        output[number] = fields
+        yield {"line": line, **judged(shared, output, killed)}
 
 
 def at_moments(shared: str, kills: int) -> Iterator[dict[str, Any]]:
     """Kills at random moments of two agents that fight for the lock with a third, which lives."""
     rng = random.Random(3)  # noqa: S311  # not for secrets
-    said: dict[int, list[str]] = {}
+    output: dict[int, list[str]] = {}
     begin = time.monotonic()
     ended(*started(shared, kills, None))
     whole = time.monotonic() - begin
@@ -106,8 +106,8 @@ def at_moments(shared: str, kills: int) -> Iterator[dict[str, Any]]:
         for _, (pid, _) in children[:2]:
             os.kill(pid, signal.SIGKILL)
         ends = {number: ended(pid, pipe) for number, (pid, pipe) in children}
-        said |= {number: fields for number, (fields, _) in ends.items()}
-        yield judged(shared, said, ends[first][1])
+        output |= {number: fields for number, (fields, _) in ends.items()}
+        yield judged(shared, output, ends[first][1])
 
 
 if __name__ == "__main__":

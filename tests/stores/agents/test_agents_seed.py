@@ -35,8 +35,8 @@ for count in range(int(each)):
 
 def register_at_once(kind: str, shared: Path, each: int) -> set[str]:
     """Eight processes register so many agents each, all at once; those that were acknowledged."""
-    said = at_once(REGISTER_MANY, *((kind, shared, number, each) for number in range(8)))
-    done = {line for lines in said for line in lines.split()}
+    output = at_once(REGISTER_MANY, *((kind, shared, number, each) for number in range(8)))
+    done = {line for lines in output for line in lines.split()}
     assert len(done) == 8 * each
     return done
 

@@ -52,14 +52,14 @@ def statuses(agent: DistributedAgent) -> dict[str, str]:
 def test_what_a_registration_says(make: Make, shared: Path) -> None:
     """Capabilities, metadata, where it runs and who signed are listed; a capability chooses."""
     agent = make("worker-1", capabilities=["resize", "crop", "crop"], node="n7")
-    said = agent.register(metadata={"gpu": [1, 2], "name": "é"})
+    registration = agent.register(metadata={"gpu": [1, 2], "name": "é"})
     make("worker-2").register(capabilities=["encode"])
     (found,) = agent.get_active_agents(capability="crop")
     assert found["capabilities"] == ["crop", "resize"]
     assert (found["metadata"], found["node"]) == ({"gpu": [1, 2], "name": "é"}, "n7")
     assert found["signer"] == load_maif(shared / "agents" / "worker-1.maif").signer
     assert found["signed_by"].endswith(", a pinned key")
-    assert said["agent_id"] == "worker-1"
+    assert registration["agent_id"] == "worker-1"
     assert ids(agent.get_active_agents("encode")) == ["worker-2"]
     assert agent.get_active_agents("fly") == []
     assert agent.register(capabilities=["fly"])["capabilities"] == ["fly"]
@@ -147,10 +147,10 @@ except Denied:
     print("refused")
 """
     identities = [Identity.load_or_create(state / "keys" / str(n)) for n in range(6)]
-    said = [line.strip() for line in at_once(code, *((shared, state / "keys", n) for n in range(6)))]
-    assert sorted(said) == ["mine"] + ["refused"] * 5
+    output = [line.strip() for line in at_once(code, *((shared, state / "keys", n) for n in range(6)))]
+    assert sorted(output) == ["mine"] + ["refused"] * 5
     (agent,) = AgentDirectory(shared, TrustSet(identities)).agents()
-    assert agent["signer"] == identities[said.index("mine")].key.public_key().public_bytes_raw().hex()
+    assert agent["signer"] == identities[output.index("mine")].key.public_key().public_bytes_raw().hex()
 
 
 def test_a_name_is_free_after_deregistering(make: Make, nodes: Nodes) -> None:
@@ -295,8 +295,8 @@ def test_signed_nonsense(make: Make, shared: Path, wrong: str) -> None:
     if wrong == "no text":
         artifact.add_binary(text.encode())
     else:
-        said = {"not a JSON": "hello", "another agent": text.replace("worker-1", "worker-2")}
-        artifact.add_text(said.get(wrong, text))
+        contents = {"not a JSON": "hello", "another agent": text.replace("worker-1", "worker-2")}
+        artifact.add_text(contents.get(wrong, text))
     if wrong != "no lineage":
         name = "worker-2" if wrong == "another name" else "worker-1"
         artifact.name_as(name, sequence=sequence + (wrong == "another number"))
@@ -416,7 +416,7 @@ def test_a_thousand_registrations_rewrite_the_summary_rarely(
 def test_full_volume(shared: Path) -> None:
     """No space: an error with the reason, what was there stays whole, and afterwards it goes on."""
     shared.mkdir()
-    said = run(
+    output = run(
         """
 import os, sys
 from pathlib import Path
@@ -451,7 +451,7 @@ print(names(), agent.get_result("task-2")["result"])
         shared,
         before=mounted(shared, "size=128k"),
     )
-    assert said.splitlines() == [
+    assert output.splitlines() == [
         "No space left on device",
         "ENOSPC True",
         "ENOSPC True",
@@ -467,7 +467,7 @@ print(names(), agent.get_result("task-2")["result"])
 def test_volume_unmounted(shared: Path) -> None:
     """Everything says that the volume is out of reach; nothing is written into the empty directory below it."""
     shared.mkdir()
-    said = run(
+    output = run(
         """
 import os, subprocess, sys
 from pathlib import Path
@@ -493,7 +493,7 @@ print(os.listdir(shared))
         before=mounted(shared),
     )
     names = ["register", "agents", "get", "results", "publish", "wait"]
-    assert said.splitlines() == [*(f"{name} ESTALE" for name in names), "[]"]
+    assert output.splitlines() == [*(f"{name} ESTALE" for name in names), "[]"]
 
 
 def test_closed_agent(make: Make) -> None:

@@ -116,8 +116,8 @@ for task in range(10):
     except AlreadyPublished:
         pass
 """
-    said = at_once(code, *((shared, number) for number in range(8)))
-    won = [(int(task), str(number)) for number, lines in enumerate(said) for task in lines.split()]
+    output = at_once(code, *((shared, number) for number in range(8)))
+    won = [(int(task), str(number)) for number, lines in enumerate(output) for task in lines.split()]
     reader = make("reader")
     assert sorted(won) == [(task, content(reader, f"task-{task}")["by"]) for task in range(10)]
 
@@ -352,7 +352,7 @@ def test_reading_needs_no_write_permission(make: Make, shared: Path) -> None:
     agent.register()
     agent.publish_result("task-1", {"n": 1})
     before = sorted(path for path in shared.rglob("*"))
-    said = run(
+    output = run(
         """
 import sys
 from laila.stores.agents import DistributedAgent
@@ -370,7 +370,7 @@ agent.close()
         shared,
         before=with_mounts(["--bind", str(shared), str(shared)], ["-o", "remount,ro,bind", str(shared)]),
     )
-    assert said.splitlines() == [
+    assert output.splitlines() == [
         "['worker-1'] 1 1", "{'n': 1} {'n': 1} 1", "StorageError EROFS", "StorageError EROFS",
     ]  # fmt: skip
     assert sorted(path for path in shared.rglob("*")) == before
@@ -382,7 +382,7 @@ def test_permission_denied(make: Make, shared: Path) -> None:
     """Another user's file that may not be read: an error with the reason, no `None`."""
     agent = make("worker-1")
     agent.publish_result("task-1", {"n": 1})
-    said = run(
+    output = run(
         """
 import ctypes, sys
 from pathlib import Path
@@ -404,7 +404,7 @@ except StorageError as error:
 """,
         shared,
     )
-    assert said == "EACCES\n"
+    assert output == "EACCES\n"
 
 
 @pytest.mark.real

@@ -62,8 +62,8 @@ def run_in_private_data(program: Path, folder: Path) -> dict[str, dict[str, Any]
     if done.returncode == 125 and not os.environ.get("CI"):
         pytest.skip(f"no private mounts here: {done.stderr.strip()}")
     assert (done.returncode, done.stderr) == (0, "")
-    said, _, found = done.stdout.partition(": ")
-    assert said == "Replica status"
+    output, _, found = done.stdout.partition(": ")
+    assert output == "Replica status"
     status: dict[str, dict[str, Any]] = ast.literal_eval(found)
     return status
 

@@ -190,8 +190,8 @@ def at_moments(writers: Ours, kills: int) -> Iterator[dict[str, Any]]:
         time.sleep(rng.uniform(0.0, 0.03))
         os.kill(pid, signal.SIGKILL)
         done = killed(pid)
-        said = first + read_all(pipe)
-        yield {"number": number, "killed": done, "acknowledged": len(said), **writers.inspect()}
+        output = first + read_all(pipe)
+        yield {"number": number, "killed": done, "acknowledged": len(output), **writers.inspect()}
 
 
 def main() -> None:

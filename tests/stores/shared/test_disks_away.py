@@ -40,9 +40,9 @@ for listed in ([backup], [backup, *places[1:]]):
 
 
 def test_a_copy_is_refused_while_the_disk_of_the_original_is_not_mounted(tmp_path: Path) -> None:
-    said = run(BACKUP, tmp_path / "ours", before=mounted(tmp_path / "ours")).splitlines()
-    assert len(said) == 2
-    assert all("backup is a copy of" in line and "is not mounted" in line for line in said), said
+    output = run(BACKUP, tmp_path / "ours", before=mounted(tmp_path / "ours")).splitlines()
+    assert len(output) == 2
+    assert all("backup is a copy of" in line and "is not mounted" in line for line in output), output
 
 
 POOLS = """
@@ -70,9 +70,9 @@ assert os.listdir(disk) == []
 
 
 def test_no_pool_and_no_lock_directory_begins_where_a_disk_is_not_mounted(tmp_path: Path) -> None:
-    said = run(POOLS, tmp_path / "ours", before=mounted(tmp_path / "ours")).splitlines()
-    assert len(said) == 3
-    assert all("mount it" in line for line in said), said
+    output = run(POOLS, tmp_path / "ours", before=mounted(tmp_path / "ours")).splitlines()
+    assert len(output) == 3
+    assert all("mount it" in line for line in output), output
 
 
 GONE = """

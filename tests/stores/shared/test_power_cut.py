@@ -47,11 +47,11 @@ with filesystem.FilesystemPool(sys.argv[1]) as pool:
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[tuple[disks.LoopDisks, Path]]:
-    made, place = disks.LoopDisks(tmp_path / "disks", 32), tmp_path / "disk"
+    loop_disks, place = disks.LoopDisks(tmp_path / "disks", 32), tmp_path / "disk"
     place.mkdir()
-    assert made.provision({"disk": place})["kind"] == disks.EXT4
-    yield made, place
-    assert made.remove() == []
+    assert loop_disks.provision({"disk": place})["kind"] == disks.EXT4
+    yield loop_disks, place
+    assert loop_disks.remove() == []
 
 
 def cut(made: disks.LoopDisks, place: Path, child: Child) -> None:
@@ -64,27 +64,27 @@ def cut(made: disks.LoopDisks, place: Path, child: Child) -> None:
 
 
 def test_a_version_that_was_read(disk: tuple[disks.LoopDisks, Path]) -> None:
-    made, place = disk
+    loop_disks, place = disk
     subprocess.run(["sync", "-f", place], check=True)
     with Child(IN_A_STORE, place / "shared") as child:
         assert child.hear() == "renamed"
         with SharedArtifactStore(place / "shared") as store:
             assert store.load("doc").sequence == 2
-        cut(made, place, child)
+        cut(loop_disks, place, child)
     with SharedArtifactStore(place / "shared") as store:
         assert store.load("doc").sequence == 2
         store.create("doc", "three")
 
 
 def test_an_entry_of_a_pool_that_was_read(disk: tuple[disks.LoopDisks, Path]) -> None:
-    made, place = disk
+    loop_disks, place = disk
     with Child(IN_A_POOL, place / "pool") as child:
         assert child.hear() == "renamed"
         with FilesystemPool(place / "pool") as pool:
             found = pool.get("key")
             assert found is not None
             assert bytes(found.head) == b"two"
-        cut(made, place, child)
+        cut(loop_disks, place, child)
     with FilesystemPool(place / "pool") as pool:
         found = pool.get("key")
         assert found is not None

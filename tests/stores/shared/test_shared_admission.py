@@ -32,9 +32,9 @@ def test_a_volume_that_is_known_unsafe_is_refused(shared: Path) -> None:
     judge(shared, UNSAFE)
     with pytest.raises(UnsafeVolume) as caught:
         SharedArtifactStore(shared)
-    said = str(caught.value)
-    assert "both nodes held the lock at once" in said
-    assert all(url in said for url in ("redis://", "etcd://", "postgresql://"))
+    message = str(caught.value)
+    assert "both nodes held the lock at once" in message
+    assert all(url in message for url in ("redis://", "etcd://", "postgresql://"))
     assert isinstance(caught.value, StorageError)
 
 
@@ -80,10 +80,10 @@ for warning in caught:
 @pytest.mark.real
 def test_a_volume_that_nobody_checked_is_warned_of_once(shared: Path) -> None:
     """ramfs: a real file system that is on no list."""
-    said = run(WARNED, shared, before=mounted(shared, "mode=755", "ramfs")).splitlines()
-    assert len(said) == 1
-    assert f"laila volume check {shared} --with NODE" in said[0]
-    assert said[0].startswith("<string>"), "it points at who opened the store"
+    message = run(WARNED, shared, before=mounted(shared, "mode=755", "ramfs")).splitlines()
+    assert len(message) == 1
+    assert f"laila volume check {shared} --with NODE" in message[0]
+    assert message[0].startswith("<string>"), "it points at who opened the store"
 
 
 def test_a_verdict_of_unknown_warns_too(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -53,9 +53,9 @@ assert sorted(os.listdir(shared)) == before
 
 
 def test_readers_on_a_read_only_mount(shared: Path) -> None:
-    said = run(READ_ONLY, shared, before=mounted(shared)).splitlines()
-    assert len(said) == 3
-    assert all("read-only" in line.lower() for line in said), said
+    output = run(READ_ONLY, shared, before=mounted(shared)).splitlines()
+    assert len(output) == 3
+    assert all("read-only" in line.lower() for line in output), output
 
 
 FULL = """
@@ -81,9 +81,9 @@ with SharedArtifactStore(sys.argv[1]) as store:
 
 
 def test_a_full_volume_keeps_the_old_version(shared: Path) -> None:
-    said = run(FULL, shared, before=mounted(shared, "size=4m")).splitlines()
-    assert [line.split()[0] for line in said] == ["ENOSPC", "ENOSPC"]
-    assert all("free space" in line for line in said), said
+    output = run(FULL, shared, before=mounted(shared, "size=4m")).splitlines()
+    assert [line.split()[0] for line in output] == ["ENOSPC", "ENOSPC"]
+    assert all("free space" in line for line in output), output
 
 
 @pytest.mark.parametrize("renamed", [False, True], ids=["its content", "its name"])
@@ -100,10 +100,10 @@ def test_a_disk_that_fails_says_whether_the_new_version_is_there(
 
     with monkeypatch.context() as broken:
         broken.setattr(os, "fsync", failing)
-        with pytest.raises(StorageError) as said:
+        with pytest.raises(StorageError) as caught:
             store.create("doc", "second")
     assert store.load("doc").sequence == 1 + renamed
-    assert ("is already in place" in str(said.value)) == renamed
+    assert ("is already in place" in str(caught.value)) == renamed
 
 
 FULL_CACHE = """
@@ -133,9 +133,9 @@ with SharedArtifactStore(sys.argv[1], sys.argv[2]) as store:
 
 
 def test_a_full_cache_makes_room_or_says_so(shared: Path, tmp_path: Path) -> None:
-    said = run(FULL_CACHE, shared, tmp_path / "cache", before=mounted(tmp_path / "cache", "size=5m"))
-    assert said.startswith("ENOSPC cannot copy into the cache")
-    assert "local_cache" in said
+    output = run(FULL_CACHE, shared, tmp_path / "cache", before=mounted(tmp_path / "cache", "size=5m"))
+    assert output.startswith("ENOSPC cannot copy into the cache")
+    assert "local_cache" in output
 
 
 NO_MEMORY = """
@@ -160,9 +160,9 @@ with SharedArtifactStore(sys.argv[1], sys.argv[2]) as store:
 def test_a_full_cache_disk_is_no_failed_publishing(shared: Path, tmp_path: Path) -> None:
     """The version is on the volume, and only its number cannot be remembered for other programs."""
     cache = tmp_path / "cache"
-    said = run(NO_MEMORY, shared, cache, before=mounted(cache, "size=5m,nr_inodes=100"))
-    assert said.count("WARNING") == 1
-    assert "remember version 1 of 'doc'" in said
+    output = run(NO_MEMORY, shared, cache, before=mounted(cache, "size=5m,nr_inodes=100"))
+    assert output.count("WARNING") == 1
+    assert "remember version 1 of 'doc'" in output
 
 
 GONE = """
@@ -193,9 +193,9 @@ with SharedArtifactStore(shared) as store:
 
 def test_a_volume_that_is_unmounted_in_the_middle(tmp_path: Path) -> None:
     ours = tmp_path / "ours"
-    said = run(GONE, ours / "shared", ours / "real", before=mounted(ours)).splitlines()
-    assert len(said) == 6
-    assert all(line.startswith("ESTALE") and "mount it" in line for line in said), said
+    output = run(GONE, ours / "shared", ours / "real", before=mounted(ours)).splitlines()
+    assert len(output) == 6
+    assert all(line.startswith("ESTALE") and "mount it" in line for line in output), output
 
 
 BARE = """
@@ -245,10 +245,10 @@ with ReplicatedStore(places) as store, SharedArtifactStore(shared) as other:
 
 def test_no_store_begins_where_a_disk_is_not_mounted(tmp_path: Path) -> None:
     """It would be an empty one, and the healthy disk would be taken for one that was put back."""
-    said = run(BARE, tmp_path / "ours", before=mounted(tmp_path / "ours")).splitlines()
-    assert len(said) == 2
-    assert "disk0 when a store was last used there: mount it" in said[0]
-    assert "disk1 when a store was last used there: mount it" in said[1]
+    output = run(BARE, tmp_path / "ours", before=mounted(tmp_path / "ours")).splitlines()
+    assert len(output) == 2
+    assert "disk0 when a store was last used there: mount it" in output[0]
+    assert "disk1 when a store was last used there: mount it" in output[1]
 
 
 def test_no_store_begins_below_a_mount_point_of_fstab(
@@ -299,9 +299,9 @@ with SharedArtifactStore(shared, cache, identity=me, timeout=1) as store:
 def test_another_user_who_may_only_read() -> None:
     with tempfile.TemporaryDirectory() as base:  # pytest's own directories are closed to others
         Path(base).chmod(0o755)
-        said = run(FORBIDDEN, f"{base}/shared", f"{base}/cache").splitlines()
-    assert len(said) == 5
-    assert all("EACCES" in line for line in said), said
+        output = run(FORBIDDEN, f"{base}/shared", f"{base}/cache").splitlines()
+    assert len(output) == 5
+    assert all("EACCES" in line for line in output), output
 
 
 def test_a_place_that_is_a_file(tmp_path: Path) -> None:
