@@ -208,7 +208,9 @@ class Candidates:
         (first,), timeout = cause.fault.turn, math.ceil(cause.seconds) + _SECOND_FAULT_MARGIN
         if first.kind.startswith("kill-on-"):  # its node must be back before the second fault ends
             first = replace(first, timing=replace(first.timing, lasts=_MOMENT))
-        specs = [spec for kind in _SECOND if kind in self._kinds and (spec := self._at(point, kind))]
+        # A real application reads dozens of times as it starts, and a command shows only whether it recovers from that.
+        kinds = _SECOND[:1] if self._topology.for_command and not point.writes else _SECOND
+        specs = [spec for kind in kinds if kind in self._kinds and (spec := self._at(point, kind))]
         variants = [(spec, "") for spec in specs]
         if "restart" in self._kinds:
             kills = [spec for spec in specs if spec.kind == "kill-on-request"]

@@ -1,6 +1,7 @@
 """The order of a campaign's faults, and how later campaigns and other jobs share them."""
 
 import random
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -137,6 +138,16 @@ def test_a_repair_is_dropped_behind_each_message_whose_loss_causes_it() -> None:
     assert calls_after(candidates, "drop-request", "SEAT", refund, login) == [
         "drop-request as a second fault at node1→node2 REFUND behind drop-request at SEAT"
     ]
+
+
+@pytest.mark.real
+def test_a_command_gets_one_second_fault_at_a_read() -> None:
+    with LabController(replace(tiny(), for_command=True), RunOptions(driver="process")) as lab:
+        lab.start()
+        candidates = Candidates(lab.driver, [], random.Random(1))  # noqa: S311
+    read = ObservedCall("node1", "node2", name="SELECT version")
+    assert len(calls_after(candidates, "drop-request", "A", read)) == 1
+    assert len(calls_after(candidates, "drop-request", "B", replace(read, name="COMMIT"))) > 1
 
 
 @pytest.mark.real
