@@ -56,6 +56,7 @@ def test_sign():
     call(f"sign/{uuid.uuid4()}")
 """
 PYTEST = [sys.executable, "-m", "pytest", "-q", "--assert=plain", "-pno:cacheprovider", "test_guestbook.py"]
+SCRIPT = [sys.executable, "-Sc", "import test_guestbook; test_guestbook.test_sign()"]
 LOSS = "fail-request:call=POST_/append/*@api/store"
 
 
@@ -121,7 +122,7 @@ def test_a_lost_write_is_found_with_one_test_and_the_users_data_stays_untouched(
 @pytest.mark.parametrize(("bug", "code"), [("1", 1), ("", 0)])
 def test_a_check_replays_a_fault(monkeypatch: pytest.MonkeyPatch, bug: str, code: int) -> None:
     monkeypatch.setenv("BUG", bug)
-    assert main(["lab", "check", "compose.yaml", "--faults", LOSS, "--settle", "0.1", "--", *PYTEST]) == code
+    assert main(["lab", "check", "compose.yaml", "--faults", LOSS, "--settle", "0.1", "--", *SCRIPT]) == code
 
 
 @pytest.mark.container
@@ -130,17 +131,17 @@ def test_a_check_replays_a_fault(monkeypatch: pytest.MonkeyPatch, bug: str, code
     ("script", "message"),
     [
         (
-            "{pytest}; echo my own words; exit 3",
+            "{test}; echo my own words; exit 3",
             "fails without any fault: it exits with code 3 (.*my own words",
         ),
-        ("{pytest} && mkdir once", "is flaky, or cannot run twice"),
+        ("{test} && mkdir once", "is flaky, or cannot run twice"),
         ("true", "passes without calling any service"),
     ],
 )
 def test_a_command_that_proves_nothing_is_refused(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], script: str, message: str
 ) -> None:
-    assert campaign(monkeypatch, [LOSS], ["sh", "-c", script.format(pytest=shlex.join(PYTEST))]) == 2
+    assert campaign(monkeypatch, [LOSS], ["sh", "-c", script.format(test=shlex.join(SCRIPT))]) == 2
     sentence = json.loads(capsys.readouterr().out)["sentence"]
     assert all(part in sentence for part in message.split(".*")), sentence
 
