@@ -119,7 +119,16 @@ class Interception:
             targets = [name for name in nodes if driver.state(name) in ALIVE]
             if not set(targets) <= set(known := driver.run.facts.get(FACT, ())):
                 record(driver, **{FACT: sorted({*known, *targets})})
-            return sum(in_parallel(lambda node: self._intercept(node, packets, names), targets).values())
+
+            def intercept(node: str) -> int:
+                try:
+                    return self._intercept(node, packets, names)
+                except LabError:
+                    if driver.state(node) in ALIVE:
+                        raise
+                    return 0  # it has just exited, and gets a relay when it starts again
+
+            return sum(in_parallel(intercept, targets).values())
 
     def _intercept(self, node: str, packets: Packets, names: dict[str, str]) -> int:
         if node in self._agents and self._agents[node].stale:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -102,6 +103,20 @@ def test_a_restart_resets_no_connection_to_the_new_process(
         pass
     wait_until(lambda: log_of(lab, "redial").count("connected") > connections)
     assert resets == [0]
+
+
+def test_a_node_may_exit_while_the_relays_begin(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    interception = lab.controller.interception
+    intercept = interception._intercept
+
+    def exit_first(node: str, *arguments: Any) -> int:
+        if node == "redial":
+            lab.controller.driver.kill(node)
+            wait_until(lambda: interception._agents[node].stale)
+        return intercept(node, *arguments)
+
+    monkeypatch.setattr(interception, "_intercept", exit_first)
+    assert interception.begin(lab.nodes) == 0
 
 
 def test_a_node_comes_back_at_another_address(lab: Lab) -> None:
