@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.locks.servers import DurablePostgresServer, RedisServer, running
-from tests.pools.s3_server import S3Server
+from tests.pools.s3_server import shared_server
 from tests.support import pages
 from tests.support.forked import Forked
 
@@ -24,11 +24,11 @@ class ValkeyServer(RedisServer):
         return shutil.which("valkey-server") or super().program()
 
 
-SERVERS = {"postgres": DurablePostgresServer, "valkey": ValkeyServer, "s3": S3Server}
+SERVERS = {"postgres": DurablePostgresServer, "valkey": ValkeyServer}
 
 
 @pytest.mark.real
-@pytest.mark.parametrize("kind", ["replicated", *SERVERS])
+@pytest.mark.parametrize("kind", ["replicated", *SERVERS, pytest.param("s3", marks=pytest.mark.group("s3"))])
 def test_the_same_program_runs_on_each_pool(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -39,6 +39,8 @@ def test_the_same_program_runs_on_each_pool(
         addresses = [tmp_path / name for name in "abc"]
         if kind in SERVERS:
             addresses = [stack.enter_context(contextlib.contextmanager(running)(SERVERS[kind])).url]
+        elif kind == "s3":
+            addresses = [shared_server().url.replace("some/prefix", tmp_path.name)]
         for run in (1, 2):
             child = Forked(
                 [sys.executable, "-c", program, kind, *addresses], stdout=subprocess.PIPE, text=True

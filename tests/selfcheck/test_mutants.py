@@ -37,7 +37,7 @@ MUTANTS = Path(__file__).parent / "mutants"
 
 def checked(topology: Topology, plan: Plan, out: Path) -> RunResult:
     """A check with the thresholds that people have."""
-    return run_plan(topology, plan, RunOptions(1, out, driver=Choice("process", "a test"), fail_fast=True))
+    return run_plan(topology, plan, RunOptions(1, out, driver=Choice("process", "a test")))
 
 
 def test_oneeyed_nodes_are_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -69,12 +69,14 @@ class InjectionPoint:
 
     def selects(self, call: ObservedCall) -> bool:
         """Whether a fault at this point may hit a call."""
+        if (call.source, call.target) != (self.source, self.target):
+            return False
         options = dict(self.selector)
+        if not is_named(call.name, options.get("call", "*")):
+            return False
         numbers = {"port": call.port, "position": call.position, "size": call.size}
         return (
-            (call.source, call.target) == (self.source, self.target)
-            and all(options.get(name, str(number)) == str(number) for name, number in numbers.items())
-            and is_named(call.name, options.get("call", "*"))
+            all(options.get(name, str(number)) == str(number) for name, number in numbers.items())
             and is_named(call.context, options.get("after", "*"))
             and _contains(call.head, options.get("match", ""))
         )

@@ -183,10 +183,8 @@ class Campaign:
         """Run the campaign, starting the nodes if necessary, and write its report. Then an interrupt is raised."""
         lab = self._lab
         lab.start()
-        for capability in (
-            Packets,
-            AddressChanges,
-        ):  # each may build an image, which must not use up the time
+        # Each may build an image, which must not use up the time.
+        for capability in (Packets, AddressChanges):
             unsupported_reason(lab.driver, capability)
         directory = lab.make_directory("campaign")
         environment = run_folder.environment(lab.driver, lab.seed, lab.command)

@@ -62,14 +62,14 @@ def judge(ops: Iterable[Op], isolation: str) -> list[Judgement]:
         return [nothing(check)]
     lists = _lists(txns)
     if reason := invalid_times(txns) or next(
-        (listing.ambiguous for listing in lists if listing.ambiguous), ""
+        (key_list.ambiguous for key_list in lists if key_list.ambiguous), ""
     ):
         return [conclude(check, DURING, len(txns), reason=reason)]
     analysis = _Analysis(txns, lists)
     explanations, reason = analysis.check(LEVELS[isolation])
     if explanations:
         first, *others = _by_kind(
-            check, explanations, len(txns), [op for listing in lists for op in listing.lost_appends]
+            check, explanations, len(txns), [op for key_list in lists for op in key_list.lost_appends]
         )
         return [replace(first, remark=analysis.strongest()), *others]
     excuses = excused("acknowledged appends that all later reads lack, which may be stale", analysis.missed)
@@ -91,10 +91,10 @@ class _Analysis:
         committed = {number for number, op in enumerate(txns) if op.ok}
         committed.update(one.writers[element] for one in lists for element in one.places)
         self.lists, self.graph = lists, Dependencies(txns, committed)
-        for listing, explanations in zip(lists, violations, strict=True):
+        for key_list, explanations in zip(lists, violations, strict=True):
             # a list with a violation has no order, and would give cycles that never happened
             if not explanations:
-                self.violations += listing.connect(self.graph, committed)
+                self.violations += key_list.connect(self.graph, committed)
         seen, self.missed = map(sum, zip(*(one.visibility() for one in lists), (0, 0), strict=True))
         self.vacuous = _why_vacuous(txns, lists, seen, self.missed)
 
@@ -105,12 +105,12 @@ class _Analysis:
         """
         search = LevelCheck(self.graph, level)
         direct = (why for why in self.violations if level.snapshots or why.kind != LOST_UPDATE)
-        unread = ((listing.key, listing.unread(self.graph.committed)[:UNREAD]) for listing in self.lists)
+        unread = ((key_list.key, key_list.unread(self.graph.committed)[:UNREAD]) for key_list in self.lists)
         for anomalies in (chain(direct, search.anomalies()), search.conflicts(unread)):
             if explanations := list(islice(anomalies, limit)):
                 return explanations, ""
         incomplete = next(
-            (listing.incomplete for listing in self.lists if listing.incomplete and level.snapshots), ""
+            (key_list.incomplete for key_list in self.lists if key_list.incomplete and level.snapshots), ""
         )
         return [], incomplete or search.undecided or self.vacuous
 
@@ -136,11 +136,11 @@ def _commits(ops: Sequence[Op], lists: Sequence[_List]) -> dict[int, float]:
     Final reads do not count, because the other final reads have not waited for what they found.
     """
     commits = {number: op.end for number, op in enumerate(ops) if op.ok}
-    for listing in lists:
-        for element, place in listing.places.items():
-            if ops[writer := listing.writers[element]].outcome == UNKNOWN:
+    for key_list in lists:
+        for element, place in key_list.places.items():
+            if ops[writer := key_list.writers[element]].outcome == UNKNOWN:
                 readers = (
-                    ops[reader] for reader, seen, _ in listing.reads if seen[place : place + 1] == [element]
+                    ops[reader] for reader, seen, _ in key_list.reads if seen[place : place + 1] == [element]
                 )
                 end = next((op.end for op in readers if op.key != CLOSING), math.inf)
                 commits[writer] = min(end, commits.get(writer, math.inf))
@@ -312,19 +312,19 @@ def _lists(ops: Sequence[Op]) -> list[_List]:
     lists: dict[Hashable, _List] = {}
     for number, op in enumerate(ops):
         for what, key, value in op.result if op.ok else op.value:
-            if (listing := lists.get(name := hashable(key))) is None:
-                listing = lists[name] = _List(key, ops)
+            if (key_list := lists.get(name := hashable(key))) is None:
+                key_list = lists[name] = _List(key, ops)
             if what == "append":
-                if (element := hashable(value)) in listing.writers:
-                    listing.ambiguous = (
+                if (element := hashable(value)) in key_list.writers:
+                    key_list.ambiguous = (
                         f"{short(value)} was appended to {key} twice, so its reads are ambiguous"
                     )
-                mine = listing.appends.setdefault(number, [])
-                listing.writers[element], listing.positions[element] = number, len(mine)
+                mine = key_list.appends.setdefault(number, [])
+                key_list.writers[element], key_list.positions[element] = number, len(mine)
                 mine.append(element)
             elif op.ok:
-                listing.reads.append(
-                    (number, list(map(hashable, value or ())), len(listing.appends.get(number, ())))
+                key_list.reads.append(
+                    (number, list(map(hashable, value or ())), len(key_list.appends.get(number, ())))
                 )
     return list(lists.values())
 
@@ -332,8 +332,8 @@ def _lists(ops: Sequence[Op]) -> list[_List]:
 def _why_vacuous(ops: Sequence[Op], lists: Sequence[_List], seen: int, missed: int) -> str:
     """Return why a correct history proves nothing, or an empty string if it does prove something."""
     if not any(
-        listing.reads and (listing.places or any(ops[writer].ok for writer in listing.appends))
-        for listing in lists
+        key_list.reads and (key_list.places or any(ops[writer].ok for writer in key_list.appends))
+        for key_list in lists
     ):
         return "no list had both an acknowledged append and a read"
     during = [op for op in ops if op.key != CLOSING]

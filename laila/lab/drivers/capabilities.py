@@ -335,8 +335,8 @@ class Relays(Capability):
     loopback: ClassVar[bool] = False
     """Whether the test's connections arrive on the node's loopback interface."""
 
-    def subnets(self) -> Mapping[str, Sequence[str]]:
-        """Return the subnets in which nodes get their addresses, each with those in use. Empty if that is unknown."""
+    def addresses_in_use(self) -> Mapping[str, Sequence[str]]:
+        """For each subnet in which nodes get their addresses, return those in use. Empty if that is unknown."""
         return {}
 
 

@@ -64,9 +64,8 @@ class Interception:
         try:
             yield
             if self._wanted and not unsupported_reason(self._driver, Relays):
-                with suppress(
-                    LabError
-                ):  # the node has exited at once; whoever needs the relay begins it again
+                # The node may have exited at once. Whoever needs the relay then begins it again.
+                with suppress(LabError):
                     self.begin(self._wanted.copy())
         finally:
             self._count_start(-1)
@@ -84,7 +83,7 @@ class Interception:
                 return
             subnets: Mapping[str, Sequence[str]] = {}
             with suppress(LabError):  # the start reports an engine that fails
-                subnets = self._driver.require(Relays).subnets() if self._starting else {}
+                subnets = self._driver.require(Relays).addresses_in_use() if self._starting else {}
             if subnets or self._is_postponing:
                 self._is_postponing = bool(subnets)
                 in_parallel(postpone, [node for node, agent in self._agents.items() if not agent.stale])

@@ -194,6 +194,8 @@ class Tables:
             for version, name in TABLES.items()
             if not disabled
         }
+        self._chains: dict[str, set[tuple[str, str]]] = {}
+        """For each fault that was installed here, the programs and tables that have its chain."""
 
     def install(self, name: str, table: str, hooks: list[str], rules: list[str]) -> None:
         """Create a fault's chain and insert it at the top of the hooks, or replace its rules.
@@ -206,7 +208,18 @@ class Tables:
         if self._journal:
             Path(self._journal, name).touch()
         chain = f"LAILA-{name}"
+        if name in self._chains:  # looking for it takes longer than changing it
+            with contextlib.suppress(AgentError):  # another program has removed it
+                self._write(chain, table, hooks, rules, self._chains[name])
+                return
         existing = {(program, its) for program, its, line in self._saved() if line.startswith(f":{chain} ")}
+        self._write(chain, table, hooks, rules, existing)
+        self._chains[name] = existing
+
+    def _write(
+        self, chain: str, table: str, hooks: list[str], rules: list[str], existing: set[tuple[str, str]]
+    ) -> None:
+        """Write a chain. `existing` has the programs and tables that have it, and is kept up to date."""
         for version, program in self._programs.items():
             mine = [rule for rule in rules if (":" in rule.split()[1]) == (version == 6)]
             if not mine and (program, table) not in existing:
@@ -221,10 +234,12 @@ class Tables:
             else:
                 lines = [f":{chain} - [0:0]", *lines, *(f"-I {hook} 1 -j {chain}" for hook in hooks)]
             self._change(program, table, lines)
+            existing.add((program, table))
 
     def remove(self, name: str) -> bool:
         """Remove the chains of a fault. Returns whether there was one."""
         chain, changes = f"LAILA-{name}", dict[tuple[str, str], list[str]]()
+        self._chains.pop(name, None)
         for program, table, line in self._saved():
             if line.startswith(f":{chain} "):
                 changes[program, table] = [f"-F {chain}", f"-X {chain}"]

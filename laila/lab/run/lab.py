@@ -197,7 +197,7 @@ class LabController:
         cleanup = self._remove_step(directory) if last else self._detach_step(evidence)
         with History(directory / HISTORY) as history:
             context = open_context(self.driver, history, progress or self.progress, seed)
-            runner = StepRunner(context, fail_fast=options.fail_fast)
+            runner = StepRunner(context)
             checks = [*plan.steps, *trial, *plan.final_steps]
             runner.run([*opening, *checks], cleanup, self._late_steps if checks else None)
             result = self._write_report(directory, context, runner.results, seed, plan.promises, report_if)

@@ -48,7 +48,6 @@ class RunOptions:
         directory: The parent of the runs' output directories.
         keep: Leave the nodes running as a persistent lab when the lab is closed.
         driver: The name of a driver, `auto`, or a choice that `drivers.choose` has already made.
-        fail_fast: After the first failed step, run only the steps marked `always`.
         name: The prefix of the output directories' names. Defaults to the lab's id.
         command: The command that reproduces the run, for the report.
     """
@@ -57,7 +56,6 @@ class RunOptions:
     directory: str | Path = "lab-runs"
     keep: bool = False
     driver: str | Choice = "auto"
-    fail_fast: bool = False
     name: str = ""
     command: str = ""
 

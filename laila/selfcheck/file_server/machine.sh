@@ -22,9 +22,9 @@ on_server() { nsenter --net="$(namespaces server)/net" "$@"; }
 
 wait_for() {
   local _
-  for _ in {1..1200}; do
+  for _ in {1..240}; do
     "$@" && return
-    sleep 0.1
+    sleep 0.5 # in a guest, starting a program takes tens of milliseconds
   done
   echo "gave up waiting for: $*" >&2
   return 1

@@ -517,17 +517,17 @@ class DistributedAgent(AgentDirectory, Closable):
         super()._require_open()
 
     def _require_ownership(self) -> Registration:
-        registration = self._registry.find(self.agent_id, expected=True)
-        if registration is None or registration.registration.status != ACTIVE:
+        stored = self._registry.find(self.agent_id, expected=True)
+        if stored is None or stored.registration.status != ACTIVE:
             self._registered = False
             raise ArtifactNotFound(f"agent {self.agent_id!r} is no longer registered; call register() again")
-        if registration.signed.signer != self._files.own_key:
+        if stored.signed.signer != self._files.own_key:
             self._registered = False
             raise Denied(
                 f"agent {self.agent_id!r} sent no heartbeat for {self.expiry:g} s, and node "
-                f"{registration.signed.node_id} took over the id; register under another id"
+                f"{stored.signed.node_id} took over the id; register under another id"
             )
-        return registration.registration
+        return stored.registration
 
     def _advance(self) -> int:
         self._files.make_directory(self._files.agents)

@@ -105,9 +105,9 @@ class Claims:
     def _is_alive(self, claim: Claim) -> bool:
         """Whether the process that made a claim is still the active one under its agent id."""
         try:
-            registration = self._registry.find(claim.agent_id, expected=True)
+            stored = self._registry.find(claim.agent_id, expected=True)
         except ArtifactError:
             return False
-        if registration is None or registration.registration.instance != claim.instance:
+        if stored is None or stored.registration.instance != claim.instance:
             return False
-        return bool(self._registry.describe([registration])[0]["status"] == ACTIVE)
+        return bool(self._registry.describe([stored])[0]["status"] == ACTIVE)

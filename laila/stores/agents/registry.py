@@ -109,14 +109,12 @@ class AgentRegistry:
     def keys(self, agent_id: str) -> frozenset[str]:
         """The keys (hex) that may sign for an agent; none when it has no trusted registration."""
         try:
-            registration = self.find(agent_id)
+            stored = self.find(agent_id)
         except (ArtifactError, BadName):  # public MAIF programs do not check names
             return frozenset()
-        return frozenset(
-            ()
-            if registration is None
-            else (registration.signed.signer, *registration.registration.former_keys)
-        )
+        if stored is None:
+            return frozenset()
+        return frozenset((stored.signed.signer, *stored.registration.former_keys))
 
     def all(self) -> list[dict[str, Any]]:
         """Every agent that has a registration of its own. Raises StorageError."""

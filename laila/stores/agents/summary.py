@@ -206,15 +206,15 @@ class AgentSummary:
     def _add_registration(self, agents: dict[str, Text], agent_id: str, min_sequence: int) -> bool:
         """Add the agent's registration. Return False when it is missing or older: its writer may publish it soon."""
         try:
-            registration = self._registry.find(agent_id)
+            stored = self._registry.find(agent_id)
         except (ArtifactError, BadName):
             return True  # nothing to merge; listings show the error
-        if registration is None or registration.registration.sequence < min_sequence:
+        if stored is None or stored.registration.sequence < min_sequence:
             return False
-        if registration.registration.status == GONE:
+        if stored.registration.status == GONE:
             agents.pop(agent_id, None)
         else:
-            agents[agent_id] = Text(f"{REGISTRATION}: {agent_id}", registration.signed.texts[0].text)
+            agents[agent_id] = Text(f"{REGISTRATION}: {agent_id}", stored.signed.texts[0].text)
         return True
 
     def _markers(self) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import secrets
 import shlex
 import socket
@@ -15,8 +16,9 @@ from pathlib import Path
 import pytest
 
 from laila.cli.main import main
-from laila.errors import BadConfig
+from laila.errors import BadConfig, LabError
 from laila.lab import run_registry
+from laila.lab.campaign.command.learning import Learning
 from laila.lab.campaign.command.program import Command
 from laila.lab.campaign.search import Campaign
 from laila.lab.drivers.compose.file import detach_resources
@@ -127,23 +129,28 @@ def test_a_check_replays_a_fault(monkeypatch: pytest.MonkeyPatch, bug: str, code
 
 @pytest.mark.container
 @pytest.mark.usefixtures("project")
-@pytest.mark.parametrize(
-    ("script", "message"),
-    [
-        (
-            "{test}; echo my own words; exit 3",
-            "fails without any fault: it exits with code 3 (.*my own words",
-        ),
-        ("{test} && mkdir once", "is flaky, or cannot run twice"),
-        ("true", "passes without calling any service"),
-    ],
-)
 def test_a_command_that_proves_nothing_is_refused(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], script: str, message: str
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert campaign(monkeypatch, [LOSS], ["sh", "-c", script.format(test=shlex.join(SCRIPT))]) == 2
+    """The other commands are tried on the nodes of the campaign, just before its own."""
+    test, baseline = shlex.join(SCRIPT), Learning.baseline
+    others = {
+        f"{test} && mkdir once": "is flaky, or cannot run twice",
+        "true": "passes without calling any service",
+    }
+
+    def after_the_others(learning: Learning) -> object:
+        while others:
+            script, message = others.popitem()
+            with pytest.raises(LabError, match=message):
+                baseline(Learning(learning._lab, Command(("sh", "-c", script))))
+        return baseline(learning)
+
+    monkeypatch.setattr(Learning, "baseline", after_the_others)
+    assert campaign(monkeypatch, [LOSS], ["sh", "-c", f"{test}; echo my own words; exit 3"]) == 2
     sentence = json.loads(capsys.readouterr().out)["sentence"]
-    assert all(part in sentence for part in message.split(".*")), sentence
+    assert re.search("fails without any fault: it exits with code 3 .*my own words", sentence), sentence
+    assert not others
 
 
 @pytest.mark.container

@@ -62,7 +62,7 @@ def start_job(client: Any, tmp_path: Path, tmp_path_factory: pytest.TempPathFact
     jobs = []
     # Compiling takes a job longer than its work, so all tests and workers share the bytecode.
     base = tmp_path_factory.getbasetemp()
-    bytecode = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / "job-bytecode"
+    bytecode = (base.parent if base.name.startswith("worker") else base) / "job-bytecode"
     bytecode.mkdir(exist_ok=True)
     volumes = {
         **engine_access(),

@@ -191,7 +191,7 @@ class ContainerRelays(Relays):
     def why_unusable(self) -> str:
         return unsupported_reason(self._nodes.driver, Packets)
 
-    def subnets(self) -> Mapping[str, Sequence[str]]:
+    def addresses_in_use(self) -> Mapping[str, Sequence[str]]:
         engine = self._nodes.engine
         known = filter(None, map(self._nodes.recent, self._nodes.driver.topology.names))
         names = {name for container in known for name in container.attrs["NetworkSettings"]["Networks"] or ()}
@@ -202,11 +202,10 @@ class ContainerRelays(Relays):
                 continue  # the engine may not know all of its hosts
             for pool in network["IPAM"]["Config"] or ():
                 subnet = ip_network(pool["Subnet"])
-                endpoints = [
-                    endpoint[f"IPv{subnet.version}Address"] for endpoint in network["Containers"].values()
-                ]
-                in_use = [address.partition("/")[0] for address in endpoints if address]
-                subnets[str(subnet)] = [pool.get("Gateway") or str(subnet[1]), *in_use]
+                key = f"IPv{subnet.version}Address"
+                addresses = [endpoint.get(key) for endpoint in network["Containers"].values()]
+                if in_use := [address.partition("/")[0] for address in addresses if address]:
+                    subnets[str(subnet)] = [pool.get("Gateway") or str(subnet[1]), *in_use]
         return subnets
 
 

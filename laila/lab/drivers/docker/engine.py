@@ -10,7 +10,7 @@ import tarfile
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import closing
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from laila.common.system.macos import IS_MACOS
@@ -62,10 +62,13 @@ def _client(docker: Any, endpoint: EngineEndpoint, timeout: int) -> Any:
     if tls:  # requests prefers REQUESTS_CA_BUNDLE to the authority of a session, but not to that of a request
         api.request = partial(api.request, verify=api.verify)
     try:
-        api._version = api.version(api_version=False)["ApiVersion"]
+        version = api.version(api_version=False)
     except BaseException:
         client.close()
         raise
+    api._version = version["ApiVersion"]
+    # Docker starts several programs to answer either request, and what the lab reads from them does not change.
+    client.version, client.info = lambda: version, cache(client.info)
     return client
 
 
