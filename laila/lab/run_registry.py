@@ -120,13 +120,13 @@ def load(run_id: str) -> Run:
 
 def runs() -> list[Run]:
     """Return all registered runs, oldest first, skipping unreadable records."""
-    found = []
+    runs = []
     for path in sorted(home().glob("*/run.json")):
         try:
-            found.append(_read(path))
+            runs.append(_read(path))
         except LabError:
             continue
-    return found
+    return runs
 
 
 def sweep() -> None:

@@ -15,6 +15,7 @@ import zipfile
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from importlib import metadata
+from importlib.util import cache_from_source
 from pathlib import Path
 from typing import Any
 
@@ -58,11 +59,17 @@ def with_requirements(name: str, extra: str = "") -> Iterator[str]:
 
 
 def install(wheel: Path, environment: Path) -> None:
-    """Like `pip install 'WHEEL[lab]' pytest`, but the requirements are copied from here, with their bytecode."""
+    """Like `pip install 'WHEEL[lab]' pytest`, but the requirements and all bytecode are copied from here."""
     venv.create(environment, symlinks=True)
     (site,) = environment.glob("lib/python*/site-packages")
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(site)
+    for module in site.glob("laila/**/*.py"):
+        source = ROOT / module.relative_to(site)
+        if (bytecode := Path(cache_from_source(source))).exists():
+            shutil.copystat(source, module)  # bytecode is valid for a size and a modification time
+            (module.parent / "__pycache__").mkdir(exist_ok=True)
+            shutil.copy(bytecode, module.parent / "__pycache__")
     names = {*with_requirements("laila-kit", "lab"), *with_requirements("pytest")} - {"laila-kit"}
     entries = {
         distribution.locate_file(file.parts[0])

@@ -20,6 +20,7 @@ from laila.lab.history.record import History, HistorySummary
 from laila.lab.report import render as report
 from laila.lab.report.result import RunResult, StepResult, Summary, Tile
 from laila.lab.report.run_folder import SavedRun, write_json
+from laila.lab.report.run_folder import read as read_run
 from laila.lab.workloads import make
 
 NODES = tuple(f"node{number}" for number in range(1, 6))
@@ -201,5 +202,5 @@ def shop(path: Path) -> str:
         for what, node, at in (("role", "db", 1), ("role", "standby", 5), ("role-end", "db", 7)):
             history.event(what, what, node=node, role="primary", at=history.began + at)
     write_json(path / "result.json", result.to_dict())
-    (path / "report.html").write_text(report.from_folder(path), encoding="utf-8")
+    (path / "report.html").write_text(report.render(read_run(path)), encoding="utf-8")
     return (path / "report.html").as_uri()

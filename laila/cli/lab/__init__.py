@@ -32,7 +32,6 @@ COMMANDS: Mapping[str, tuple[str, str]] = {
     "fault list": ("persistent.list_faults", "list the kinds of fault, and the faults that are active"),
     "recheck": ("histories.recheck", "check the saved history of a run again"),
     "judge": ("histories.judge", "check a history file from laila, Jepsen or Porcupine"),
-    "report": ("histories.report", "regenerate the HTML report of a run"),
     "image": ("image.build", "build one of the images that runs otherwise build on first use"),
     "doctor": ("doctor.doctor", "show which drivers and faults this machine supports"),
 }
@@ -110,7 +109,6 @@ exit codes: 0 ok, 1 a rule was violated, 2 incomplete, unknown or error
 
 exit codes: 0 ok, 1 illegal, 2 unknown or error
 """,
-    "report": "  laila lab report lab-runs/RUN\n  laila lab report lab-runs/RUN --out report.html",
     "image": "  laila lab image faults\n  laila lab image node -- --no-cache",
     "doctor": """\
   laila lab doctor
@@ -124,7 +122,6 @@ exit codes: 0 at least one driver can run the topology, 2 none can
 
 _RUN = option("--run RUN", "id of the lab (default: the only persistent lab)", dest="run_id")
 _RUN_ARGUMENT = option("[RUN]", "id of the lab (default: the only persistent lab)", dest="run_id")
-_DIRECTORY = option("DIRECTORY", "output directory of a run, such as lab-runs/RUN")
 _TOPOLOGY = option(
     "[TOPOLOGY]=replicated",
     "a compose or .toml file, replicated (default), shared-volume, promises, postgres or s3",
@@ -224,7 +221,10 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
         _RUN,
     ],
     "fault list": [_RUN],
-    "recheck": [_DIRECTORY, option("--write", "update report.html and junit.xml with the new verdicts")],
+    "recheck": [
+        option("DIRECTORY", "output directory of a run, such as lab-runs/RUN"),
+        option("--write", "write report.html and junit.xml again, with the new verdicts"),
+    ],
     "judge": [
         option(
             "FILE", "the history: laila's JSON lines, Jepsen's EDN or JSON, or a log of Porcupine's tests"
@@ -247,7 +247,6 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
         option("--redelivery", "allow a queue to deliver a message more than once"),
         option("--search SECONDS=20", "CPU time limit for the search on each key (default: 20)"),
     ],
-    "report": [_DIRECTORY, option("--out FILE", "output file (default: DIRECTORY/report.html)")],
     "image": [
         option("KIND", "node, volumes or faults"),
         option("[OPTION...]", "options for `docker build`, after --", dest="build_options"),

@@ -1,10 +1,9 @@
-"""The commands that work on saved histories and start no nodes: `recheck`, `report` and `judge`."""
+"""The commands that work on saved histories and start no nodes: `recheck` and `judge`."""
 
 from __future__ import annotations
 
 import argparse
 import math
-from pathlib import Path
 
 from laila.cli.lab.output import print_result
 from laila.errors import BadConfig
@@ -13,8 +12,6 @@ from laila.lab.history import edn
 from laila.lab.history.judge import judge_file
 from laila.lab.history.models import JudgeOptions
 from laila.lab.report import recheck as rechecking
-from laila.lab.report import render as page
-from laila.lab.report import run_folder
 
 
 def recheck(options: argparse.Namespace) -> int:
@@ -51,12 +48,3 @@ def judge(options: argparse.Namespace) -> int:
     judged = [judgement.to_dict() for judgement in file.judgements]
     print_result(options, {"verdict": file.verdict.value, "judgements": judged}, file.text)
     return {"ok": 0, "illegal": 1, "unknown": 2}[file.verdict.value]
-
-
-def report(options: argparse.Namespace) -> None:
-    out = Path(options.out) if options.out else Path(options.directory, run_folder.REPORT)
-    try:
-        out.write_text(page.from_folder(options.directory), encoding="utf-8")
-    except OSError as error:
-        raise BadConfig(f"cannot write {out}: {error.strerror}; choose another with --out") from error
-    print_result(options, {"report": str(out)}, f"report: {out}")

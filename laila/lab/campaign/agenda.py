@@ -83,7 +83,10 @@ class Agenda:
         if not self.left:
             self.path.unlink(missing_ok=True)
             return
-        discovered = [[format_schedule((one.turn,)), one.kind, one.place] for one in self._discovered]
+        discovered = [
+            [format_schedule((candidate.turn,)), candidate.kind, candidate.place]
+            for candidate in self._discovered
+        ]
         self.path.parent.mkdir(parents=True, exist_ok=True)
         content = {"passed": sorted(self._passed), "discovered": discovered}
         replace_durably(self.path, json.dumps(content, indent=1).encode())

@@ -110,7 +110,9 @@ class Candidates:
         if self._topology.for_command:  # only writes are judged
             self.points.sort(key=lambda point: (point.source not in self._topology.names, not point.writes))
         self._links = {
-            one.link: (one.source, one.target) for one in observed if one.source in self._topology.names
+            point.link: (point.source, point.target)
+            for point in observed
+            if point.source in self._topology.names
         }
         self.left_out = {f"stopping {name}": "it is in keep_alive" for name in self._topology.keep_alive}
         self._causes: dict[InjectionPoint, list[_Cause]] = {
@@ -123,8 +125,8 @@ class Candidates:
         self._kinds = [kind for kind in (*SYSTEMATIC, *RANDOM_ONLY) if self._allows(kind)]
         by_kind = {kind: list(self._of_kind(kind)) for kind in self._kinds}
         self._all = [candidate for candidates in by_kind.values() for candidate in candidates]
-        unread = {str(one) for one in observed if one.encrypted}
-        for point in (one for one in observed if one.encrypted):
+        unread = {str(point): point for point in observed if point.encrypted}
+        for point in unread.values():
             advice = f"give the test certificate and its key in [tls.{point.target}]"
             self.left_out[f"the calls on {point.link}"] = f"its TLS is not read; {advice}"
         queues = [(SYSTEMATIC[kind], by_kind[kind]) for kind in self._kinds if kind in SYSTEMATIC]
@@ -196,7 +198,7 @@ class Candidates:
             self._repeatable[variant.place] = variant.turn[1:]
 
     def _on_retry(self, spec: FaultSpec, place: str, attempt: Attempt) -> Candidate | None:
-        point = next((one for one in self.points if str(one) == place), None)
+        point = next((point for point in self.points if str(point) == place), None)
         if point is None or not point.distinct or "count" in spec.options or spec.kind not in _SECOND[:3]:
             return None
         copies = Counter(call.digest for call in attempt.calls if point.selects(call))
@@ -215,7 +217,7 @@ class Candidates:
         if "restart" in self._kinds:
             kills = [spec for spec in specs if spec.kind == "kill-on-request"]
             variants += [
-                (replace(one, options={**one.options, "grace": _GRACE}), _BY_SIGTERM) for one in kills
+                (replace(kill, options={**kill.options, "grace": _GRACE}), _BY_SIGTERM) for kill in kills
             ]
         for spec, remark in variants:
             turn = replace(spec, timing=Timing(timeout=timeout)), first
@@ -342,7 +344,7 @@ class Candidates:
         seen_by = next((call for call in own if original.start <= call.start <= copy.end), None)
         if (
             seen_by is None
-            or (point := next((one for one in self.points if one.selects(seen_by)), None)) is None
+            or (point := next((point for point in self.points if point.selects(seen_by)), None)) is None
         ):
             return []
         earlier = own[: own.index(seen_by) + 1]
@@ -372,10 +374,10 @@ class Candidates:
             return [(name,) for name in names]
         storage = self._driver.require(Disks).storage
         groups: list[tuple[str, ...]] = [
-            (name,) for name in names if any(one.disk for one in storage([name]))
+            (name,) for name in names if any(directory.disk for directory in storage([name]))
         ]
         directories = storage(names)
-        together = tuple(sorted({one.node for one in directories if one.disk}))
+        together = tuple(sorted({directory.node for directory in directories if directory.disk}))
         for directory in directories:
             if not directory.disk and directory.path != "/":
                 self.left_out[f"power-loss of {directory.path} of {directory.node}"] = f"it {directory.why}"

@@ -31,7 +31,9 @@ def default_count(lab: LabController) -> int:
 
 def _shares_state(project: compose_file.Table) -> bool:
     services = project["services"].values()
-    resources = [one or {} for kind in ("volumes", "networks") for one in project.get(kind, {}).values()]
+    resources = [
+        resource or {} for kind in ("volumes", "networks") for resource in project.get(kind, {}).values()
+    ]
     mounts = [mount for service in services for mount in service.get("volumes", ())]
     return (
         any(resource.get("external") for resource in resources)
@@ -88,7 +90,7 @@ class Copies:
                 work(trials)
 
         with ThreadPoolExecutor(len(self._others) + 1, "laila-copy") as threads:
-            running = [threads.submit(on_copy, one) for one in self._others]
+            running = [threads.submit(on_copy, starting) for starting in self._others]
             try:
                 work(self.first)  # in this thread, which Ctrl-C reaches
                 for future in running:

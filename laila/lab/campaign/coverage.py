@@ -92,9 +92,9 @@ class Coverage:
 
     def problems(self) -> list[str]:
         """Return the reasons why a campaign without a violation is not ok, apart from being incomplete."""
-        found = [f"{schedule} had no verdict: {reason}" for schedule, reason in self.undecided.items()]
-        found += [f"{name}: {reason}" for name, reason in self._conditions.items() if reason]
-        return found if self.faults or self.agenda.inherited else [*found, "no fault hit the system"]
+        problems = [f"{schedule} had no verdict: {reason}" for schedule, reason in self.undecided.items()]
+        problems += [f"{name}: {reason}" for name, reason in self._conditions.items() if reason]
+        return problems if self.faults or self.agenda.inherited else [*problems, "no fault hit the system"]
 
     def covered(self) -> dict[str, list[str]]:
         """For each kind of fault, the places at which this campaign has covered it."""

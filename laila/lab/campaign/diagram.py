@@ -129,16 +129,16 @@ class _Relations:
     def around(self, seeds: Sequence[ObservedCall]) -> list[ObservedCall]:
         """Return the calls that belong to the seeds, in order; the most closely related ones if there are too many."""
         neighbours = [[seed, *(call for call in self._calls if _is_neighbour(call, seed))] for seed in seeds]
-        groups, found = self._groups + neighbours, dict.fromkeys(seeds)
-        while len(found) < MAX_CALLS:
+        groups, reached = self._groups + neighbours, dict.fromkeys(seeds)
+        while len(reached) < MAX_CALLS:
             more = {
-                call for group in groups if not found.keys().isdisjoint(group) for call in group
-            } - found.keys()
+                call for group in groups if not reached.keys().isdisjoint(group) for call in group
+            } - reached.keys()
             if not more:
                 break
             nearest = sorted(more, key=lambda call: abs(call.start - seeds[0].start))
-            found |= dict.fromkeys(nearest[: MAX_CALLS - len(found)])
-        return sorted(found, key=lambda call: call.start)
+            reached |= dict.fromkeys(nearest[: MAX_CALLS - len(reached)])
+        return sorted(reached, key=lambda call: call.start)
 
 
 def _by_id(calls: Sequence[ObservedCall], nodes: Collection[str]) -> Iterable[list[ObservedCall]]:
@@ -158,7 +158,7 @@ def _by_nesting(calls: Sequence[ObservedCall]) -> Iterable[list[ObservedCall]]:
     for call in calls:
         served[call.target].append(call)
     for call in calls:
-        parents = [one for one in served[call.source] if one.start <= call.start <= one.end]
+        parents = [parent for parent in served[call.source] if parent.start <= call.start <= parent.end]
         if len(parents) == 1:
             yield [call, *parents]
 

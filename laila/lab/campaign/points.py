@@ -8,6 +8,7 @@ short connection, or else by their size. A link whose TLS is not read has one po
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 import statistics
@@ -102,10 +103,13 @@ def learn(trials: Sequence[Sequence[ObservedCall]]) -> list[InjectionPoint]:
     """Return the points of all links, given the calls of each observed trial."""
     # What every trial has seen. A size may grow with an id, for example.
     stable = set.intersection(
-        *({part for one in trial for part in (one.name, one.size, *words_of(one.head))} for trial in trials)
+        *(
+            {part for call in trial for part in (call.name, call.size, *words_of(call.head))}
+            for trial in trials
+        )
     )
     links: dict[tuple[str, str, int], list[ObservedCall]] = defaultdict(list)
-    for call in (one for trial in trials for one in trial):
+    for call in itertools.chain(*trials):
         links[call.source, call.target, call.port].append(call)
     ports = Counter((source, target) for source, target, _ in links)
     counts: dict[InjectionPoint, int] = {}
@@ -147,9 +151,13 @@ def _point(calls: Sequence[ObservedCall], selector: Selector, label: str) -> Inj
 def _is_repeated(point: InjectionPoint, counts: Mapping[InjectionPoint, int]) -> bool:
     """Compare only points with a pattern, because each of the others may stand for several kinds of request."""
     siblings = [
-        one for one in counts if one.source == point.source and dict(one.selector).keys() & {"call", "match"}
+        other
+        for other in counts
+        if other.source == point.source and dict(other.selector).keys() & {"call", "match"}
     ]
-    return point in siblings and counts[point] >= 1.5 * statistics.median_low(counts[one] for one in siblings)
+    return point in siblings and counts[point] >= 1.5 * statistics.median_low(
+        counts[other] for other in siblings
+    )
 
 
 def _kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kinds:
@@ -157,19 +165,19 @@ def _kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kinds:
     kinds = _named_kinds([call for call in calls if call.name], stable)
     kinds |= _raw_kinds([call for call in calls if not (call.name or call.encrypted)], stable)
     kept = sorted(kinds, key=lambda key: -len(kinds[key]))[:MAX_POINTS]
-    found = {key: kinds[key] for key in sorted(kept)}
-    grouped = {call for group in found.values() for call in group}
+    largest = {key: kinds[key] for key in sorted(kept)}
+    grouped = {call for group in largest.values() for call in group}
     rest = [call for call in calls if call not in grouped]
-    if not found or len(rest) >= _MIN_REPEATS:
-        found["", ()] = rest
-    return found
+    if not largest or len(rest) >= _MIN_REPEATS:
+        largest["", ()] = rest
+    return largest
 
 
 # -- known protocols
 
 
 def _named_kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kinds:
-    general = generalized({one.name for one in calls}, stable)
+    general = generalized({call.name for call in calls}, stable)
     contexts: dict[str, set[str]] = defaultdict(set)
     for call in calls:
         contexts[general[call.name]].add(call.context)
@@ -204,7 +212,7 @@ def _raw_kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kin
     def pattern_of(head: str) -> str:
         return "*".join([word for word in words_of(head) if word in stable][:_MAX_WORDS])
 
-    short_lived = sum(one.position == 1 for one in calls) * _SHORT_CONNECTION >= len(calls)
+    short_lived = sum(call.position == 1 for call in calls) * _SHORT_CONNECTION >= len(calls)
     groups: dict[tuple[str, str], list[ObservedCall]] = defaultdict(list)
     for call in calls:
         if pattern := pattern_of(call.head):
@@ -217,7 +225,7 @@ def _raw_kinds(calls: Sequence[ObservedCall], stable: Collection[object]) -> Kin
     for (option, value), group in groups.items():
         if option == "match":
             selector = _unambiguous(value, group, calls)
-            for after, part in _by_context(group, [pattern_of(one.context) for one in group], value):
+            for after, part in _by_context(group, [pattern_of(call.context) for call in group], value):
                 kinds["", selector + after] = part
         elif len(group) >= _MIN_REPEATS:
             kinds["", ((option, value),)] = group

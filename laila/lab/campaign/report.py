@@ -99,7 +99,7 @@ class CampaignReport:
             "headline": failure.headline,
             "rule": failure.rule,
             "schedule": schedule,
-            "other_schedules": [one for one in dict.fromkeys(failure.schedules[1:]) if one != schedule],
+            "other_schedules": [other for other in dict.fromkeys(failure.schedules[1:]) if other != schedule],
             "accepted": failure.accepted,
             "found_after": round(failure.found_after, 1),
             "violation": f"not proven: {failure.suspicion.doubt}"
@@ -169,7 +169,7 @@ def findings(result: RunResult) -> list[str]:
 def _lines(failure: Mapping[str, Any], label: str = "found") -> list[str]:
     if failure["accepted"]:
         return [f"known: {failure['headline']} ({failure['accepted']})"]
-    log = next((f"{one['node']}: {one['lines'][0]}" for one in failure["logs"] if one["has_errors"]), "")
+    log = next((f"{log['node']}: {log['lines'][0]}" for log in failure["logs"] if log["has_errors"]), "")
     replays = f"fails in {failure['failed_replays']} of {failure['replays']} replays" * bool(
         failure["replays"]
     )

@@ -31,4 +31,4 @@ class SavedSchedules:
         """Put a schedule first. It stays after its bug is fixed, as a regression test."""
         others = [saved for saved in self.load() if saved not in (schedule, replacing)]
         self.path.parent.mkdir(parents=True, exist_ok=True)
-        replace_durably(self.path, "".join(f"{one}\n" for one in [schedule, *others][:MAX_SAVED]).encode())
+        replace_durably(self.path, "".join(f"{line}\n" for line in [schedule, *others][:MAX_SAVED]).encode())

@@ -120,7 +120,9 @@ def _narrowed(schedule: Schedule, attempt: Attempt) -> Iterator[Schedule]:
         for index, spec in enumerate(turn):
             if issubclass(fault_class(spec), RequestFault) and not spec.options.keys() & {"call", "match"}:
                 for point in (
-                    one for one in hits if one.selector and one.fault("").groups[-1] == spec.groups[-1]
+                    point
+                    for point in hits
+                    if point.selector and point.fault("").groups[-1] == spec.groups[-1]
                 ):
                     kept = {
                         name: value

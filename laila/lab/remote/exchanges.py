@@ -222,8 +222,8 @@ class Exchanges:
                 reader.feed(side, data)
             except UnreadableError:
                 self._reader = Raw(self)
-                for one in (REPLY, REQUEST):
-                    self._flush(reader, one)
+                for direction in (REPLY, REQUEST):
+                    self._flush(reader, direction)
                 for call in self._requests.copy():
                     call.done = True
                     self.ended(call)
@@ -249,7 +249,9 @@ class Exchanges:
                 call,
                 self.source(),
                 self.port,
-                is_selected=any(is_named(call.name, one.call or "*") and one.wants_more("") for one in rules),
+                is_selected=any(
+                    is_named(call.name, rule.call or "*") and rule.wants_more("") for rule in rules
+                ),
                 position=self._position,
                 connection=id(self),
                 encrypted=self._opaque is not None,

@@ -255,12 +255,12 @@ class Tables:
 
     def packets(self, name: str) -> Counter[str]:
         """Count the packets that a fault's rules have matched, by comment. Rules without one are under `""`."""
-        found = Counter[str]()
+        counts = Counter[str]()
         for _, _, line in self._saved():
             if f" -A LAILA-{name} " in line and not line.endswith(EXEMPT):
                 comment = line.partition(" --comment ")[2].strip('" ')
-                found[comment] += int(line[1:].partition(":")[0])
-        return found
+                counts[comment] += int(line[1:].partition(":")[0])
+        return counts
 
     def _saved(self) -> Iterator[tuple[str, str, str]]:
         """Yield program, table and line of all chains (`:NAME …`), then of all rules (`[PACKETS:BYTES] -A NAME …`)."""
@@ -638,14 +638,14 @@ class Probes:
 
 def tcp_sockets(listening: bool) -> list[list[Any]]:
     """Return the listening or the established TCP sockets, in the form of `Probes.connections`."""
-    found = []
+    sockets = []
     for file in (Path("/proc/thread-self/net/tcp"), Path("/proc/thread-self/net/tcp6")):
         with contextlib.suppress(OSError):  # a kernel without IPv6
             for line in file.read_text(encoding="ascii").splitlines()[1:]:
                 _, local, remote, state, *_ = line.split()
                 if state == ("0A" if listening else "01"):
-                    found.append([*_socket(local), *_socket(remote)])
-    return found
+                    sockets.append([*_socket(local), *_socket(remote)])
+    return sockets
 
 
 def _socket(written: str) -> tuple[str, int]:
@@ -771,8 +771,8 @@ class Agent(Probes):
 
         Rules with a comment have no action. Their packets are reported in `counted`, by comment.
         """
-        found = self._tables.packets(fault)
-        return {"packets": found.pop("", 0), "counted": found}
+        counts = self._tables.packets(fault)
+        return {"packets": counts.pop("", 0), "counted": counts}
 
     def clear(self, fault: str) -> dict[str, Any]:
         """Undo a fault completely, even if another agent injected it.
@@ -854,17 +854,17 @@ class Agent(Probes):
 
         The process that holds packets is stopped after the rule that feeds it has been removed.
         """
-        found = [self._tables.remove(name)]
+        removed = [self._tables.remove(name)]
         if name in self.holds:
             self.holds.pop(name).end()
-            found.append(True)
+            removed.append(True)
         for entry in [mount for mount in reversed(self._mounts) if mount[0] == name]:
             if self.alive:
                 in_mounts(self.pid, "uncover", *entry[1:])
             self._mounts.remove(entry)
-            found.append(True)
+            removed.append(True)
         self._journal.pop(name, None)
-        return any(found)
+        return any(removed)
 
     @property
     def idle(self) -> bool:
@@ -945,16 +945,16 @@ def probe_features() -> dict[str, str]:
     if libc.unshare(CLONE_NEWNET):
         message = os.strerror(ctypes.get_errno())
         return dict.fromkeys(FEATURES, f"no permission to change the network: {message}")
-    agent, found = Agent(0, 0.0, Tables()), dict[str, str]()
+    agent, reasons = Agent(0, 0.0, Tables()), dict[str, str]()
     for feature, request in FEATURES.items():
         try:
             agent.execute({**request, "fault": f"try{feature}"})
-            found[feature] = ""
+            reasons[feature] = ""
         except (AgentError, OSError) as error:
-            found[feature] = str(error)
+            reasons[feature] = str(error)
     for held in agent.holds.values():
         held.end()
-    return found
+    return reasons
 
 
 def main() -> int:

@@ -208,7 +208,7 @@ def _destroy(address: str, port: int, peer: str, peer_port: int) -> bool:
     """Abort a connection, as `ss --kill` does; see sock_diag(7). Returns False without CONFIG_INET_DIAG_DESTROY."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     ends = struct.pack(
-        ">HH16s16s", port, peer_port, *(socket.inet_pton(family, one) for one in (address, peer))
+        ">HH16s16s", port, peer_port, *(socket.inet_pton(family, ip) for ip in (address, peer))
     )
     any_state, any_interface, no_cookie = 0xFFFFFFFF, bytes(4), b"\xff" * 8
     query = struct.pack("=BBxxI", family, socket.IPPROTO_TCP, any_state) + ends + any_interface

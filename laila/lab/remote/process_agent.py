@@ -53,18 +53,18 @@ def _stat(pid: int) -> list[str]:
 def processes(owner: str) -> list[int]:
     """Return the processes of a container or a pod, oldest first. Their control group is named after its id."""
     # systemd writes the hyphens of a uid as underscores. CRI-O's monitor has a group with the container's id too.
-    pattern, found = re.compile(owner.replace("-", "[-_]")), []
+    pattern, pids = re.compile(owner.replace("-", "[-_]")), []
     for pid in (int(path.name) for path in _PROC.glob("[0-9]*")):
         groups = _read(pid, "cgroup")
         if pattern.search(groups) and "conmon" not in groups and (stat := _stat(pid)):
-            found.append((int(stat[19]), pid))
-    return [pid for _, pid in sorted(found)]
+            pids.append((int(stat[19]), pid))
+    return [pid for _, pid in sorted(pids)]
 
 
 def _first_process(owner: str) -> int:
-    if not (found := processes(owner)):
+    if not (pids := processes(owner)):
         raise OSError(_INVISIBLE)
-    return found[0]
+    return pids[0]
 
 
 def _threads(container: str) -> set[int]:

@@ -73,11 +73,11 @@ def environment_of(pid: int) -> set[bytes]:
     deadline = time.monotonic() + _EXECVE_TIMEOUT
     while True:
         try:
-            found = (PROC / str(pid) / "environ").read_bytes()
+            content = (PROC / str(pid) / "environ").read_bytes()
         except ProcessLookupError:
-            found = b""
-        if found or stat_fields(pid)[0] not in "RD" or time.monotonic() > deadline:
-            return set(found.split(b"\0"))
+            content = b""
+        if content or stat_fields(pid)[0] not in "RD" or time.monotonic() > deadline:
+            return set(content.split(b"\0"))
         time.sleep(0.001)
 
 
@@ -108,13 +108,13 @@ def missing_capabilities(status: str) -> list[str]:
 
 def marked(*marks: tuple[str, str]) -> list[int]:
     """Return the pids of other live processes whose environment has all of these marks. Empty except on Linux."""
-    wanted, found = {f"{name}={value}".encode() for name, value in marks}, []
+    wanted, pids = {f"{name}={value}".encode() for name, value in marks}, []
     for name in os.listdir(PROC) if PROC.exists() else ():  # noqa: PTH208  hundreds of names, and no paths are needed
         if name.isdigit() and int(name) != os.getpid():
             with contextlib.suppress(OSError):  # it ended, or belongs to another user
                 if wanted <= environment_of(int(name)) and stat_of(int(name)):
-                    found.append(int(name))
-    return sorted(found)
+                    pids.append(int(name))
+    return sorted(pids)
 
 
 def signal_all(pids: list[int], number: int) -> None:
@@ -126,9 +126,9 @@ def signal_all(pids: list[int], number: int) -> None:
 def until(done: Callable[[], T], timeout: float, every: float = 0.01) -> T:
     """Call `done` until it returns something true, for at most `timeout` seconds. Return its last result."""
     deadline = time.monotonic() + timeout
-    while not (found := done()) and time.monotonic() <= deadline:
+    while not (result := done()) and time.monotonic() <= deadline:
         time.sleep(every)
-    return found
+    return result
 
 
 def run_program(args: list[str], timeout: float, cwd: str | None = None) -> subprocess.CompletedProcess[str]:
@@ -301,9 +301,9 @@ class Supervisor:
 
     def pid(self, name: str) -> int | None:
         """Return the node's pid, or None if it is not running."""
-        found = read_json(self.node(name) / "process")
-        stat = stat_of(found["pid"]) if found and found["boot"] == boot() else None
-        return int(found["pid"]) if stat is not None and stat[1] == found["started"] else None
+        record = read_json(self.node(name) / "process")
+        stat = stat_of(record["pid"]) if record and record["boot"] == boot() else None
+        return int(record["pid"]) if stat is not None and stat[1] == record["started"] else None
 
     def state(self, name: str) -> str:
         """Return the node's state.
@@ -475,7 +475,7 @@ class Host(Supervisor):
         (Path(path) / name).touch()
 
     def op_marks(self, path: str) -> dict[str, Any]:
-        return {"names": sorted(found.name for found in Path(path).iterdir())}
+        return {"names": sorted(entry.name for entry in Path(path).iterdir())}
 
     def op_remains(self, volumes: list[str]) -> dict[str, Any]:
         helpers = marked((RUN, self.run), (HELPER, "1"))
@@ -495,7 +495,7 @@ class Host(Supervisor):
 
     def op_clear(self, volumes: list[str]) -> dict[str, Any]:
         """Remove this run's files."""
-        left = [one for path in (self.root, *map(Path, volumes)) for one in remove_tree(path)]
+        left = [leftover for path in (self.root, *map(Path, volumes)) for leftover in remove_tree(path)]
         with contextlib.suppress(OSError):  # other runs are there
             self.root.parent.rmdir()
         return {"left": left}
@@ -568,7 +568,7 @@ class Host(Supervisor):
 
     def op_resolve(self, host: str) -> dict[str, Any]:
         try:
-            return {"ips": sorted({str(found[4][0]) for found in socket.getaddrinfo(host, None)})}
+            return {"ips": sorted({str(info[4][0]) for info in socket.getaddrinfo(host, None)})}
         except OSError as error:
             raise SupervisorError(f"cannot find the address of {host}: {error.strerror or error}") from None
 
@@ -648,9 +648,9 @@ def write_line(line: str) -> None:
 
 def find_program(name: str, environment: dict[str, str]) -> str:
     """Return the path of a program, searching the PATH of this environment."""
-    if (found := shutil.which(name, path=environment.get("PATH"))) is None:
+    if (program := shutil.which(name, path=environment.get("PATH"))) is None:
         raise SupervisorError(f"there is no program {name!r}")
-    return found
+    return program
 
 
 def exec_on_node(nodes: Supervisor, node: str, argv: list[str]) -> None:

@@ -47,7 +47,11 @@ def grouped(judgements: Iterable[Record]) -> list[list[Record]]:
     A judgement with a later loss is also in the group of that loss, where it counts once.
     """
     illegal = [judgement for judgement in judgements if judgement.get("why")]
-    illegal += [{**one, "why": one["loss"], "violations": 1} for one in illegal if one.get("loss")]
+    illegal += [
+        {**judgement, "why": judgement["loss"], "violations": 1}
+        for judgement in illegal
+        if judgement.get("loss")
+    ]
     groups: dict[tuple[str, str], list[Record]] = {}
     for one in sorted(illegal, key=lambda one: _times(one["why"])[2]):
         groups.setdefault((one["check"], one["why"].get("anomaly") or one["why"]["kind"]), []).append(one)
@@ -56,7 +60,7 @@ def grouped(judgements: Iterable[Record]) -> list[list[Record]]:
 
 def headline(group: Sequence[Record]) -> str:
     """Summarize a cause in one line: its kind, the time and node of its first invalid operation, and its count."""
-    why, count = group[0]["why"], sum(one["violations"] for one in group)
+    why, count = group[0]["why"], sum(judgement["violations"] for judgement in group)
     text = str(why.get("title", why["kind"]))
     if _offender(why)["key"] != EVENTUALLY:  # whose title has times of its own
         text += f" at {_times(why)[2]:.2f} s"
@@ -85,7 +89,7 @@ def find(
     and `logs` the directory with a `<node>.log` for each node.
     """
     files = {file.stem: file for file in logs.glob("*.log")}
-    found = []
+    causes = []
     for group in grouped(judgements):
         first, why = group[0], group[0]["why"]
         (node, answered), at = _answering_node(why), _times(why)[2]
@@ -93,17 +97,19 @@ def find(
         since = 0.0 if is_method(_offender(why)["op"]) else -math.inf
         title, lines = _log(files.get(node), started, since, at) if node else ("", [])
         fault, fault_logs = _faults(faults, *_times(why)), []
-        begun = [one for one in faults if one["from"] <= at]
+        begun = [record for record in faults if record["from"] <= at]
         if begun and _offender(why)["key"] in RULE_KINDS:
             # A rule notices late, and the node that took the operation is seldom the one that has lost it.
-            fault = "; ".join(f"{_describe_fault(one)}: {one['proof']}" for one in begun[-MAX_RECENT_FAULTS:])
+            fault = "; ".join(
+                f"{_describe_fault(record)}: {record['proof']}" for record in begun[-MAX_RECENT_FAULTS:]
+            )
             fault_logs, title, lines = logs_after(begun, started, logs), "", []
-        found.append(
+        causes.append(
             {
                 "headline": headline(group),
                 "check": first["check"],
-                "names": [one["name"] for one in group],
-                "count": sum(one["violations"] for one in group),
+                "names": [judgement["name"] for judgement in group],
+                "count": sum(judgement["violations"] for judgement in group),
                 "why": why,
                 "at": at,
                 "node": node,
@@ -115,7 +121,7 @@ def find(
                 "log": lines,
             }
         )
-    return found
+    return causes
 
 
 def logs_after(faults: Sequence[Record], started: float, logs: Path) -> list[dict[str, Any]]:
@@ -205,17 +211,18 @@ def _faults(faults: Sequence[Record], since: float, start: float, end: float) ->
 
     A lost write shows only after the fault that destroyed it, so the earlier faults matter too.
     """
-    begun = sorted((fault for fault in faults if fault["from"] <= end), key=lambda one: one["healed"])
+    begun = sorted((fault for fault in faults if fault["from"] <= end), key=lambda fault: fault["healed"])
     if not begun:
         return "no fault had begun yet" if faults else "the run had no faults"
-    active = [one for one in begun if one["healed"] >= start]
-    over = [one for one in begun if since <= one["healed"] < start][-MAX_RECENT_FAULTS:]
+    active = [fault for fault in begun if fault["healed"] >= start]
+    over = [fault for fault in begun if since <= fault["healed"] < start][-MAX_RECENT_FAULTS:]
     texts = [
-        f"{_describe_fault(one)} was {'active' if start <= one['to'] else 'being healed'}" for one in active
+        f"{_describe_fault(fault)} was {'active' if start <= fault['to'] else 'being healed'}"
+        for fault in active
     ]
-    for one in reversed(over if over or active else begun[-1:]):
-        ended = "ran" if one["spec"].startswith("hook:") else "was healed"
-        texts.append(f"{_describe_fault(one)} {ended} {start - one['healed']:.2f} s before")
+    for record in reversed(over if over or active else begun[-1:]):
+        ended = "ran" if record["spec"].startswith("hook:") else "was healed"
+        texts.append(f"{_describe_fault(record)} {ended} {start - record['healed']:.2f} s before")
     return "; ".join(texts if active else ["none was active", *texts])
 
 
@@ -265,5 +272,5 @@ def _shown(at: float | None, line: str) -> str:
 
 
 def _printable(line: str) -> str:
-    text = "".join(one if one.isprintable() else " " for one in line).strip()
+    text = "".join(char if char.isprintable() else " " for char in line).strip()
     return text if len(text) <= MAX_LINE_LENGTH else f"{text[:MAX_LINE_LENGTH]}…"

@@ -64,7 +64,7 @@ def page_data(run: SavedRun) -> dict[str, Any]:
     named += [event["node"] for event in events if event["what"] == "bad" and event.get("node")]
     test = f"_{TEST}" if TEST in (*result.nodes, *extra) else TEST
     names = sorted(dict.fromkeys(named), key=lambda name: name != test)
-    found = causes_of(run)[:MAX_CAUSES]
+    causes = causes_of(run)[:MAX_CAUSES]
     node_rows = [
         {**node_row(name, names, name in result.nodes, events, end), "extra": extra.get(name, "")}
         for name in names
@@ -76,10 +76,10 @@ def page_data(run: SavedRun) -> dict[str, Any]:
         "when": time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(result.started)),
         "end": end,
         "tiles": tiles(result),
-        "finding": finding(result, found),
+        "finding": finding(result, causes),
         "checked": checked(result),
         "notChecked": not_checked(result, environment),
-        "causes": [_cause_data(one) for one in found],
+        "causes": [_cause_data(cause) for cause in causes],
         "affected": affected.groups(result.judgements),
         "faults": injected,
         "clientErrors": list(map(client_errors.line, result.client_errors)) if result.errors else [],
@@ -136,24 +136,24 @@ def checked(result: RunResult) -> list[dict[str, Any]]:
 
 
 def _group(check: str, verdict: str, judged: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    names = [str(one["name"]) for one in judged if one["name"]]
+    names = [str(judgement["name"]) for judgement in judged if judgement["name"]]
     return {
         "check": check,
         "verdict": verdict,
         "names": names[:MAX_KEYS],
         "more": max(0, len(names) - MAX_KEYS),
-        "operations": sum(one["operations"] for one in judged),
-        "violations": sum(one["violations"] for one in judged),
-        "detail": next((one["reason"] for one in judged if one["reason"]), ""),
+        "operations": sum(judgement["operations"] for judgement in judged),
+        "violations": sum(judgement["violations"] for judgement in judged),
+        "detail": next((judgement["reason"] for judgement in judged if judgement["reason"]), ""),
     }
 
 
 def not_checked(result: RunResult, environment: Mapping[str, Any]) -> list[dict[str, str]]:
     """The skipped parts with reasons: impossible faults, idle links, skipped steps, limits of the driver."""
     faults = result.skipped_faults
-    found = [{"what": f"the fault {spec}", "why": str(why)} for spec, why in faults.items()]
-    found += [{"what": str(text), "why": ""} for text in result.unaffected_volumes]
-    found += [
+    rows = [{"what": f"the fault {spec}", "why": str(why)} for spec, why in faults.items()]
+    rows += [{"what": str(text), "why": ""} for text in result.unaffected_volumes]
+    rows += [
         {
             "what": idle_links.describe(kind, links),
             "why": "not covered: the system sent no traffic over it during the fault",
@@ -164,10 +164,8 @@ def not_checked(result: RunResult, environment: Mapping[str, Any]) -> list[dict[
     skipped = [
         step for step in result.steps if step.state == "skipped" and (not coverage or step.detail != coverage)
     ]
-    found += [{"what": step.title, "why": step.detail} for step in skipped]
-    return found + [
-        {"what": str(line), "why": ""} for line in environment.get("not shown by this driver", ())
-    ]
+    rows += [{"what": step.title, "why": step.detail} for step in skipped]
+    return rows + [{"what": str(line), "why": ""} for line in environment.get("not shown by this driver", ())]
 
 
 # -- faults -------------------------------------------------------------------------------------------------
@@ -177,11 +175,11 @@ def faults(
     recorded: Iterable[Mapping[str, Any]], events: Iterable[Mapping[str, Any]], end: float
 ) -> list[dict[str, Any]]:
     """The faults in chronological order. A fault that was still open at the end of the run has no proof."""
-    found = list(recorded)
+    faults = list(recorded)
     open_ones: dict[tuple[str, str], dict[str, Any]] = {}
     for event in events:
         node, spec, at = str(event.get("node", "")), str(event["text"]), event["t"]
-        if event["what"] == "fault" and not any(_same(one, node, at) for one in found):
+        if event["what"] == "fault" and not any(_same(fault, node, at) for fault in faults):
             times = {"from": at, "injected": at, "to": end, "healed": end}
             proofs = {"proof": "", "proof_of_healing": ""}
             open_ones[node, spec] = {"spec": spec, "nodes": [node], **times, **proofs}
@@ -189,8 +187,8 @@ def faults(
             for key in [key for key in open_ones if key[0] == node and spec.startswith(key[1])]:
                 open_ones[key] |= {"to": at, "healed": at}
     return [
-        {**one, "label": label(one["spec"]), "healing": one["proof_of_healing"]}
-        for one in sorted([*found, *open_ones.values()], key=lambda one: one["from"])
+        {**fault, "label": label(fault["spec"]), "healing": fault["proof_of_healing"]}
+        for fault in sorted([*faults, *open_ones.values()], key=lambda fault: fault["from"])
     ]
 
 
@@ -248,8 +246,8 @@ def describe_operation(row: Mapping[str, Any]) -> str:
     elif row["outcome"] == UNKNOWN:
         parts.append("(no response)")
     elif result is not None or op in ("read", "get", "dequeue"):
-        found = "nothing" if result is None else format_value(result)
-        parts.append(found if len(parts) == 2 else f"→ {found}")
+        answer = "nothing" if result is None else format_value(result)
+        parts.append(answer if len(parts) == 2 else f"→ {answer}")
     return " ".join(parts)
 
 
@@ -258,19 +256,19 @@ def describe_operation(row: Mapping[str, Any]) -> str:
 
 def tiles(result: RunResult) -> list[dict[str, Any]]:
     """Return the headline numbers."""
-    found: list[dict[str, Any]] = []
+    figures: list[dict[str, Any]] = []
     if judged := result.judgements:
-        counts = Counter(one["verdict"] for one in judged)
+        counts = Counter(judgement["verdict"] for judgement in judged)
         number, text = f"{counts[OK]} / {len(judged)}", "histories ok"
         if counts["illegal"]:
             text = f"histories ok, {counts['illegal']} illegal"
         elif counts[UNKNOWN]:
             text = f"histories ok, {counts[UNKNOWN]} undecided"
-        found.append(tile(number, text, bool(counts["illegal"])))
+        figures.append(tile(number, text, bool(counts["illegal"])))
     if operations := sum(result.operations.values()):
-        found.append(tile(f"{operations:,}", "client operations"))
-    found += [tile(one.number, one.text, one.bad) for one in result.summary.tiles]
-    return found
+        figures.append(tile(f"{operations:,}", "client operations"))
+    figures += [tile(own.number, own.text, own.bad) for own in result.summary.tiles]
+    return figures
 
 
 def tile(number: str, text: str, bad: bool = False) -> dict[str, Any]:
@@ -301,7 +299,9 @@ def uptime(node: str, events: Iterable[Mapping[str, Any]], end: float) -> list[d
     An `up` event for a running node starts no new span, because the node was only paused.
     """
     own = (event for event in events if event.get("node") == node)
-    return _spans(((one["t"], _ENDINGS.get(one["what"], "")) for one in own if one["what"] in _LIFE), end)
+    return _spans(
+        ((event["t"], _ENDINGS.get(event["what"], "")) for event in own if event["what"] in _LIFE), end
+    )
 
 
 def peer_spans(node: str, peer: str, events: Iterable[Mapping[str, Any]], end: float) -> list[dict[str, Any]]:
@@ -367,7 +367,7 @@ def columns(found: Iterable[Invoked]) -> dict[str, Any]:
     `kind` is an index into `kinds`, whose rows are indexes into `tables`. `value` and `answer` (the result, or the
     error) are indexes into `texts`, whose first item is empty.
     """
-    ops = sorted(found, key=lambda one: one[1].start)
+    ops = sorted(found, key=lambda pair: pair[1].start)
     texts: dict[str, int] = {"": 0}
     kinds: dict[tuple[str, ...], int] = {}
     tables: dict[str, dict[str, int]] = {name: {} for name in TABLES}

@@ -46,7 +46,7 @@ def recheck(directory: str | Path, *, write: bool = False) -> Rechecked:
 
     Args:
         directory: The run directory.
-        write: Whether to update the report and junit.xml with the new judgements. result.json never changes.
+        write: Whether to write the report and junit.xml again, with the new judgements. result.json never changes.
 
     Raises:
         BadConfig: The directory does not hold a run.
@@ -63,6 +63,8 @@ def recheck(directory: str | Path, *, write: bool = False) -> Rechecked:
             why = f"{saved_history.INCOMPLETE}; without them"
             judgements = tuple(saved_history.mark_uncertain(judgement, why) for judgement in judgements)
         if not judgements:
+            if write:
+                report.publish(run)
             text = (
                 "unknown: nothing in this history can be judged again; "
                 f"the run said {run.result.verdict.value}: {run.result.sentence}"
@@ -87,11 +89,13 @@ def _with_judgements(run: run_folder.SavedRun, found: Sequence[Judgement]) -> Ru
     for judgement in found:
         by_step.setdefault(_step_of(judgement, run.result), []).append(judgement)
     steps = [_updated_step(step, by_step.pop(step.key, ())) for step in run.result.steps]
-    if left := [one for judged in by_step.values() for one in judged]:
+    if left := [judgement for judged in by_step.values() for judgement in judged]:
         state = STATES[worst(left)]
         detail = str(worst_first(left)[0]) if state != "ok" else f"{len(left)} histories are correct"
         steps.append(StepResult("recheck", "judge the history again", state, detail))
-    return replace(run.result, steps=tuple(steps), judgements=tuple(one.to_dict() for one in found))
+    return replace(
+        run.result, steps=tuple(steps), judgements=tuple(judgement.to_dict() for judgement in found)
+    )
 
 
 def _step_of(one: Judgement, result: RunResult) -> str:
@@ -119,7 +123,7 @@ def _differences(result: RunResult, found: Sequence[Judgement]) -> list[str]:
             previous = f"the run said {was}" if was else "the run had no verdict on it"
             differing.append(f"{previous}, now it is {one}")
     gone = [f"{' '.join(key[1:])}: the run said {was}" for key, was in before.items() if key not in now]
-    return differing + [f"{one}, and it is not in the history" for one in gone]
+    return differing + [f"{judgement}, and it is not in the history" for judgement in gone]
 
 
 def _key(one: Mapping[str, Any]) -> tuple[str, str, str]:

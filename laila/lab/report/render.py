@@ -15,11 +15,9 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from importlib import resources
-from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree as xml
 
-from laila.lab.report import run_folder
 from laila.lab.report.evidence_page import page_data
 from laila.lab.report.result import RunResult
 from laila.lab.report.run_folder import JUNIT, REPORT, SavedRun
@@ -54,12 +52,6 @@ def render(run: SavedRun) -> str:
     return page.encode("utf-8", "backslashreplace").decode("utf-8")
 
 
-def from_folder(directory: str | Path) -> str:
-    """Regenerate the page from a run directory. Raises BadConfig if the directory does not hold a run."""
-    with run_folder.errors_as_bad_config(directory):
-        return render(run_folder.read(directory))
-
-
 def _page() -> str:
     """The page's template. `<!-- name -->` is replaced by the file with that name in `page/`."""
     directory = resources.files("laila.lab.report") / "page"
@@ -89,15 +81,15 @@ def _promises(result: RunResult) -> str:
 def _plain(data: Mapping[str, Any]) -> str:
     """Results and skipped parts as a plain list, for browsers without scripts."""
     labels = {"ok": "ok", "illegal": "FAILED", "unknown": "unknown"}
-    lines = [f"{labels[one['verdict']]}: {one['check']}" for one in data["checked"]]
+    lines = [f"{labels[row['verdict']]}: {row['check']}" for row in data["checked"]]
     lines += [
         f"{cause['title']}: {cause['kind']}: {cause['text']}; fault: {cause['fault']}"
         for cause in data["causes"]
     ]
     lines += [group["text"] for group in data["affected"]]
-    lines += [f"client error: {one}" for one in data["clientErrors"]]
+    lines += [f"client error: {error}" for error in data["clientErrors"]]
     lines += [
-        f"not checked: {one['what']}{': ' * bool(one['why'])}{one['why']}" for one in data["notChecked"]
+        f"not checked: {row['what']}{': ' * bool(row['why'])}{row['why']}" for row in data["notChecked"]
     ]
     return "".join(f"<li>{html.escape(line)}</li>" for line in lines)
 
@@ -172,8 +164,8 @@ def _case(group: str, name: str, state: str, text: str, more: Sequence[str], too
     if state == "skipped":
         xml.SubElement(element, state, {"message": clean(text)})
     elif bad := _STATES.get(state):
-        found = xml.SubElement(element, bad, {"message": clean(text), "type": bad})
-        found.text = clean("\n".join((text, *more)))
+        child = xml.SubElement(element, bad, {"message": clean(text), "type": bad})
+        child.text = clean("\n".join((text, *more)))
     elif text:
         xml.SubElement(element, "system-out").text = clean(text)
     return element

@@ -114,17 +114,17 @@ def read(directory: str | Path, *, history: bool = True) -> SavedRun:
     if not (path / HISTORY).is_file():
         raise BadConfig(f"{path} is not a run directory: it has no {HISTORY}")
     environment = _json(path / ENVIRONMENT) or {}
-    found = _json(path / RESULT)
+    content = _json(path / RESULT)
     summary = HistorySummary()
-    wanted = (line for line in lines(path) if history or found is None or not line.startswith(_OPERATION))
+    wanted = (line for line in lines(path) if history or content is None or not line.startswith(_OPERATION))
     for _, record, _ in saved_history.parsed(wanted):
         with contextlib.suppress(KeyError, TypeError, ValueError):  # a damaged line
             summary.add_record(record)
-    if found is None:
+    if content is None:
         result = _interrupted(path, summary, environment)
     else:
-        result = build(RunResult, found, str(path / RESULT), others=True)
-    return SavedRun(path, replace(result, directory=path), summary, environment, found is None)
+        result = build(RunResult, content, str(path / RESULT), others=True)
+    return SavedRun(path, replace(result, directory=path), summary, environment, content is None)
 
 
 @contextlib.contextmanager
@@ -150,14 +150,14 @@ def lines(directory: Path) -> Iterator[str]:
 def _json(path: Path) -> dict[str, Any] | None:
     """The JSON object in a file; None when there is no file. Raises BadConfig for other contents."""
     try:
-        found = json.loads(path.read_text(encoding="utf-8"))
+        content = json.loads(path.read_text(encoding="utf-8"))
     except FileNotFoundError:
         return None
     except (OSError, ValueError, RecursionError) as error:
         raise BadConfig(f"{path} cannot be read: {error}") from error
-    if not isinstance(found, dict):
+    if not isinstance(content, dict):
         raise BadConfig(f"{path} is not a JSON object")
-    return found
+    return content
 
 
 def _interrupted(path: Path, summary: HistorySummary, environment: Mapping[str, Any]) -> RunResult:

@@ -152,10 +152,10 @@ class AssertionCollector:
             return
         with self._lock:
             began = time.monotonic()
-            found = self._output.read()
-            for service, data in found.items():
+            output = self._output.read()
+            for service, data in output.items():
                 self._files.setdefault(service, _OutputFile(service, self._created)).update(data, began)
-            self._size = sum(len(data) for data in found.values() if isinstance(data, bytes))
+            self._size = sum(len(data) for data in output.values() if isinstance(data, bytes))
 
 
 def _judge(records: Sequence[AssertionRecord], context: StepContext) -> str:

@@ -56,9 +56,9 @@ class Defects:
             with self._lock:
                 failing = list(self._failing.values())
             now = time.monotonic()
-            for one in failing:
-                if one.count >= TRIES and now >= one.since + GRACE:
-                    raise LabError(f"the client does not work: {one.text}")
-            if not wait or all(now >= one.since + GRACE for one in failing):
+            for defect in failing:
+                if defect.count >= TRIES and now >= defect.since + GRACE:
+                    raise LabError(f"the client does not work: {defect.text}")
+            if not wait or all(now >= defect.since + GRACE for defect in failing):
                 return
             time.sleep(0.05)

@@ -104,7 +104,7 @@ def collect(*, everything: bool = False) -> list[Collected]:
         if gone or run.state == "persistent":
             done += _collected_once(run) if gone else _collected(run, gone=False)
     orphans = {run.run_id for run in runs if abandoned(run) and (run.mode == "check" or everything)}
-    orphans -= {run.run_id for run in run_registry.runs()} | {one.run_id for one in done}
+    orphans -= {run.run_id for run in run_registry.runs()} | {result.run_id for result in done}
     # Listed again, because a controller may have removed its run and ended since the first time.
     for run in labelled() if orphans else ():
         if run.run_id in orphans:
@@ -198,5 +198,5 @@ def _namespaces() -> Labels:
     from laila.lab.drivers.kubernetes.cluster import Cluster
 
     with closing(Cluster()) as cluster:
-        found = list(namespace.labelled_runs(cluster.namespaces(namespace.RUN_LABEL), home))
-        return found, {"context": cluster.context, "kubeconfig": cluster.paths()}
+        runs = list(namespace.labelled_runs(cluster.namespaces(namespace.RUN_LABEL), home))
+        return runs, {"context": cluster.context, "kubeconfig": cluster.paths()}

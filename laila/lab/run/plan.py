@@ -138,9 +138,9 @@ class Plan:
     def workload_names(self) -> list[str]:
         """The requested workloads that need a client, as `NAME[:OPTION=VALUE]`."""
         return [
-            one if isinstance(one, str) else one.name
-            for one in self.workloads
-            if isinstance(one, str | Workload) and not isinstance(one, RuleRunner)
+            workload if isinstance(workload, str) else workload.name
+            for workload in self.workloads
+            if isinstance(workload, str | Workload) and not isinstance(workload, RuleRunner)
         ]
 
     def for_trial(self, topology: Topology, nodes: Mapping[str, Node]) -> Plan:
@@ -150,7 +150,7 @@ class Plan:
         return replace(
             self.with_faults_of(topology),
             workloads=tuple(
-                resolve(one, nodes, topology.test_name, overtime=self.overtime) for one in requested
+                resolve(workload, nodes, topology.test_name, overtime=self.overtime) for workload in requested
             ),
             clients_on=tuple(dict.fromkeys(self.clients_on or topology.clients_on)),
         )

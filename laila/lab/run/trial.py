@@ -121,7 +121,7 @@ class Trial:
             with self.exits.watching():
                 self._set_up()
                 began = time.monotonic()
-                with in_threads({one.client_id.name: one.run for one in self._clients}, self._over):
+                with in_threads({client.client_id.name: client.run for client in self._clients}, self._over):
                     try:
                         self._inject_faults(began)
                     finally:
@@ -250,7 +250,7 @@ class Trial:
     def _tear_down(self) -> list[str]:
         """Run the teardown of each workload on its first client. Returns the errors, so that they hide no others."""
         errors = []
-        for name, client in {one.workload.name: one for one in reversed(self._clients)}.items():
+        for name, client in {client.workload.name: client for client in reversed(self._clients)}.items():
             done = not client.workload.needs_teardown
             with suppress(LabError):  # the client has a defect, which `refusal` describes
                 done = done or client.once(client.workload.teardown, "teardown", _TEARDOWN_TIMEOUT)
@@ -272,7 +272,7 @@ class Trial:
         within = _SHORT_FINAL_READS if best_effort else self.progress_timeout
         pool = ThreadPoolExecutor(len(clients) or 1)
         try:
-            read = pool.map(lambda one: one.once(one.workload.finish, "closing", within), clients)
+            read = pool.map(lambda client: client.once(client.workload.finish, "closing", within), clients)
             failed = [client for client, done in zip(clients, read, strict=True) if not done]
         finally:
             pool.shutdown(wait=False)  # an interrupt must not wait for the reads
@@ -430,7 +430,7 @@ class Trial:
     def _all_served(self, phase: str, since: float) -> None:
         """Wait until every client has completed an operation that started after `since`. Raises NotServed."""
         began = time.monotonic()
-        for client in (one for one in self._clients if not one.client_id.observer):
+        for client in (client for client in self._clients if not client.client_id.observer):
             first_refusal = math.inf
             while client.served < since and not self.active_faults:
                 self._defects.check()

@@ -548,30 +548,14 @@ def test_recheck_ends_with_2_where_nothing_can_be_known(folder: Path, tmp_path: 
     assert "is not a run directory: it has no history.jsonl" in nothing.stderr
 
 
-def test_report_draws_the_page_again(folder: Path, tmp_path: Path) -> None:
-    drawn = (folder / "report.html").read_bytes()
+@pytest.mark.parametrize("has_operations", [True, False])
+def test_recheck_draws_the_page_again(folder: Path, has_operations: bool) -> None:
     (folder / "report.html").unlink()
-    done = lab("report", str(folder))
-    assert (done.returncode, done.stdout) == (0, f"report: {folder / 'report.html'}\n")
+    if not has_operations:
+        first_line = (folder / "history.jsonl").read_text().partition("\n")[0]
+        (folder / "history.jsonl").write_text(f"{first_line}\n")
+    assert ("nothing in this history" in lab("recheck", str(folder), "--write").stdout) != has_operations
     assert b"node1" in (folder / "report.html").read_bytes()
-    assert len((folder / "report.html").read_bytes()) > len(drawn) // 2
-    other = tmp_path / "other.html"
-    before = texts(folder)
-    found = lab("report", str(folder), "--out", str(other), "--json")
-    assert (found.returncode, told(found)) == (0, {"report": str(other)})
-    assert other.read_bytes() == before["report.html"]
-    assert texts(folder) == before
-
-
-def test_a_report_that_cannot_be_drawn(folder: Path, tmp_path: Path) -> None:
-    for words, message in (
-        ([str(tmp_path)], "is not a run directory: it has no history.jsonl"),
-        ([str(folder), "--out", "/proc/nowhere/page.html"], "choose another with --out"),
-    ):
-        done = lab("report", *words)
-        assert done.returncode == 2
-        assert message in done.stderr
-        assert len(done.stderr.splitlines()) == 1
 
 
 # -- help
@@ -612,7 +596,7 @@ def test_these_are_all_commands() -> None:
         "lab doctor",
     }
     faults_ = {"lab fault", "lab fault inject", "lab fault heal", "lab fault list"}
-    others = {"lab recheck", "lab report", "lab judge", "lab client"}
+    others = {"lab recheck", "lab judge", "lab client"}
     assert set(every_command()) == groups | faults_ | others
 
 

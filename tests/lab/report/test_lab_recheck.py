@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree as xml
@@ -17,7 +18,6 @@ from laila.lab.checkers import verdict as verdicts
 from laila.lab.history.judge import judge_file
 from laila.lab.history.record import History
 from laila.lab.report.recheck import recheck
-from laila.lab.report.render import from_folder
 from laila.lab.report.result import RunResult, RunVerdict, StepResult
 from laila.lab.report.run_folder import write_json
 from tests.support import forked
@@ -237,7 +237,7 @@ def test_files_that_no_run_has_written_are_refused(good: Made, file: str, text: 
     """In words, never with a trace of calls."""
     (good.path / "result.json").unlink()
     (good.path / file).write_text(text)
-    for ask in (recheck, from_folder):
+    for ask in (recheck, partial(recheck, write=True)):
         with pytest.raises(BadConfig, match=r"not written by a run|cannot be read|no result of a run"):
             ask(good.path)
 
@@ -265,5 +265,4 @@ def test_lines_that_no_run_has_written_are_reported(
     passed_over = line in PASSED_OVER
     assert (recheck(good.path, write=True).verdict is RunVerdict.OK) is passed_over
     assert (main(["lab", "recheck", str(good.path)]) == 0) is passed_over
-    assert main(["lab", "report", str(good.path)]) == 0
     capsys.readouterr().out.encode()

@@ -20,6 +20,7 @@ from laila.lab.history.record import History
 from laila.lab.report import evidence_page
 from laila.lab.report import render as report
 from laila.lab.report import run_folder as folders
+from laila.lab.report.recheck import recheck
 from laila.lab.report.result import RunResult, RunVerdict, StepResult
 from laila.selfcheck.summary import summarize
 from tests.support.reports import NODES, clients_at_work, run_folder, with_a_stale_read
@@ -290,7 +291,10 @@ def test_operations_are_reported_in_a_few_words(fields: dict[str, Any], reported
 
 def test_a_page_is_made_again_from_its_folder_alone(tmp_path: Path) -> None:
     run = run_folder(tmp_path / "run", clients_at_work(500, 5.0), 5.0)
-    again, first = report.from_folder(run.path), (run.path / "report.html").read_text(encoding="utf-8")
+    again, first = (
+        report.render(folders.read(run.path)),
+        (run.path / "report.html").read_text(encoding="utf-8"),
+    )
 
     def data(page: str) -> dict[str, Any]:
         found = re.search(r'<script id="data"[^>]*>(.*?)</script>', page, re.DOTALL)
@@ -320,7 +324,7 @@ def test_an_interrupted_run_still_gives_a_page_that_is_unknown(tmp_path: Path) -
     assert found.result.verdict is RunVerdict.UNKNOWN
     assert found.result.nodes == NODES
     assert len(found.history.succeeded.kept) + len(found.history.unsuccessful.kept) == len(run.ops) - 1
-    page = report.from_folder(run.path)
+    page = report.render(folders.read(run.path))
     assert "<h1>UNKNOWN</h1>" in page
     assert "the run was killed" in page
     (run.path / "environment.json").unlink()
@@ -329,12 +333,12 @@ def test_an_interrupted_run_still_gives_a_page_that_is_unknown(tmp_path: Path) -
 
 def test_a_directory_without_a_run_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(BadConfig, match=r"is not a run directory: it has no history\.jsonl"):
-        report.from_folder(tmp_path)
+        recheck(tmp_path, write=True)
     (tmp_path / "history.jsonl").write_text("")
     for text in ("[]", "{", '{"steps": 3}', '{"steps": [{"key": "a"}]}'):
         (tmp_path / "result.json").write_text(text)
         with pytest.raises(BadConfig, match=r"result\.json"):
-            report.from_folder(tmp_path)
+            recheck(tmp_path, write=True)
 
 
 def test_without_scripts_the_page_tells_the_verdict_and_why(tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ from laila.lab.history.record import History
 from laila.lab.report import render as report
 from laila.lab.report.result import RunResult, StepResult
 from laila.lab.report.run_folder import SavedRun
+from laila.lab.report.run_folder import read as read_run
 from tests.lab.report import test_lab_report as plain_runs
 from tests.lab.report import test_lab_volume_page as volume_runs
 from tests.support.browser import Browser
@@ -273,7 +274,7 @@ def test_the_errors_of_clients_are_listed(window: Browser, tmp_path: Path) -> No
         history.invoke(
             "register", Op("node1/0", "node1", "read", "k", None, None, 1.0, 2.0, FAIL, "no <b>leader")
         )
-    (page := tmp_path / "report.html").write_text(report.from_folder(tmp_path), encoding="utf-8")
+    (page := tmp_path / "report.html").write_text(report.render(read_run(tmp_path)), encoding="utf-8")
     window.open(page.as_uri())
     assert window.text("#errors li") == "once (read at node1): no <b>leader"
 

@@ -62,7 +62,7 @@ def statement_name(sql: str) -> str:
         >>> statement_name("insert into users values (7, 'a')") == statement_name("INSERT INTO users VALUES ($1, $2)")
         True
     """
-    plain = _LITERAL.sub(lambda found: " " if found[0][0] in "-/" else "?", sql)
+    plain = _LITERAL.sub(lambda literal: " " if literal[0][0] in "-/" else "?", sql)
     plain = " ".join(_LIST.sub("()", plain).lower().split()).rstrip(" ;")
     verb = next(iter(re.findall(r"[a-z]+", plain)), "").upper()
     if not verb or (

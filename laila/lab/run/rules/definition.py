@@ -241,10 +241,10 @@ def declarations(workload: type[RuleBasedWorkload]) -> dict[str, Declaration]:
     title = workload.__name__
     members = {name: value for base in reversed(workload.__mro__) for name, value in vars(base).items()}
     marks = {name: getattr(value, _DECLARATION, None) for name, value in members.items()}
-    found = {name: mark for name, mark in marks.items() if isinstance(mark, Declaration)}
-    if reserved := sorted(found.keys() & {"nodes", *vars(RuleBasedWorkload)}):
+    declared = {name: mark for name, mark in marks.items() if isinstance(mark, Declaration)}
+    if reserved := sorted(declared.keys() & {"nodes", *vars(RuleBasedWorkload)}):
         raise BadConfig(f"{title}.{reserved[0]} needs another name, because RuleBasedWorkload uses this one")
-    if not any(declaration.kind == OPERATION for declaration in found.values()):
+    if not any(declaration.kind == OPERATION for declaration in declared.values()):
         raise BadConfig(f"{title} has no operations; mark at least one method with @operation")
     model = workload.model
     if model is not None and not (isinstance(model, type) and issubclass(model, Model)):
@@ -254,7 +254,7 @@ def declarations(workload: type[RuleBasedWorkload]) -> dict[str, Declaration]:
     _require_positive(f"{title}.timeout", workload.timeout)
     if workload.pause != 0:
         _require_positive(f"{title}.pause", workload.pause)
-    return found
+    return declared
 
 
 def _declare(declaration: Declaration, method: F) -> F:

@@ -68,7 +68,7 @@ class MethodClient:
             if assertion is not None and invocation.op not in (SETUP, TEARDOWN):
                 return ClientResult(OK, error=_message(assertion))
             self.close()
-            mistake = next((one for one in _involved(error) if _is_mistake(one, method)), None)
+            mistake = next((cause for cause in _involved(error) if _is_mistake(cause, method)), None)
             return unknown(describe_error(error) if mistake is None else describe_error(mistake) + MISTAKE)
         result = returned if isinstance(returned, ClientResult) else ok(returned)
         return result if invocation.key else replace(result, value=to_json(result.value))
@@ -98,13 +98,13 @@ def _involved(error: BaseException) -> Iterator[BaseException]:
     """Yield an exception and those that it hides: the members of a group, and one whose cleanup has raised it."""
     pending, seen = [error], set()
     while pending:
-        if id(one := pending.pop()) not in seen:
-            seen.add(id(one))
-            yield one
-            if isinstance(one, BaseExceptionGroup):
-                pending += one.exceptions
-            if one.__context__ is not None and not one.__suppress_context__:
-                pending.append(one.__context__)
+        if id(current := pending.pop()) not in seen:
+            seen.add(id(current))
+            yield current
+            if isinstance(current, BaseExceptionGroup):
+                pending += current.exceptions
+            if current.__context__ is not None and not current.__suppress_context__:
+                pending.append(current.__context__)
 
 
 def _is_mistake(error: BaseException, method: Any) -> bool:
