@@ -184,9 +184,10 @@ class Candidates:
         others = [
             candidate
             for point in self._conditional
+            if str(point) == planned.place
             for cause in sorted(self._causes[point], key=lambda cause: -cause.seconds)
             for candidate in self._after(point, cause)
-            if str(candidate) == str(planned) and candidate.turn[1:] != planned.turn[1:]
+            if candidate.kind == planned.kind and candidate.turn[1:] != planned.turn[1:]
         ]
         known = self._repeatable.get(planned.place)
         variants = sorted([planned, *others], key=lambda variant: variant.turn[1:] != known)
