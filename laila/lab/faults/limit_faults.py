@@ -18,7 +18,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from laila.common.concurrency import in_parallel
+from laila.common.concurrency import in_parallel, wait_until
 from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, ExitStatus, NodeState, require_state
 from laila.lab.drivers.capabilities import ResourceLimits
@@ -34,6 +34,8 @@ from laila.lab.faults.probes import KILLED, exit_message, incarnation, process_t
 from laila.lab.faults.process_faults import NodeProcesses, restart_exited
 from laila.lab.faults.schedule import FaultSpec
 
+_OOM_EVENT_DELAY = 2.0
+"""Seconds by which an engine may report the lack of memory later than the exit."""
 _MIB = 1 << 20
 _EXHAUST_MEMORY = """
 for pid; do echo 1000 >"/proc/$pid/oom_score_adj"; done
@@ -119,6 +121,9 @@ class OutOfMemory(NodeFault, kind="oom"):
             return None
 
         ending = self.wait_for(ended, FaultHadNoEffect, f"{name} to be killed")
+        if not ending.oom and ending.code in KILLED:
+            later = wait_until(ended, _OOM_EVENT_DELAY, done=lambda status: status and status.oom)
+            ending = later or ending
         if not ending.oom or (ending.code is not None and ending.code not in KILLED):
             raise FaultHadNoEffect(
                 f"{self.spec}: {name} ended with {ending.code}, but not for lack of memory"
