@@ -86,8 +86,11 @@ def test_a_lock_is_kept_until_it_is_let_go(how: str, runner: ProbeRunner, tmp_pa
 
 @pytest.mark.real
 def test_a_holder_that_does_not_start_in_time_says_nothing_about_the_volume(
-    runner: ProbeRunner, monkeypatch: pytest.MonkeyPatch
+    runner: ProbeRunner, monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
+    silent = tmp_path_factory.mktemp("holder") / "silent.py"
+    silent.write_text("input()")  # on a busy machine the real one may answer before anybody looks
+    monkeypatch.setattr(steps.locking, "__file__", str(silent))
     monkeypatch.setattr(steps, "HOLDER_START_TIMEOUT", 0.0)
     with pytest.raises(StorageError, match="did not start within"):
         runner.run({"do": "hold", "file": "x", "how": "flock"})
