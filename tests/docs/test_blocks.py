@@ -21,7 +21,6 @@ import pytest
 
 import laila
 from laila import topologies
-from laila.cli.main import make_parser
 from laila.errors import BadConfig
 from laila.lab.history import read as saved_history
 from laila.lab.run.plan import Plan
@@ -29,6 +28,7 @@ from laila.node import config
 from tests.support import forked, pages
 from tests.support.compose_projects import need_engine
 from tests.support.effort import THOROUGH
+from tests.support.labs import cached_parser
 from tests.support.pages import ROOT, Block
 from tests.support.ports import free_port
 from tests.support.workers import DATA_PACKAGES
@@ -292,7 +292,7 @@ def laila_commands(shell: str) -> Iterator[list[str]]:
 def parse(words: list[str]) -> None:
     """Give a command line to the real parser, and its faults to the parser of schedules."""
     if words != ["--version"] and words[-1] != "--help":
-        arguments = make_parser(words[0]).parse_args(words)
+        arguments = cached_parser(words[0]).parse_args(words)
         if faults := getattr(arguments, "faults", None) or getattr(arguments, "fault", None):
             Plan(faults=faults).schedule()
 

@@ -194,6 +194,7 @@ def _serve() -> list[str]:
     """Fork for each request, and report pid and exit status. Returns in the children, with their arguments."""
     requests = socket.socket(fileno=os.dup(0))
     children: dict[int, tuple[int, int]] = {}
+    _prepare_openssl()
     while True:
         for ready in select.select([requests, *children], [], [])[0]:
             if ready is not requests:
@@ -226,6 +227,14 @@ def _serve() -> list[str]:
             children[_pidfd(pid)] = pid, report
             for given in (*streams, server):
                 os.close(given)
+
+
+def _prepare_openssl() -> None:
+    """OpenSSL builds its tables of algorithms on first use, which would take 8 ms in every child."""
+    from laila.common.secret import new_secret
+    from laila.peering.transport import identity, tls
+
+    tls.make_context(identity.Identity.ephemeral(), new_secret(), server=True)
 
 
 def _share(server: int) -> None:

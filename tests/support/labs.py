@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import io
 import os
 import queue
@@ -15,10 +16,11 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
-from laila.cli.main import main
+from laila.cli.main import main, make_parser
 from laila.common.line_channel import LineChannel
 from laila.errors import LabError
 from laila.lab.client_connection import RemoteClient
@@ -180,10 +182,18 @@ def typed(*words: str, timeout: float = 600) -> subprocess.CompletedProcess[str]
     return _checked(words, done.returncode, done.stdout, done.stderr)
 
 
+cached_parser = functools.cache(make_parser)
+"""Building the parser of `laila lab` takes longer than most of the commands that tests give it."""
+
+
 def lab(*words: str) -> subprocess.CompletedProcess[str]:
     """Run `laila lab …` in this process, which saves the half second that every start of a program costs."""
     out, err = (io.TextIOWrapper(io.BytesIO(), encoding="utf-8", write_through=True) for _ in range(2))
-    with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
+    with (
+        contextlib.redirect_stdout(out),
+        contextlib.redirect_stderr(err),
+        mock.patch("laila.cli.main.make_parser", cached_parser),
+    ):
         try:
             code = main(["lab", *words])
         except SystemExit as end:  # --help

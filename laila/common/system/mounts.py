@@ -173,7 +173,9 @@ def _unescape(text: str) -> str:
 
 def _existing(path: Path) -> Path:
     path = path.absolute()
-    return next((place for place in (path, *path.parents) if place.exists()), Path("/"))
+    while not path.exists() and path != path.parent:
+        path = path.parent
+    return path
 
 
 def _mount_number(path: Path) -> int:

@@ -64,8 +64,20 @@ class SupervisorError(Exception):
 # -- processes
 
 
-def environment_of(pid: int) -> set[bytes]:
-    """Return a process's environment as NAME=VALUE items. Raises OSError if it has exited or is another user's.
+def _read(pid: int, name: str) -> bytes:
+    # A search reads this for every process of the machine, and a file object would take most of its time.
+    descriptor = os.open(f"{PROC}/{pid}/{name}", os.O_RDONLY)
+    try:
+        content = b""
+        while part := os.read(descriptor, 1 << 16):
+            content += part
+        return content
+    finally:
+        os.close(descriptor)
+
+
+def environment_of(pid: int) -> bytes:
+    """Return a process's NAME=VALUE items, each between NULs. Raises OSError if it has exited or is another user's.
 
     During execve, Linux shows no environment for a process: a read returns nothing, or fails with ESRCH. This was
     measured in 1 of 130 reads, for a process that does little else. So an empty environment is read again.
@@ -73,20 +85,20 @@ def environment_of(pid: int) -> set[bytes]:
     deadline = time.monotonic() + _EXECVE_TIMEOUT
     while True:
         try:
-            content = (PROC / str(pid) / "environ").read_bytes()
+            content = _read(pid, "environ")
         except ProcessLookupError:
             content = b""
         if content or stat_fields(pid)[0] not in "RD" or time.monotonic() > deadline:
-            return set(content.split(b"\0"))
+            return b"\0" + content + b"\0"
         time.sleep(0.001)
 
 
 def stat_fields(pid: int) -> list[str]:
     """The fields of /proc/PID/stat after the name, beginning with the state. Raises OSError."""
-    with open(f"{PROC}/{pid}/stat", "rb", buffering=0) as file:  # noqa: PTH123  asked before every operation
-        return file.read(4096).rpartition(b")")[2].decode().split()
+    return _read(pid, "stat").rpartition(b")")[2].decode().split()
 
 
+@functools.cache
 def boot() -> str:
     return (PROC / "sys/kernel/random/boot_id").read_text().strip()
 
@@ -108,12 +120,13 @@ def missing_capabilities(status: str) -> list[str]:
 
 def marked(*marks: tuple[str, str]) -> list[int]:
     """Return the pids of other live processes whose environment has all of these marks. Empty except on Linux."""
-    wanted, pids = {f"{name}={value}".encode() for name, value in marks}, []
-    for name in os.listdir(PROC) if PROC.exists() else ():  # noqa: PTH208  hundreds of names, and no paths are needed
-        if name.isdigit() and int(name) != os.getpid():
-            with contextlib.suppress(OSError):  # it ended, or belongs to another user
-                if wanted <= environment_of(int(name)) and stat_of(int(name)):
-                    pids.append(int(name))
+    wanted, pids = [f"\0{name}={value}\0".encode() for name, value in marks], []
+    names = os.listdir(PROC) if PROC.exists() else ()  # noqa: PTH208  hundreds of names, and no paths are needed
+    for pid in {int(name) for name in names if name.isdigit()} - {os.getpid()}:
+        with contextlib.suppress(OSError):  # it ended, or belongs to another user
+            environment = environment_of(pid)
+            if all(item in environment for item in wanted) and stat_of(pid):
+                pids.append(pid)
     return sorted(pids)
 
 

@@ -28,10 +28,10 @@ def test_a_process_that_becomes_another_program_is_found() -> None:
         looks = 0
         while process.poll() is None:
             try:
-                found = environment_of(process.pid)
+                environment_now = environment_of(process.pid)
             except OSError:
                 break  # it has ended
-            assert f"{RUN}={run}".encode() in found or process.wait() == 0
+            assert f"{RUN}={run}".encode() in environment_now or process.wait() == 0
             looks += 1
         assert looks > 100
     assert marked((RUN, run)) == []

@@ -271,14 +271,14 @@ class LoopDisks:
 
     def _attached(self) -> Mapping[Path, str]:
         """This run's attached files, including deleted ones, and their devices."""
-        directory, found = self.directory.resolve(), {}
-        for backing in sorted(_BLOCKS.glob("loop*/loop/backing_file")):
-            with suppress(OSError):  # detached just now
-                text = backing.read_text(encoding="utf-8", errors="surrogateescape")
-                path = Path(text.removesuffix("\n").removesuffix(" (deleted)"))
-                if path.parent == directory:
-                    found[path] = f"/dev/{backing.parent.parent.name}"
-        return found
+        directory, devices = str(self.directory.resolve()), {}
+        # Unlike a glob, this does not enter each of the devices, of which most are unused.
+        for name in sorted(os.listdir(_BLOCKS)) if _BLOCKS.exists() else ():  # noqa: PTH208
+            with suppress(OSError), open(f"{_BLOCKS}/{name}/loop/backing_file", "rb") as backing:  # noqa: PTH123
+                path = os.fsdecode(backing.read()).removesuffix("\n").removesuffix(" (deleted)")
+                if path.rpartition("/")[0] == directory:
+                    devices[Path(path)] = f"/dev/{name}"
+        return devices
 
 
 def _autoclears(device: str) -> bool:
